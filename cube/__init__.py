@@ -1,6 +1,6 @@
-"""Cube: a container orchestrator in one process, identical on every host."""
+"""Cube is a container orchestrator that runs as one identical process on every host."""
 
 __version__ = "0.2.0"
 
-# Where scripts/build made this program: the date of its commit. The commit is part of the version, then.
+# scripts/build replaces this with the commit date, and adds the commit hash to the version.
 BUILD = "development"

@@ -1,4 +1,4 @@
-"""What the kernel is told about connections that last, or that carry much."""
+"""Socket options for long-lived and high-volume connections."""
 
 from __future__ import annotations
 
@@ -6,9 +6,11 @@ import contextlib
 import socket
 from typing import Any
 
-KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S, KEEPALIVE_PROBES = 15, 5, 3  # a dead host shows in 30 s
-# Of a stream to us that may pause. The usual 128 KiB are two segments of a loopback: once full, their
-# sender is told of new room only by its own probe, 200 ms later, again and again.
+# detects a dead host within 30 s
+KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S, KEEPALIVE_PROBES = 15, 5, 3
+# Receive buffer size for an incoming stream that may pause. The default of 128 KiB holds only two
+# loopback segments. Once it is full, the sender learns of free space only through its own probe,
+# 200 ms later each time.
 RECEIVE_BYTES = 1 << 20
 
 
@@ -18,25 +20,27 @@ def _socket_of(connection: object) -> Any:
 
 
 def keep_alive(connection: object) -> None:
-    """The kernel finds out when the other host has gone, however quiet both are. `connection`: a
-    socket, a transport that has one, or None."""
-    found = _socket_of(connection)
-    if found is None:
+    """Enable TCP keepalive, so that a dead peer is detected even on an idle connection.
+
+    `connection` may be a socket, a transport that has one, or None.
+    """
+    sock = _socket_of(connection)
+    if sock is None:
         return
     with contextlib.suppress(OSError):
-        found.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in (
             ("TCP_KEEPIDLE", KEEPALIVE_IDLE_S),
             ("TCP_KEEPINTVL", KEEPALIVE_INTERVAL_S),
             ("TCP_KEEPCNT", KEEPALIVE_PROBES),
         ):
-            if hasattr(socket, name):  # not all systems of users have them
-                found.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+            if hasattr(socket, name):  # not available on every client platform
+                sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
-def widen(connection: object) -> None:
-    """The kernel takes RECEIVE_BYTES for us before it makes the sender wait. `connection`: as above."""
-    found = _socket_of(connection)
-    if found is not None:
+def enlarge_receive_buffer(connection: object) -> None:
+    """Enlarge the receive buffer to RECEIVE_BYTES. `connection` is a socket, transport or None."""
+    sock = _socket_of(connection)
+    if sock is not None:
         with contextlib.suppress(OSError):
-            found.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BYTES)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BYTES)

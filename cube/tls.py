@@ -1,7 +1,8 @@
-"""Where every TLS context of Cube begins: here a connection that was cut off is never taken for whole.
+"""Create the TLS contexts that all of Cube uses. They treat truncated connections as errors.
 
-Who may talk to whom is said by those who use them. On a floor of its own: adapters and the client need
-it, and neither may know the other. Knows `ssl` and nothing of Cube.
+Callers decide which peers to trust. The module is in its own layer because both the adapters and
+the client need it, and neither may import the other. It depends only on `ssl`, not on the rest of
+Cube.
 """
 
 from __future__ import annotations
@@ -11,25 +12,33 @@ import ssl
 import time
 from pathlib import Path
 
-_DATES = {9: "is not valid yet", 10: "has expired"}  # by OpenSSL's number for it (x509_vfy.h)
+# by OpenSSL verification error code (x509_vfy.h)
+_DATE_ERRORS = {9: "is not valid yet", 10: "has expired"}
 
 
 def new_context(protocol: int) -> ssl.SSLContext:
-    """Of `ssl.PROTOCOL_TLS_CLIENT`: believes nobody yet, and looks at names. Connections raise SSLError
-    when they end without the other end's goodbye (close_notify): somebody in between may have cut them.
+    """Return a TLS context that trusts no CA yet. A client context checks host names.
 
-    No verify flags beyond OpenSSL's own, on any Python: from 3.13 on `ssl.create_default_context()`
-    refuses certificates without an authority key identifier, as engines that were set up by hand have.
+    A connection that ends without the peer's close_notify raises SSLError, because an attacker may
+    have truncated it.
+
+    Only OpenSSL's default verify flags are set, on every Python version. Since 3.13,
+    `ssl.create_default_context()` rejects certificates without an authority key identifier, which
+    manually configured Docker engines often have.
     """
     context = _Context(protocol)
-    # Debian 12's Python, among others, sets it for every context. OpenSSL before 3 has no such option.
+    # Some Python builds, such as Debian 12's, set this option by default. OpenSSL before 3 lacks
+    # it.
     context.options &= ~getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)
     return context
 
 
 def client_context(ca_file: str | Path | None) -> ssl.SSLContext:
-    """Believes servers with a certificate of this CA for the name that they are asked by. None: of the
-    system's CAs. Raises OSError (of which SSLError is one) for a file that has none."""
+    """Return a client context that verifies servers and their host names against a CA.
+
+    Use the system's CAs if `ca_file` is None. Raise OSError (or its subclass SSLError) if the file
+    contains no certificate.
+    """
     context = new_context(ssl.PROTOCOL_TLS_CLIENT)
     if ca_file is None:
         context.load_default_certs()
@@ -38,17 +47,22 @@ def client_context(ca_file: str | Path | None) -> ssl.SSLContext:
     return context
 
 
-def stranger_context() -> ssl.SSLContext:
-    """Believes anybody: to ask who it is, and to tell nothing."""
+def unauthenticated_context() -> ssl.SSLContext:
+    """Return a client context that accepts any certificate.
+
+    Use it only to find out who a server is, never to send secrets.
+    """
     context = new_context(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     return context
 
 
-def greet(context: ssl.SSLContext, connection: socket.socket, host: str) -> ssl.SSLSocket:
-    """The connection, once the other end has proved who it is. Else it is closed. Raises OSError, and
-    ValueError for a host that is none."""
+def tls_handshake(context: ssl.SSLContext, connection: socket.socket, host: str) -> ssl.SSLSocket:
+    """Perform the TLS handshake and return the wrapped socket, closing it on failure.
+
+    Raise OSError if the handshake fails, and ValueError if the host name is invalid.
+    """
     try:
         return context.wrap_socket(connection, server_hostname=host)
     except BaseException:
@@ -56,18 +70,23 @@ def greet(context: ssl.SSLContext, connection: socket.socket, host: str) -> ssl.
         raise
 
 
-def why_not_dated(error: BaseException | None) -> str:
-    """What to say where a certificate was refused only for its dates: mostly it is the clock that is wrong.
-    Else empty."""
-    found = _DATES.get(getattr(error, "verify_code", 0), "")
-    if not found:
+def explain_date_error(error: BaseException | None) -> str:
+    """Explain a certificate that was rejected for its dates, or return an empty string.
+
+    The usual cause is a wrong clock.
+    """
+    problem = _DATE_ERRORS.get(getattr(error, "verify_code", 0), "")
+    if not problem:
         return ""
-    shown = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime())
-    return f"its certificate {found}, or this host's clock is wrong: it shows {shown}"
+    local_time = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime())
+    return f"its certificate {problem}, or this host's clock is wrong: it shows {local_time}"
 
 
 def is_cut_off(error: BaseException) -> bool:
-    """The connection ended without the other end's goodbye. Python 3.11 has no class of its own for it."""
+    """Return True if the connection ended without the peer's close_notify.
+
+    Python 3.11 has no dedicated exception class for this.
+    """
     return isinstance(error, ssl.SSLEOFError) or (
         isinstance(error, ssl.SSLError) and error.reason == "UNEXPECTED_EOF_WHILE_READING"
     )
@@ -79,7 +98,8 @@ class _Context(ssl.SSLContext):
         sock: socket.socket,
         server_side: bool = False,
         do_handshake_on_connect: bool = True,
-        suppress_ragged_eofs: bool = False,  # Python's own default takes a cut for an end
+        # Python's default treats a truncated connection as a normal end.
+        suppress_ragged_eofs: bool = False,
         server_hostname: str | bytes | None = None,
         session: ssl.SSLSession | None = None,
     ) -> ssl.SSLSocket:

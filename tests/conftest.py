@@ -1,4 +1,4 @@
-"""Rules for all tests: a fixed environment, fixed seeds, and skips that are counted or forbidden."""
+"""Configure all tests with a fixed environment and fixed seeds, and count or forbid skips."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.suites import QUARANTINED
 
 QUARANTINE_PREFIX = "quarantined: "
 
-# No deadline and no check for slowness: they only measure how busy the machine is.
+# Disable deadlines and the slowness check, which only measure how busy the machine is.
 settings.register_profile(
     "fixed",
     derandomize=True,
@@ -49,7 +49,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """Keep the garbage collector from scanning modules and tests, which takes a tenth of the time."""
+    """Stop the garbage collector from scanning modules and tests, saving a tenth of the run time."""
     gc.freeze()
     gc.set_threshold(700, 10, 100)
 

@@ -1,1 +1,1 @@
-"""The composition root: the only place where concrete meets abstract. See DESIGN.md."""
+"""The composition root, where concrete adapters are wired to abstract ports. See DESIGN.md."""

@@ -1,6 +1,7 @@
-"""One agent: it listens, finds its cluster, and then runs a node of it until it is told to stop.
+"""The agent, which opens its ports, finds its cluster and runs a node until it is stopped.
 
-Decides nothing that a test would want to look at: what decides is in the services and machines.
+This module only wires components together. Logic that needs testing belongs in the services and
+state machines.
 """
 
 from __future__ import annotations
@@ -13,16 +14,16 @@ from contextlib import AsyncExitStack
 
 from cube.agent.base import Base
 from cube.agent.drivers import make_drivers, own_registry, permit
-from cube.agent.duplicate_identity import end_of_twins
+from cube.agent.duplicate_identity import exit_on_duplicate_identity
 from cube.agent.host import NodeHost
 from cube.agent.images import NodeImages
 from cube.agent.joining import Joining
-from cube.agent.keys import KeyKeeping, watch_certificates
+from cube.agent.keys import KeyManager, watch_certificates
 from cube.agent.listening import ApiServer
-from cube.agent.metrics import Measuring
+from cube.agent.metrics import NodeTelemetry
 from cube.agent.network import NodeNetworking
 from cube.agent.node import Loops, Node
-from cube.agent.peers import PeerDesk
+from cube.agent.peers import PeerRequestHandler
 from cube.agent.real_dependencies import RealOutside, make_access, make_log, make_outside
 from cube.agent.registry import RegistryPort
 from cube.agent.removal import until_removed
@@ -47,83 +48,99 @@ _log = logging.getLogger(__name__)
 
 
 class Agent:
-    """Starts and ends with run(). What it makes here is there before its node has joined a cluster, too."""
+    """An agent process, whose whole lifetime is one call to run().
+
+    The components built in the constructor also exist before the node has joined a cluster.
+    """
 
     def __init__(self, config: Config, *, task_files_max: int = 0) -> None:
-        """Raises what Base does. `task_files_max`: see ProcessSettings.files_max."""
+        """Build the agent's components, passing on any error that `Base` raises.
+
+        For `task_files_max`, see ProcessSettings.files_max.
+        """
         base = self.base = Base(config)
         self._task_files_max = task_files_max
         self._networking = NodeNetworking(base)
         self._images = NodeImages(base)
-        self._keys = KeyKeeping(base)
+        self._keys = KeyManager(base)
         self._states = make_state_keeper(base)
         self._host = NodeHost(base, self._networking, self._images, self._states)
-        self._measuring = Measuring(base.node_id, base.time, base.feed, entropy.new_id)
+        self._measuring = NodeTelemetry(base.node_id, base.time, base.feed, entropy.new_id)
         watch_certificates(self._measuring.measures, base)
         node_tls = None if config.insecure else base.trust.tls.client
         self._remote = HttpPeers(node_tls, clock=base.time, state=self._states.digests)
         self._joining = Joining(base, self._remote)
         self._registry = RegistryPort(config)
-        self._adopting: list[Callable[[Config], None]] = [self._host.adopt, self._images.adopt]
-        self._raft: PySyncObjLog | None = None  # for its watchdog
+        self._config_listeners: list[Callable[[Config], None]] = [
+            self._host.adopt,
+            self._images.adopt,
+        ]
+        # kept so that the watchdog can monitor the Raft thread
+        self._raft: PySyncObjLog | None = None
         self.listens = asyncio.Event()
         self.cluster = base.cluster
         self.advertise = base.advertise
         self.http_address = base.me.http_address
 
-    # Facts
+    # Status
 
     @property
     def name(self) -> str:
-        """As the cluster calls this node."""
+        """Return the name under which the cluster knows this node."""
         return self._host.name
 
     @property
     def join_token(self) -> JoinToken | None:
-        """Of the cluster that this very process has made."""
+        """Return the join token if this process created the cluster, or None otherwise."""
         return self._joining.join_token
 
     @property
     def standing(self) -> str:
-        """What the host's service manager shows of this node."""
+        """Return the node's status line for the host's service manager."""
         return standing(self.cluster, self.name)
 
     @property
     def raft_turns(self) -> int | None:
-        """More at each look, unless the log's thread stands still; None until it has begun."""
+        """Return the Raft thread's iteration count, or None if the thread has not started.
+
+        The count keeps growing unless the thread is stuck.
+        """
         return None if self._raft is None else self._raft.turns or None
 
     def adopt(self, said: Config) -> None:
-        """What can change while a node runs is as `said` has it."""
+        """Apply the settings in `said` that can be changed while the node is running."""
         config = self.base.config = adopted(self.base.config, said)
-        for adopt in self._adopting:
+        for adopt in self._config_listeners:
             adopt(config)
         self.base.facts_changed.set()
 
-    # Life
+    # Lifecycle
 
     async def run(self, stop: asyncio.Event, on_ready: Callable[[Agent], None]) -> None:
-        """A node of its cluster until `stop` is set; then leadership is handed over, tasks go on.
-        `on_ready` is called once, when requests are answered fully. Raises Unavailable when a port
-        is taken or the data directory cannot be used, and whatever a loop died of (a bug)."""
+        """Run the node until `stop` is set, then hand over leadership and leave the tasks running.
+
+        `on_ready` is called once, when the API is fully available. Raise Unavailable if a port is
+        in use or the data directory is unusable. An exception in a background loop is a bug and
+        propagates.
+        """
         base = self.base
         base.feed.open(asyncio.get_running_loop())
-        async with AsyncExitStack() as closing:  # in the opposite order
-            closing.callback(base.disk.close)
-            closing.push_async_callback(self._remote.close)
-            closing.push_async_callback(self._images.close)
-            base.trust.show_meanwhile()
-            await self._listen(closing)
+        async with AsyncExitStack() as exit_stack:  # callbacks run in reverse order
+            exit_stack.callback(base.disk.close)
+            exit_stack.push_async_callback(self._remote.close)
+            exit_stack.push_async_callback(self._images.close)
+            base.trust.use_temporary_certificate()
+            await self._listen(exit_stack)
             async with asyncio.TaskGroup() as group:
-                life = group.create_task(self._live(closing, on_ready), name="life")
+                life = group.create_task(self._join_and_run(exit_stack, on_ready), name="life")
                 await stop.wait()
                 _log.info("stopping")
                 life.cancel()
 
-    async def _listen(self, closing: AsyncExitStack) -> None:
-        """The API says why it cannot answer yet, and lets others find this node."""
+    async def _listen(self, exit_stack: AsyncExitStack) -> None:
+        """Start the API, so that peers can find this node and clients can see why it is not ready."""
         base = self.base
-        peers = PeerDesk(
+        peers = PeerRequestHandler(
             base.cluster, self._joining.bootstrap_view, base.me.gossip_address, base.trust.desk,
             self._joining.seal_shared, self._states.digests, self._keys.take,
         )  # fmt: skip
@@ -146,48 +163,51 @@ class Agent:
         app = make_app(api)
         tls = None if base.config.insecure else base.trust.tls.api_server
         web = ApiServer(app, base.config.bind, tls)
-        closing.push_async_callback(web.close)
+        exit_stack.push_async_callback(web.close)
         await web.open()
-        closing.push_async_callback(self._registry.close)
+        exit_stack.push_async_callback(self._registry.close)
         await self._registry.open(app)
         self.listens.set()
 
-    async def _live(self, closing: AsyncExitStack, on_ready: Callable[[Agent], None]) -> None:
-        """Joins, and is a node from then on."""
+    async def _join_and_run(
+        self, exit_stack: AsyncExitStack, on_ready: Callable[[Agent], None]
+    ) -> None:
+        """Join the cluster and run the node."""
         base = self.base
         record = await self._joining.find_cluster()
         base.readiness.not_ready("this node is catching up with its cluster")
         log, leader_clock, places = make_log(base, record)
         self._raft = log
-        closing.push_async_callback(log.stop)
+        exit_stack.push_async_callback(log.stop)
         await log.start()
         drivers = await self._load_drivers(record)
         outside = make_outside(
             base, self._host, log, leader_clock, self._remote, drivers, self._networking
         )
-        closing.push_async_callback(outside.prober.close)
+        exit_stack.push_async_callback(outside.prober.close)
         node = Node(base.me, record, base.config, outside, base.readiness, self._measuring)
         node.gossip.subscribe(places.on_change)
         base.cluster.enter(node)
-        self._adopting += [node.adopt, functools.partial(permit, drivers)]
+        self._config_listeners += [node.adopt, functools.partial(permit, drivers)]
 
         def ready(name: str) -> None:
             self._host.name = name
             on_ready(self)
 
         async with asyncio.TaskGroup() as group:
-            # Also before there is a leader: it may have been removed, or its certificate have expired.
-            _ = group.create_task(self._end_when_removed(node), name="removal")
+            # These run even without a leader, because the node may have been removed or its
+            # certificate may have expired.
+            _ = group.create_task(self._exit_when_removed(node), name="removal")
             _ = group.create_task(self._networking.run(node), name="network")
             _ = group.create_task(base.trust.renewal().run(), name="certificate")
             await node.run(
-                lambda: self._joining.tell_cluster(node.proposer, self._networking.founding),
-                lambda: self._beside(node, outside),
+                lambda: self._joining.initialize_cluster(node.proposer, self._networking.founding),
+                lambda: self._extra_loops(node, outside),
                 ready,
             )
 
     async def _load_drivers(self, record: NodeRecord) -> dict[str, Driver]:
-        """On a thread: their libraries take a tenth of a second, while the log looks for a leader."""
+        """Load the drivers on a thread, so that their 0.1 s of imports overlaps leader discovery."""
         base, cluster_id = self.base, ClusterId(record.cluster_id or "")
         return await asyncio.to_thread(
             make_drivers, base.config, cluster_id, base.node_id, base.clock, self._task_files_max,
@@ -195,8 +215,8 @@ class Agent:
             self._measuring.measures.engine_answered, self._networking.identities,
         )  # fmt: skip
 
-    def _beside(self, node: Node, outside: RealOutside) -> Loops:
-        """What a node's agent does that the node itself does without."""
+    def _extra_loops(self, node: Node, outside: RealOutside) -> Loops:
+        """Return the background loops that the agent runs in addition to the node's own."""
         base = self.base
         own = self._host.facts({})
         return {
@@ -205,10 +225,13 @@ class Agent:
             "images": self._images.upkeep.run(),
             "states": keep_state(self._states, base, node, outside.log, self._remote),
             "removals": base.trust.watch_trust(base.feed, outside.log.recheck_peers),
-            "twins": end_of_twins(node.registration, base.feed, own, base.data_dir),
+            "twins": exit_on_duplicate_identity(node.registration, base.feed, own, base.data_dir),
         }
 
-    async def _end_when_removed(self, node: Node) -> None:
-        """Raises Ended: tasks and data stay, for whoever is the host's next node."""
+    async def _exit_when_removed(self, node: Node) -> None:
+        """Wait until this node is removed from the cluster, then raise Ended.
+
+        Tasks and data are left in place for the next node that runs on this host.
+        """
         await until_removed(node, self._networking)
         raise removed(self.name, self.base.records.now.cluster_name, str(self.base.data_dir))

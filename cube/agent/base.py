@@ -1,4 +1,4 @@
-"""What an agent has from its start on, whether its node has joined a cluster yet or not."""
+"""The components that an agent has from startup, before its node joins a cluster."""
 
 from __future__ import annotations
 
@@ -27,12 +27,18 @@ from cube.trust.stored_values import StoredValues
 
 
 class Base:
-    """`me`: this node and where others reach it. `cluster`: what the API sees of it. `facts_changed` is set
-    by whoever knows that the cluster has to be told something new of this node."""
+    """The shared components of an agent that do not depend on cluster membership.
+
+    `me` holds this node's identity and addresses, and `cluster` is the API's view of the node.
+    Components set `facts_changed` when the node has new facts to report to the cluster.
+    """
 
     def __init__(self, config: Config) -> None:
-        """The data directory is ours. Raises Unavailable when it is not, BadPacket when its record is
-        damaged, BadConfig for a secret file that cannot be used."""
+        """Lock the data directory and load the node's record.
+
+        Raise Unavailable if the directory cannot be locked, BadPacket if the record is damaged, and
+        BadConfig if a secret file is unusable.
+        """
         bind = config.bind
         self.config = config
         self.advertise = bind.advertise or bind.address

@@ -1,4 +1,4 @@
-"""ports.cluster.Cluster: what the API sees of its node."""
+"""The API's view of its node, which implements ports.cluster.Cluster."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from cube.cluster.proposer import Proposer
 from cube.cluster.readiness import Readiness
 from cube.cluster.silent_voters import without_quorum
 from cube.cluster.state_feed import StateFeed
-from cube.images.core.blob_placement import room_warning
+from cube.images.core.blob_placement import disk_full_warning
 from cube.manager.dry_run import Foreseeable, dry_run
 from cube.manager.leader_loop import LeaderLoop
 from cube.manager.suggestions import why
@@ -35,7 +35,7 @@ from cube.network.core.egress import without_egress
 from cube.ports.cluster import AppliedEvents, LocalTasks, MemberView, Proposed, failing
 from cube.ports.log import Log, LogStatus, Progress, RaftRole
 from cube.ports.node_gc import NodeGc
-from cube.scheduler.liveness import brake_of
+from cube.scheduler.liveness import brake_warning
 from cube.scheduler.why.explain import explain
 from cube.scheduler.why.nodes import explain_silent, restarts, silent_drivers
 from cube.sites.core.certificate_status import explain_certificates
@@ -43,14 +43,17 @@ from cube.sites.core.proxy_job import explain_sites
 from cube.statemachine.divergence import replica_warnings
 from cube.statemachine.handlers.rotation import behind
 
-# A new leader's first message comes at once.
-SUCCESSOR_S = 2.0
-SUCCESSOR_LOOK_S = 0.02
+# A short wait is enough, because a new leader sends its first message immediately.
+SUCCESSOR_TIMEOUT_S = 2.0
+SUCCESSOR_POLL_INTERVAL_S = 0.02
 
 
-def strangers(lineage: str, members: Sequence[MemberView]) -> list[str]:
-    """A sentence for each node that runs with data of before the cluster was recovered or restored,
-    or of afterwards where this node is of before: nobody but a person knows which is to go on."""
+def lineage_warnings(lineage: str, members: Sequence[MemberView]) -> list[str]:
+    """Return a warning for each live node whose log history differs from this node's.
+
+    Histories diverge when a cluster is recovered or restored while some nodes keep their old data.
+    Only the operator can decide which history to keep.
+    """
     return [
         f"node {member.name} at {member.http_address} has a different history of "
         "this cluster, which was recovered or restored; stop the nodes of one history, and start "
@@ -63,26 +66,31 @@ def strangers(lineage: str, members: Sequence[MemberView]) -> list[str]:
 def explain_leader(
     state: ClusterState, members: Sequence[MemberView], leader: str | None, job_name: str
 ) -> list[Explanation]:
-    """Why nothing becomes of the job, if that is so: whoever leads cannot. `leader`: see LogStatus."""
+    """Return an explanation if the job is stuck because the leader is failing.
+
+    For `leader`, see LogStatus.
+    """
     job = state.job_named(job_name)
     leading = {node.id for node in state.nodes.values() if node.facts.member == leader}
-    told = failing(member for member in members if member.node_id in leading)
-    if job is None or not told:
+    failures = failing(member for member in members if member.node_id in leading)
+    if job is None or not failures:
         return []
-    summary = f"the leader cannot place or replace tasks; {told[0]}"
+    summary = f"the leader cannot place or replace tasks; {failures[0]}"
     hint = "see the agent's log there; if a library does not load, install Cube again and restart the agent"
     return [
         Explanation(
             job.name, min(job.spec.groups), (), ExplanationKind.FAILING, summary,
-            reasons=(Reason("leader", told[0]),),
+            reasons=(Reason("leader", failures[0]),),
             suggestions=(hint,),
         )
     ]  # fmt: skip
 
 
 def ahead_of_leader(status: LogStatus, members: Sequence[MemberView]) -> list[str]:
-    """A sentence for each node that has applied what the leader, which is this node, does not have. What is
-    applied was committed, so the leader's disk has come back with older data."""
+    """Return a warning for each node that has applied entries that this leader lacks.
+
+    Applied entries were committed, so the leader's disk must have reverted to older data.
+    """
     return [
         f"{member.name} has entries of the log that the leader has lost; to restore them, end all other "
         f"agents and run cube cluster recover on {member.name}"
@@ -99,7 +107,7 @@ def _versions_of(nodes: Mapping[NodeId, Node]) -> str:
 
 
 class JoinedNode(Protocol):
-    """A node that is part of a cluster: cube.agent.node.Node."""
+    """The interface of a node that has joined a cluster, implemented by cube.agent.node.Node."""
 
     @property
     def log(self) -> Log: ...
@@ -120,28 +128,31 @@ class JoinedNode(Protocol):
 
 
 class ClusterView:
-    """Thin: each method asks the one service that knows. The API answers from it before the node has joined
-    a cluster, too. The one place that knows "not yet": until enter(), `node` says why there is none."""
+    """A thin facade that forwards each API query to the responsible service.
+
+    The API also uses the facade before the node has joined a cluster. Until enter() is called,
+    `node` raises an error that explains why the node is not ready.
+    """
 
     def __init__(self, node_id: NodeId, feed: StateFeed, readiness: Readiness) -> None:
         self._node_id = node_id
         self._feed = feed
         self._readiness = readiness
         self._node: JoinedNode | None = None
-        self._brake = Derived(brake_of)
-        self._full = Derived(room_warning)
+        self._brake = Derived(brake_warning)
+        self._full = Derived(disk_full_warning)
         self._replicas = Derived(replica_warnings)
         self._lost_volumes = Derived(lost_volume_warnings)
         self._versions = Derived(_versions_of)
-        self._thinking = asyncio.Lock()  # a dry run takes all of a processor
+        self._planning_lock = asyncio.Lock()  # a dry run uses a whole CPU core
 
     def enter(self, node: JoinedNode) -> None:
-        """This node has joined."""
+        """Attach the node once it has joined the cluster."""
         self._node = node
 
     @property
     def node(self) -> JoinedNode:
-        """Raises Unavailable before enter()."""
+        """Return the joined node. Raise Unavailable if enter() has not been called yet."""
         if self._node is None:
             raise Unavailable(self._readiness.why or "this node is starting")
         return self._node
@@ -159,7 +170,7 @@ class ClusterView:
         timeout_ms: int | None = None,
         notes: tuple[AuditNote, ...] = (),
     ) -> Proposed:
-        """`timeout_ms` None: write_timeout."""
+        """Propose a command to the log. `timeout_ms` defaults to the configured write timeout."""
         if self._readiness.why is not None:
             raise Unavailable(self._readiness.why)
         with self._naming_silent_voters():
@@ -177,7 +188,7 @@ class ClusterView:
 
     @contextlib.contextmanager
     def _naming_silent_voters(self) -> Iterator[None]:
-        """What cannot be had without a quorum says who is missing."""
+        """Rewrite an Unavailable error caused by a lost quorum so that it names the missing voters."""
         try:
             yield
         except Unavailable as error:
@@ -196,11 +207,11 @@ class ClusterView:
         log = self.node.log
         before = log.status()
         await self.node.voter_loop.transfer(to)
-        # The leader that was knows its successor before this node does, perhaps.
+        # The old leader may learn of its successor before this node does.
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(SUCCESSOR_S):
+            async with asyncio.timeout(SUCCESSOR_TIMEOUT_S):
                 while (now := log.status()).leader is None or now.term == before.term:  # noqa: ASYNC110
-                    await asyncio.sleep(SUCCESSOR_LOOK_S)
+                    await asyncio.sleep(SUCCESSOR_POLL_INTERVAL_S)
 
     async def progress(self) -> tuple[Progress, ...]:
         return await self.node.voter_loop.progress()
@@ -214,7 +225,7 @@ class ClusterView:
         found = [f"this node cannot write its log: {status.fault}"] if status.fault else []
         if node.voter_loop.why:
             found.append(node.voter_loop.why)
-        elif len(status.voters) == 1:  # only the leader knows more; this everybody can see
+        elif len(status.voters) == 1:  # visible on every node; only the leader has more detail
             found.append(ONE_VOTER)
         brake = self._brake.of(self._feed.state.nodes)
         if brake is not None:
@@ -245,7 +256,7 @@ class ClusterView:
         found += [mixed] if mixed else []
         found += failing(members)
         found += failed_backups(members)
-        found += strangers(status.lineage, members)
+        found += lineage_warnings(status.lineage, members)
         found += ahead_of_leader(status, members)
         return tuple(found)
 
@@ -274,7 +285,7 @@ class ClusterView:
     def _with_leader(
         self, state: ClusterState, job: str, found: list[Explanation]
     ) -> list[Explanation]:
-        """What is not as wanted stays so while the leader cannot lead."""
+        """Prepend the leader's failure, if any, because it keeps the job's problems from being fixed."""
         if not found:
             return found
         leader = self.node.log.status().leader
@@ -282,19 +293,20 @@ class ClusterView:
 
     async def why(self, state: ClusterState, job: str) -> list[Explanation]:
         now_ms = self.node.leader_clock.now_ms()
-        async with self._thinking:
+        async with self._planning_lock:
             found = self._with_leader(state, job, await asyncio.to_thread(why, state, now_ms, job))
         known = state.job_named(job)
         if known is not None:
             found += [*explain_silent(state, known), *explain_certificates(state, now_ms, known)]
-        # An application's view lacks the proxy's job, so the full state decides whether it has trouble.
+        # An application's view omits the proxy's job, so use the full state to decide whether the
+        # proxy has a problem.
         if explain_sites(self._feed.state, job):
             found += explain_sites(state, job)
         return found
 
     async def dry_run(self, state: ClusterState, body: Foreseeable) -> DryRun:
         now_ms = self.node.leader_clock.now_ms()
-        async with self._thinking:
+        async with self._planning_lock:
             return await asyncio.to_thread(dry_run, state, now_ms, body)
 
     def leader_http(self) -> str | None:

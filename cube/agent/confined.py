@@ -1,4 +1,4 @@
-"""An agent that its host's service manager lets run containers only."""
+"""Detect whether the host's service manager restricts the agent to running containers."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ HINT = "cube agent install"
 
 
 def why_no_processes(env: Mapping[str, str]) -> str:
-    """Empty: nothing is against them. What such a service starts may do as little as itself."""
+    """Return the reason why the agent cannot run process tasks, or "" if it can.
+
+    Child processes of a confined service inherit its restrictions.
+    """
     if not env.get(CONFINED):
         return ""
     return f"this service is confined to containers; run `{HINT}` again to lift that"

@@ -1,4 +1,4 @@
-"""All that a node has around it, as ports: `real` makes the real things, a simulation its own."""
+"""The ports that a node depends on. Production supplies real adapters, and simulations supply fakes."""
 
 from __future__ import annotations
 
@@ -30,42 +30,45 @@ from cube.worker.launch_networks import LaunchNetworks
 
 
 class Host(Protocol):
-    """The host that a node is on."""
+    """The host that a node runs on."""
 
-    changed: asyncio.Event  # set by whoever knows that facts() may say something else
+    changed: asyncio.Event  # set whenever the result of facts() may have changed
 
     def facts(self, drivers: Mapping[str, DriverInfo]) -> NodeFacts:
-        """What the cluster is told of this node, which has these drivers."""
+        """Return the facts to report to the cluster about this node and its drivers."""
         ...
 
     async def look(self) -> None:
-        """facts() is true now. Raises Unavailable when the configuration asks for what is not here."""
+        """Inspect the host so that facts() is up to date.
+
+        Raise Unavailable if the configuration requires something that the host lacks.
+        """
         ...
 
     def judge(self, driver: DriverInfo) -> DriverInfo:
-        """What the driver says of itself, unless the host knows better."""
+        """Return the driver's status, overridden by any problem that the host has detected."""
         ...
 
     def measure(self) -> MemberStats:
-        """How busy it is. Raises Unavailable."""
+        """Return the host's current load. Raise Unavailable if it cannot be measured."""
         ...
 
     def disk_room(self, path: str) -> DiskRoom | None:
-        """Of the file system of this path; None: there is no such path."""
+        """Return the free space of the file system that holds `path`, or None if the path is missing."""
         ...
 
 
 @dataclass(frozen=True, kw_only=True)
 class Outside:
-    """All that a node has around it."""
+    """The external dependencies of a node."""
 
     host: Host
-    clock: Clock  # the host's
-    time: ClusterClock  # the same, as most nodes' clocks show it
+    clock: Clock  # the host's clock
+    time: ClusterClock  # the host's clock, corrected to agree with most other nodes
     disk: Disk
-    log: Log  # started
-    feed: StateFeed  # what the log's entries come to
-    leader_clock: LeaderClock  # of the log's entries, while this node leads
+    log: Log  # already started
+    feed: StateFeed  # the state produced by applying the log's entries
+    leader_clock: LeaderClock  # timestamps log entries while this node is the leader
     datagrams: Datagrams
     seal: Seal
     remote: RemoteNodes
@@ -74,9 +77,10 @@ class Outside:
     ports: HostPorts
     launches: LaunchNetworks
     values: StoredValues
-    backups: Backups | None = None  # None: none are wanted
-    leased_from_ms: int | None = None  # the last lease that an agent of this node wrote down
-    write_lease: Callable[[int], None]  # raises OSError
-    new_id: Callable[[], str]  # random text: commands, seeds of plans
+    backups: Backups | None = None  # None if backups are disabled
+    leased_from_ms: int | None = None  # start of the last lease that this node saved to disk
+    write_lease: Callable[[int], None]  # may raise OSError
+    new_id: Callable[[], str]  # returns a random string, for command ids and plan seeds
     dice: Dice
-    load_scheduler: Callable[[], Awaitable[None]]  # what it needs takes a tenth of a second to load
+    # imports the scheduler's libraries, which takes 0.1 s
+    load_scheduler: Callable[[], Awaitable[None]]

@@ -1,4 +1,4 @@
-"""Which drivers a node has."""
+"""Create a node's task drivers from its configuration."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from cube.network.adapters.linux.identity import TaskIdentities
 from cube.ports.clock import Clock
 from cube.ports.driver import Driver
 
-TASKS_DIRECTORY = "tasks"  # below the data directory: the process driver's
+TASKS_DIRECTORY = "tasks"  # the process driver's directory inside the data directory
 SWITCH = '[drivers.process] enabled = "on"'
 
 
@@ -33,15 +33,19 @@ def make_drivers(
     on_answer: Callable[[str, float], None] = lambda _operation, _seconds: None,
     identities: TaskIdentities | None = None,
 ) -> dict[str, Driver]:
-    """By name. `auto` for docker: there, and healthy whenever an engine answers. `auto` for process:
-    there with --insecure. Else it takes no tasks, and is there only for those that it has: an agent of an
-    earlier release, or of another configuration, may have left some. `files_max`: see ProcessSettings.
-    `registry`: where this node's engine pulls what the cluster has. `on_answer`: is told how long the
-    engine took."""
+    """Return the node's drivers, by name.
+
+    With `auto`, the Docker driver always exists and is healthy whenever an engine responds. With
+    `auto`, the process driver is enabled only under --insecure. Otherwise it accepts no new tasks,
+    and exists only to manage tasks left by an earlier release or configuration.
+
+    For `files_max`, see ProcessSettings. `registry` is where the engine pulls the cluster's images
+    from. `on_answer` receives the duration of each engine request.
+    """
     drivers: dict[str, Driver] = {}
     docker = config.drivers.docker
     if docker.enabled is not Switch.OFF:
-        # Here, since the SDK and what it needs take a fifth of the time in which an agent loads.
+        # Imported lazily, because the Docker SDK accounts for a fifth of the agent's import time.
         from cube.drivers.docker.driver import DockerDriver
 
         settings = DockerSettings(
@@ -84,11 +88,11 @@ def make_drivers(
 
 
 def permit(drivers: Mapping[str, Driver], config: Config) -> None:
-    """What jobs may ask for is as `config` has it, from the next task on."""
+    """Apply the permissions in `config` to the drivers. Only new tasks are affected."""
     process, docker = drivers.get("process"), drivers.get("docker")
     if isinstance(process, ProcessDriver):
-        said = config.drivers.process
-        process.permit(said.allow, said.users, said.user)
+        process_config = config.drivers.process
+        process.permit(process_config.allow, process_config.users, process_config.user)
     if docker is not None:
         from cube.drivers.docker.driver import DockerDriver
 
@@ -99,7 +103,7 @@ def permit(drivers: Mapping[str, Driver], config: Config) -> None:
 def own_registry(
     feed: StateFeed, address: Callable[[], str], sharing: SharedImages | None
 ) -> OwnRegistry:
-    """Where this node's engine finds what the cluster has."""
+    """Return the registry from which this node's engine pulls the cluster's images."""
     return OwnRegistry(
         address,
         lambda image, digest: feed.state.repository_of(image, digest),
@@ -108,13 +112,16 @@ def own_registry(
 
 
 def runs_processes(config: Config) -> bool:
-    """`auto` is on where nobody is asked who he is anyway."""
+    """Return True if the process driver is enabled.
+
+    `auto` enables the driver only in insecure mode, where clients are not authenticated anyway.
+    """
     enabled = config.drivers.process.enabled
     return enabled is Switch.ON or (enabled is Switch.AUTO and config.insecure)
 
 
-def told_of_processes(config: Config, *, is_root: bool) -> str:
-    """What who starts an agent has to know of plain processes; empty: nothing."""
+def process_driver_notice(config: Config, *, is_root: bool) -> str:
+    """Return the startup notice about the process driver, or "" if no notice is needed."""
     if config.insecure or config.drivers.process.enabled is Switch.OFF:
         return ""
     risk = "whoever may deploy can read its keys, which makes him operator"
@@ -122,7 +129,7 @@ def told_of_processes(config: Config, *, is_root: bool) -> str:
         if confined := why_no_processes(os.environ):
             return f"off: {confined}"
         return "" if is_root else f"on, as this agent's own account: {risk}"
-    as_whom = (
+    account_note = (
         "each with an account of its own" if is_root else f"as this agent's own account: {risk}"
     )
-    return f"off; {SWITCH} runs them, {as_whom}"
+    return f"off; {SWITCH} runs them, {account_note}"

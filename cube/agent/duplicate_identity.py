@@ -1,4 +1,4 @@
-"""A copied data directory: two agents with one identity, of which one has to end."""
+"""Stop one of two agents that share an identity because a data directory was copied."""
 
 from __future__ import annotations
 
@@ -10,11 +10,14 @@ from cube.model.cluster import NodeFacts
 from cube.trust.joining.registration import Registration
 
 
-async def end_of_twins(
+async def exit_on_duplicate_identity(
     registration: Registration, feed: StateFeed, own: NodeFacts, data_dir: Path
 ) -> None:
-    """An agent's address does not change while it runs: where the state has another after its registration,
-    another agent has registered as this node since. The later one stays. Raises Ended."""
+    """Raise Ended when another agent registers with this node's id.
+
+    An agent's address never changes while it runs, so a different address in the state means that
+    another agent has registered since. The agent that registered last keeps running.
+    """
     await registration.name()
     index, was_here = -1, False
     while True:

@@ -1,4 +1,4 @@
-"""How a node gets its first certificate: it makes a cluster's CA, or shows another node a join token."""
+"""Obtain a node's first certificate, by creating the cluster's CA or by presenting a join token."""
 
 from __future__ import annotations
 
@@ -27,23 +27,25 @@ from cube.trust.joining.bootstrap import make_trust
 from cube.trust.joining.certificates import Enrolment
 
 RETRY_S = 1.0
-JOIN_TOKEN_BYTES_MAX = 1_024  # of its file: the token has 104 characters
-NONCE_BYTES = 16  # of a question whose answer must be new
+JOIN_TOKEN_BYTES_MAX = 1_024  # limit for the token file; a token has 104 characters
+NONCE_BYTES = 16  # a nonce prevents an old response from being replayed
 
 
 class FirstCertificate:
-    """Hosts with the same secret file (bootstrap_expect) trust each other without a token."""
+    """The procedure by which a node obtains its first certificate.
+
+    Hosts that share a secret file (`bootstrap_expect`) trust each other without a join token.
+    """
 
     def __init__(self, base: Base) -> None:
-        """Raises BadConfig for a secret file that cannot be used."""
+        """Read the shared secret file, if any. Raise BadConfig if it is unusable."""
         self._base = base
         self._config = base.config
-        self._shared = _read_shared(base.config.cluster.secret_file)
+        self._shared_secret = _read_shared_secret(base.config.cluster.secret_file)
 
     def make_trust(self, cluster_id: ClusterId) -> JoinToken:
-        """This node is the first of the cluster: all that it needs is in its data directory. The
-        token lets others in."""
-        made = make_trust(
+        """Create a new cluster's CA and keys in the data directory, and return the join token."""
+        new_trust = make_trust(
             cluster_id,
             self._base.node_id,
             self._base.trust.names,
@@ -54,15 +56,20 @@ class FirstCertificate:
             entropy.secret,
             self._base.time.now_ms(),
             has_tokens=not self._config.insecure,
-            join_secret=None if self._shared is None else shared_join_secret(self._shared),
+            join_secret=None
+            if self._shared_secret is None
+            else shared_join_secret(self._shared_secret),
         )
-        return made.join_token
+        return new_trust.join_token
 
     async def enrol(self, addresses: Sequence[str], fingerprint: str) -> None:
-        """This node has a certificate of the cluster at these addresses. `fingerprint` of its CA,
-        where the shared secret said so. Raises Unavailable when it never will."""
+        """Obtain a certificate from the cluster at `addresses`.
+
+        `fingerprint` identifies the cluster's CA, if it was learned through the shared secret.
+        Raise Unavailable if the cluster permanently rejects this node.
+        """
         if self._base.trust.has_certificate and not self._can_enrol:
-            return  # of an earlier attempt
+            return  # an earlier attempt already obtained a certificate
         token = await self._join_token(addresses, fingerprint)
         enrolment = Enrolment(
             self._base.disk,
@@ -81,11 +88,11 @@ class FirstCertificate:
     def _can_enrol(self) -> bool:
         auth = self._config.auth
         return self._config.insecure or bool(
-            auth.join_token or auth.join_token_file or self._shared
+            auth.join_token or auth.join_token_file or self._shared_secret
         )
 
     def move(self) -> None:
-        """The node has another address than its certificate says: it gets a new one, if it can."""
+        """Delete the certificate after an address change, if the node is able to obtain a new one."""
         if self._can_enrol:
             self._base.disk.delete(CERTIFICATE)
 
@@ -96,7 +103,7 @@ class FirstCertificate:
         text = auth.join_token or _read_join_token(auth.join_token_file)
         if text and not fingerprint:
             return parse_join_token(text)
-        if self._shared is None:
+        if self._shared_secret is None:
             raise BadConfig(
                 [
                     ConfigError(
@@ -108,10 +115,10 @@ class FirstCertificate:
                 ]
             )
         if not fingerprint:
-            fingerprint = await self._ask_fingerprint(addresses)
-        return JoinToken(fingerprint, shared_join_secret(self._shared))
+            fingerprint = await self._fetch_fingerprint(addresses)
+        return JoinToken(fingerprint, shared_join_secret(self._shared_secret))
 
-    async def _ask_fingerprint(self, addresses: Sequence[str]) -> str:
+    async def _fetch_fingerprint(self, addresses: Sequence[str]) -> str:
         while True:
             for address in addresses:
                 try:
@@ -121,24 +128,30 @@ class FirstCertificate:
             await asyncio.sleep(RETRY_S)
 
     async def look(self, address: str) -> BootstrapView:
-        """What a node with the same shared secret says of itself. One that has a cluster says which
-        CA, too. Raises Unavailable."""
-        assert self._shared is not None, "bootstrap_expect goes with a secret file"
+        """Fetch the bootstrap status of a peer that has the same shared secret.
+
+        If the peer has a cluster, the status includes the CA's fingerprint. Raise Unavailable on
+        failure.
+        """
+        assert self._shared_secret is not None, "bootstrap_expect goes with a secret file"
         nonce = entropy.secret(NONCE_BYTES).hex()
-        view = await HttpJoin().bootstrap(address, self._shared, nonce)
+        view = await HttpJoin().bootstrap(address, self._shared_secret, nonce)
         if view.cluster_id is not None and not view.ca_fingerprint:
             raise Unavailable(f"{address} is still creating its cluster")
         return view
 
     @property
     def seal_shared(self) -> Callable[[str, bytes], bytes] | None:
-        if self._shared is None:
+        if self._shared_secret is None:
             return None
-        return partial(seal_envelope, shared_envelope_key(self._shared))
+        return partial(seal_envelope, shared_envelope_key(self._shared_secret))
 
 
 def _read_join_token(path: str) -> str:
-    """Empty without a path. Raises BadConfig."""
+    """Read the join token from `path`, or return "" if no path is given.
+
+    Raise BadConfig if the file is unreadable or the token is malformed.
+    """
     if not path:
         return ""
     try:
@@ -155,7 +168,7 @@ def _read_join_token(path: str) -> str:
     raise BadConfig([ConfigError("auth.join_token_file", problem)])
 
 
-def _read_shared(path: str) -> bytes | None:
+def _read_shared_secret(path: str) -> bytes | None:
     if not path:
         return None
     try:

@@ -1,4 +1,4 @@
-"""The host of a node, for cube.agent.node: what it has, and what the cluster is told of that."""
+"""Collect the host's resources and the facts that its node reports to the cluster."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from cube.worker.disk_pressure import DiskPressure
 
 
 class NodeHost:
-    """`name`: as the cluster calls this node."""
+    """The real host of a node. `name` is the name under which the cluster knows the node."""
 
     def __init__(
         self, base: Base, networking: NodeNetworking, images: NodeImages, states: StateRepair
@@ -68,15 +68,15 @@ class NodeHost:
         return machine.stats(self._base.data_dir)
 
     def disk_room(self, path: str) -> DiskRoom | None:
-        return machine.disk_room(path)
+        return machine.disk_space(path)
 
 
 def detect_capacity(base: Base) -> Resources:
-    """What is there, unless configured otherwise, less what is kept for the host."""
+    """Return the host's detected or configured resources, minus those reserved for the host."""
     found, node = machine.capacity(base.data_dir), base.config.node
-    whole = Resources(
+    total = Resources(
         node.cpu_milli or found.cpu_milli,
         node.memory_bytes or found.memory_bytes,
         node.disk_bytes or found.disk_bytes,
     )
-    return whole - node.reserved
+    return total - node.reserved

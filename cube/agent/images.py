@@ -1,4 +1,4 @@
-"""The cluster's own images on this node: its disk, and the way to the others', from the configuration."""
+"""Set up this node's storage for the cluster's images and its connections to other nodes' stores."""
 
 from __future__ import annotations
 
@@ -13,14 +13,17 @@ from cube.images.adapters.upstream_registry import UpstreamRegistries
 from cube.images.blob_keeper import BlobKeeper
 from cube.images.blob_members import BlobMembers
 from cube.images.blob_upkeep import BlobUpkeep
-from cube.images.core.blob_placement import RoomGauge, ranked
+from cube.images.core.blob_placement import DiskSpaceGauge, ranked
 from cube.images.shared_images import SharedImages
 
-DIRECTORY = "blobs"  # in the data directory
+DIRECTORY = "blobs"  # relative to the data directory
 
 
 class NodeImages:
-    """`blobs` is ports.blobs.ClusterBlobs, and what other nodes ask of it."""
+    """The image storage of one node.
+
+    `blobs` implements ports.blobs.ClusterBlobs and also serves requests from other nodes.
+    """
 
     def __init__(self, base: Base) -> None:
         config, trust = base.config, base.trust
@@ -35,8 +38,8 @@ class NodeImages:
         self.upkeep = BlobUpkeep(
             self.blobs,
             members,
-            RoomGauge(config.images.disk_percent),
-            lambda: machine.disk_room(str(directory)),
+            DiskSpaceGauge(config.images.disk_percent),
+            lambda: machine.disk_space(str(directory)),
             base.feed.caught_up.is_set,
             base.clock.monotonic_ms,
             on_full=base.facts_changed.set,

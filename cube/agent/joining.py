@@ -1,4 +1,4 @@
-"""Where a node's record comes from when its agent starts: its own cluster, a new one, or one to join."""
+"""Resume, create or join a cluster when the agent starts."""
 
 from __future__ import annotations
 
@@ -37,7 +37,10 @@ _log = logging.getLogger(__name__)
 
 
 class Joining:
-    """`join_token` is of the cluster that this very process has made."""
+    """The startup procedure that makes a node a member of a cluster.
+
+    `join_token` is set only if this process created the cluster.
+    """
 
     def __init__(self, base: Base, remote: RemoteNodes) -> None:
         self._base = base
@@ -53,7 +56,7 @@ class Joining:
         self.join_token: JoinToken | None = None
 
     def bootstrap_view(self) -> BootstrapView:
-        """What this node says of itself to those that wait for it."""
+        """Return the status that this node shows to peers that are waiting to bootstrap."""
         view = self._joiner.bootstrap_view(self._config.cluster.bootstrap_expect)
         if view.cluster_id is None:
             return view
@@ -64,7 +67,10 @@ class Joining:
         )
 
     async def find_cluster(self) -> NodeRecord:
-        """This node's record, once it belongs to a cluster. Raises Unavailable, BadPacket."""
+        """Resume, create or join a cluster, and return this node's record.
+
+        Raise Unavailable or BadPacket on failure.
+        """
         record = self._records.now
         if record.raft_address != self._base.me.raft_address:
             record = await self._move(record)
@@ -76,12 +82,12 @@ class Joining:
         addresses: tuple[str, ...] = cluster.join
         fingerprint = ""
         if cluster.bootstrap_expect:
-            through = await self._joiner.bootstrap(cluster.bootstrap_expect, cluster.join)
-            if through is None:
+            peer = await self._joiner.bootstrap(cluster.bootstrap_expect, cluster.join)
+            if peer is None:
                 addresses = ()
             else:
-                fingerprint = through.ca_fingerprint
-                addresses = (through.address, *(a for a in cluster.join if a != through.address))
+                fingerprint = peer.ca_fingerprint
+                addresses = (peer.address, *(a for a in cluster.join if a != peer.address))
         if not addresses:
             cluster_id = ClusterId(entropy.new_id())
             self.join_token = self._certificate.make_trust(cluster_id)
@@ -101,14 +107,17 @@ class Joining:
         check_cluster(cluster_id, record.cluster_id or "")
         return record
 
-    async def tell_cluster(
+    async def initialize_cluster(
         self, proposer: Proposer, network: Callable[[], NetworkSettings]
     ) -> None:
-        """If this node has made the cluster, the log has what only it can say. `network`: between tasks."""
+        """Write the initial settings and trust data to the log if this node created the cluster.
+
+        `network` returns the settings of the network between tasks.
+        """
         record, state = self._records.now, self._base.state
 
-        async def tell(body: Body, name: str) -> None:
-            """Sooner or later: propose() has waited for a leader already."""
+        async def try_propose(body: Body, name: str) -> None:
+            """Try to propose `body` once. Callers may retry at once, since propose() waits for a leader."""
             command_id = CommandId(f"{name}-{record.cluster_id}")
             with contextlib.suppress(Unavailable, OutcomeUnknown):
                 await proposer.propose(body, actor="node", command_id=command_id)
@@ -118,20 +127,23 @@ class Joining:
         if not state().cluster_id:
             init = first_command(self._config, record, network())
             while not state().cluster_id:
-                await tell(init, "init")
+                await try_propose(init, "init")
         if (trust := pending_trust(self._base.disk)) is not None:
             while not state().trust.ca_certificate_pem:
-                await tell(trust, "trust")
+                await try_propose(trust, "trust")
             forget_pending_trust(self._base.disk)
 
     async def _move(self, record: NodeRecord) -> NodeRecord:
-        """The node has another address than at its last start. It stays who it is: the others are told. One
-        that no cluster knows yet begins anew: its address may have been given to another meanwhile. Raises
-        Ended."""
+        """Update the node's record after its address has changed since the last start.
+
+        A node that the cluster knows keeps its identity, and the other nodes are notified. A node
+        that the cluster does not know yet joins again, because its old address may have been
+        reassigned. Raise Ended if the node cannot continue.
+        """
         if record.cluster_id is not None:
             state = self._saved_state()
             if record.created or _knows(state, record.node_id):
-                await self._refuse_copy(record, state)
+                await self._reject_copied_data_dir(record, state)
                 _log.info("moved from=%s to=%s", record.raft_address, self._base.me.raft_address)
                 return self._records.put(record.at(self._base.me.raft_address))
             if not self._config.cluster.join:
@@ -147,14 +159,16 @@ class Joining:
         )  # fmt: skip
 
     def _saved_state(self) -> ClusterState:
-        """As far as this node's own log has it. None votes that is not there."""
+        """Return the state replayed from the local log, or an empty state if the node has no log."""
         if not (self._base.data_dir / RAFT / MEMBER).is_file():
             return ClusterState()
         return replayed(read_contents(self._base.data_dir / RAFT))
 
-    async def _refuse_copy(self, record: NodeRecord, state: ClusterState) -> None:
-        """Of a copied data directory there would be two nodes that vote as one. The one of before is asked
-        for at its address. Raises Ended."""
+    async def _reject_copied_data_dir(self, record: NodeRecord, state: ClusterState) -> None:
+        """Raise Ended if an agent with this node's id still responds at the old address.
+
+        A copied data directory would otherwise produce two nodes that vote under one identity.
+        """
         node = state.nodes.get(record.node_id)
         host, _ = split_address(record.raft_address)
         before = join_address(host, self._config.bind.http)
@@ -163,14 +177,14 @@ class Joining:
             raise copied(before, str(self._base.data_dir))
 
     def _check_mode(self, record: NodeRecord) -> None:
-        """Raises Unavailable: the other nodes would not understand this one."""
-        if record.insecure is None:  # the first start after a restore decides
+        """Raise Unavailable if --insecure does not match the mode of the rest of the cluster."""
+        if record.insecure is None:  # the first start after a restore sets the mode
             self._records.update(insecure=self._config.insecure)
         elif record.insecure != self._config.insecure:
-            word = "with" if record.insecure else "without"
+            preposition = "with" if record.insecure else "without"
             raise Unavailable(
-                f"this data directory belongs to a cluster that was made {word} --insecure; start "
-                f"the agent {word} it, or with an empty data directory"
+                f"this data directory belongs to a cluster that was made {preposition} --insecure; start "
+                f"the agent {preposition} it, or with an empty data directory"
             )
 
 
@@ -179,15 +193,15 @@ def _knows(state: ClusterState, node_id: NodeId) -> bool:
 
 
 def first_command(config: Config, record: NodeRecord, network: NetworkSettings) -> InitCluster:
-    """Of a cluster that a node with this configuration makes."""
-    chosen, kept = config.scheduler, config.gc
+    """Return the InitCluster command for a new cluster with this configuration."""
+    scheduler_config, gc_config = config.scheduler, config.gc
     settings = ClusterSettings(
-        chosen.policy,
-        chosen.preemption,
-        chosen.rebalance,
-        kept.finished_per_slot,
-        kept.finished_for_ms,
-        kept.finished_beyond_ms,
+        scheduler_config.policy,
+        scheduler_config.preemption,
+        scheduler_config.rebalance,
+        gc_config.finished_per_slot,
+        gc_config.finished_for_ms,
+        gc_config.finished_beyond_ms,
         network,
     )
     return InitCluster(ClusterId(record.cluster_id or ""), record.cluster_name, settings, LEVEL)

@@ -1,4 +1,4 @@
-"""The keys of one node, wired: they follow the cluster's, and where this node leads, it renews them."""
+"""Keep a node's keys in sync with the cluster's, and rotate them while the node is the leader."""
 
 from __future__ import annotations
 
@@ -19,17 +19,21 @@ from cube.trust.adapters.envelope import open_envelope
 from cube.trust.ca_rotation import CaRotations
 from cube.trust.joining.keyring import follow_keys, rotate_keys
 
-CONNECTIONS_MAX = 16  # to nodes that are handed the new cluster key
+CONNECTIONS_MAX = 16  # limit for sending a new cluster key to other nodes
 
 
-class KeyKeeping:
-    """`take`: another node hands over the next cluster key."""
+class KeyManager:
+    """The key synchronisation and rotation loops of one node.
+
+    `take` is called when another node delivers the next cluster key.
+    """
 
     def __init__(self, base: Base) -> None:
         self._base = base
         trust = base.trust
-        # Not the usual connections: these make sure that the node which is registered there answers.
-        self._couriers = HttpPeers(trust.tls.client, lambda: trust.connector(CONNECTIONS_MAX))
+        # Unlike ordinary connections, these verify that the responding node is the one registered
+        # at that address.
+        self._key_peers = HttpPeers(trust.tls.client, lambda: trust.connector(CONNECTIONS_MAX))
         self._rotations = CaRotations(
             base.node_id, base.state, base.keyring, trust, base.values, trust.tokens, open_envelope,
             base.clock, base.facts_changed.set,
@@ -37,27 +41,29 @@ class KeyKeeping:
         self.take = self._rotations.take
 
     async def run(self, node: Node, use_gossip_keys: Callable[[Sequence[bytes]], None]) -> None:
-        """For ever."""
+        """Run the key synchronisation and rotation loops until cancelled."""
         feed, keyring = self._base.feed, self._base.keyring
-        await feed.caught_up.wait()  # while the log is read again, the state has keys of the past
+        await feed.caught_up.wait()  # the state holds outdated keys while the log is being replayed
         propose = functools.partial(node.proposer.propose, actor="leader")
 
-        def leads() -> bool:
+        def is_leader() -> bool:
             return node.log.status().role is RaftRole.LEADER
 
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(follow_keys(feed, keyring, open_envelope, use_gossip_keys))
-                group.create_task(rotate_keys(feed, leads, node.members, propose))
+                group.create_task(rotate_keys(feed, is_leader, node.members, propose))
                 group.create_task(self._rotations.follow(feed))
                 group.create_task(
-                    self._rotations.lead(lambda: self._leader(node), self._hand, propose)
+                    self._rotations.lead(
+                        lambda: self._leader(node), self._send_cluster_key, propose
+                    )
                 )
         finally:
-            await self._couriers.close()
+            await self._key_peers.close()
 
-    async def _hand(self, node: ClusterNode, key: bytes) -> None:
-        await self._couriers.hand_cluster_key(node.facts.http_address, key)
+    async def _send_cluster_key(self, node: ClusterNode, key: bytes) -> None:
+        await self._key_peers.hand_cluster_key(node.facts.http_address, key)
 
     def _leader(self, node: Node) -> NodeId | None:
         status = node.log.status()
@@ -68,20 +74,20 @@ class KeyKeeping:
 
 
 def watch_certificates(measures: Measures, base: Base) -> None:
-    """Whoever looks at the figures sees when they expire."""
+    """Export the expiry times of the node and CA certificates as metrics."""
     measures.watch_certificates(
-        _or_none(lambda: base.trust.certificate().not_after_ms),
-        _or_none(lambda: expires_at_ms(base.state().trust.ca_certificate_pem)),
+        _expiry_gauge(lambda: base.trust.certificate().not_after_ms),
+        _expiry_gauge(lambda: expires_at_ms(base.state().trust.ca_certificate_pem)),
     )
 
 
-def _or_none(until_ms: Callable[[], int]) -> Callable[[], float]:
-    """Looked at whenever somebody asks; 0 while there is none."""
+def _expiry_gauge(until_ms: Callable[[], int]) -> Callable[[], float]:
+    """Return a gauge callback for an expiry time in seconds, or 0 while there is no certificate."""
 
-    def look() -> float:
+    def expiry_s() -> float:
         try:
             return until_ms() / 1000
         except (Unavailable, BadPacket):
             return 0
 
-    return look
+    return expiry_s

@@ -1,4 +1,4 @@
-"""The API's sockets of one node."""
+"""Accept and limit the connections to a node's API."""
 
 from __future__ import annotations
 
@@ -24,22 +24,24 @@ from cube.model.errors import Unavailable
 from cube.model.parsing.addresses import is_loopback, is_unspecified, join_address, split_address
 
 LOOPBACK = "127.0.0.1"
-# From our goodbye to the client's, in TLS: before it the rest of an answer may still be on its way.
-FAREWELL_S = 30.0
-GOODBYE_S = 2.0  # for requests under way at shutdown
+# Time to wait for the client's TLS close_notify after sending our own. The end of a response may
+# still be in transit until then.
+TLS_SHUTDOWN_TIMEOUT_S = 30.0
+SHUTDOWN_TIMEOUT_S = 2.0  # grace period for requests in progress at shutdown
 BACKLOG = 128
-# asyncio gives each TLS connection a buffer of 256 KiB before it has said anything, and has no other
-# setting for it. With this one a connection costs 90 KiB instead of 280, and reads no slower.
+# asyncio allocates a 256 KiB buffer for each TLS connection up front and has no public setting for
+# it. This size cuts the cost of a connection from 280 KiB to 90 KiB without slowing reads.
 TLS_BUFFER_BYTES = 64 << 10
-# So many connections at once, of which half have gone: some 5 MiB that the C library would keep.
-WAVE = 64
-EBB_S = 2.0  # then the others have gone, too
+# Release memory once half of a burst of this many connections has closed. The C library would
+# otherwise keep about 5 MiB.
+BURST_CONNECTIONS = 64
+MEMORY_RELEASE_DELAY_S = 2.0  # gives the remaining connections of a burst time to close
 
 _log = logging.getLogger(__name__)
 
 
 class ApiServer:
-    """Listens from open() to close()."""
+    """The API's HTTP server, which listens from open() until close()."""
 
     def __init__(
         self,
@@ -49,9 +51,13 @@ class ApiServer:
         *,
         takes_any_port: bool = False,
     ) -> None:
-        """`tls` None: plain HTTP. `takes_any_port`: another one, where that of `bind` is taken."""
+        """Configure the server, which uses plain HTTP if `tls` is None.
+
+        With `takes_any_port`, the server falls back to a free port if the configured port is in
+        use.
+        """
         self._runner = web.AppRunner(
-            app, access_log=None, handle_signals=False, shutdown_timeout=GOODBYE_S
+            app, access_log=None, handle_signals=False, shutdown_timeout=SHUTDOWN_TIMEOUT_S
         )
         self._bind = bind
         self._tls = tls
@@ -60,12 +66,12 @@ class ApiServer:
         self._limits = ConnectionLimits(bounds_of(descriptors.limit()))
         self._numbers = itertools.count()
         self._guards: dict[int, ConnectionGuard] = {}
-        self._shaking: set[asyncio.Task[None]] = set()
-        self._refused = LogThrottle()
-        self._most = 0  # connections at once since memory was last given back
+        self._handshakes: set[asyncio.Task[None]] = set()
+        self._rejection_throttle = LogThrottle()
+        self._peak_connections = 0  # peak number of connections since memory was last released
 
     async def open(self) -> None:
-        """Raises Unavailable when the port is taken."""
+        """Start listening. Raise Unavailable if the port is in use."""
         sslproto.SSLProtocol.max_size = TLS_BUFFER_BYTES
         await self._runner.setup()
         address, port = self._bind.address, self._bind.http
@@ -80,13 +86,14 @@ class ApiServer:
                 "another agent may be running there: choose another --http port"
             ) from error
         if not is_loopback(address) and not is_unspecified(address):
-            # For who sits at this host. Several agents of one host may share the port: one gets it.
+            # Also listen on loopback for local clients. If several agents on a host use the same
+            # port, only one succeeds.
             with contextlib.suppress(OSError):
                 self._acceptors.append(self._listen(LOOPBACK, port))
 
     @property
     def port(self) -> int:
-        """Where it listens, once it is open."""
+        """Return the port that the server listens on. The server must be open."""
         return self._acceptors[0].port
 
     def _listen(self, address: str, port: int) -> Acceptor:
@@ -95,33 +102,33 @@ class ApiServer:
     def _on_connection(self, connection: socket.socket, address: str) -> None:
         number = next(self._numbers)
         is_tight = descriptors.is_reserved(connection.fileno())
-        leaves = self._limits.opened(number, split_address(address)[0], is_tight=is_tight)
-        if leaves is not None:
-            self._note_refused(address, "too_many")
-        if leaves == number:
+        evicted = self._limits.opened(number, split_address(address)[0], is_tight=is_tight)
+        if evicted is not None:
+            self._log_rejection(address, "too_many")
+        if evicted == number:
             self._limits.closed(number)
             connection.close()
             return
-        if leaves is not None:
-            self._limits.closed(leaves)
-            self._guards[leaves].end()
+        if evicted is not None:
+            self._limits.closed(evicted)
+            self._guards[evicted].end()
         assert self._runner.server is not None
         guard = ConnectionGuard(
             number,
             connection,
             self._limits,
             self._runner.server(),
-            on_late=functools.partial(self._note_refused, address, "too_slow"),
+            on_late=functools.partial(self._log_rejection, address, "too_slow"),
             on_gone=functools.partial(self._forget, number),
         )
         self._guards[number] = guard
-        self._most = max(self._most, len(self._guards))
-        task = asyncio.get_running_loop().create_task(self._welcome(guard, connection))
-        self._shaking.add(task)
-        task.add_done_callback(self._shaking.discard)
+        self._peak_connections = max(self._peak_connections, len(self._guards))
+        task = asyncio.get_running_loop().create_task(self._handshake(guard, connection))
+        self._handshakes.add(task)
+        task.add_done_callback(self._handshakes.discard)
 
-    async def _welcome(self, guard: ConnectionGuard, connection: socket.socket) -> None:
-        """The connection is the guard's, after a handshake if there is TLS; or it is closed."""
+    async def _handshake(self, guard: ConnectionGuard, connection: socket.socket) -> None:
+        """Complete the TLS handshake, if any, and hand the connection to `guard`. Close it on failure."""
         tls = self._tls
         try:
             await asyncio.get_running_loop().connect_accepted_socket(
@@ -129,23 +136,27 @@ class ApiServer:
                 connection,
                 ssl=tls,
                 ssl_handshake_timeout=None if tls is None else HEADER_S,
-                ssl_shutdown_timeout=None if tls is None else FAREWELL_S,
+                ssl_shutdown_timeout=None if tls is None else TLS_SHUTDOWN_TIMEOUT_S,
             )
-        except OSError as error:  # it hung up, or speaks no TLS, or does not trust this node
+        # the client disconnected, does not speak TLS, or does not trust this node
+        except OSError as error:
             _log.debug("handshake_failed error=%s", error)
             guard.stop()
 
     def _forget(self, number: int) -> None:
         self._limits.closed(number)
         self._guards.pop(number, None)
-        if self._most >= WAVE and len(self._guards) < self._most // 2:
-            self._most = len(self._guards)
+        if (
+            self._peak_connections >= BURST_CONNECTIONS
+            and len(self._guards) < self._peak_connections // 2
+        ):
+            self._peak_connections = len(self._guards)
             loop = asyncio.get_running_loop()
-            loop.call_later(EBB_S, loop.run_in_executor, None, give_back_memory)
+            loop.call_later(MEMORY_RELEASE_DELAY_S, loop.run_in_executor, None, give_back_memory)
 
-    def _note_refused(self, address: str, reason: str) -> None:
-        """Anybody can cause this as often as they like: see LogThrottle."""
-        count = self._refused.note(int(asyncio.get_running_loop().time() * 1000))
+    def _log_rejection(self, address: str, reason: str) -> None:
+        """Log a rejected connection, rate-limited because any client can trigger the message."""
+        count = self._rejection_throttle.note(int(asyncio.get_running_loop().time() * 1000))
         if count:
             _log.warning(
                 "connections_refused count=%d reason=%s from=%s open=%d",
@@ -155,10 +166,10 @@ class ApiServer:
     async def close(self) -> None:
         for acceptor in self._acceptors:
             acceptor.close()
-        shaking = tuple(self._shaking)
-        if shaking:
+        handshakes = tuple(self._handshakes)
+        if handshakes:
             for guard in tuple(self._guards.values()):
-                if guard.is_shaking:
+                if guard.is_handshaking:
                     guard.end()
-            await asyncio.wait(shaking)
+            await asyncio.wait(handshakes)
         await self._runner.cleanup()

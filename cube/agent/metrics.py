@@ -1,4 +1,4 @@
-"""What an agent keeps a record of while it works: figures, and who did what."""
+"""Collect an agent's metrics and audit records."""
 
 from __future__ import annotations
 
@@ -16,13 +16,16 @@ from cube.ports.log import LogStatus
 from cube.worker.exec_audit import ExecAudit
 
 
-class Measuring:
-    """`execs`: commands beside tasks; `writes`: those through the API that are no commands of the log."""
+class NodeTelemetry:
+    """The metrics and audit recorders of one node.
+
+    `execs` audits exec sessions. `writes` audits API writes that do not go through the log.
+    """
 
     def __init__(
         self, node_id: NodeId, clock: Clock, feed: StateFeed, new_id: Callable[[], str]
     ) -> None:
-        """`clock`: as the cluster's."""
+        """Create the recorders. `clock` must report cluster time."""
         self._clock = clock
         self._feed = feed
         self.measures = Measures()
@@ -40,7 +43,7 @@ class Measuring:
             self.measures.led(Election(status.leader, status.term), self._clock.now_ms())
 
     def reporting(self, proposer: Proposer) -> Callable[[ReportTasks], Awaitable[None]]:
-        """Proposes the reports of this node's tasks, and counts what the state makes of them."""
+        """Return a function that proposes task reports and counts the resulting state changes."""
 
         async def propose(reports: ReportTasks) -> None:
             before = self._feed.state.tasks

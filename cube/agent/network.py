@@ -1,4 +1,4 @@
-"""This node's part in the network between tasks, from its configuration and its host."""
+"""Set up this node's part of the network between tasks, based on its configuration and host."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from cube.model.parsing.addresses import is_loopback
 from cube.network.adapters.linux import ranges
 from cube.network.adapters.linux.links import INBOUND_PORT
 from cube.network.adapters.linux.names import Names
-from cube.network.adapters.linux.network import MADE, PROBE_ID, LinuxNetwork
+from cube.network.adapters.linux.network import PROBE_ID, RECORD_FILE, LinuxNetwork
 from cube.network.adapters.linux.probe import LinuxProbe
 from cube.network.adapters.name_server import AsyncNameServer
 from cube.network.core.host_interface import Network
@@ -30,15 +30,18 @@ from cube.network.resolver import Resolver
 from cube.worker.adapters.held_ports import HeldPorts
 from cube.worker.launch_networks import LaunchNetworks
 
-ENGINE_SOCKET = "unix:///var/run/docker.sock"  # where an engine listens that was told nothing
-INSPECTIONS_MAX = 5  # of up to 20 s each, before the node goes on without the network
+ENGINE_SOCKET = "unix:///var/run/docker.sock"  # the Docker Engine's default socket
+INSPECTIONS_MAX = 5  # attempts of up to 20 s each, before the node continues without the network
 INSPECTION_PAUSE_S = 1.0
 
 _log = logging.getLogger(__name__)
 
 
 class NodeNetworking:
-    """`mesh` is what the cluster is told; look() finds it out."""
+    """The networking components of one node.
+
+    `mesh` holds the network capabilities that are reported to the cluster. look() detects them.
+    """
 
     def __init__(self, base: Base) -> None:
         self._base = base
@@ -65,7 +68,7 @@ class NodeNetworking:
         self._probes = PathProbes(
             probe, lambda: self._loop.real, base.state, base.facts_changed.set
         )
-        self._sites = NodeSites(base, self._far_engine)
+        self._sites = NodeSites(base, self._remote_engine_reason)
         self.launches = LaunchNetworks(
             base.node_id,
             base.feed,
@@ -74,13 +77,13 @@ class NodeNetworking:
             self._sites.loop,
         )
 
-    def _far_engine(self) -> str:
+    def _remote_engine_reason(self) -> str:
         engine = engine_of(self._config, os.environ)
         is_here = engine.startswith("unix://")
         return "" if is_here else f"this node's Docker Engine is at {engine}, not on its host"
 
     def facts(self) -> Mesh:
-        """`mesh`, with the ports that this host's other programs have."""
+        """Return `mesh` together with the ports that other programs on this host are using."""
         taken = self._loop.ports_taken.items()
         users = sorted((port_key(port, protocol), user) for (protocol, port), user in taken)
         users = users[:PORTS_TAKEN_MAX]
@@ -92,35 +95,44 @@ class NodeNetworking:
         )
 
     async def look(self) -> None:
-        """`mesh` is true now. Raises Unavailable when there is none and the configuration insists."""
+        """Detect the host's network capabilities and update `mesh`.
+
+        Raise Unavailable if the configuration requires the network and the host cannot provide it.
+        """
         if self.mesh.has_addresses:
-            return  # tasks rely on it: a host that is too busy to tell has not lost it
-        mesh = why_none(self._config, os.environ, self._has_made)
+            # tasks rely on the network, and a check that times out on a busy host must not disable
+            # it
+            return
+        mesh = mesh_if_unsupported(self._config, os.environ, self._had_network)
         if mesh is None:
-            mesh = await inspect_host(self._network, had_network=self._has_made())
-        mesh = await self._unless_taken(mesh)
+            mesh = await inspect_host(self._network, had_network=self._had_network())
+        mesh = await self._disable_if_range_in_use(mesh)
         if self._config.network.enabled is Switch.ON and not mesh.has_addresses:
             raise Unavailable(f'[network] enabled = "true", but it is not available: {mesh.reason}')
         if mesh != self.mesh:
             _log.info("mesh kind=%s reason=%s", mesh.kind, mesh.reason)
         self.mesh = mesh
 
-    def _has_made(self) -> bool:
-        return self._base.disk.read(MADE) is not None
+    def _had_network(self) -> bool:
+        return self._base.disk.read(RECORD_FILE) is not None
 
-    def _ours(self) -> tuple[str, tuple[str, ...]]:
+    def _interface_and_upstreams(self) -> tuple[str, tuple[str, ...]]:
         return self._config.network.interface, self._names.upstreams()
 
     def founding(self) -> NetworkSettings:
-        """Of a cluster that this node makes."""
+        """Return the network settings for a cluster that this node creates."""
         if self._config.network.enabled is Switch.OFF:
             return NetworkSettings()
-        return NetworkSettings(enabled=True, range=ranges.free_range(*self._ours()))
+        return NetworkSettings(
+            enabled=True, range=ranges.free_range(*self._interface_and_upstreams())
+        )
 
-    async def _begin(self) -> None:
-        """Once the cluster's settings are known: what is made hides nothing from this host."""
+    async def _start_when_caught_up(self) -> None:
+        """Wait for the cluster's settings, rule out conflicts with the host's routes, and start
+        networking.
+        """
         await self._base.feed.caught_up.wait()
-        mesh = await self._unless_taken(self.mesh)
+        mesh = await self._disable_if_range_in_use(self.mesh)
         if mesh != self.mesh:
             _log.warning("mesh kind=%s reason=%s", mesh.kind, mesh.reason)
             self.mesh = mesh
@@ -128,17 +140,20 @@ class NodeNetworking:
         self._loop.on_caught_up()
         self._sites.loop.on_caught_up()
 
-    async def _unless_taken(self, mesh: Mesh) -> Mesh:
-        """None where the host uses the cluster's range, once that is known: the host may be looked at
-        before and after."""
+    async def _disable_if_range_in_use(self, mesh: Mesh) -> Mesh:
+        """Return `mesh`, or a disabled mesh if the host already uses the cluster's address range.
+
+        The host may be inspected before the range is known, in which case `mesh` is returned
+        unchanged.
+        """
         feed = self._base.feed
         known = feed.state.settings.network.range if feed.caught_up.is_set() else ""
         if not (mesh.has_addresses and known):
             return mesh
-        there = await asyncio.to_thread(ranges.is_taken, known, *self._ours())
-        if not there:
+        conflict = await asyncio.to_thread(ranges.is_taken, known, *self._interface_and_upstreams())
+        if not conflict:
             return mesh
-        reason = f"this host has {there}, which is in the cluster's {known}"
+        reason = f"this host has {conflict}, which is in the cluster's {known}"
         return Mesh(MeshKind.NONE, reason=reason)
 
     @property
@@ -149,12 +164,16 @@ class NodeNetworking:
         self._loop.on_removed()
 
     async def run(self, node: Node) -> None:
-        """For ever. Nothing is done before the node has caught up, unless it hears that it was removed."""
+        """Run the network loop until cancelled.
+
+        The loop changes nothing until the node has caught up, unless it learns that the node was
+        removed.
+        """
         await self._loop.run(node.member_states)
 
     def loops(self, node: Node) -> Loops:
         own = {
-            "network_begins": self._begin(),
+            "network_begins": self._start_when_caught_up(),
             "names": self._resolver.run(),
             "path_probes": self._probes.run(),
         }
@@ -162,10 +181,11 @@ class NodeNetworking:
 
 
 async def inspect_host(network: Network, *, had_network: bool) -> Mesh:
-    """Return what the host can do, and retry while the answer is in doubt.
+    """Return the host's network capabilities, retrying while the result is uncertain.
 
-    A timeout is always retried, because tasks placed meanwhile would stay outside the cluster's network.
-    Other failures are retried if the host had the network, because leaving it would cut connections.
+    A timeout is always retried, because tasks placed meanwhile would stay outside the cluster's
+    network. Other failures are retried if the host had the network, because leaving it would cut
+    connections.
     """
     mesh = Mesh()
     for attempt in range(INSPECTIONS_MAX):
@@ -186,9 +206,14 @@ def engine_of(config: Config, env: Mapping[str, str]) -> str:
     return config.drivers.docker.host or env.get("DOCKER_HOST") or ENGINE_SOCKET
 
 
-def why_none(config: Config, env: Mapping[str, str], has_made: Callable[[], bool]) -> Mesh | None:
-    """Why this host's kernel is not even asked. `has_made`: it was in the network before, so that an engine
-    that is away for a moment is no reason to leave. None: nothing is against it."""
+def mesh_if_unsupported(
+    config: Config, env: Mapping[str, str], had_network: Callable[[], bool]
+) -> Mesh | None:
+    """Return a Mesh that explains why the host cannot join the network, or None if it may.
+
+    These checks run before the kernel is queried. `had_network` reports whether the host was in the
+    network before, in which case a briefly missing engine is not a reason to leave.
+    """
     if config.network.enabled is Switch.OFF:
         return Mesh(MeshKind.NONE, reason='[network] enabled = "false" in its configuration')
     if config.drivers.docker.enabled is Switch.OFF:
@@ -202,6 +227,6 @@ def why_none(config: Config, env: Mapping[str, str], has_made: Callable[[], bool
     engine = engine_of(config, env)
     if not engine.startswith("unix://"):
         return Mesh(MeshKind.ENGINE, reason=f"its Docker Engine is at {engine}, not on this host")
-    if not has_made() and not os.path.exists(engine.removeprefix("unix://")):
+    if not had_network() and not os.path.exists(engine.removeprefix("unix://")):
         return Mesh(MeshKind.NONE, reason=f"there is no Docker Engine at {engine}")
     return None

@@ -1,7 +1,8 @@
-"""A node that has joined its cluster: it gossips, follows the log, votes or leads, and runs tasks.
+"""A node that has joined its cluster. It gossips, follows the log, votes or leads, and runs tasks.
 
-It is whole from the start, and knows nothing but ports: cube.agent.agent gives it the real ones, a
-simulation its own. What else an agent does (the network between tasks, keys, images) runs beside it.
+A node is fully constructed from the start and depends only on ports. cube.agent.agent supplies the
+real adapters, and simulations supply fakes. The agent's other work (task networking, keys, images)
+runs in separate loops.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import msgspec
 
 import cube
 from cube.agent.dependencies import Outside
-from cube.agent.metrics import Measuring
+from cube.agent.metrics import NodeTelemetry
 from cube.agent.node_gc import image_settings, make_node_gc
 from cube.api.handlers.cluster.raft_snapshot import encoded
 from cube.asyncutil.loop_supervisor import LoopSupervisor
@@ -53,21 +54,20 @@ from cube.worker.local_tasks import DriverTasks
 from cube.worker.orphans import Orphans
 from cube.worker.worker_loop import WorkerLoop
 
-CATCH_UP_MS = 2_000  # one barrier; asked again until it comes back
-SILENCE_MS = 5_000  # voters that this node has not heard of by then do not respond
-LED_LOOK_S = 0.05  # a newcomer looks this often whether it has heard of a leader
+CATCH_UP_TIMEOUT_MS = 2_000  # timeout of one read barrier, which is retried until it succeeds
+VOTER_SILENCE_MS = 5_000  # voters that stay silent for this long are reported as unresponsive
+LEADER_POLL_INTERVAL_S = 0.05  # how often a starting node checks whether a leader is known
 
-Loops = Mapping[str, Coroutine[Any, Any, None]]  # by name
+Loops = Mapping[str, Coroutine[Any, Any, None]]  # background coroutines, by name
 
 _log = logging.getLogger(__name__)
 
 
-async def _nothing() -> None:
-    """Nobody has anything to do."""
+async def _noop() -> None: ...
 
 
 class Node:
-    """What the API sees of it is cube.agent.cluster_view."""
+    """A running member of a cluster. The API accesses it through cube.agent.cluster_view."""
 
     def __init__(
         self,
@@ -76,9 +76,12 @@ class Node:
         config: Config,
         outside: Outside,
         readiness: Readiness,
-        measuring: Measuring,
+        measuring: NodeTelemetry,
     ) -> None:
-        """`me`: this node and where it is reached. `record`: of its cluster."""
+        """Wire up the node's services.
+
+        `me` holds this node's identity and addresses, and `record` describes its cluster.
+        """
         self.id = me.node_id
         self.log = outside.log
         self.leader_clock = outside.leader_clock
@@ -90,8 +93,8 @@ class Node:
         self._measuring = measuring
         self._feed = outside.feed
         self.supervisor = LoopSupervisor()
-        self.removed = asyncio.Event()  # somebody says that the cluster has this node no more
-        # The cluster
+        self.removed = asyncio.Event()  # set when a peer reports that this node was removed
+        # Cluster services
         self.proposer = Proposer(
             self.log, outside.clock, config.cluster.write_timeout_ms, outside.new_id,
             lambda body: usable(self._feed.state, body), measuring.measures.committed,
@@ -115,9 +118,9 @@ class Node:
         )  # fmt: skip
         self._follower = LogFollower(
             self.id, self.log, self._feed, outside.clock, outside.remote, self.member_states,
-            self._voters_http, self._on_nobody_to_follow, self.removed.set,
+            self._voters_http, self._on_no_log_source, self.removed.set,
         )  # fmt: skip
-        # This node's tasks
+        # Local task services
         self._driver_facts = DriverFacts(outside.drivers, outside.host.judge)
         self.node_gc = make_node_gc(
             config.gc, self.id, outside.disk, outside.clock, self._feed, outside.drivers,
@@ -166,15 +169,15 @@ class Node:
             on_leased=self._leases.put,
         )
         return Heartbeats(
-            self.id, self._outside.remote, self._leader_to_tell, lambda: self.log.position().index, leases
+            self.id, self._outside.remote, self._heartbeat_target, lambda: self.log.position().index, leases
         )  # fmt: skip
 
     def adopt(self, config: Config) -> None:
-        """What can change while a node runs is as `config` has it."""
+        """Apply the settings in `config` that can be changed while the node is running."""
         self._config = config
         self.node_gc.images.set(image_settings(config.gc))
 
-    # What is so
+    # Status
 
     def state(self) -> ClusterState:
         return self._feed.state
@@ -183,11 +186,11 @@ class Node:
         return self._member_list.members()
 
     def member_states(self) -> dict[NodeId, GossipStatus]:
-        """What gossip finds of each."""
+        """Return the gossip status of each member."""
         return self._member_list.states()
 
     def leader(self) -> ClusterNode | None:
-        """Whoever leads, once it is registered."""
+        """Return the leader's node, or None if there is no leader or it has not registered yet."""
         leader = self.log.status().leader
         nodes = self._feed.state.nodes.values()
         return next((node for node in nodes if node.facts.member == leader), None)
@@ -197,10 +200,10 @@ class Node:
         return None if leader is None else leader.facts.http_address
 
     def is_known(self) -> bool:
-        """Some node of the cluster still takes this one for a member."""
+        """Return True if at least one node of the cluster still treats this node as a member."""
         status = self.log.status()
-        is_led = status.role is not RaftRole.LEARNER and status.leader is not None
-        return is_led or self._follower.source is not None
+        has_leader = status.role is not RaftRole.LEARNER and status.leader is not None
+        return has_leader or self._follower.source is not None
 
     def _facts(self) -> NodeFacts:
         return self._outside.host.facts(self._driver_facts.infos)
@@ -223,9 +226,12 @@ class Node:
     def _new_liveness(self) -> Liveness:
         return Liveness(node_grace_ms=self._config.cluster.node_grace_ms)
 
-    def _leader_to_tell(self) -> str | None:
-        """Where heartbeats go: nowhere while this node leads itself, or cannot write its log: it would not
-        hear of tasks that it is given."""
+    def _heartbeat_target(self) -> str | None:
+        """Return the address to send heartbeats to, or None if no heartbeats should be sent.
+
+        The leader sends none. Neither does a node that cannot write its log, because it would never
+        learn of tasks assigned to it.
+        """
         leader = None if self.log.status().fault else self.leader_http()
         return None if leader == self._me.http_address else leader
 
@@ -233,38 +239,42 @@ class Node:
         self._heartbeats.hurry()
 
     def _voters_http(self) -> tuple[str, ...]:
-        """Where somebody may have the log."""
-        told = (*self._record.peers, *self._config.cluster.join)
+        """Return the HTTP addresses of the nodes that may be able to serve the log."""
+        configured = (*self._record.peers, *self._config.cluster.join)
         nodes = self._feed.state.nodes.values()
-        return known_http_addresses(self._me.http_address, told, nodes, self.members())
+        return known_http_addresses(self._me.http_address, configured, nodes, self.members())
 
-    def _on_nobody_to_follow(self, why: str) -> None:
-        if not self._feed.caught_up.is_set():  # later it is weather, which requests say themselves
+    def _on_no_log_source(self, why: str) -> None:
+        # after catch-up the error is transient, and each request reports it
+        if not self._feed.caught_up.is_set():
             self._not_ready(why)
 
     def _not_ready(self, why: str) -> None:
-        """Where a person has to do something first, the rest follows from it."""
+        """Record why the node is not ready, without hiding a root cause that needs operator action."""
         if not self._readiness.hint or self.log.status().leader is not None:
             self._readiness.not_ready(why)
 
-    # Life
+    # Lifecycle
 
     async def run(
         self,
-        found: Callable[[], Awaitable[None]] = _nothing,
+        found: Callable[[], Awaitable[None]] = _noop,
         beside: Callable[[], Loops] = dict,
         on_ready: Callable[[str], None] = lambda _name: None,
     ) -> None:
-        """For ever; raises what a loop dies of: a bug. `found` is awaited once there is a leader: it tells
-        the cluster what only its first node can. `beside`: what else runs from then on. `on_ready`: this
-        node, by this name, answers requests fully."""
+        """Run the node until cancelled. An exception in any loop is a bug and propagates.
+
+        `found` is awaited once there is a leader, so that the first node can initialise the
+        cluster. `beside` returns additional loops to run from then on. `on_ready` is called with
+        the node's name once the API is fully available.
+        """
         await self.gossip.start(self._gossip_seeds())
         opening = asyncio.create_task(self._open(), name="opening")
         try:
             async with asyncio.TaskGroup() as group:
                 _ = group.create_task(self._follower.run(), name="following")
                 finding = group.create_task(self._find_others(), name="finding")
-                await self._hear_of_leader()
+                await self._wait_for_leader()
                 finding.cancel()
                 await found()
                 for name, loop in {**self._loops(opening, on_ready), **beside()}.items():
@@ -297,39 +307,43 @@ class Node:
         return sorted({*self._record.gossip_seeds, *known} - {self._me.gossip_address})
 
     async def _find_others(self) -> None:
-        named = [one for one in self._config.cluster.join if one != self._me.http_address]
+        named = [
+            address for address in self._config.cluster.join if address != self._me.http_address
+        ]
         await find_others(named, self._outside.remote.bootstrap, self.gossip.join)
 
-    async def _hear_of_leader(self) -> None:
-        """Never, if the cluster has removed this node."""
+    async def _wait_for_leader(self) -> None:
+        """Wait until a leader is known. This never returns if the node has been removed."""
         clock = self._outside.clock
         since_ms = clock.monotonic_ms()
         while (status := self.log.status()).leader is None:
-            await asyncio.sleep(LED_LOOK_S)
-            if clock.monotonic_ms() - since_ms < SILENCE_MS:
+            await asyncio.sleep(LEADER_POLL_INTERVAL_S)
+            if clock.monotonic_ms() - since_ms < VOTER_SILENCE_MS:
                 continue
             why = without_quorum(status, self._record.member, self.members(), self.state())
             if why:
                 self._readiness.not_ready(why, lost_quorum_hint(self._config.node.data_dir))
 
     async def _open(self) -> None:
-        """The first registration has all facts."""
+        """Open the drivers and inspect the host, so that the first registration is complete."""
         await asyncio.gather(self._worker_loop.open(), self._outside.host.look())
 
     async def _watch_drivers(self, opening: asyncio.Task[None]) -> None:
         async def on_change(_infos: object) -> None:
-            await self._outside.host.look()  # an engine may have come
+            await self._outside.host.look()  # a Docker Engine may have become available
             self._outside.host.changed.set()
 
         await opening
         await self._driver_facts.run(on_change)
 
     async def _catch_up(self, on_ready: Callable[[str], None]) -> None:
-        """Everything that was committed when this process started is applied here: only then may
-        tasks be started or stopped, and requests be answered."""
+        """Apply all entries committed before this process started, then mark the node as ready.
+
+        Until then the node must not start or stop tasks, or answer requests.
+        """
         while not self._feed.caught_up.is_set():
             try:
-                await self.log.barrier(CATCH_UP_MS)
+                await self.log.barrier(CATCH_UP_TIMEOUT_MS)
             except Unavailable as error:
                 self._not_ready(f"this node is catching up with its cluster: {error}")
                 await asyncio.sleep(0.1)
@@ -347,7 +361,7 @@ class Node:
 
 
 def lost_quorum_hint(data_dir: str) -> str:
-    """For who finds that most of the voters do not respond."""
+    """Return the hint that is shown when a majority of the voters do not respond."""
     return (
         "start their agents again; if all nodes have moved, with --join ADDRESS of another one\n"
         "if their disks are lost permanently, end this agent and run:\n"

@@ -1,4 +1,4 @@
-"""What a node cleans, by itself and when it is asked to."""
+"""Build a node's garbage collector, which runs both automatically and on request."""
 
 from __future__ import annotations
 
@@ -30,9 +30,10 @@ def make_node_gc(
     facts: DriverFacts,
     disk_room: Callable[[str], DiskRoom | None],
 ) -> GarbageCollector:
-    """Before the drivers are opened."""
+    """Create the node's garbage collector. Call this before the drivers are opened."""
     is_caught_up = feed.caught_up.is_set
-    roots: dict[str, str] = {}  # as last told: an engine that is down says nothing
+    # last known root directory by driver, since a stopped engine reports none
+    roots: dict[str, str] = {}
 
     def engine_root(driver: str) -> str:
         info = facts.infos.get(driver)

@@ -1,4 +1,4 @@
-"""Node-to-node requests that come in over HTTP: joining, following, heartbeats, bootstrap."""
+"""Handle HTTP requests from other nodes for joining, log replication, heartbeats and bootstrap."""
 
 from __future__ import annotations
 
@@ -18,8 +18,11 @@ from cube.statemachine.divergence import Judged, StateDigest
 from cube.trust.joining.certificates import EnrolDesk
 
 
-class PeerDesk:
-    """ports.cluster.Peers. Raises Unavailable for what only a node of a cluster can answer."""
+class PeerRequestHandler:
+    """The handler for requests from other nodes, which implements ports.cluster.Peers.
+
+    Requests that need cluster membership raise Unavailable until this node has joined.
+    """
 
     def __init__(
         self,
@@ -31,8 +34,11 @@ class PeerDesk:
         digests: StateDigests,
         take_key: Callable[[bytes], None],
     ) -> None:
-        """`seal_shared` (purpose, secret): an envelope for hosts with the same secret file; None: this one
-        has none. `take_key`: CaRotations.take."""
+        """Create the handler.
+
+        `seal_shared(purpose, secret)` encrypts data for hosts with the same secret file, and is
+        None if this host has no such file. `take_key` is CaRotations.take.
+        """
         self._cluster = cluster
         self._bootstrap_view = bootstrap_view
         self._gossip_address = gossip_address
@@ -47,8 +53,12 @@ class PeerDesk:
             raise Unavailable("this node is not the leader")
         return log
 
-    def _refuse_taken_address(self, request: JoinRequest) -> None:
-        """A node that lost its disk is a new one, and a voter without its log is no voter."""
+    def _reject_taken_address(self, request: JoinRequest) -> None:
+        """Raise Unavailable if the Raft address already belongs to another node.
+
+        A node that lost its disk is a new node. It must not take over the vote of the old one,
+        whose log it lacks.
+        """
         for node in self._cluster.state().nodes.values():
             if node.facts.raft_address == request.raft_address and node.id != request.node_id:
                 raise Unavailable(
@@ -61,11 +71,12 @@ class PeerDesk:
         state = self._cluster.state()
         if not state.cluster_id:
             raise Unavailable("this cluster is still being created")
-        self._refuse_taken_address(request)
+        self._reject_taken_address(request)
         voters = tuple(sorted(voter.address for voter in log.status().voters))
         name = self._name_for(request)
         if name in voters:
-            # Whoever asks to join has no log: it was a voter, and lost its disk before it registered.
+            # A joining node has no log, so this address belongs to a voter that lost its disk
+            # before it registered.
             raise Unavailable(
                 f"Raft address {request.raft_address} already belongs to a voter; give the new node "
                 "another port"
@@ -84,12 +95,15 @@ class PeerDesk:
         )
 
     def _gossip_seeds(self) -> tuple[str, ...]:
-        """Where a newcomer may begin: this node and those it knows."""
+        """Return the gossip addresses of this node and all known nodes, as seeds for a new node."""
         known = {node.facts.gossip_address for node in self._cluster.state().nodes.values()}
         return (self._gossip_address, *sorted(known - {self._gossip_address}))
 
     def _name_for(self, request: JoinRequest) -> str:
-        """Its NodeFacts.member: the address, unless one that was there before is called so."""
+        """Return the joining node's Raft member name (NodeFacts.member).
+
+        The name is the node's Raft address, plus its id if another node already has that name.
+        """
         nodes, address = self._cluster.state().nodes, request.raft_address
         if request.node_id in nodes:
             return nodes[request.node_id].facts.member
@@ -113,7 +127,8 @@ class PeerDesk:
 
     def heartbeat(self, node_id: NodeId, log_index: int | None) -> bool:
         node = self._cluster.node
-        # Also where the leader's loop keeps dying: another node can lead once it votes.
+        # Record progress even if the leader loop keeps crashing, so that another node can become a
+        # voter and take over.
         if log_index is not None:
             node.voter_loop.note(node_id, log_index)
         return node.leader_loop.heartbeat(node_id)
@@ -129,7 +144,8 @@ class PeerDesk:
 
     async def log(self, request: LogRequest) -> bytes:
         if request.node_id == self._cluster.node_id():
-            # Another node took it for the leader. Its own answer would tell it that it is a member.
+            # The request was redirected back to its sender. Answering would falsely confirm that
+            # this node is still a member.
             raise Unavailable("this node is asking itself")
         log = self._cluster.node.log
         state = self._cluster.state()

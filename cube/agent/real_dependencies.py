@@ -1,4 +1,4 @@
-"""What a real node has around it. All that a simulation replaces is made here."""
+"""Create a node's production dependencies, all of which a simulation replaces with fakes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from cube.agent.base import Base
 from cube.agent.dependencies import Outside
 from cube.agent.host import NodeHost
 from cube.agent.network import NodeNetworking
-from cube.agent.runtime.fatal_errors import end_with_log
+from cube.agent.runtime.fatal_errors import exit_on_log_failure
 from cube.api.security.auth import Access
 from cube.cluster.adapters.backup_files import BackupFiles
 from cube.cluster.adapters.udp import UdpDatagrams
@@ -36,24 +36,24 @@ from cube.worker.adapters.prober import SocketProber
 
 
 def make_access(base: Base) -> Access:
-    """Who may ask this node's API, by which names."""
+    """Return the API's access settings, including the host names that it accepts."""
     config, trust = base.config, base.trust
-    named = (config.bind.address, base.advertise, base.me.name, socket.gethostname())
+    host_names = (config.bind.address, base.advertise, base.me.name, socket.gethostname())
     return Access(
         tokens=not config.insecure,
         node_of=trust.node_of,
         node_tls=None if config.insecure else trust.tls.client,
         peer=None if config.insecure else trust.tls.peer,
         signer=Ed25519Tickets(),
-        hosts=frozenset(name.lower() for name in named),
+        hosts=frozenset(name.lower() for name in host_names),
     )
 
 
 def make_log(base: Base, record: NodeRecord) -> tuple[PySyncObjLog, LeaderClock, MemberAddresses]:
-    """With the clock that stamps its entries, and where it looks for its members."""
+    """Create the Raft log, the clock that timestamps its entries, and its member address lookup."""
     config, raft, time = base.config, base.config.raft, base.time
     leader_clock = LeaderClock(time, lambda: base.state().now_ms, lambda: time.is_sure)
-    places = MemberAddresses(base.feed)
+    member_addresses = MemberAddresses(base.feed)
     log = PySyncObjLog(
         record.member,
         data_dir=base.data_dir / "raft",
@@ -72,10 +72,10 @@ def make_log(base: Base, record: NodeRecord) -> tuple[PySyncObjLog, LeaderClock,
         tls=base.trust,
         listen_at=join_address(config.bind.address, config.bind.raft),
         at=record.raft_address,
-        find=places,
-        on_fatal=functools.partial(end_with_log, config.node.data_dir),
+        find=member_addresses,
+        on_fatal=functools.partial(exit_on_log_failure, config.node.data_dir),
     )
-    return log, leader_clock, places
+    return log, leader_clock, member_addresses
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -117,7 +117,7 @@ def make_outside(
         leased_from_ms=read_lease(lease_file),
         write_lease=functools.partial(write_lease, lease_file),
         new_id=entropy.short_id,
-        dice=entropy.dice(),
+        dice=entropy.new_rng(),
         load_scheduler=load_numpy,
     )
 
@@ -135,5 +135,5 @@ def _backup_files(base: Base) -> BackupFiles | None:
 
 
 async def load_numpy() -> None:
-    """What the scheduler needs, on a thread."""
+    """Import NumPy for the scheduler on a worker thread."""
     await asyncio.to_thread(importlib.import_module, "numpy")

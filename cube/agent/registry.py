@@ -1,4 +1,4 @@
-"""The cluster's images for this host's own engine: on loopback, where every engine needs no TLS."""
+"""Serve the cluster's images to the local Docker Engine on loopback, where it does not require TLS."""
 
 from __future__ import annotations
 
@@ -17,28 +17,33 @@ _log = logging.getLogger(__name__)
 
 
 class RegistryPort:
-    """Listens from open() to close(), if the configuration has a port for it."""
+    """The local registry's listener, open from open() until close() if a port is configured."""
 
     def __init__(self, config: Config) -> None:
-        self._wanted = config.images.port
+        self._configured_port = config.images.port
         self._host = _loopback_of(config.bind.address)
         self._server: ApiServer | None = None
 
     def address(self) -> str:
-        """HOST:PORT; empty while it does not listen."""
+        """Return the registry's HOST:PORT, or "" if it is not listening."""
         return "" if self._server is None else join_address(self._host, self._server.port)
 
     async def open(self, api: web.Application) -> None:
-        """`api` is this node's. Where another agent has the port, it listens on any that is free. Raises
-        Unavailable: there is none."""
-        if not self._wanted:
+        """Start serving images from this node's `api`.
+
+        If another agent has the configured port, use any free port. Raise Unavailable if none is
+        free.
+        """
+        if not self._configured_port:
             return
-        bind = BindSection(address=self._host, http=self._wanted)
+        bind = BindSection(address=self._host, http=self._configured_port)
         server = ApiServer(make_local_app(api), bind, None, takes_any_port=True)
         await server.open()
         self._server = server
-        if server.port != self._wanted:
-            _log.warning("images_port_taken port=%d instead=%s", self._wanted, self.address())
+        if server.port != self._configured_port:
+            _log.warning(
+                "images_port_taken port=%d instead=%s", self._configured_port, self.address()
+            )
 
     async def close(self) -> None:
         if self._server is not None:
@@ -47,7 +52,11 @@ class RegistryPort:
 
 
 def _loopback_of(address: str) -> str:
-    """The agent's own where it has one: several on one host may each have theirs. Engines know IPv4's."""
+    """Return `address` if it is an IPv4 loopback address, or 127.0.0.1 otherwise.
+
+    Several agents on one host may each have their own loopback address. Engines recognise only IPv4
+    loopback.
+    """
     try:
         own = ipaddress.IPv4Address(address)
     except ValueError:

@@ -1,4 +1,4 @@
-"""`cube agent`: configuration in, a running node, an exit code out."""
+"""The entry point of `cube agent`, which loads the configuration, runs a node and returns an exit code."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
-from cube.agent.addresses import SystemHost, find_place, read_home
+from cube.agent.addresses import SystemHost, read_saved_address, resolve_addresses
 from cube.agent.agent import Agent
 from cube.agent.cluster_view import ClusterView
-from cube.agent.drivers import TASKS_DIRECTORY, told_of_processes
+from cube.agent.drivers import TASKS_DIRECTORY, process_driver_notice
 from cube.agent.images import DIRECTORY as BLOBS_DIRECTORY
 from cube.agent.offline.recovery import RAFT
 from cube.agent.runtime.diagnosis import keep_recent_log
@@ -23,7 +23,7 @@ from cube.agent.runtime.fatal_errors import EXIT_FAILED, EXIT_TOO_OLD, EXIT_USAG
 from cube.agent.runtime.gc_tuning import collect_frozen, keep_collections_short
 from cube.agent.runtime.logs import complain, configure_logging
 from cube.agent.runtime.reloading import adopted, changes
-from cube.agent.runtime.watchdog import beat
+from cube.agent.runtime.watchdog import notify_service_manager
 from cube.asyncutil.switch_interval import use_short_switch_interval
 from cube.cluster.planned_restart import announce_restart
 from cube.config import Config, load
@@ -31,7 +31,7 @@ from cube.config.settings import HTTP_PORT
 from cube.host.descriptors import raise_limit
 from cube.host.oom_score import protect_agent
 from cube.host.service_manager import ServiceManager
-from cube.host.shutdown import is_host_ending
+from cube.host.shutdown import is_host_shutting_down
 from cube.model.diagnostics.rootless import WITHOUT_ROOT
 from cube.model.errors import BadConfig, BadPacket, TooOld, Unavailable
 from cube.model.parsing.addresses import is_loopback, join_address
@@ -46,20 +46,25 @@ _log = logging.getLogger("cube")
 
 
 def run(config_file: str | None, flags: Mapping[str, object]) -> int:
-    """The exit code. The agent ran until SIGTERM or SIGINT (0), could not start or died (1), its
-    configuration is wrong (2), or only a person can mend it (FINAL in cube.agent.runtime.fatal_errors)."""
+    """Run the agent and return its exit code.
+
+    The code is 0 after SIGTERM or SIGINT, 1 after a failed start or a crash, and 2 for invalid
+    configuration. For errors that need an operator, see cube.agent.runtime.fatal_errors.
+    """
     manager = ServiceManager(os.environ)
     try:
-        said = load(config_file, os.environ, flags)
+        loaded = load(config_file, os.environ, flags)
     except BadConfig as error:
-        return _tell(error)
+        return _report_error(error)
     finally:
-        for name in JOIN_TOKEN_VARIABLES:  # what this process starts has no business with it
+        for name in JOIN_TOKEN_VARIABLES:  # child processes must not inherit the join token
             os.environ.pop(name, None)
     try:
-        config = find_place(said, read_home(Path(said.node.data_dir)), SystemHost())
-    except BadConfig as error:  # not final: a host that boots may get its address later
-        _ = _tell(error)
+        config = resolve_addresses(
+            loaded, read_saved_address(Path(loaded.node.data_dir)), SystemHost()
+        )
+    except BadConfig as error:  # worth a restart, since a booting host may get its address later
+        _ = _report_error(error)
         return EXIT_FAILED
     if foreign := _foreign_directories(Path(config.node.data_dir)):
         complain(
@@ -81,33 +86,39 @@ def run(config_file: str | None, flags: Mapping[str, object]) -> int:
     files_before = raise_limit()
     protect_agent()
     keep_collections_short()
-    faulthandler.enable()  # the watchdog's signal shows where each thread stood
+    faulthandler.enable()  # dump every thread's stack when the watchdog aborts the process
     use_short_switch_interval()
     try:
-        asyncio.run(_serve(config, files_before, manager, Reloading(config_file, flags, said)))
+        asyncio.run(
+            _serve(config, files_before, manager, ConfigReloader(config_file, flags, loaded))
+        )
     except KeyboardInterrupt:
         return 0
     except BadConfig as error:
-        return _tell(error)
+        return _report_error(error)
     except (Unavailable, BadPacket) as error:
-        return _tell(error)
+        return _report_error(error)
     except BaseExceptionGroup as group:
-        return _of_group(group)
+        return _report_error_group(group)
     return 0
 
 
-def _of_group(group: BaseExceptionGroup[BaseException]) -> int:
-    """What could not be had is a sentence; anything else is a bug, and told as one."""
+def _report_error_group(group: BaseExceptionGroup[BaseException]) -> int:
+    """Report an exception group and return the exit code.
+
+    Expected errors are printed as plain messages. Any other error is logged as a bug, with its
+    traceback.
+    """
     expected, bugs = group.split((Unavailable, BadPacket, BadConfig))
-    codes = [_tell(error) for error in _leaves(expected)] if expected is not None else []
+    codes = [_report_error(error) for error in _leaves(expected)] if expected is not None else []
     if bugs is not None:
         _log.critical("agent_died", exc_info=bugs)
         return EXIT_FAILED
     return max(codes)
 
 
-def _tell(error: BaseException) -> int:
-    """The exit code that goes with it."""
+def _report_error(error: BaseException) -> int:
+    """Print an error and return the matching exit code."""
     match error:
         case BadConfig():
             for problem in error.errors:
@@ -122,7 +133,7 @@ def _tell(error: BaseException) -> int:
 
 
 def _foreign_directories(data_dir: Path) -> list[str]:
-    """Return the directories that the agent would take over, although no agent created them."""
+    """Return the directories that the agent would take over even though no agent created them."""
     if os.path.lexists(data_dir / RECORD):
         return []
     return [
@@ -133,8 +144,11 @@ def _foreign_directories(data_dir: Path) -> list[str]:
 
 
 def _taken_ports(config: Config) -> list[tuple[str, str, str]]:
-    """(address, flag, reason) of each port that cannot be had. Asked before anything is made in the
-    data directory: a cluster made at a wrong port would keep it."""
+    """Return (address, flag, reason) for each port that cannot be bound.
+
+    This is checked before the data directory is written, because a new cluster would keep a wrong
+    port.
+    """
     bind = config.bind
     wanted = (
         ("http", bind.http, socket.SOCK_STREAM),
@@ -146,7 +160,7 @@ def _taken_ports(config: Config) -> list[tuple[str, str, str]]:
     for flag, port, kind in wanted:
         family = socket.AF_INET6 if ":" in bind.address else socket.AF_INET
         with socket.socket(family, kind) as probe:
-            if kind == socket.SOCK_STREAM:  # what ended a moment ago is no obstacle
+            if kind == socket.SOCK_STREAM:  # ignore sockets in TIME_WAIT
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
                 probe.bind((bind.address, port))
@@ -162,70 +176,71 @@ def _leaves(error: BaseException) -> list[BaseException]:
     return [error]
 
 
-class Reloading:
-    """The configuration is read again, from where it was read before."""
+class ConfigReloader:
+    """A callback that reloads the configuration from its original sources."""
 
     def __init__(self, file: str | None, flags: Mapping[str, object], running: Config) -> None:
         self._file, self._flags, self._running = file, flags, running
 
     def __call__(self, agent: Agent) -> None:
-        """What can be changed while the agent runs is; mistakes change nothing."""
+        """Apply the settings that can change at run time. An invalid configuration changes nothing."""
         try:
-            said = load(self._file, os.environ, self._flags)
+            loaded = load(self._file, os.environ, self._flags)
         except BadConfig as error:
-            for one in error.errors:
-                _log.error("not_reloaded why=%s", one)
+            for problem in error.errors:
+                _log.error("not_reloaded why=%s", problem)
             return
-        for sentence in changes(self._running, said).sentences():
+        for sentence in changes(self._running, loaded).sentences():
             _log.info("reloaded: %s", sentence)
-        self._running = adopted(self._running, said)
-        agent.adopt(said)
-        configure_logging(said.logs)
+        self._running = adopted(self._running, loaded)
+        agent.adopt(loaded)
+        configure_logging(loaded.logs)
 
 
 async def _serve(
-    config: Config, task_files_max: int, manager: ServiceManager, reload: Reloading
+    config: Config, task_files_max: int, manager: ServiceManager, reload: ConfigReloader
 ) -> None:
     agent = Agent(config, task_files_max=task_files_max)
     stop, restart = asyncio.Event(), asyncio.Event()
     loop = asyncio.get_running_loop()
-    loop.add_signal_handler(signal.SIGINT, stop.set)  # Ctrl-C: nobody starts it again
+    loop.add_signal_handler(signal.SIGINT, stop.set)  # Ctrl-C means that no restart will follow
     loop.add_signal_handler(signal.SIGTERM, restart.set)
     has_terminal = _has_terminal()
 
     def on_hangup() -> None:
-        if has_terminal and not _has_terminal():  # it was closed: nobody sees this agent any more
+        # the terminal was closed, so stop instead of reloading
+        if has_terminal and not _has_terminal():
             stop.set()
             return
-        manager.tell_reloading()
+        manager.notify_reloading()
         reload(agent)
         manager.tell(READY="1")
 
     loop.add_signal_handler(signal.SIGHUP, on_hangup)
-    beside = [
-        asyncio.create_task(beat(manager, agent)),
-        asyncio.create_task(_tell_end(stop, manager)),
-        asyncio.create_task(_end_for_restart(agent.cluster, config, restart, stop)),
+    background_tasks = [
+        asyncio.create_task(notify_service_manager(manager, agent)),
+        asyncio.create_task(_notify_stopping(stop, manager)),
+        asyncio.create_task(_stop_for_restart(agent.cluster, config, restart, stop)),
         asyncio.create_task(collect_frozen()),
     ]
     try:
         await agent.run(stop, lambda ready: _announce(config, ready))
     finally:
-        for one in beside:
-            one.cancel()
+        for task in background_tasks:
+            task.cancel()
 
 
-async def _end_for_restart(
+async def _stop_for_restart(
     cluster: ClusterView, config: Config, restart: asyncio.Event, stop: asyncio.Event
 ) -> None:
     await restart.wait()
     try:
-        await announce_restart(cluster, config.cluster.restart_grace_ms, is_host_ending)
+        await announce_restart(cluster, config.cluster.restart_grace_ms, is_host_shutting_down)
     finally:
         stop.set()
 
 
-async def _tell_end(stop: asyncio.Event, manager: ServiceManager) -> None:
+async def _notify_stopping(stop: asyncio.Event, manager: ServiceManager) -> None:
     await stop.wait()
     manager.tell(STOPPING="1", STATUS="stopping; tasks keep running")
 
@@ -240,10 +255,10 @@ def _announce(config: Config, agent: Agent) -> None:
         f"Cube agent {agent.name} is ready.",
         f"  API and dashboard  {scheme}://{agent.http_address}/ui/",
         f"  data directory     {config.node.data_dir}",
-        *_next_host(config, agent),
+        *_next_node_lines(config, agent),
     ]
-    if told := told_of_processes(config, is_root=is_root()):
-        lines.insert(3, f"  process jobs       {told}")
+    if notice := process_driver_notice(config, is_root=is_root()):
+        lines.insert(3, f"  process jobs       {notice}")
     if not is_root():
         first, *others = WITHOUT_ROOT
         lines += [f"  without root       {first}", *(f"{'':21}{line}" for line in others)]
@@ -251,28 +266,31 @@ def _announce(config: Config, agent: Agent) -> None:
     sys.stdout.flush()
 
 
-def _next_host(config: Config, agent: Agent) -> list[str]:
-    """What to type for the next node. The agent that made the cluster prints a token, once, to whoever
-    started it at a terminal: others may read what is written elsewhere. And not one that never ends."""
+def _next_node_lines(config: Config, agent: Agent) -> list[str]:
+    """Return the lines of the startup banner that explain how to add another node.
+
+    The agent that created the cluster prints a join token once, and only to a terminal, because
+    other users may be able to read redirected output. A token that never expires is not printed.
+    """
     if config.insecure:
-        line = f"cube agent --insecure --join {agent.http_address} {_beside(config, agent)}"
+        line = f"cube agent --insecure --join {agent.http_address} {_second_agent_flags(config, agent)}"
         return [f"  another node       {line}"]
-    ask = "  another node       cube cluster join-token   (prints the line to paste there)"
+    token_hint = "  another node       cube cluster join-token   (prints the line to paste there)"
     is_here_only = is_loopback(agent.advertise)
     if agent.join_token is None:
-        return [ask]
-    how = [ask]
+        return [token_hint]
+    join_lines = [token_hint]
     if not config.cluster.secret_file and sys.stdout.isatty():
         line = join_command(agent.http_address, format_join_token(agent.join_token))
         label = "on the next host "
         if is_here_only:
             label = "on this host too "
-            line += f" {_beside(config, agent)}"
-        how = [f"  {label}  {line}", "  after an hour      cube cluster join-token"]
+            line += f" {_second_agent_flags(config, agent)}"
+        join_lines = [f"  {label}  {line}", "  after an hour      cube cluster join-token"]
     lines = [
         f"  operator's token   {config.node.data_dir}/{OPERATOR_TOKEN_FILE}",
-        *_where_to_look(config, agent),
-        *how,
+        *_cli_export_lines(config, agent),
+        *join_lines,
     ]
     if is_here_only:
         here = SystemHost().address() or "ADDRESS"
@@ -285,25 +303,25 @@ def _next_host(config: Config, agent: Agent) -> list[str]:
     return lines
 
 
-def _beside(config: Config, agent: Agent) -> str:
-    """Flags of one more agent on this host, which must not take this one's ports and directory."""
+def _second_agent_flags(config: Config, agent: Agent) -> str:
+    """Return flags for another agent on this host that avoid this agent's ports and directory."""
     data_dir = f"--data-dir {config.node.data_dir}-2"
     head, _, last = agent.advertise.rpartition(".")
     if last.isdigit() and 0 < int(last) < 254:
         return f"--bind {head}.{int(last) + 1} {data_dir}"
-    bind = config.bind  # IPv6 has one loopback address
+    bind = config.bind  # IPv6 has only one loopback address, so vary the ports
     ports = f"--http {bind.http + 10} --raft {bind.raft + 10} --gossip {bind.gossip + 10}"
     return f"--bind {agent.advertise} {ports} {data_dir}"
 
 
-def _where_to_look(config: Config, agent: Agent) -> list[str]:
-    """What the command line needs to be told when not all is at its usual place."""
-    told = []
+def _cli_export_lines(config: Config, agent: Agent) -> list[str]:
+    """Return the `export` line that the CLI needs if the data directory or address is not the default."""
+    variables = []
     if config.node.data_dir != default_data_dir(os.environ, is_root=is_root()):
-        told.append(f"CUBE_DATA_DIR={os.path.abspath(config.node.data_dir)}")
+        variables.append(f"CUBE_DATA_DIR={os.path.abspath(config.node.data_dir)}")
     if agent.http_address != join_address("127.0.0.1", HTTP_PORT):
-        told.append(f"CUBE_ADDR={agent.http_address}")
-    return [f"  another terminal   export {' '.join(told)}"] if told else []
+        variables.append(f"CUBE_ADDR={agent.http_address}")
+    return [f"  another terminal   export {' '.join(variables)}"] if variables else []
 
 
 def is_root() -> bool:

@@ -1,4 +1,4 @@
-"""This node's part in serving sites, and, where it leads, their certificates."""
+"""Serve sites on this node, and manage their certificates while it is the leader."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from cube.host import entropy
 from cube.model.storage.stored_values import CERT
 from cube.ports.cluster import SealSecret
 from cube.sites.adapters.acme.authority import AcmeAuthority
-from cube.sites.adapters.acme.preflight import HttpNameLooks
+from cube.sites.adapters.acme.preflight import HttpNameChecker
 from cube.sites.adapters.caddy import CaddyProxy
 from cube.sites.adapters.site_certificates import X509SiteCertificates
-from cube.sites.certificate_loop import Means, keep_certificates
+from cube.sites.certificate_loop import CertificateDependencies, keep_certificates
 from cube.sites.proxy_job_loop import keep_ingress
 from cube.sites.site_loop import SiteLoop
 
 
 class NodeSites:
-    """`loop` is made from the start: launches of the proxy need it."""
+    """The site-serving loops of one node. `loop` is created early, because proxy launches need it."""
 
     def __init__(self, base: Base, why_not: Callable[[], str]) -> None:
-        """`why_not`: see SiteLoop."""
+        """Create the site loop. For `why_not`, see SiteLoop."""
         self._base = base
         self.loop = SiteLoop(
             base.node_id, base.feed, CaddyProxy(base.data_dir), X509SiteCertificates(),
@@ -31,19 +31,19 @@ class NodeSites:
 
     def loops(self, node: Node) -> Loops:
         base, propose = self._base, node.proposer.propose
-        means = Means(
+        means = CertificateDependencies(
             states=base.feed,
             propose=propose,
             secrets=base.values,
             authority=AcmeAuthority(),
-            names=HttpNameLooks(),
+            names=HttpNameChecker(),
             now_ms=node.leader_clock.now_ms,
             clock=base.clock,
             new_token=entropy.new_id,
         )
 
         def term() -> int | None:
-            """In which this node leads, and has all that was committed before."""
+            """Return the current term if this node is the leader and has caught up, or None otherwise."""
             status = node.log.status()
             return status.term if status.leads else None
 
@@ -60,7 +60,7 @@ class NodeSites:
 
 
 def sealing_certificates(seal: SealSecret) -> SealSecret:
-    """The same, and a certificate that cannot be used is refused: BadPacket."""
+    """Wrap `seal` so that it raises BadPacket for an unusable certificate."""
     certificates = X509SiteCertificates()
 
     def checked(name: str, value: bytes) -> tuple[bytes, bytes]:

@@ -1,4 +1,4 @@
-"""One node's part of the cluster's trust: whom it believes, and the certificate that it shows."""
+"""Manage a node's own certificate and decide which peers it trusts."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from cube.statemachine.handlers.rotation import objection
 from cube.trust.adapters.authority import (
     X509Certificates,
     certificate_facts,
-    is_for,
+    covers_hosts,
     is_issued_by,
     read_node_certificate,
 )
@@ -50,13 +50,13 @@ from cube.trust.joining.certificates import (
 from cube.trust.joining.keyring import Keyring
 from cube.trust.joining.token_issuer import KeyringTokenIssuer
 
-MEANWHILE_CERTIFICATE, MEANWHILE_KEY = "meanwhile.crt", "meanwhile.key"
+TEMPORARY_CERTIFICATE, TEMPORARY_KEY = "meanwhile.crt", "meanwhile.key"
 _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
 _NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9.-]{0,251}[A-Za-z0-9])?|[0-9A-Fa-f:.]+")
 
 
 class NodeTrust:
-    """Keys and certificates of this node's data directory, and what is done with them."""
+    """The keys and certificates in this node's data directory, and the operations that use them."""
 
     def __init__(
         self,
@@ -89,37 +89,39 @@ class NodeTrust:
             None if config.insecure else Admission(cluster, f"node:{node_id}", clock),
         )
 
-    # Names
+    # Host names
 
     @property
     def names(self) -> tuple[str, ...]:
         return host_names(self._config)
 
-    # What the API shows
+    # The API's certificate
 
     @property
     def has_certificate(self) -> bool:
         return self._disk.read(CERTIFICATE) is not None
 
-    def show_meanwhile(self) -> None:
-        """The API can listen: with the node's certificate, or, before it has one, with another that
-        proves nothing. Raises Unavailable."""
+    def use_temporary_certificate(self) -> None:
+        """Load a certificate so that the API can start listening. May raise Unavailable.
+
+        A node that has no certificate yet uses a temporary self-signed one.
+        """
         if self.is_insecure:
             return
         if self.has_certificate:
             self.tls.open(self.cluster_id())
             return
         key = self.certificates.make_key()
-        made = self.certificates.make_ca(ClusterId("none yet"), key, self._clock.now_ms())
-        self._disk.replace(MEANWHILE_KEY, key.encode())
-        self._disk.replace(MEANWHILE_CERTIFICATE, made.encode())
-        self.tls.show_meanwhile(MEANWHILE_CERTIFICATE, MEANWHILE_KEY)
+        certificate = self.certificates.make_ca(ClusterId("none yet"), key, self._clock.now_ms())
+        self._disk.replace(TEMPORARY_KEY, key.encode())
+        self._disk.replace(TEMPORARY_CERTIFICATE, certificate.encode())
+        self.tls.use_temporary_certificate(TEMPORARY_CERTIFICATE, TEMPORARY_KEY)
 
     def open(self) -> ClusterId:
-        """TLS works in both directions, in the cluster that this is. Raises Unavailable, BadPacket."""
+        """Enable mutual TLS and return the cluster's id. May raise Unavailable or BadPacket."""
         cluster_id = self.cluster_id()
         self.tls.open(cluster_id)
-        for name in (MEANWHILE_KEY, MEANWHILE_CERTIFICATE):
+        for name in (TEMPORARY_KEY, TEMPORARY_CERTIFICATE):
             self._disk.delete(name)
         return cluster_id
 
@@ -127,7 +129,7 @@ class NodeTrust:
         return self.certificate().cluster_id
 
     def certificate(self) -> NodeCertificate:
-        """This node's. Raises Unavailable, BadPacket."""
+        """Read this node's certificate. Raise Unavailable if it is missing, or BadPacket if damaged."""
         data = self._disk.read(CERTIFICATE)
         if data is None:
             raise Unavailable(
@@ -137,25 +139,25 @@ class NodeTrust:
         return read_node_certificate(data.decode("ascii", "replace"))
 
     def node_of(self, request: web.BaseRequest) -> CertificateIdentity | None:
-        """See cube.api.security.auth.Access."""
-        shown = request.get_extra_info("ssl_object")
-        if shown is None or not shown.getpeercert():
+        """Return the identity in the client's certificate, or None. See cube.api.security.auth.Access."""
+        ssl_object = request.get_extra_info("ssl_object")
+        if ssl_object is None or not ssl_object.getpeercert():
             return None
-        return self.tls.peer(shown)
+        return self.tls.peer(ssl_object)
 
     def connector(self, connections_max: int) -> NodeConnector:
-        """Connections on which the node answers that is registered at the address."""
+        """Return a connector that verifies that each peer is the node registered at its address."""
         return NodeConnector(self.tls.client, self.tls.peer, self._nodes_at, limit=connections_max)
 
     def _objection(self, node_id: NodeId, key: str, shown: bytes) -> str:
-        """See NodeTls. On any thread."""
+        """Return the reason to reject a peer's certificate, or "". NodeTls calls this from any thread."""
         is_issuer = partial(is_issued_by, shown)
         try:
             return objection(self._state(), node_id, key, is_issuer, self.trusted_cas)
         except Unavailable as error:
             return str(error)
 
-    # What Raft asks (cube.raft.transport.peer_tls.PeerTls), on its own thread
+    # Implementation of cube.raft.transport.peer_tls.PeerTls, called on the Raft thread
 
     @property
     def server(self) -> ssl.SSLContext:
@@ -180,23 +182,25 @@ class NodeTrust:
         return next((node.id for node in nodes if node.facts.member == address), None)
 
     def ca_fingerprint(self) -> str:
-        """Of this node's cluster; empty before it has one."""
+        """Return the fingerprint of the cluster's CA, or "" if this node has no cluster yet."""
         ca_pem = self._disk.read(CA)
         if ca_pem is None:
             return ""
         return self.certificates.fingerprint(ca_pem.decode("ascii", "replace"))
 
-    # Afterwards
+    # Maintenance after joining
 
     async def watch_trust(self, feed: StateFeed, on_change: Callable[[], None]) -> None:
-        """For ever: `on_change` is called when somebody may not be let in any more: after nodes were
-        removed from the cluster, or its CA was replaced."""
-        index, seen = -1, feed.state.trust
+        """Call `on_change` whenever the cluster's trust data changes, until cancelled.
+
+        Connected peers may lose access after a node is removed or the CA is replaced.
+        """
+        index, last_trust = -1, feed.state.trust
         while True:
             state = await feed.changed(index)
             index = state.index
-            if state.trust is not seen:
-                seen = state.trust
+            if state.trust is not last_trust:
+                last_trust = state.trust
                 on_change()
 
     def renewal(self) -> Renewal:
@@ -204,12 +208,15 @@ class NodeTrust:
             self._clock,
             self.certificate,
             self.certify,
-            lambda: is_for(self._own_certificate(), self.names),
+            lambda: covers_hosts(self._own_certificate(), self.names),
             lambda: self._clock.is_sure,
         )
 
     def certify(self) -> None:
-        """Every node can sign: this one signs for itself, and keeps its key. Raises Unavailable."""
+        """Renew this node's certificate for its existing key. May raise Unavailable.
+
+        Every node has the CA's key, so the node signs its own certificate.
+        """
         key = self._disk.read(KEY)
         if key is None:
             raise Unavailable(f"there is no {KEY} in the data directory")
@@ -221,7 +228,7 @@ class NodeTrust:
         self._disk.replace(CERTIFICATE, answer.encode())
         self.tls.renew()
 
-    # trust.ca_rotation.NodeFiles
+    # Implementation of trust.ca_rotation.NodeFiles
 
     def trusted_cas(self) -> tuple[str, ...]:
         data = self._disk.read(CA) or b""
@@ -235,11 +242,12 @@ class NodeTrust:
         return certificate_facts(self._own_certificate(), (ca_certificate_pem,)).ca != ""
 
     def key_facts(self) -> NodeKeyFacts:
-        """What the cluster is told of this node's keys."""
+        """Return the facts about this node's keys that are reported to the cluster."""
         try:
             facts = certificate_facts(self._own_certificate(), self.trusted_cas())
         except (Unavailable, BadPacket):
-            return NO_KEY_FACTS  # then nobody can tell the cluster anything, either
+            # without a valid certificate, the node cannot reach the cluster anyway
+            return NO_KEY_FACTS
         keys = self._keyring.known.cluster_keys
         return msgspec.structs.replace(facts, cluster_keys=tuple(map(key_id, keys)))
 
@@ -248,7 +256,7 @@ class NodeTrust:
 
 
 def host_names(config: Config) -> tuple[str, ...]:
-    """The hosts at which HTTPS clients find this node."""
+    """Return the host names and addresses at which HTTPS clients can reach this node."""
     bind = config.bind
     own = [bind.advertise or bind.address, bind.address, "127.0.0.1", "localhost"]
     own += [config.node.name, socket.gethostname(), "::1"]
@@ -257,7 +265,7 @@ def host_names(config: Config) -> tuple[str, ...]:
 
 
 def check_cluster(found: ClusterId, wanted: str) -> None:
-    """Raises Ended: the files of two data directories are mixed."""
+    """Raise Ended if the data directory mixes files from two different clusters."""
     if found != wanted:
         raise Ended(
             "the data directory has files of two clusters",

@@ -1,4 +1,6 @@
-"""The API as an aiohttp application. It starts nothing but the session to other nodes."""
+"""Build the API as an aiohttp application. The only resource that it opens is the session to other
+nodes.
+"""
 
 from __future__ import annotations
 
@@ -9,29 +11,31 @@ import aiohttp
 from aiohttp import web
 
 from cube.api import unreadable
-from cube.api.boundary import API, add_headers, answering, boundary
+from cube.api.boundary import API, add_headers, boundary, make_handler
 from cube.api.call import Api, Route
 from cube.api.node_connector import NodeConnector
 from cube.api.registry.routes import LOCAL_ROUTES
 from cube.api.registry_errors import IS_LOCAL, ROOT
 from cube.api.routes import ROUTES
 
-KEEPALIVE_S = 60.0  # an idle connection; clients open a new one without noticing
-# To other nodes at once: every request and stream that is passed on holds one, and those are bounded
-# (ApiSettings). Fewer would make a request wait for somebody's `logs -f` to end.
+KEEPALIVE_S = 60.0  # idle connection timeout; clients reconnect transparently
+# Each forwarded request or stream holds one connection to another node, and ApiSettings limits
+# their number. A lower value here could make a request wait for another user's `logs -f` to end.
 NODE_CONNECTIONS_MAX = 768 + 1_024
 
 
 def make_app(api: Api) -> web.Application:
-    """The whole HTTP API of one node."""
+    """Return the aiohttp application that serves a node's whole HTTP API."""
     app = _application(api, ROUTES)
     app.cleanup_ctx.append(_session)
     return app
 
 
 def make_local_app(app: web.Application) -> web.Application:
-    """The registry of the node whose API `app` is, for this host's own engine: see registry.routes. It runs
-    while `app` does."""
+    """Return the image registry application for the local Docker Engine (see registry.routes).
+
+    The registry shares its state with the API application `app`, and works only while `app` runs.
+    """
     local = _application(app[API], LOCAL_ROUTES, unreadable.engines)
     local[IS_LOCAL] = True
     return local
@@ -44,7 +48,8 @@ def _application(
         middlewares=[boundary],
         client_max_size=api.settings.body_bytes_max,
         handler_args={
-            # A compressed body is refused by its header; inflating it first would be the attack.
+            # Compressed bodies are rejected by their header. Inflating them first would allow
+            # decompression bombs.
             "auto_decompress": False,
             "keepalive_timeout": KEEPALIVE_S,
             "logger": log,
@@ -55,7 +60,7 @@ def _application(
         path = route.path
         if path.startswith(ROOT):
             path = path.replace("{name}", "{name:.+}")
-        app.router.add_route(route.method, path, answering(route))
+        app.router.add_route(route.method, path, make_handler(route))
     app.on_response_prepare.append(add_headers)
     app.on_shutdown.append(_end_streams)
     return app
@@ -76,6 +81,6 @@ async def _session(app: web.Application) -> AsyncIterator[None]:
 
 
 async def _end_streams(app: web.Application) -> None:
-    """Streams would outlast any patience of a shutdown."""
+    """Cancel all open streams, which would otherwise outlast any shutdown timeout."""
     for task in list(app[API].lasting):
         task.cancel()

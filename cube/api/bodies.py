@@ -1,4 +1,4 @@
-"""Reading request bodies: bounded in bytes and time, of a declared type, decoded strictly."""
+"""Read request bodies with size and time limits, check their media type, and decode them strictly."""
 
 from __future__ import annotations
 
@@ -21,12 +21,15 @@ T = TypeVar("T")
 
 
 def within(lowest: int, highest: int | None = None) -> msgspec.Meta:
-    """Of a number, for cube.api.openapi.document: the handler checks it, in a sentence."""
+    """Return metadata that documents a number's range in the OpenAPI document.
+
+    The range is not enforced here. The handler checks it, to give a readable error message.
+    """
     top = {} if highest is None else {"maximum": highest}
     return msgspec.Meta(extra_json_schema={"minimum": lowest, **top})
 
 
-# `10m`, or seconds.
+# A duration string such as `10m`, or a number of seconds.
 Duration = Annotated[
     str | int | float, msgspec.Meta(extra_json_schema={"$ref": "#/components/schemas/Duration"})
 ]
@@ -35,12 +38,13 @@ _AT = re.compile(r"^(?P<what>.*?)(?: - at `\$(?P<where>[^`]*)`)?$", re.DOTALL)
 _UNKNOWN_FIELD = re.compile(r"unknown field `(?P<field>.*)`")
 _WHERE_PART = re.compile(r"\.([A-Za-z0-9_-]+)|\[(\d+|\.\.\.)\]")
 DETAIL_CHARS_MAX = 300
-# Of routes that ask for no token: a request for a certificate with all names of a host has 6 KiB.
+# Body limit for unauthenticated routes. A certificate request with all of a host's names takes 6
+# KiB.
 OPEN_BODY_BYTES_MAX = 16 << 10
 
 
 def media_type(call: Call) -> str:
-    """Of the body; "" when the client did not say."""
+    """Return the body's media type, or "" if the client did not send one."""
     header = call.request.headers.get("Content-Type", "")
     return header.partition(";")[0].strip().lower()
 
@@ -59,7 +63,7 @@ def check_media_type(call: Call, *accepted: str) -> str:
 
 
 async def read_body(call: Call, bytes_max: int | None = None) -> bytes:
-    """The whole body. Raises Problem: compressed, too large, too slow, cut off."""
+    """Read the whole body. Raise Problem if it is compressed, too large, too slow or truncated."""
     request, settings = call.request, call.api.settings
     limit = settings.body_bytes_max if bytes_max is None else bytes_max
     if call.route.role is Role.OPEN:
@@ -74,7 +78,7 @@ async def read_body(call: Call, bytes_max: int | None = None) -> bytes:
         raise too_large
     try:
         async with asyncio.timeout(settings.body_timeout_ms / 1000):
-            data = await _received(request, limit)
+            data = await _read_limited(request, limit)
     except TimeoutError:
         raise Problem(
             "body_timeout",
@@ -88,8 +92,8 @@ async def read_body(call: Call, bytes_max: int | None = None) -> bytes:
     return data
 
 
-async def _received(request: web.Request, bytes_max: int) -> bytes | None:
-    """None as soon as it is longer, whatever it says of its length."""
+async def _read_limited(request: web.Request, bytes_max: int) -> bytes | None:
+    """Read the body, or return None as soon as it exceeds `bytes_max`, ignoring its declared length."""
     data = bytearray()
     async for piece in request.content.iter_any():
         data += piece
@@ -98,8 +102,8 @@ async def _received(request: web.Request, bytes_max: int) -> bytes | None:
     return bytes(data)
 
 
-async def read_nothing(call: Call) -> bytes:
-    """For routes whose body says nothing: empty, or an empty JSON object."""
+async def read_empty_body(call: Call) -> bytes:
+    """Read a body that must be empty, `{}` or `null`, for routes that take no input."""
     data = await read_body(call)
     if data.strip() not in (b"", b"{}", b"null"):
         raise Problem("invalid", "this route does not accept a body")
@@ -107,8 +111,10 @@ async def read_nothing(call: Call) -> bytes:
 
 
 async def read_json(call: Call, shape: type[T]) -> tuple[T, bytes]:
-    """The body as a value of `shape`, and its bytes. Where all keys have defaults, nothing is a body too.
-    Raises Problem."""
+    """Return the JSON body decoded as `shape`, along with its raw bytes. May raise Problem.
+
+    An empty body is accepted if every field has a default.
+    """
     route = call.route
     assert route.kind is Kind.PEER or route.body == shape, f"say body={shape} in cube/api/routes.py"
     if not route.may_lack_body:
@@ -122,7 +128,7 @@ async def read_json(call: Call, shape: type[T]) -> tuple[T, bytes]:
 
 
 def tree_of(data: bytes, parse: Callable[[bytes], object]) -> object:
-    """The tree of a text. Raises Problem: it is none."""
+    """Parse `data` into a tree. Raise Problem if it is malformed."""
     try:
         return parse(data)
     except BadConfig as error:
@@ -133,14 +139,14 @@ def decode_json(data: bytes, shape: type[T]) -> T:
     try:
         return msgspec.json.decode(data, type=shape)
     except msgspec.ValidationError as error:
-        raise _invalid(str(error), shape) from None
+        raise _validation_problem(str(error), shape) from None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         text = str(error)[:DETAIL_CHARS_MAX]
         raise Problem("bad_body", f"invalid JSON: {text}") from None
 
 
-def _invalid(message: str, shape: object) -> Problem:
-    """msgspec's sentence as a pointer and a sentence."""
+def _validation_problem(message: str, shape: object) -> Problem:
+    """Convert a msgspec validation error into a Problem with a JSON pointer and a readable message."""
     match = _AT.match(message[:DETAIL_CHARS_MAX])
     assert match is not None
     what = match["what"].replace("`", "'")
@@ -165,9 +171,9 @@ def _invalid(message: str, shape: object) -> Problem:
 
 
 def _choices(shape: object, key: str) -> str:
-    """The values that this field of `shape` may have."""
+    """Return a hint that lists the allowed values of an enum field of `shape`, or ""."""
     type_ = get_type_hints(shape).get(key) if isinstance(shape, type) else None
-    for one in (type_, *get_args(type_)):
-        if isinstance(one, type) and issubclass(one, enum.Enum):
-            return f"expected one of: {', '.join(str(choice.value) for choice in one)}"
+    for candidate in (type_, *get_args(type_)):
+        if isinstance(candidate, type) and issubclass(candidate, enum.Enum):
+            return f"expected one of: {', '.join(str(choice.value) for choice in candidate)}"
     return ""

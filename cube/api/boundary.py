@@ -1,7 +1,7 @@
-"""Around every request: an id, a bound, the headers all answers carry, and errors as problem+json.
+"""The middleware that gives each request an id, load limits, common headers and problem+json errors.
 
-One of the three places in Cube that catch Exception: what gets here unexpectedly is a bug, which is
-logged with its trace and answered without it.
+This is one of the three places in Cube that catch Exception. An unexpected exception is a bug. Its
+traceback is logged, but not sent to the client.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from aiohttp import web
 
 from cube.api import tracing
 from cube.api.call import Api, Call, Kind, Reply, Route
-from cube.api.errors import IN_SHORT, Problem, problem_of, short_of
+from cube.api.errors import PROBLEM_HEADER, Problem, encode_problem_header, problem_of
 from cube.api.limits.connection_guard import guard_of
 from cube.api.limits.shares import Lane
 from cube.api.registry_errors import answer_refusal, is_registrys
@@ -31,22 +31,20 @@ log = logging.getLogger(__name__)
 
 API: web.AppKey[Api] = web.AppKey("api", Api)
 REQUEST_ID = web.RequestKey("request_id", str)
-KIND = web.RequestKey(
-    "kind", str
-)  # read or write, where it says something how long the answer takes
+KIND = web.RequestKey("kind", str)  # "read" or "write", for requests whose latency is meaningful
 INDEX = web.RequestKey("index", int)
-PAGE = web.RequestKey("page", str)  # the Origin, where that is another node's
+PAGE = web.RequestKey("page", str)  # the request's Origin, if it is another node's dashboard
 QUORUM = "X-Cube-Quorum"  # `yes` or `no`; absent before the node has a log
 PROBLEM_JSON = "application/problem+json"
 _PRECONDITIONS = ("If-Match", "If-None-Match")
-PACKED_BYTES_MIN = 16 * 1024  # what is shorter is on its way as soon as it is
+COMPRESS_BYTES_MIN = 16 * 1024  # compressing a smaller body saves no time
 
 Answer = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 @web.middleware
 async def boundary(request: web.Request, handler: Answer) -> web.StreamResponse:
-    """Whatever a handler raises is a problem in the answer, and each answer is counted."""
+    """Turn any exception from a handler into a problem response, and count every response."""
     api = request.app[API]
     guard = guard_of(request)
     if guard is not None:
@@ -60,18 +58,18 @@ async def boundary(request: web.Request, handler: Answer) -> web.StreamResponse:
 
 async def _answer(api: Api, request: web.Request, handler: Answer) -> web.StreamResponse:
     loop = asyncio.get_running_loop()
-    began_s = loop.time()
-    asked = tracing.context_of(request.headers, api.next_request_id())
-    request[REQUEST_ID] = asked.request_id
-    before = tracing.REQUEST.set(asked)
+    started_s = loop.time()
+    context = tracing.context_of(request.headers, api.next_request_id())
+    request[REQUEST_ID] = context.request_id
+    before = tracing.REQUEST.set(context)
     try:
         response, problem = await _answer_or_problem(api, request, handler)
-        _tell_of_write(api, request, response, problem)
+        _audit_write(api, request, response, problem)
     finally:
         tracing.REQUEST.reset(before)
     method = request.method if request.method in _METHODS else "other"
     kind = request.get(KIND, "")
-    took_s = loop.time() - began_s
+    took_s = loop.time() - started_s
     api.measures.answered(method, audit.path_of(request), response.status, kind, took_s)
     return response
 
@@ -94,7 +92,7 @@ async def _answer_or_problem(
         if error.status < 400:
             raise
         problem = problem_of(error)
-    except ConnectionError:  # the client went while it was answered
+    except ConnectionError:  # the client disconnected during the response
         raise
     except Exception:
         log.exception(
@@ -105,15 +103,15 @@ async def _answer_or_problem(
     return _answer_problem(request, problem), problem
 
 
-def _tell_of_write(
+def _audit_write(
     api: Api, request: web.Request, response: web.StreamResponse, problem: Problem | None
 ) -> None:
-    """See audit. Refusals that are only counted are in no log line either."""
-    note = audit.concluded(request, response, problem, api.cluster.node_id())
+    """Audit and log a write request. Rejections that the audit only counts are not logged."""
+    note = audit.final_note(request, response, problem, api.cluster.node_id())
     if note is None:
         return
-    is_told = request.get(audit.IN_LOG) or api.note(note)
-    if is_told or note.outcome != REFUSED:
+    is_recorded = request.get(audit.IN_LOG) or api.note(note)
+    if is_recorded or note.outcome != REFUSED:
         log.info(
             "write action=%r target=%r actor=%s from=%s outcome=%s reason=%r request_id=%s",
             note.action, note.target, note.actor, note.remote, note.outcome, note.reason,
@@ -129,7 +127,7 @@ def _answer_problem(request: web.Request, problem: Problem) -> web.Response:
         return answer_refusal(request, problem)
     headers = problem.headers
     if "Upgrade" in request.headers:
-        headers = {**headers, IN_SHORT: short_of(problem)}
+        headers = {**headers, PROBLEM_HEADER: encode_problem_header(problem)}
     return web.Response(
         status=problem.status,
         body=msgspec.json.encode(problem.view(request[REQUEST_ID])),
@@ -139,7 +137,10 @@ def _answer_problem(request: web.Request, problem: Problem) -> web.Response:
 
 
 async def add_headers(request: web.Request, response: web.StreamResponse) -> None:
-    """Signal on_response_prepare: also of streams, and of what aiohttp answers by itself."""
+    """Add the common response headers.
+
+    This handles on_response_prepare, so it also covers streams and aiohttp's own responses.
+    """
     api = request.app[API]
     headers = response.headers
     index = request.get(INDEX)
@@ -150,7 +151,7 @@ async def add_headers(request: web.Request, response: web.StreamResponse) -> Non
     if quorum is not None:
         headers[QUORUM] = "yes" if quorum else "no"
     if api.access.tokens:
-        headers["X-Cube-CA"] = ",".join(map(ca_id, api.cluster.state().trust.believed_cas))
+        headers["X-Cube-CA"] = ",".join(map(ca_id, api.cluster.state().trust.trusted_cas))
     if PAGE in request:
         headers.update(cross_origin(request[PAGE]))
     headers["X-Content-Type-Options"] = "nosniff"
@@ -163,8 +164,8 @@ async def add_headers(request: web.Request, response: web.StreamResponse) -> Non
 _KINDS = {Kind.READ: "read", Kind.PAGE: "read", Kind.WRITE: "write"}
 
 
-def answering(route: Route) -> Answer:
-    """The aiohttp handler of a route."""
+def make_handler(route: Route) -> Answer:
+    """Return the aiohttp handler for a route."""
 
     async def answer(request: web.Request) -> web.StreamResponse:
         api = request.app[API]
@@ -184,42 +185,45 @@ def answering(route: Route) -> Answer:
             raise
         guard = guard_of(request)
         if guard is not None and identity.kind is not CallerKind.NOBODY:
-            guard.on_proved(identity.actor)
+            guard.on_authenticated(identity.actor)
         request[audit.ACTOR] = identity.actor
-        # A user may send that header as well, and is not to hide by it.
-        is_nodes = bool(identity.node_id) or not api.access.tokens
-        request[audit.PASSED_ON] = is_nodes and FORWARDED in request.headers
+        # Trust the forwarding header only from nodes, or a user could set it to evade the audit.
+        is_from_node = bool(identity.node_id) or not api.access.tokens
+        request[audit.PASSED_ON] = is_from_node and FORWARDED in request.headers
         _check_preconditions(route, request)
         call = Call(api, route, request, identity)
         if route.lane is Lane.REQUESTS and not call.blocks:
             request[KIND] = _KINDS.get(route.kind, "")
         if route.kind is Kind.WRITE:
-            _ = call.command_id  # a malformed key is refused also where it makes no difference
+            _ = call.command_id  # reject a malformed key even if the route would not use it
         if route.kind in (Kind.PLAIN, Kind.PEER):
             return await route.answer(call)
-        sentence = api.cluster.joined()
-        if sentence is not None:
-            raise Problem("not_joined", sentence, hint=api.cluster.joined_hint())
+        not_ready_reason = api.cluster.joined()
+        if not_ready_reason is not None:
+            raise Problem("not_joined", not_ready_reason, hint=api.cluster.joined_hint())
         with _admitted(call):
             if route.kind is not Kind.WRITE:
                 await call.settle()
-                if call.blocks:  # long enough for a token to end meanwhile
-                    call.check_still_good()
+                if call.blocks:  # the token may have expired during the wait
+                    call.recheck_access()
             response = await route.answer(call)
             request[INDEX] = call.state.index
-            _pack(request, response)
+            _compress_if_large(request, response)
             return response
 
     return answer
 
 
-def _pack(request: web.Request, response: web.StreamResponse) -> None:
-    """A tenth of it remains. The dashboard reads all nodes every five seconds, maybe over a phone. Other
-    nodes pass answers on as they are."""
+def _compress_if_large(request: web.Request, response: web.StreamResponse) -> None:
+    """Enable gzip for a large response, which shrinks it to about a tenth.
+
+    The dashboard fetches all nodes every five seconds, possibly over a mobile connection. Forwarded
+    requests are exempt, because the forwarding node relays the response unchanged.
+    """
     if (
         isinstance(response, Reply)
         and isinstance(response.body, bytes)
-        and len(response.body) >= PACKED_BYTES_MIN
+        and len(response.body) >= COMPRESS_BYTES_MIN
         and "gzip" in request.headers.get("Accept-Encoding", "")
         and FORWARDED not in request.headers
     ):
@@ -227,16 +231,18 @@ def _pack(request: web.Request, response: web.StreamResponse) -> None:
 
 
 def _check_caught_up(api: Api, request: web.Request, problem: Problem) -> None:
-    """A token is unknown where it would be known: which there are is in the state, and a node that
-    has not caught up must not condemn any. Raises Problem."""
-    sentence = api.cluster.joined()
-    is_shown = "Authorization" in request.headers or token_offered(request.headers) is not None
-    if problem.code == "unauthenticated" and is_shown and sentence:
-        raise Problem("not_joined", sentence, hint=api.cluster.joined_hint()) from None
+    """Raise `not_joined` instead of rejecting a token while this node is still catching up.
+
+    Tokens are stored in the state, so a node that is behind may not know a valid token yet.
+    """
+    not_ready_reason = api.cluster.joined()
+    has_token = "Authorization" in request.headers or token_offered(request.headers) is not None
+    if problem.code == "unauthenticated" and has_token and not_ready_reason:
+        raise Problem("not_joined", not_ready_reason, hint=api.cluster.joined_hint()) from None
 
 
 def _check_preconditions(route: Route, request: web.Request) -> None:
-    """A guard that a route does not know must not be passed over in silence."""
+    """Reject a precondition header that the route does not support, instead of ignoring it."""
     if route.kind is Kind.WRITE and not route.versioned:
         for header in _PRECONDITIONS:
             if header in request.headers:
@@ -245,7 +251,7 @@ def _check_preconditions(route: Route, request: web.Request) -> None:
 
 @contextlib.contextmanager
 def _admitted(call: Call) -> Iterator[None]:
-    """Counted while it is answered. Raises Problem when there are too many."""
+    """Count the request against its lane's limit while it runs. Raise Problem if the lane is full."""
     api = call.api
     lane = Lane.WAITS if call.blocks and call.route.lane is Lane.REQUESTS else call.route.lane
     token, is_operator = share_of(call.identity, call.request.headers, api.cluster.state().trust)
@@ -266,7 +272,7 @@ def _admitted(call: Call) -> Iterator[None]:
 
 
 def has_quorum(api: Api) -> bool | None:
-    """None: nobody can say yet."""
+    """Return whether the cluster has a quorum, or None if this node does not know yet."""
     try:
         return api.cluster.log_status().quorum
     except Unavailable:

@@ -1,6 +1,7 @@
-"""One request, as the functions that answer it see it: the state to read, the door to write.
+"""The context through which a handler reads the state and proposes writes.
 
-Api is what all requests of one node share; Call is one of them. Neither knows a route.
+`Api` holds the objects shared by all requests to a node, and `Call` represents one request. Neither
+depends on any particular route.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from aiohttp import ClientSession, web
 
 import cube
 from cube.api.errors import Problem, did_you_mean, refused
-from cube.api.limits.fair_queue import READING_BYTES_MAX, THINKING_MAX, FairQueue
+from cube.api.limits.fair_queue import QUEUED_PLANS_MAX, READING_BYTES_MAX, FairQueue
 from cube.api.limits.shares import Lane, Shares
 from cube.api.lookup import NodesAt, nodes_by_member, nodes_in_order
 from cube.api.measures import Measures
@@ -28,10 +29,10 @@ from cube.api.registry_errors import IS_LOCAL
 from cube.api.render_tasks import RenderedTasks
 from cube.api.security import audit
 from cube.api.security.app_scope import role_for_apps, view_for
-from cube.api.security.auth import Access, Identity, Role, check_node, check_still_good
+from cube.api.security.auth import Access, Identity, Role, check_node, recheck_access
 from cube.api.security.browsers import NodePages
 from cube.api.security.sign_in_codes import SignInCodes
-from cube.api.slots import JobSlots, SlotsOfJobs, slots_in_short
+from cube.api.slots import JobSlots, SlotsOfJobs, slots_of_job_fast
 from cube.model.cluster import ClusterState, Job
 from cube.model.commands import Body
 from cube.model.derived import Derived
@@ -46,46 +47,47 @@ from cube.ports.diagnosis import Diagnosis
 from cube.ports.sharing import ImageSharing
 
 JSON = "application/json"
-SLOTS_AT_ONCE = 4_000  # slots and tasks of a job that are looked at on the loop: some 20 ms
-SENT_BLOBS_MAX = 10_000  # five images of the largest kind
+INLINE_SLOTS_MAX = 4_000  # most slots and tasks of a job to process on the event loop (about 20 ms)
+SENT_BLOBS_MAX = 10_000  # enough for five images of the maximum size
 T = TypeVar("T")
 What = TypeVarTuple("What")
 View = TypeVar("View")
-_KEY = re.compile(r"[\x21-\x7e]{1,128}")  # an Idempotency-Key: room for a UUID and a prefix
+_KEY = re.compile(r"[\x21-\x7e]{1,128}")  # an Idempotency-Key; long enough for a UUID and a prefix
 _VERSION = re.compile(r'"(\d{1,15})"')
 
 
 class ApiSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """Bounds of the API. Times in ms."""
+    """The API's limits and timeouts. Times are in milliseconds."""
 
-    body_bytes_max: int = 1 << 20  # a job is at most a quarter of it, encoded
-    body_timeout_ms: int = 30_000  # a slow sender must not hold a request for ever
-    requests_max: int = 256  # being answered at once, beside streams
-    streams_max: int = 256  # of each other Lane: each holds a socket for long
+    body_bytes_max: int = 1 << 20  # an encoded job takes at most a quarter of this
+    body_timeout_ms: int = 30_000  # a slow sender must not keep a request open forever
+    requests_max: int = 256  # concurrent requests, not counting streams
+    # limit for each other Lane, whose requests hold a socket for a long time
+    streams_max: int = 256
     barrier_timeout_ms: int = 5_000
     min_index_timeout_ms: int = 10_000
     wait_ms_default: int = 30_000
     wait_ms_max: int = 300_000
-    log_hops_max: int = (
-        1_024  # connections to other nodes for the logs of jobs: one a node and stream
-    )
-    heartbeat_ms: int = 15_000  # of an event stream: proxies close what is silent for a minute
-    first_chunk_ms: int = 250  # of output that is followed: an error until then is a proper answer
-    stream_poll_ms: int = 1_000  # how soon a stream notices that its client has gone
-    stream_write_ms: int = 30_000  # a client that reads nothing for so long is dropped
-    connect_timeout_ms: int = 3_000  # to another node
-    image_versions: int = 10  # of each repository: [images] keep_versions
+    log_hops_max: int = 1_024  # connections to other nodes for job logs, one per node and stream
+    # keep-alive interval of event streams, since proxies close connections that idle for a minute
+    heartbeat_ms: int = 15_000
+    # wait for the first followed output, so that an early error still gets an error response
+    first_chunk_ms: int = 250
+    stream_poll_ms: int = 1_000  # how often a stream checks whether its client has disconnected
+    stream_write_ms: int = 30_000  # a client that reads nothing for this long is disconnected
+    connect_timeout_ms: int = 3_000  # for connections to other nodes
+    image_versions: int = 10  # versions kept per repository ([images] keep_versions)
 
 
 class Kind(enum.StrEnum):
-    """What a route does with state, and so which parameters and bounds it has beside its own."""
+    """The way a route uses the state, which determines its standard parameters and limits."""
 
-    PLAIN = "plain"  # answers without the cluster: also before the node has joined
-    READ = "read"  # consistent, min_index, index, wait
-    PAGE = "page"  # a read that lists: limit, cursor
-    WRITE = "write"  # Idempotency-Key
-    STREAM = "stream"  # min_index; lasts
-    PEER = "peer"  # node to node: never refused for load
+    PLAIN = "plain"  # needs no cluster, so it also works before the node has joined
+    READ = "read"  # accepts consistent, min_index, index and wait
+    PAGE = "page"  # a paginated read; also accepts limit and cursor
+    WRITE = "write"  # accepts an Idempotency-Key
+    STREAM = "stream"  # long-lived; accepts min_index
+    PEER = "peer"  # node-to-node; never rejected because of load
 
 
 READ_PARAMETERS = frozenset({"consistent", "min_index", "index", "wait"})
@@ -93,20 +95,28 @@ PAGE_PARAMETERS = frozenset({"limit", "cursor"})
 
 
 class Reply(web.Response, Generic[View]):
-    """An answer whose body is a View as JSON. The type checker holds handlers to what they declare, and
-    cube.api.openapi.document tells it to everybody else."""
+    """A response whose body is a `View` encoded as JSON.
+
+    The type parameter lets the type checker verify handlers, and cube.api.openapi.document
+    publishes it.
+    """
 
 
 Answer = Callable[["Call"], Awaitable[web.StreamResponse]]
 
 
 class Route(msgspec.Struct, frozen=True):
-    """`query`: its own parameters, `versioned`: it honours If-Match and If-None-Match. `lane`: whose
-    places it takes while it is answered; one that waits for a change takes those of WAITS.
+    """The definition of one API route.
 
-    For cube.api.openapi, which also reads the docstring and the Reply of `answer`: `body`, the type of its
-    JSON, or types by media type; `statuses` of good answers; `media`, where the answer is no Reply, or
-    several with " or " between them."""
+    `query` lists the route's own parameters. `versioned` means that it honours If-Match and
+    If-None-Match. `lane` is the concurrency limit that its requests count against; blocking queries
+    use WAITS instead.
+
+    cube.api.openapi reads the docstring and return type of `answer`, and three more fields. `body`
+    is the type of the JSON body, or a mapping from media types to types. `statuses` lists the
+    success codes. `media` is the response's media type if it is not a Reply, with alternatives
+    joined by " or ".
+    """
 
     method: str
     path: str
@@ -116,7 +126,8 @@ class Route(msgspec.Struct, frozen=True):
     query: frozenset[str] = frozenset()
     versioned: bool = False
     lane: Lane = Lane.REQUESTS
-    any_query: bool = False  # of a specification that has parameters passed over
+    # ignore unknown query parameters, as some external specifications require
+    any_query: bool = False
     body: Any = None
     statuses: tuple[int, ...] = (200,)
     media: str = ""
@@ -140,14 +151,14 @@ class Route(msgspec.Struct, frozen=True):
 
     @property
     def may_lack_body(self) -> bool:
-        """It is a POST, and every key of its JSON has a default."""
+        """Return True if the route is a POST whose JSON fields all have defaults."""
         if self.method != "POST" or not hasattr(self.body, "__struct_fields__"):
             return False
         return len(self.body.__struct_defaults__) == len(self.body.__struct_fields__)
 
 
 class Api:
-    """What the requests of one node share. One owner: the event loop."""
+    """The objects shared by all requests to one node. Only the event loop may use them."""
 
     def __init__(
         self,
@@ -167,13 +178,16 @@ class Api:
         note: Callable[[AuditNote], bool] = lambda _: True,
         diagnose: Callable[[], Diagnosis] = Diagnosis,
     ) -> None:
-        """`new_id` gives random text, different at each call. Without `access` nobody is asked for a
-        token."""
+        """Create the shared objects.
+
+        `new_id` must return a new random string on each call. Without `access`, no token is
+        required.
+        """
         self.access = access = access or Access()
-        self.blobs = blobs  # None: this node stores no images
-        self.sharing = sharing  # None: of public registries it shares none
-        self.uploads: set[str] = set()  # of blobs, to which somebody sends right now
-        # Application and digest of the latest uploads, which no image may have yet.
+        self.blobs = blobs  # None if this node stores no images
+        self.sharing = sharing  # None if this node does not share images from public registries
+        self.uploads: set[str] = set()  # blob uploads that are receiving data right now
+        # (application, digest) of recent uploads, which may not belong to an image yet.
         self.sent_blobs: deque[tuple[str, str]] = deque(maxlen=SENT_BLOBS_MAX)
         self.cluster = cluster
         self.peers = peers
@@ -181,13 +195,15 @@ class Api:
         self.seal = seal
         self.settings = settings = settings or ApiSettings()
         self.clock = clock
-        self.host_clock = host_clock or clock  # what tasks print is stamped by it
+        self.host_clock = host_clock or clock  # the clock that timestamps task output
         self.new_id = new_id
         self.version = cube.__version__
-        self.session: ClientSession | None = None  # to other nodes; open while the app runs
-        self.scheme = "https" if access.node_tls is not None else "http"  # of every node's API
+        # for requests to other nodes; open while the app runs
+        self.session: ClientSession | None = None
+        # the same for every node's API
+        self.scheme = "https" if access.node_tls is not None else "http"
         self.reading = FairQueue(READING_BYTES_MAX)
-        self.thinking = FairQueue(THINKING_MAX)
+        self.thinking = FairQueue(QUEUED_PLANS_MAX)
         self.slots = SlotsOfJobs()
         self.rendered = RenderedTasks()
         self.nodes_in_order = Derived(nodes_in_order)
@@ -200,19 +216,22 @@ class Api:
             dict.fromkeys(Lane, settings.streams_max)
             | {Lane.REQUESTS: settings.requests_max, Lane.HOPS: settings.log_hops_max}
         )
-        self.saves = 0  # snapshots on their way
+        self.saves = 0  # number of snapshot downloads in progress
         self.measures = measures or Measures()
         self.note = (
-            note  # tells the cluster of a write that the log does not; False: it was only counted
+            note  # audits a write that bypasses the log; returns False if it was only counted
         )
         self.sign_ins = SignInCodes()
         self.diagnose = diagnose
-        self.lasting: set[asyncio.Task[object]] = set()  # answering streams; ended at shutdown
+        # tasks that serve streams; cancelled at shutdown
+        self.lasting: set[asyncio.Task[object]] = set()
         self._request_prefix = new_id()[:8]
         self._request_number = 0
 
     def now_ms(self) -> int:
-        """Never below the cluster's: a slow clock must not lengthen a token."""
+        """Return the current time, never earlier than the cluster's, so a slow clock cannot extend
+        a token.
+        """
         return max(self.cluster.state().now_ms, self.clock.now_ms())
 
     def next_request_id(self) -> str:
@@ -221,7 +240,7 @@ class Api:
 
 
 class Call:
-    """One request. `state` is what the answer speaks of; its index goes out as X-Cube-Index."""
+    """One API request. The response is based on `state`, whose index is sent as X-Cube-Index."""
 
     __slots__ = ("_state", "_view", "api", "identity", "query", "request", "route")
 
@@ -248,12 +267,14 @@ class Call:
         self._state, self._view = state, None
 
     def may_read_blob(self, digest: str) -> bool:
-        """Return whether the blob is in an image that the caller sees, or its application has sent it."""
+        """Return True if the blob is in an image visible to the caller, or its application uploaded it."""
         app = self.identity.app
-        # On loopback every blob is readable without a login, so an engine does not send it again.
+        # On loopback every blob is readable without a login, so an engine will not upload it again.
         if not app or self.request.app.get(IS_LOCAL) or (app, digest) in self.api.sent_blobs:
             return True
-        images = (one for each in self.state.repositories.values() for one in each.images)
+        images = (
+            one for repository in self.state.repositories.values() for one in repository.images
+        )
         return any(blob.digest == digest for image in images for blob in image.blobs)
 
     def path(self, name: str) -> str:
@@ -264,7 +285,7 @@ class Call:
         return self.identity.actor
 
     async def settle(self) -> None:
-        """`state` is as new as the query asks for. Raises Problem, Unavailable."""
+        """Wait until `state` is as fresh as the query requires. May raise Problem or Unavailable."""
         query, cluster, settings = self.query, self.api.cluster, self.api.settings
         if not query:
             return
@@ -285,22 +306,26 @@ class Call:
         self.state = cluster.state()
 
     async def catch_up(self) -> None:
-        """`state` has all that was acknowledged before. Raises Unavailable."""
+        """Update `state` to include every write acknowledged so far. May raise Unavailable."""
         await self.api.cluster.barrier(self.api.settings.barrier_timeout_ms)
         self.state = self.api.cluster.state()
 
-    async def find(self, look: Callable[[ClusterState, *What], T], *what: *What) -> T:
-        """What `look` finds in the state, for a write. This node may be behind, so it catches up before it
-        refuses. Raises Problem, Unavailable."""
+    async def find(self, look: Callable[[ClusterState, *What], T], *args: *What) -> T:
+        """Look up the target of a write in the state with `look`. May raise Problem or Unavailable.
+
+        This node may be behind, so after a failed lookup it catches up and tries once more.
+        """
         with contextlib.suppress(Problem):
-            return look(self.state, *what)
+            return look(self.state, *args)
         await self.catch_up()
-        return look(self.state, *what)
+        return look(self.state, *args)
 
     @property
     def command_id(self) -> CommandId | None:
-        """The same whenever this request is repeated under its key; None without one. Raises
-        Problem."""
+        """Return a command id derived from the Idempotency-Key, or None if the request has no key.
+
+        A repeated request gets the same id. Raise Problem if the key is malformed.
+        """
         key = self.request.headers.get("Idempotency-Key")
         if key is None:
             return None
@@ -311,9 +336,11 @@ class Call:
 
     @property
     def secret_seed(self) -> str | None:
-        """Return the seed for a secret that a repeated request must get again; None without a key.
+        """Return the seed that gives a repeated request the same secret, or None without an
+        Idempotency-Key.
 
-        The command id alone must not be the seed: it is in the log, next to the cluster key on every disk.
+        The command id alone must not be the seed, because it is stored in the log, next to the
+        cluster key on every disk.
         """
         command_id = self.command_id
         if command_id is None:
@@ -322,7 +349,7 @@ class Call:
 
     @property
     def is_repeatable(self) -> bool:
-        """It carries a key under which the outcome of an earlier try is remembered."""
+        """Return True if the request has an Idempotency-Key, so that a retry gets the first outcome."""
         return "Idempotency-Key" in self.request.headers
 
     @property
@@ -342,22 +369,24 @@ class Call:
 
     @property
     def remote(self) -> str:
-        """The address from which whoever asks asked the first node."""
+        """Return the address of the original client, even if another node forwarded the request."""
         return self.identity.remote or self.request.remote or ""
 
-    def check_still_good(self) -> None:
-        """See auth.check_still_good. Raises Problem."""
+    def recheck_access(self) -> None:
+        """Check the caller's credentials again, and raise Problem if they are no longer valid."""
         trust = self.api.cluster.state().trust
         if self.identity.node_id:
             check_node(self.api.access, self.request)
-        check_still_good(
+        recheck_access(
             self.identity, self.route.role, trust, self.api.now_ms(), self.route.app_role
         )
 
     async def propose(self, body: Body, data: bytes = b"") -> Proposed:
-        """The command is committed and applied here, and `state` has it. `data` is what the user
-        sent: the same key with other data is refused. Raises Problem when the command is refused;
-        Unavailable, OutcomeUnknown."""
+        """Propose a command, wait until it is applied on this node, and update `state`.
+
+        `data` is the request body; reusing an Idempotency-Key with a different body is rejected.
+        Raise Problem if the command is rejected. May also raise Unavailable or OutcomeUnknown.
+        """
         command_id = self.command_id
         digest = "" if command_id is None else _hash(data)
         note = audit.with_command(audit.note_of(self.request, self.api.cluster.node_id()), body)
@@ -377,7 +406,7 @@ class Call:
         return proposed
 
     def expected_version(self) -> int | None:
-        """What If-Match and If-None-Match ask for: 0 for "must not exist"."""
+        """Return the version required by If-Match, 0 for `If-None-Match: *`, or None without either."""
         match, none_match = (self.request.headers.get(h) for h in ("If-Match", "If-None-Match"))
         if match is not None and none_match is not None:
             raise Problem("bad_request", "send If-Match or If-None-Match, not both")
@@ -393,17 +422,24 @@ class Call:
         return int(version[1])
 
     async def in_thread(self, work: Callable[[], T], size: int = 1) -> T:
-        """What the work comes to, on a thread, when it is the caller's turn: for what takes longer than the
-        loop has, and no longer than a second. `size`: of the text that it reads. Raises Problem."""
+        """Wait for the caller's turn, run `work` on a thread and return its result. May raise Problem.
+
+        Use this for work that is too slow for the event loop but takes under a second. `size` is
+        the length of the input that the work reads.
+        """
         async with self.api.reading.turn(self.actor, size):
             return await asyncio.to_thread(work)
 
     async def slots_of(self, job: Job) -> JobSlots:
-        """As SlotsOfJobs.of; those of a large job that has changed are worked out beside the loop."""
+        """Return the job's slots like SlotsOfJobs.of, using a thread for a large job that has changed."""
         slots, state = self.api.slots, self.state
-        size = len(state.ids_of_job(job.id)) + sum(one.count for one in job.spec.groups.values())
-        if size > SLOTS_AT_ONCE and slots.known(state, job) is None:
-            return slots.keep(state, job, await self.in_thread(lambda: slots_in_short(state, job)))
+        size = len(state.ids_of_job(job.id)) + sum(
+            group.count for group in job.spec.groups.values()
+        )
+        if size > INLINE_SLOTS_MAX and slots.known(state, job) is None:
+            return slots.keep(
+                state, job, await self.in_thread(lambda: slots_of_job_fast(state, job))
+            )
         return slots.of(state, job)
 
     def json(
@@ -415,7 +451,7 @@ class Call:
 
 
 def named(answer: Answer, name: str, doc: str) -> Answer:
-    """A handler that another function has made, with a name and a docstring of its own."""
+    """Give a generated handler its own name and docstring, and return it."""
     answer.__name__, answer.__doc__ = name, doc
     return answer
 

@@ -1,7 +1,7 @@
-"""Every answer that is not a success: one table of codes, and what becomes which.
+"""The API's error codes, and the mapping from internal errors to them.
 
-A refusal is raised as a Problem and becomes application/problem+json in cube.api.boundary; nowhere
-else is an error answer made.
+Handlers raise a Problem, which cube.api.boundary turns into application/problem+json. No other code
+builds error responses.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from aiohttp import web
 from cube.model.diagnostics.wording import reworded
 from cube.model.errors import BadConfig, CubeError, DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.outcome import Rejected, RejectReason
-from cube.model.parsing.tree_reader import near_name
+from cube.model.parsing.tree_reader import closest_name
 from cube.model.views.answers import ProblemError, ProblemView
 from cube.ports.blob_parts import DiskFailed
 
-RETRY_AFTER_S = 1  # an election takes less; a client that comes back then finds a leader
+RETRY_AFTER_S = 1  # longer than an election, so a retrying client finds a leader
 
-# code: (status, title). The codes are part of the API: scripts branch on them.
+# Maps each code to (status, title). The codes are part of the API, because scripts branch on them.
 CODES: Mapping[str, tuple[int, str]] = {
     "bad_request": (400, "Malformed request"),
     "unknown_parameter": (400, "Unknown query parameter"),
@@ -62,7 +62,7 @@ CODES: Mapping[str, tuple[int, str]] = {
     "outcome_unknown": (504, "Outcome unknown: the change may or may not have been made"),
 }
 
-_REFUSALS: Mapping[RejectReason, str] = {
+_CODE_BY_REJECT_REASON: Mapping[RejectReason, str] = {
     RejectReason.NOT_FOUND: "not_found",
     RejectReason.CONFLICT: "conflict",
     RejectReason.KEY_REUSED: "key_reused",
@@ -84,7 +84,7 @@ _BY_STATUS = {
 
 
 class Problem(Exception):
-    """An answer that is not a success. `code` is a key of CODES. `actor`: who may not, once it is known."""
+    """An error response. `code` is a key of CODES, and `actor` is the rejected caller, if known."""
 
     def __init__(
         self,
@@ -126,49 +126,53 @@ class Problem(Exception):
         )
 
 
-# Who asks for a WebSocket and is refused cannot read the body of the answer (aiohttp, and every
-# browser): what a node says to another is in a header, too.
-IN_SHORT = "X-Cube-Problem"
-_SHORT_CHARS_MAX = 1_000  # of a sentence, before it is quoted: headers are bounded
+# Neither aiohttp nor browsers can read the body of a rejected WebSocket handshake, so the problem
+# is also sent in this header.
+PROBLEM_HEADER = "X-Cube-Problem"
+# limit for each message before URL quoting, because header size is limited
+_SHORT_CHARS_MAX = 1_000
 
 
-class _Short(msgspec.Struct, frozen=True):
+class _ProblemSummary(msgspec.Struct, frozen=True):
     code: str
     detail: str
     hint: str = ""
 
 
-def short_of(problem: Problem) -> str:
-    """Of the header IN_SHORT."""
+def encode_problem_header(problem: Problem) -> str:
+    """Encode a problem as the value of the `PROBLEM_HEADER` header."""
     detail, hint = problem.detail[:_SHORT_CHARS_MAX], problem.hint[:_SHORT_CHARS_MAX]
-    return quote(msgspec.json.encode(_Short(problem.code, detail, hint)))
+    return quote(msgspec.json.encode(_ProblemSummary(problem.code, detail, hint)))
 
 
-def problem_in_short(text: str) -> Problem | None:
-    """What the header says; None for one that says nothing."""
+def decode_problem_header(text: str) -> Problem | None:
+    """Decode a problem from the X-Cube-Problem header, or return None if the value is invalid."""
     try:
-        short = msgspec.json.decode(unquote(text), type=_Short)
+        short = msgspec.json.decode(unquote(text), type=_ProblemSummary)
         return Problem(short.code, short.detail, hint=short.hint)
     except (msgspec.MsgspecError, KeyError, RecursionError):
         return None
 
 
 def problem_of(error: CubeError | web.HTTPException) -> Problem:
-    """What the API answers for an error that is not a bug."""
+    """Convert an expected error into the Problem that the API responds with."""
     match error:
-        case DiskFailed():  # which lasts
-            return Problem("disk_failed", _sentence(error))
+        case DiskFailed():  # not transient, so do not suggest a retry
+            return Problem("disk_failed", _error_message(error))
         case Unavailable():
-            return Problem("unavailable", _sentence(error), hint="nothing was changed; try again")
+            return Problem(
+                "unavailable", _error_message(error), hint="nothing was changed; try again"
+            )
         case OutcomeUnknown():
             return Problem(
                 "outcome_unknown",
-                _sentence(error),
+                _error_message(error),
                 hint="send it again with the same Idempotency-Key, to any node; it is applied only once",
             )
         case DriverFailed(code="too_many_sessions"):
             return Problem("too_many_streams", error.message, headers={"Retry-After": "5"})
-        case DriverFailed(code="not_running"):  # any more: the state does not show it yet
+        # the task has exited, but the state does not show it yet
+        case DriverFailed(code="not_running"):
             return Problem("refused", error.message)
         case DriverFailed(code="no_such_file"):
             return Problem("not_found", error.message)
@@ -182,7 +186,7 @@ def problem_of(error: CubeError | web.HTTPException) -> Problem:
             return Problem("bad_request", str(error))
 
 
-def _sentence(error: Exception) -> str:
+def _error_message(error: Exception) -> str:
     return str(error) or "the node did not say why"
 
 
@@ -205,9 +209,10 @@ def _http_problem(error: web.HTTPException) -> Problem:
 
 
 def refused(rejected: Rejected) -> Problem:
-    """A command that apply refused."""
-    code = _REFUSALS[rejected.reason]
-    if code == "internal":  # its message is a bug's; it is in the log of the node that applied it
+    """Return the Problem for a command that the state machine rejected."""
+    code = _CODE_BY_REJECT_REASON[rejected.reason]
+    # the message describes a bug, and is already in the log of the node that applied the command
+    if code == "internal":
         return Problem(
             "internal", "the command failed because of a bug in Cube; nothing was changed"
         )
@@ -215,9 +220,10 @@ def refused(rejected: Rejected) -> Problem:
 
 
 def job_problem(error: BadConfig, code: str = "invalid_job") -> Problem:
-    """Every error of a job at once."""
+    """Return one Problem that lists all of a job's validation errors."""
     errors = tuple(
-        ProblemError(pointer_of(one.path), one.problem, one.path, one.hint) for one in error.errors
+        ProblemError(pointer_of(item.path), item.problem, item.path, item.hint)
+        for item in error.errors
     )
     first = error.errors[0]
     more = f" (and {len(errors) - 1} more)" if len(errors) > 1 else ""
@@ -225,7 +231,7 @@ def job_problem(error: BadConfig, code: str = "invalid_job") -> Problem:
 
 
 def invalid(key: str, problem: str) -> Problem:
-    """`key` of the body has a wrong value."""
+    """Return the Problem for an invalid value of the body's field `key`."""
     return Problem("invalid", f"{key}: {problem}", errors=(ProblemError(f"/{key}", problem, key),))
 
 
@@ -233,14 +239,17 @@ _PATH_PART = re.compile(r'"((?:\\.|[^"\\])*)"|\[(\d+)\]|([^.\[\]"]+)')
 
 
 def pointer_of(path: str) -> str:
-    """A JSON pointer (RFC 6901) from `groups.web.checks[0].prt`. The whole document is ""."""
-    if path.startswith("("):  # "(file)"
+    """Convert a path such as `groups.web.checks[0].prt` into a JSON pointer (RFC 6901).
+
+    The pointer to the whole document is "".
+    """
+    if path.startswith("("):  # a pseudo-path such as "(file)"
         return ""
     parts = (quoted or index or bare for quoted, index, bare in _PATH_PART.findall(path))
     return "".join("/" + part.replace("~", "~0").replace("/", "~1") for part in parts)
 
 
 def did_you_mean(word: str, known: Iterable[str]) -> str:
-    """A hint, or "" when nothing is near."""
-    near = near_name(word, known)
+    """Return a hint that suggests a similar known name, or "" if there is none."""
+    near = closest_name(word, known)
     return f"did you mean {near}?" if near else ""

@@ -1,10 +1,11 @@
-"""What /metrics reads from the state, and which node tells it: FIGURES is the table.
+"""The metrics that /metrics derives from the state, listed in `METRICS`.
 
-A figure of the cluster is told by the leader alone, so that a sum over all nodes counts nothing twice.
-What a node knows of itself each node tells. Labels come from bounded sets; `job`, `task`, `node` and
-`site` are bounded by what the cluster takes.
+Only the leader reports cluster-wide metrics, so that a sum over all nodes counts nothing twice.
+Each node reports its own metrics. Label values come from bounded sets; `job`, `task`, `node` and
+`site` are bounded by the cluster's limits.
 
-Cost: without a leader the cluster has no figures, and their `instance` label changes with the leader.
+The drawback is that cluster-wide metrics disappear while there is no leader, and their `instance`
+label changes with the leader.
 """
 
 from __future__ import annotations
@@ -27,11 +28,16 @@ from cube.ports.log import LogStatus, RaftRole
 from cube.sites.core.certificates import secret_of
 from cube.sites.core.certified_names import certified_names
 
-Samples = Mapping[str, Mapping[tuple[str, ...], float]]  # by name, then by the labels' values
+# values by metric name, then by label values
+Samples = Mapping[str, Mapping[tuple[str, ...], float]]
 
 
 class Figure(msgspec.Struct, frozen=True):
-    """`of_cluster`: only the leader tells it. `counts`: it never falls while the process lives."""
+    """The definition of one metric.
+
+    `of_cluster` means that only the leader reports the metric. `counts` marks a counter, which
+    never decreases while the process runs.
+    """
 
     name: str
     help: str
@@ -48,7 +54,7 @@ def _cluster(name: str, help_: str, *labels: str) -> Figure:
     return Figure(name, help_, labels, of_cluster=True)
 
 
-FIGURES = (
+METRICS = (
     Figure("cube_build_info", "The release that runs here.", ("version", "python")),
     Figure("cube_node_ready", "1 if this node can do its work, as /v1/readyz says."),
     Figure(
@@ -123,8 +129,11 @@ FIGURES = (
 
 
 class Seen(msgspec.Struct, frozen=True):
-    """All that figures are made of, read at one time. `summaries`: of listed jobs; empty where this node
-    does not lead, as are `pending` and `warnings`. `use`: of this node's tasks, by job and name."""
+    """A snapshot of all the inputs from which the metrics are computed.
+
+    `summaries` covers the listed jobs. Like `pending` and `warnings`, it is empty unless this node
+    is the leader. `use` holds the resource usage of this node's tasks, by job and task name.
+    """
 
     state: ClusterState
     here: NodeId
@@ -138,68 +147,76 @@ class Seen(msgspec.Struct, frozen=True):
     warnings: int = 0
 
 
-def samples_of(seen: Seen) -> Samples:
-    """By the names of FIGURES. Takes a microsecond a task: beside the event loop."""
-    found = _of_node(seen) | _of_stats(seen) | _of_tasks(seen.use)
-    return found | _of_cluster(seen) if seen.log.role is RaftRole.LEADER else found
+def samples_of(inputs: Seen) -> Samples:
+    """Return the samples of all metrics, by name.
+
+    This takes about a microsecond per task, so run it off the event loop.
+    """
+    found = _node_samples(inputs) | _host_samples(inputs) | _task_samples(inputs.use)
+    return found | _cluster_samples(inputs) if inputs.log.role is RaftRole.LEADER else found
 
 
-def _one(value: float) -> Mapping[tuple[str, ...], float]:
+def _unlabelled(value: float) -> Mapping[tuple[str, ...], float]:
     return {(): value}
 
 
-def _by(counts: Mapping[str, float]) -> dict[tuple[str, ...], float]:
-    return {(word,): count for word, count in counts.items()}
+def _labelled(counts: Mapping[str, float]) -> dict[tuple[str, ...], float]:
+    return {(label,): count for label, count in counts.items()}
 
 
-def _count(words: Iterable[str], known: Iterable[str]) -> dict[tuple[str, ...], float]:
-    """Zeros too: a series that comes and goes cannot be compared with its past."""
-    return _by({**dict.fromkeys(known, 0), **Counter(words)})
+def _count(values: Iterable[str], known: Iterable[str]) -> dict[tuple[str, ...], float]:
+    """Count each label value, including zeros, because a series with gaps is hard to compare over time."""
+    return _labelled({**dict.fromkeys(known, 0), **Counter(values)})
 
 
-def _of_node(seen: Seen) -> dict[str, Mapping[tuple[str, ...], float]]:
-    log = seen.log
+def _node_samples(inputs: Seen) -> dict[str, Mapping[tuple[str, ...], float]]:
+    log = inputs.log
     return {
-        "cube_build_info": {(seen.version, platform.python_version()): 1},
-        "cube_node_ready": _one(seen.is_ready),
-        "cube_raft_is_leader": _one(log.role is RaftRole.LEADER),
-        "cube_raft_has_quorum": _one(log.quorum),
-        "cube_raft_term": _one(log.term),
-        "cube_raft_commit_index": _one(log.commit_index),
-        "cube_raft_applied_index": _one(log.applied_index),
-        "cube_gossip_members": _count((one.state for one in seen.members), GossipStatus),
+        "cube_build_info": {(inputs.version, platform.python_version()): 1},
+        "cube_node_ready": _unlabelled(inputs.is_ready),
+        "cube_raft_is_leader": _unlabelled(log.role is RaftRole.LEADER),
+        "cube_raft_has_quorum": _unlabelled(log.quorum),
+        "cube_raft_term": _unlabelled(log.term),
+        "cube_raft_commit_index": _unlabelled(log.commit_index),
+        "cube_raft_applied_index": _unlabelled(log.applied_index),
+        "cube_gossip_members": _count((one.state for one in inputs.members), GossipStatus),
     }
 
 
-def _of_stats(seen: Seen) -> dict[str, Mapping[tuple[str, ...], float]]:
-    """What this node tells the others of itself, some seconds old; nothing before it has."""
-    told = next((one.stats for one in seen.members if one.node_id == seen.here), None)
-    if told is None:
+def _host_samples(inputs: Seen) -> dict[str, Mapping[tuple[str, ...], float]]:
+    """Return samples from this node's gossiped statistics, which may be a few seconds old.
+
+    The result is empty until the node has measured itself once.
+    """
+    stats = next((member.stats for member in inputs.members if member.node_id == inputs.here), None)
+    if stats is None:
         return {}
-    node = seen.state.nodes.get(seen.here)
-    reserved = seen.state.reserved.get(seen.here, NOTHING)
-    cores = told.cpu_cores if node is None else node.facts.capacity.cpu_milli / 1000
+    node = inputs.state.nodes.get(inputs.here)
+    reserved = inputs.state.reserved.get(inputs.here, NOTHING)
+    cores = stats.cpu_cores if node is None else node.facts.capacity.cpu_milli / 1000
     return {
-        "cube_node_clock_offset_seconds": _one(told.clock_off_ms / 1000),
-        "cube_node_cpu_cores": _by(
+        "cube_node_clock_offset_seconds": _unlabelled(stats.clock_off_ms / 1000),
+        "cube_node_cpu_cores": _labelled(
             {
                 "total": cores,
                 "reserved": reserved.cpu_milli / 1000,
-                "used": told.cpu_percent * told.cpu_cores / 100,
+                "used": stats.cpu_percent * stats.cpu_cores / 100,
             }
         ),
-        "cube_node_memory_bytes": _by(
+        "cube_node_memory_bytes": _labelled(
             {
-                "total": told.memory_total_bytes,
+                "total": stats.memory_total_bytes,
                 "reserved": reserved.memory_bytes,
-                "used": told.memory_used_bytes,
+                "used": stats.memory_used_bytes,
             }
         ),
-        "cube_node_disk_bytes": _by({"total": told.disk_total_bytes, "used": told.disk_used_bytes}),
+        "cube_node_disk_bytes": _labelled(
+            {"total": stats.disk_total_bytes, "used": stats.disk_used_bytes}
+        ),
     }
 
 
-def _of_tasks(
+def _task_samples(
     use: Mapping[tuple[str, str], TaskStats],
 ) -> dict[str, Mapping[tuple[str, ...], float]]:
     return {
@@ -212,17 +229,17 @@ def _of_tasks(
     }
 
 
-def _of_cluster(seen: Seen) -> dict[str, Mapping[tuple[str, ...], float]]:
-    state = seen.state
+def _cluster_samples(inputs: Seen) -> dict[str, Mapping[tuple[str, ...], float]]:
+    state = inputs.state
     serving = [
         (job, one)
-        for job, one in seen.summaries
+        for job, one in inputs.summaries
         if job.spec.type in (JobType.SERVICE, JobType.SYSTEM) and not job.stopped
     ]
     newest = [
-        job.deployment.status.value for job, _ in seen.summaries if job.deployment is not None
+        job.deployment.status.value for job, _ in inputs.summaries if job.deployment is not None
     ]
-    saved_ms = max((one.stats.backup_at_ms for one in seen.members if one.stats), default=0)
+    saved_ms = max((one.stats.backup_at_ms for one in inputs.members if one.stats), default=0)
     return {
         "cube_nodes": _count((node.status.value for node in state.nodes.values()), NodeStatus),
         "cube_node_up": {
@@ -230,7 +247,7 @@ def _of_cluster(seen: Seen) -> dict[str, Mapping[tuple[str, ...], float]]:
             for node in state.nodes.values()
             if node.status is not NodeStatus.LEFT
         },
-        "cube_jobs": _count((one.status.value for _, one in seen.summaries), JobStatus),
+        "cube_jobs": _count((one.status.value for _, one in inputs.summaries), JobStatus),
         "cube_job_wanted_tasks": {
             (job.name,): sum(group.count for group in one.groups.values()) for job, one in serving
         },
@@ -239,20 +256,23 @@ def _of_cluster(seen: Seen) -> dict[str, Mapping[tuple[str, ...], float]]:
             for job, one in serving
         },
         "cube_tasks": Counter((task.job, task.state.value) for task in state.tasks.values()),
-        "cube_scheduler_pending_tasks": _by(seen.pending),
-        "cube_deployments": _by(Counter(newest)),
-        "cube_warnings": _one(seen.warnings),
-        "cube_backup_timestamp_seconds": _one(saved_ms / 1000),
-        "cube_site_certificate_expiry_timestamp_seconds": _renewed(state),
+        "cube_scheduler_pending_tasks": _labelled(inputs.pending),
+        "cube_deployments": _labelled(Counter(newest)),
+        "cube_warnings": _unlabelled(inputs.warnings),
+        "cube_backup_timestamp_seconds": _unlabelled(saved_ms / 1000),
+        "cube_site_certificate_expiry_timestamp_seconds": _certificate_expiries(state),
     }
 
 
-def _renewed(state: ClusterState) -> dict[tuple[str, ...], float]:
-    """Until when certificates are valid that Cube is to renew: not those of sites that went, which the
-    state keeps to their end, nor of those for which a user has set one."""
+def _certificate_expiries(state: ClusterState) -> dict[tuple[str, ...], float]:
+    """Return the expiry time of each site certificate that Cube is responsible for renewing.
+
+    This excludes user-supplied certificates and those of removed sites, which stay in the state
+    until they expire.
+    """
     return {
-        (site,): one.until_ms / 1000
+        (site,): certificate.until_ms / 1000
         for site in certified_names(state.jobs)
-        if (one := state.certificates.get(site)) is not None
-        and ((secret := secret_of(state, site)) is None or not secret.is_users)
+        if (certificate := state.certificates.get(site)) is not None
+        and ((secret := secret_of(state, site)) is None or not secret.is_user_provided)
     }

@@ -1,7 +1,7 @@
-"""Requests about a task that only its node can answer: passed on to that node, once.
+"""Forward requests about a task to the node that runs it, with at most one hop.
 
-The user's token stays here. What the role of a node does not allow, the node at the other end allows
-by a ticket that is signed with the token (cube.api.security.tickets).
+The user's token is never forwarded. For actions that a node's own role does not allow, the
+receiving node accepts a ticket signed with the token (see cube.api.security.tickets).
 """
 
 from __future__ import annotations
@@ -35,12 +35,13 @@ from cube.model.outcome import Rejected
 from cube.model.security.trust import ApiToken
 from cube.model.task import Task
 
-ANSWER_BYTES_MAX = 16 << 20  # short answers are passed on whole: the use of 10,000 tasks is 4 MB
+# non-streaming responses are buffered; usage data for 10,000 tasks is 4 MB
+ANSWER_BYTES_MAX = 16 << 20
 
 
-def find_live_task(call: Call, word: str) -> Task:
-    """The task of this name, which has not ended. Raises Problem."""
-    row = find_task(call.state, call.api.slots, word)
+def find_live_task(call: Call, name: str) -> Task:
+    """Return the named task. Raise Problem if it is unknown, unplaced or has ended."""
+    row = find_task(call.state, call.api.slots, name)
     if isinstance(row, Unplaced):
         raise Problem(
             "refused", f"{row.name} has no node yet, so it is not running",
@@ -55,10 +56,10 @@ def find_live_task(call: Call, word: str) -> Task:
 
 
 def other_node(call: Call, task: Task) -> Node | None:
-    """Who has the task; None: this node. Raises Problem."""
+    """Return the node that runs the task, or None if it runs on this node. May raise Problem."""
     if task.node_id == call.api.cluster.node_id():
         return None
-    check_first(call, f"task {task.name} is on node {task.node_id}")
+    check_not_forwarded(call, f"task {task.name} is on node {task.node_id}")
     node = call.state.nodes.get(task.node_id)
     if node is None:
         raise Problem(
@@ -68,11 +69,11 @@ def other_node(call: Call, task: Task) -> Node | None:
 
 
 def is_here(call: Call, node: Node) -> bool:
-    """Raises Problem when the node asked for is not this one and cannot be asked."""
+    """Return True if `node` is this node. Raise Problem for another node that cannot be reached."""
     if node.id == call.api.cluster.node_id():
         return True
-    check_first(call, f"this is not node {node.name}")
-    if node.status in (NodeStatus.DOWN, NodeStatus.LEFT) and not _is_heard(call, node):
+    check_not_forwarded(call, f"this is not node {node.name}")
+    if node.status in (NodeStatus.DOWN, NodeStatus.LEFT) and not _is_alive_in_gossip(call, node):
         raise Problem(
             "node_unreachable", f"node {node.name} is {node.status.value}: its volumes are not available",
             hint=f"cube node show {node.name}",
@@ -80,15 +81,19 @@ def is_here(call: Call, node: Node) -> bool:
     return False
 
 
-def _is_heard(call: Call, node: Node) -> bool:
-    """By gossip. With a full disk it is down for the cluster, and answers."""
+def _is_alive_in_gossip(call: Call, node: Node) -> bool:
+    """Return True if gossip sees the node as alive.
+
+    A node with a full disk counts as down in the cluster, but still responds to requests.
+    """
     return any(
-        one.node_id == node.id and one.state == "alive" for one in call.api.cluster.members()
+        member.node_id == node.id and member.state == "alive"
+        for member in call.api.cluster.members()
     )
 
 
-def check_first(call: Call, where: str) -> None:
-    """The request may be passed on: nobody has done that yet. Raises Problem."""
+def check_not_forwarded(call: Call, where: str) -> None:
+    """Raise Problem if the request has already been forwarded once."""
     forwarder = call.request.headers.get(FORWARDED)
     if forwarder is not None:
         raise Problem(
@@ -106,8 +111,10 @@ async def ask(
     data: bytes | None = None,
     doing: str = "",
 ) -> Reply[Any]:
-    """What the other node answers to this short request. `doing`: what it changes there, if it does.
-    Raises Problem."""
+    """Send a non-streaming request to another node and return its response. May raise Problem.
+
+    `doing` describes the change that the request makes, if any, for use in error messages.
+    """
     try:
         async with opened(call, node, path, method, data=data) as upstream:
             return await pass_on(upstream)
@@ -124,17 +131,19 @@ async def opened(
     call: Call, node: Node, path: str, method: str = "GET", *, data: bytes | None = None,
     parameters: Mapping[str, str] | None = None, lasts: bool = False,
 ) -> AsyncIterator[aiohttp.ClientResponse]:  # fmt: skip
-    """The other node's answer, which has begun. `lasts`: it may be silent for as long as it likes.
-    Raises Problem where the node is out of reach, and ClientError for one that was asked and broke
-    off."""
+    """Send a request to another node, and yield the response once its headers have arrived.
+
+    `lasts` disables the read timeout. Raise Problem if the node is unreachable, and ClientError if
+    the connection breaks after the request was sent.
+    """
     query = dict(parameters or {})
     if call.route.kind is not Kind.WRITE:
         query["min_index"] = str(call.state.index)
     read_ms = None if lasts else call.api.settings.stream_write_ms
-    asked = url(call, node, path)
+    target_url = url(call, node, path)
     try:
         async with session(call).request(
-            method, asked, params=query, data=data, headers=await headers(call, node, method, asked),
+            method, target_url, params=query, data=data, headers=await headers(call, node, method, target_url),
             timeout=timeout(call, read_ms),
         ) as upstream:  # fmt: skip
             yield upstream
@@ -148,51 +157,53 @@ def url(call: Call, node: Node, path: str) -> URL:
     return URL(f"{call.api.scheme}://{node.facts.http_address}{path}")
 
 
-async def headers(call: Call, node: Node, method: str, asked: URL) -> dict[str, str]:
-    """Of the request to the other node. Raises Problem."""
+async def headers(call: Call, node: Node, method: str, target_url: URL) -> dict[str, str]:
+    """Return the headers for a request that is forwarded to another node. May raise Problem."""
     sent: dict[str, str] = {FORWARDED: call.api.cluster.node_id()}
-    if (about := REQUEST.get()) is not None:
-        sent |= about.headers()
+    if (context := REQUEST.get()) is not None:
+        sent |= context.headers()
     if (value := call.request.headers.get("Content-Type")) is not None:
         sent["Content-Type"] = value
     if call.identity.token_id and CallerKind.NODE not in MAY_USE[call.route.role]:
-        sent[TICKET] = await _ticket(call, node, method, asked)
+        sent[TICKET] = await _ticket(call, node, method, target_url)
     elif call.identity.token_id:
         sent[ASKED_BY] = call.identity.token_id
     return sent
 
 
-async def _ticket(call: Call, node: Node, method: str, asked: URL) -> str:
-    """What the other node lets the user in by. Raises Problem."""
+async def _ticket(call: Call, node: Node, method: str, target_url: URL) -> str:
+    """Return a signed ticket that authorises the user on the other node. May raise Problem."""
     token, signer = token_of(authorization_of(call.request) or ""), call.api.access.signer
     assert signer is not None, "who asks for tokens can sign with them"
     record = call.api.cluster.state().trust.tokens.get(token.id)
     if record is not None and not record.key:
-        await _keep_key(call, token)
+        await _store_token_key(call, token)
     ticket = Ticket(
         token=token.id,
         by=call.api.cluster.node_id(),
         to=node.id,
         method=method,
-        path=asked.raw_path,
+        path=target_url.raw_path,
         made_at_ms=call.api.now_ms(),
         remote=call.remote,
     )
     return write_ticket(signer, token.secret, ticket)
 
 
-async def _keep_key(call: Call, token: ApiToken) -> None:
-    """The cluster knows what this token's tickets are checked with: one that was made by an older
-    version says it when it is needed. Raises Problem."""
+async def _store_token_key(call: Call, token: ApiToken) -> None:
+    """Store the key that verifies this token's tickets in the cluster's state. May raise Problem.
+
+    Tokens created by older versions have no such key until it is first needed.
+    """
     command = KeepTokenKey(token.id, call.api.tokens.token_key(token.secret))
     proposed = await call.api.cluster.propose(command, actor=call.actor)
-    call.state = call.api.cluster.state()  # the other node is to be as new
+    call.state = call.api.cluster.state()  # the other node must catch up to this index
     if isinstance(proposed.outcome, Rejected):
         raise refused(proposed.outcome)
 
 
 def timeout(call: Call, read_ms: int | None) -> aiohttp.ClientTimeout:
-    """`read_ms`: of silence; None: as long as it takes."""
+    """Return the timeouts for a forwarded request. `read_ms` limits idle time, unless it is None."""
     return aiohttp.ClientTimeout(
         total=None,
         sock_connect=call.api.settings.connect_timeout_ms / 1000,
@@ -216,7 +227,7 @@ def unreachable(node: Node, error: Exception) -> Problem:
 
 
 async def pass_on(upstream: aiohttp.ClientResponse) -> Reply[Any]:
-    """The other node's short answer, as it is."""
+    """Return the other node's non-streaming response unchanged."""
     body = await read_short(upstream)
     sent = {"Content-Type": upstream.headers.get("Content-Type", "application/problem+json")}
     if "Retry-After" in upstream.headers:
@@ -225,7 +236,7 @@ async def pass_on(upstream: aiohttp.ClientResponse) -> Reply[Any]:
 
 
 async def read_short(upstream: aiohttp.ClientResponse) -> bytes:
-    """Raises Problem for what is too long."""
+    """Read the whole response body. Raise Problem if it is too long."""
     body = bytearray()
     async for piece in upstream.content.iter_any():
         body += piece

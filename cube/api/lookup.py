@@ -1,4 +1,4 @@
-"""What a user means by the word in a path: an id, a unique prefix of one, or a name."""
+"""Resolve references in URL paths, which may be an id, a unique id prefix or a name."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from cube.model.ids import NodeId, TaskId
 from cube.model.task import Task
 from cube.model.units import whole_number
 
-CANDIDATES_MAX = 10  # named in an "ambiguous" answer
+CANDIDATES_MAX = 10  # most candidates listed in an "ambiguous" error
 _ID_PREFIX = re.compile(r"[0-9a-f]{1,16}")
 _NODE_PREFIX = re.compile(r"[0-9a-f][0-9a-f-]{0,35}")
 _SHOWN_CHARS_MAX = 80
 
 
-def shown(word: str) -> str:
-    """As a sentence may quote it: bounded, and nothing unprintable."""
-    cut = word[:_SHOWN_CHARS_MAX] + ("…" if len(word) > _SHOWN_CHARS_MAX else "")
+def shown(reference: str) -> str:
+    """Return user input truncated and with unprintable characters replaced, for use in a message."""
+    cut = reference[:_SHOWN_CHARS_MAX] + ("…" if len(reference) > _SHOWN_CHARS_MAX else "")
     return "".join(char if char.isprintable() else "\ufffd" for char in cut)
 
 
 def find_job(state: ClusterState, name: str) -> Job:
-    """Raises Problem."""
+    """Return the job with this name. Raise Problem if there is none."""
     job = state.job_named(name)
     if job is None:
         hint = did_you_mean(name, state.job_names) or "GET /v1/jobs lists them"
@@ -35,7 +35,7 @@ def find_job(state: ClusterState, name: str) -> Job:
 
 
 def nodes_in_order(nodes: Mapping[NodeId, Node]) -> list[Node]:
-    """By name."""
+    """Return the nodes sorted by name."""
     return sorted(nodes.values(), key=lambda node: node.name)
 
 
@@ -44,7 +44,7 @@ def nodes_by_member(nodes: Mapping[NodeId, Node]) -> dict[str, Node]:
 
 
 class NodesAt:
-    """Whose API is at `host:port`, by the state."""
+    """A lookup from an API address (`host:port`) to the nodes registered at it in the state."""
 
     def __init__(self, state: Callable[[], ClusterState]) -> None:
         self._state = state
@@ -55,7 +55,10 @@ class NodesAt:
 
 
 def _by_http_address(nodes: Mapping[NodeId, Node]) -> dict[str, frozenset[NodeId]]:
-    """Names in lower case. A node that lost its disk may have left its address to another."""
+    """Map each lowercased API address to node ids.
+
+    An address can have several ids, because a node that lost its disk may have been replaced there.
+    """
     found: dict[str, frozenset[NodeId]] = {}
     for node_id, node in nodes.items():
         address = node.facts.http_address.lower()
@@ -63,70 +66,80 @@ def _by_http_address(nodes: Mapping[NodeId, Node]) -> dict[str, frozenset[NodeId
     return found
 
 
-def find_node(state: ClusterState, word: str) -> Node:
-    """Raises Problem."""
-    node = state.nodes.get(NodeId(word))
+def find_node(state: ClusterState, reference: str) -> Node:
+    """Find a node by id, name or unique id prefix. Raise Problem if it is unknown or ambiguous."""
+    node = state.nodes.get(NodeId(reference))
     if node is None:
-        node_id = state.node_names.get(word)
+        node_id = state.node_names.get(reference)
         node = None if node_id is None else state.nodes[node_id]
     if node is not None:
         return node
     found: list[Node] = []
-    if _NODE_PREFIX.fullmatch(word):
-        found = [node for node_id, node in state.nodes.items() if node_id.startswith(word)]
+    if _NODE_PREFIX.fullmatch(reference):
+        found = [node for node_id, node in state.nodes.items() if node_id.startswith(reference)]
     if len(found) == 1:
         return found[0]
     if found:
-        raise _ambiguous(word, sorted(f"{node.id} ({node.name})" for node in found))
-    hint = did_you_mean(word, state.node_names) or "GET /v1/nodes lists them"
-    raise Problem("not_found", f"there is no node {shown(word)}", hint=hint)
+        raise _ambiguous(reference, sorted(f"{node.id} ({node.name})" for node in found))
+    hint = did_you_mean(reference, state.node_names) or "GET /v1/nodes lists them"
+    raise Problem("not_found", f"there is no node {shown(reference)}", hint=hint)
 
 
-def find_task(state: ClusterState, slots: SlotsOfJobs, word: str) -> Task | Unplaced:
-    """By name: the newest task of the slot that has not ended; else the slot itself where nothing
-    stands for it; else the newest. Raises Problem."""
-    task = state.tasks.get(TaskId(word)) or _by_prefix(state, word)
+def find_task(state: ClusterState, slots: SlotsOfJobs, reference: str) -> Task | Unplaced:
+    """Find a task by id, id prefix or name. Raise Problem if it is unknown or ambiguous.
+
+    A name resolves to the slot's newest unfinished task. Failing that, it resolves to the slot
+    itself if the slot is waiting for a task, and otherwise to the slot's newest task.
+    """
+    task = state.tasks.get(TaskId(reference)) or _by_prefix(state, reference)
     if task is not None:
         return task
-    tasks, job = _by_name(state, word)
+    tasks, job = _by_name(state, reference)
     unfinished = [task for task in tasks if not task.ended]
     if unfinished:
         return unfinished[-1]
     if job is not None:
-        for one in (job, *state.runs_of(job)):
-            for _, row in slots.of(state, one).rows:
-                if isinstance(row, Unplaced) and row.name == word:
+        for run in (job, *state.runs_of(job)):
+            for _, row in slots.of(state, run).rows:
+                if isinstance(row, Unplaced) and row.name == reference:
                     return row
     if tasks:
         return tasks[-1]
-    raise Problem("not_found", f"there is no task {shown(word)}", hint="GET /v1/tasks lists them")
+    raise Problem(
+        "not_found", f"there is no task {shown(reference)}", hint="GET /v1/tasks lists them"
+    )
 
 
-def find_placed_task(state: ClusterState, word: str) -> Task | None:
-    """Like find_task, but for what was left behind (output): the newest task when none runs. None:
-    nothing was ever placed under this name, or it is forgotten."""
-    task = state.tasks.get(TaskId(word)) or _by_prefix(state, word)
+def find_placed_task(state: ClusterState, reference: str) -> Task | None:
+    """Find a task like find_task(), but fall back to the newest finished task, for reading output.
+
+    Return None if no task was ever placed under this name, or if it is no longer in the state.
+    """
+    task = state.tasks.get(TaskId(reference)) or _by_prefix(state, reference)
     if task is not None:
         return task
-    tasks, _ = _by_name(state, word)
+    tasks, _ = _by_name(state, reference)
     unfinished = [task for task in tasks if not task.ended]
     newest = unfinished or tasks
     return newest[-1] if newest else None
 
 
-def _by_prefix(state: ClusterState, word: str) -> Task | None:
-    if not _ID_PREFIX.fullmatch(word):
+def _by_prefix(state: ClusterState, reference: str) -> Task | None:
+    if not _ID_PREFIX.fullmatch(reference):
         return None
-    found = [task for task_id, task in state.tasks.items() if task_id.startswith(word)]
+    found = [task for task_id, task in state.tasks.items() if task_id.startswith(reference)]
     if len(found) > 1:
         found.sort(key=place_of)
-        raise _ambiguous(word, [f"{task.id} ({task.name})" for task in found])
+        raise _ambiguous(reference, [f"{task.id} ({task.name})" for task in found])
     return found[0] if found else None
 
 
-def _by_name(state: ClusterState, word: str) -> tuple[list[Task], Job | None]:
-    """The slot's tasks by age, of a cron job by run, and the job that has the name now."""
-    job_name, _, rest = word.partition(".")
+def _by_name(state: ClusterState, reference: str) -> tuple[list[Task], Job | None]:
+    """Return the named slot's tasks, oldest first, and the job that currently has the name.
+
+    The tasks of a cron job are ordered by run.
+    """
+    job_name, _, rest = reference.partition(".")
     group, _, slot_text = rest.rpartition(".")
     slot, job = whole_number(slot_text, 9), state.job_named(job_name)
     if slot is None or job is None:
@@ -135,13 +148,13 @@ def _by_name(state: ClusterState, word: str) -> tuple[list[Task], Job | None]:
     return tasks, job
 
 
-def _ambiguous(word: str, candidates: list[str]) -> Problem:
+def _ambiguous(reference: str, candidates: list[str]) -> Problem:
     more = len(candidates) - CANDIDATES_MAX
     and_more = f", and {more} more" if more > 0 else ""
     shown_candidates = tuple(candidates[:CANDIDATES_MAX])
     return Problem(
         "ambiguous",
-        f"{shown(word)} matches {len(candidates)} ids: {', '.join(shown_candidates)}{and_more}",
+        f"{shown(reference)} matches {len(candidates)} ids: {', '.join(shown_candidates)}{and_more}",
         hint="use more characters of the id",
         candidates=shown_candidates,
     )

@@ -1,7 +1,8 @@
-"""What a node measures while it works: one registry an agent, as tests run many in a process.
+"""The counters and histograms that a node records while it runs.
 
-The only place, with `handlers.metrics`, that knows prometheus_client. Whoever measures is given a
-function that takes seconds, and knows no more. What can be read from the state is not measured: `figures`.
+Each agent has its own registry, because tests run many agents in one process. Only this module and
+`handlers.metrics` import prometheus_client. Other code just receives a callback that takes a
+duration in seconds. Metrics that can be derived from the state are in `state_metrics`.
 """
 
 from __future__ import annotations
@@ -23,12 +24,15 @@ from cube.model.task import Task
 
 disable_created_metrics()  # type: ignore[no-untyped-call]  # a series more for each counter and histogram, which no query needs
 
-# Upper bounds in seconds. Few: each costs a series a label and node.
-FAST = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
-SLOW = (0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0)
-ENGINE = (0.005, 0.025, 0.1, 0.5, 2.5, 10.0, 60.0)  # eight operations
+# Histogram bucket bounds in seconds. Keep them few, since each adds a series per label value and
+# node.
+FAST_BUCKETS = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
+SLOW_BUCKETS = (0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0)
+# fewer buckets, because there are eight operations
+ENGINE_BUCKETS = (0.005, 0.025, 0.1, 0.5, 2.5, 10.0, 60.0)
 
-# Why a task began another attempt. What drivers say has no bound: it is `failed`.
+# Maps restart reasons to label values. Drivers' own reasons are unbounded, so they all count as
+# `failed`.
 _RESTARTS: Mapping[str, str] = {
     **{reason.value: "interrupted" for reason in NO_FAILURES},
     RESTART_ASKED: "requested",
@@ -38,14 +42,14 @@ _RESTARTS: Mapping[str, str] = {
 
 
 class Election(msgspec.Struct, frozen=True):
-    """Who leads, and since which term. `leader`: as LogStatus has it."""
+    """A leader and the term in which it was elected. `leader` has the same form as in LogStatus."""
 
     leader: str
     term: int
 
 
-class _OfTasks:
-    """Of this node's own."""
+class _TaskMetrics:
+    """The metrics about this node's own tasks."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
         self.start_seconds = Histogram(
@@ -54,14 +58,14 @@ class _OfTasks:
             "directories; start: from then until it ran.",
             ("driver", "step"),
             registry=registry,
-            buckets=SLOW,
+            buckets=SLOW_BUCKETS,
         )
         self.engine_seconds = Histogram(
             "cube_docker_request_seconds",
             "How long this node's Docker Engine took to respond; stop includes the task's own time.",
             ("operation",),
             registry=registry,
-            buckets=ENGINE,
+            buckets=ENGINE_BUCKETS,
         )
         self.restarts = Counter(
             "cube_task_restarts_total",
@@ -78,21 +82,21 @@ class _OfTasks:
         )
 
 
-class _OfCluster:
-    """As this node sees it."""
+class _ClusterMetrics:
+    """The metrics about the cluster, as seen from this node."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
         self.commit_seconds = Histogram(
             "cube_raft_commit_seconds",
             "From a write on this node until it was committed and applied here.",
             registry=registry,
-            buckets=FAST,
+            buckets=FAST_BUCKETS,
         )
         self.plan_seconds = Histogram(
             "cube_scheduler_plan_seconds",
             "How long this node, as the leader, took for each plan that had something to do.",
             registry=registry,
-            buckets=FAST,
+            buckets=FAST_BUCKETS,
         )
         self.elections = Counter(
             "cube_raft_leader_changes_total",
@@ -117,7 +121,7 @@ class _OfCluster:
 
 
 class Measures:
-    """Any thread may measure. Counts last as long as the process."""
+    """A node's recorded metrics. They are thread-safe and last as long as the process."""
 
     def __init__(self) -> None:
         registry = self.registry = CollectorRegistry()
@@ -133,14 +137,14 @@ class Measures:
             "How long answers took, without streams and requests that wait for a change.",
             ("kind",),
             registry=registry,
-            buckets=FAST,
+            buckets=FAST_BUCKETS,
         )
-        self._cluster = _OfCluster(registry)
-        self._tasks = _OfTasks(registry)
+        self._cluster = _ClusterMetrics(registry)
+        self._tasks = _TaskMetrics(registry)
         self._election: Election | None = None
 
     def answered(self, method: str, route: str, code: int, kind: str, seconds: float) -> None:
-        """`kind`: read or write; empty: how long it took says nothing."""
+        """Record an HTTP response. `kind` is "read" or "write", or "" to skip recording its latency."""
         self._requests.labels(method, route, code).inc()
         if kind:
             self._request_seconds.labels(kind).observe(seconds)
@@ -158,7 +162,9 @@ class Measures:
         self._tasks.engine_seconds.labels(operation).observe(seconds)
 
     def led(self, election: Election, now_ms: int) -> None:
-        """Somebody leads. The first leader that a node sees may be an old one, and is not counted."""
+        """Record the current leader. The first leader seen is not counted, as it may be long
+        established.
+        """
         if election == self._election:
             return
         if self._election is not None:
@@ -167,18 +173,23 @@ class Measures:
         self._cluster.elected_at.set(now_ms / 1000)
 
     def watch_certificates(self, node: Callable[[], float], ca: Callable[[], float]) -> None:
-        """`node`, `ca`: when they expire, as a time in seconds, 0 for none; on any thread."""
+        """Register callbacks for the expiry times of the node and CA certificates.
+
+        Each returns a time in seconds, or 0 if there is no certificate, and may be called from any
+        thread.
+        """
         self._cluster.node_until.set_function(node)
         self._cluster.ca_until.set_function(ca)
 
     def reported(self, before: Task, after: Task) -> None:
-        """One of this node's tasks, as the state had it and has it now."""
+        """Count restarts and OOM kills from the change between two states of a local task."""
         if after.restarts > before.restarts:
             reason = _RESTARTS.get(after.reason, "failed")
             self._tasks.restarts.labels(after.job, reason).inc(after.restarts - before.restarts)
         is_same = after.attempt == before.attempt
         killed = after.oom_kills - (before.oom_kills if is_same else 0)
         if after.oom_killed and not (is_same and before.oom_killed):
-            killed = max(killed, 1)  # that ended it, and drivers need not have counted it
+            # an OOM kill ended the task, even if the driver did not count it
+            killed = max(killed, 1)
         if killed > 0:
             self._tasks.memory_kills.labels(after.job).inc(killed)

@@ -1,5 +1,4 @@
-"""Connections to other nodes, on which nothing is sent before the node at the other end has shown that
-it is the one whose address this is."""
+"""Connect to other nodes, and send nothing until the peer proves that the address is its own."""
 
 from __future__ import annotations
 
@@ -16,12 +15,15 @@ from cube.model.security.trust import CertificateIdentity
 
 
 class WrongNode(aiohttp.ClientConnectionError):
-    """Another node answers, or nobody who proves to be one. Nothing was sent."""
+    """Raised before sending anything if the peer is the wrong node or cannot prove its identity."""
 
 
 class NodeConnector(aiohttp.TCPConnector):
-    """`peer`: whose certificate a connection has shown; raises BadPacket. `nodes_at`: who may answer
-    at `host:port`."""
+    """A connector that checks each peer's certificate against the nodes registered at its address.
+
+    `peer` returns the identity in a connection's certificate, or raises BadPacket. `nodes_at`
+    returns the nodes that may respond at `host:port`.
+    """
 
     def __init__(
         self,
@@ -38,7 +40,7 @@ class NodeConnector(aiohttp.TCPConnector):
     async def connect(
         self, req: aiohttp.ClientRequest, traces: list[Trace], timeout: aiohttp.ClientTimeout
     ) -> Connection:
-        """See aiohttp. Raises WrongNode, too."""
+        """Connect like aiohttp does, and raise WrongNode if the peer is not the expected node."""
         connection = await super().connect(req, traces, timeout)
         try:
             self._check(connection, f"{req.url.host_subcomponent}:{req.url.port}")
@@ -48,9 +50,11 @@ class NodeConnector(aiohttp.TCPConnector):
         return connection
 
     def _check(self, connection: Connection, address: str) -> None:
-        shown = connection.transport.get_extra_info("ssl_object") if connection.transport else None
-        if shown is None:
+        ssl_object = (
+            connection.transport.get_extra_info("ssl_object") if connection.transport else None
+        )
+        if ssl_object is None:
             raise BadPacket(f"{address} presented no certificate")
-        node_id = self._peer(shown).node_id
+        node_id = self._peer(ssl_object).node_id
         if node_id not in self._nodes_at(address):
             raise BadPacket(f"node {node_id} answers at {address}, which is not its address")

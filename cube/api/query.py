@@ -1,4 +1,4 @@
-"""Query parameters, and lists cut into pages. Pure; everything wrong is a Problem with status 400."""
+"""Parse query parameters and paginate lists. Invalid input raises a Problem with status 400."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from cube.model.units import whole_number
 
 LIMIT_DEFAULT = 100
 LIMIT_MAX = 1_000
-WORDS_MAX = 16  # in one comma-separated parameter
-LIST_FORMATS = ("json", "prometheus")  # the latter: targets, for its http_sd
+WORDS_MAX = 16  # most values in one comma-separated parameter
+LIST_FORMATS = ("json", "prometheus")  # "prometheus" returns scrape targets for http_sd
 INTEGER_MAX = (1 << 63) - 1
 _NAME = msgspec.msgpack.Decoder(str)
-_CURSOR_CHARS_MAX = 512  # names are short; what is longer is no cursor of ours
+_CURSOR_CHARS_MAX = 512  # names are short, so a longer cursor cannot be valid
 
 Item = TypeVar("Item")
-Place = TypeVar("Place")  # where a page ends: what the list is ordered by
+Place = TypeVar("Place")  # the sort key of the last item on a page
 
 
 def integer(
@@ -39,7 +39,7 @@ def integer(
 
 
 def flag(query: Mapping[str, str], name: str) -> bool:
-    """1, true or nothing after the name: yes."""
+    """Return a boolean parameter, which is true for `1`, `true` or an empty value."""
     text = query.get(name)
     if text is None or text in ("0", "false"):
         return False
@@ -49,17 +49,17 @@ def flag(query: Mapping[str, str], name: str) -> bool:
 
 
 def words(query: Mapping[str, str], name: str, known: Sequence[str]) -> frozenset[str] | None:
-    """A comma-separated list of some of `known`, or None when the parameter is not there."""
+    """Parse a comma-separated list of `known` values, or return None if the parameter is absent."""
     text = query.get(name)
     if text is None:
         return None
-    found = [word.strip() for word in text.split(",")]
+    found = [value.strip() for value in text.split(",")]
     if len(found) > WORDS_MAX:
         raise Problem("bad_parameter", f"{name} has more than {WORDS_MAX} words")
-    for word in found:
-        if word not in known:
-            hint = did_you_mean(word, known) or f"expected one of: {', '.join(known)}"
-            raise Problem("bad_parameter", f"{name}: unknown value {word[:64]!r}", hint=hint)
+    for value in found:
+        if value not in known:
+            hint = did_you_mean(value, known) or f"expected one of: {', '.join(known)}"
+            raise Problem("bad_parameter", f"{name}: unknown value {value[:64]!r}", hint=hint)
     return frozenset(found)
 
 
@@ -68,7 +68,7 @@ def limit_of(query: Mapping[str, str]) -> int:
 
 
 def cursor_of(query: Mapping[str, str], decoder: msgspec.msgpack.Decoder[Place]) -> Place | None:
-    """Where the page before ended. Raises Problem for a cursor that this route did not give."""
+    """Decode the cursor that marks the end of the previous page. Raise Problem if it is invalid."""
     text = query.get("cursor")
     if text is None:
         return None
@@ -92,14 +92,14 @@ def cursor_text(place: object) -> str:
 def sorted_page(
     items: Iterable[Item], name_of: Callable[[Item], str], query: Mapping[str, str]
 ) -> tuple[Sequence[Item], str | None]:
-    """As page_by_name, of items in any order."""
+    """Sort the items by name and paginate them with page_by_name()."""
     return page_by_name(sorted(items, key=name_of), name_of, query)
 
 
 def page_by_name(
     items: Sequence[Item], name_of: Callable[[Item], str], query: Mapping[str, str]
 ) -> tuple[Sequence[Item], str | None]:
-    """One page of `items`, which ascend by `name_of`, and the cursor of the next one."""
+    """Return one page of `items`, which must be sorted by `name_of`, and the next page's cursor."""
     limit = limit_of(query)
     after = cursor_of(query, _NAME)
     start = 0 if after is None else bisect.bisect_right(items, after, key=name_of)

@@ -1,7 +1,7 @@
-"""Errors as tools for images read them: the distribution specification's JSON, and its codes.
+"""Format registry errors with the JSON and codes of the distribution specification.
 
-A refusal of these routes is a Problem like any other; cube.api.boundary gives it these words.
-Source: opencontainers/distribution-spec, "Error Codes".
+The registry's routes raise ordinary Problems, which cube.api.boundary converts using this module.
+See "Error Codes" in opencontainers/distribution-spec.
 """
 
 from __future__ import annotations
@@ -13,13 +13,14 @@ from aiohttp import web
 
 from cube.api.errors import Problem
 
-ROOT = "/v2/"  # below it, answers are as the specification words them
-VERSION = {"Docker-Distribution-API-Version": "registry/2.0"}  # older engines look for it
+ROOT = "/v2/"  # responses under this path follow the distribution specification
+VERSION = {"Docker-Distribution-API-Version": "registry/2.0"}  # older engines require this header
 BASIC = 'Basic realm="cube"'
-# An engine that asks where reading needs no login sends what it was told to send for nobody.
+# The token that is issued to an engine without a login, on the port where reading needs none.
 ANONYMOUS = "anonymous"
-# Its own port, on loopback: an engine sends a login there only if it was asked for one before anything
-# else, and with Basic it would then not read without one. So it asks for a token, which is the user's own.
+# Marks the registry's loopback port. An engine sends credentials only if its first request is
+# challenged, and a Basic challenge would stop anonymous pulls. This port therefore asks for a
+# Bearer token, which is the user's own.
 IS_LOCAL: web.AppKey[bool] = web.AppKey("is_local", bool)
 
 _STATUS: Mapping[str, int] = {
@@ -35,7 +36,8 @@ _STATUS: Mapping[str, int] = {
     "SIZE_INVALID": 400,
     "UNSUPPORTED": 405,
 }
-# Of what other floors refuse. The last two are Docker's: the specification has none for a node's trouble.
+# Codes for errors raised by other layers, by HTTP status. UNKNOWN and UNAVAILABLE come from Docker,
+# because the specification has no codes for server errors.
 _CODES = {
     401: "UNAUTHORIZED",
     403: "DENIED",
@@ -54,7 +56,7 @@ _CODES = {
 
 
 class Refusal(Problem):
-    """`word` is a code of the specification."""
+    """A registry error. `word` is an error code from the distribution specification."""
 
     def __init__(
         self, word: str, detail: str, headers: Mapping[str, str] | None = None, status: int = 0
@@ -75,7 +77,10 @@ def is_registrys(request: web.BaseRequest) -> bool:
 
 
 def answer_refusal(request: web.Request, problem: Problem) -> web.Response:
-    """An engine shows its user the message alone."""
+    """Return a problem as a registry error response.
+
+    Engines show users only the message, so the login hint is appended to it.
+    """
     word = (
         problem.word if isinstance(problem, Refusal) else _CODES.get(problem.status, "UNSUPPORTED")
     )
@@ -95,7 +100,7 @@ def answer_refusal(request: web.Request, problem: Problem) -> web.Response:
 
 
 def challenge(request: web.Request) -> str:
-    """How to show who one is. The Host is one of ours: see browsers.check_browser."""
+    """Return the WWW-Authenticate challenge. browsers.check_browser has already validated the Host."""
     if not request.app.get(IS_LOCAL, False):
         return BASIC
     return f'Bearer realm="http://{request.headers.get("Host", "")}{ROOT}token",service="cube"'

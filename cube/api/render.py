@@ -1,6 +1,6 @@
-"""State to views. Pure: the same state gives the same answer on every node.
+"""Pure functions that turn the state into API views, with the same result on every node.
 
-Derivations that take more than a look at one object are in cube.api.slots.
+Values derived from more than one object are computed in cube.api.slots.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ from cube.ports.cluster import MemberStats, MemberView
 from cube.ports.log import LogStatus, Progress, RaftRole
 from cube.scheduler import cron
 
-RUNS_SHOWN_MAX = 2 * RUNS_KEPT + RUNS_ACTIVE_MAX  # all that the state has of one job
+RUNS_SHOWN_MAX = 2 * RUNS_KEPT + RUNS_ACTIVE_MAX  # the most runs that the state keeps for one job
 
 
 def rfc3339(at_ms: int | None) -> str | None:
-    """None for None and 0, which are how the model says never."""
+    """Format a timestamp as RFC 3339. Return None for None and 0, which both mean "never"."""
     if at_ms is None or at_ms <= 0:
         return None
     seconds, rest_ms = divmod(at_ms, 1000)
@@ -80,7 +80,7 @@ def job_view(
 
 
 def run_views(job: Job) -> tuple[RunView, ...]:
-    """Newest first."""
+    """Return views of a cron job's runs, newest first."""
     runs = () if job.cron is None else job.cron.runs
     return tuple(_run_view(run) for run in reversed(runs))
 
@@ -102,7 +102,7 @@ def _run_view(run: Run) -> RunView:
 
 
 def name_of(state: ClusterState, actor: str) -> str:
-    """The description of the token that did something. Empty: it has none, is gone, or was no token."""
+    """Return the description of the actor's token, or "" if there is no such token or description."""
     kind, _, id_ = actor.partition(":")
     token = state.trust.tokens.get(id_) if kind == "token" else None
     return "" if token is None else token.description
@@ -149,7 +149,7 @@ def _reasons(reasons: Sequence[Reason]) -> tuple[ReasonView, ...]:
 def node_view(
     state: ClusterState, node: Node, status: LogStatus, member: MemberView | None, now_ms: int
 ) -> NodeView:
-    """`member` None: gossip has not met it here."""
+    """Return the view of a node. `member` is None if this node has not seen it through gossip."""
     until_ms = node.restarting_until_ms
     task_ids = state.tasks_by_node.get(node.id) or ()
     return NodeView(
@@ -225,7 +225,11 @@ def status_view(
     warnings: tuple[str, ...],
     silent: Collection[str] = (),
 ) -> StatusView:
-    """`nodes`: by NodeFacts.member; `silent`: such names, of voters that are not heard."""
+    """Return the cluster's status view.
+
+    `nodes` is keyed by NodeFacts.member, and `silent` holds the member names of unresponsive
+    voters.
+    """
     return StatusView(
         cluster_id=state.cluster_id,
         cluster_name=state.cluster_name,
@@ -243,7 +247,10 @@ def status_view(
         quorum=status.quorum,
         warnings=warnings,
         last_backup_at=rfc3339(
-            max((one.stats.backup_at_ms for one in members if one.stats is not None), default=0)
+            max(
+                (member.stats.backup_at_ms for member in members if member.stats is not None),
+                default=0,
+            )
         ),
     )
 
@@ -273,8 +280,8 @@ def member_counts(members: Sequence[MemberView]) -> MemberCounts:
 def raft_view(
     here: str, nodes: Mapping[str, Node], status: LogStatus, progress: Sequence[Progress] = ()
 ) -> RaftView:
-    """`nodes`: by NodeFacts.member."""
-    seen = {one.address: one for one in progress}
+    """Return the view of the Raft membership. `nodes` is keyed by NodeFacts.member."""
+    progress_by_address = {entry.address: entry for entry in progress}
     voters = [voter.address for voter in status.voters]
     learners = [
         node.facts.member
@@ -289,10 +296,12 @@ def raft_view(
         commit_index=status.commit_index,
         applied_index=status.applied_index,
         voters=tuple(
-            _raft_member(address, RaftRole.VOTER, nodes, status, seen) for address in voters
+            _raft_member(address, RaftRole.VOTER, nodes, status, progress_by_address)
+            for address in voters
         ),
         learners=tuple(
-            _raft_member(address, RaftRole.LEARNER, nodes, status, seen) for address in learners
+            _raft_member(address, RaftRole.LEARNER, nodes, status, progress_by_address)
+            for address in learners
         ),
         quorum=status.quorum,
         ready=status.ready,
@@ -304,13 +313,13 @@ def _raft_member(
     role: RaftRole,
     nodes: Mapping[str, Node],
     status: LogStatus,
-    seen: Mapping[str, Progress],
+    progress_by_address: Mapping[str, Progress],
 ) -> RaftMemberView:
     known = _voter_view(address, nodes)
     is_leader = address == status.leader
-    one = seen.get(address)
+    one = progress_by_address.get(address)
     lag = one.lag if one is not None and one.match_index else None
-    if is_leader and (seen or len(status.voters) == 1):
+    if is_leader and (progress_by_address or len(status.voters) == 1):
         lag = 0
     return RaftMemberView(
         id=known.id,
@@ -325,8 +334,8 @@ def _raft_member(
 
 
 def _numbers(stats: MemberStats) -> dict[str, float]:
-    told = msgspec.structs.asdict(stats).items()
-    return {field: float(value) for field, value in told if not isinstance(value, str)}
+    fields = msgspec.structs.asdict(stats).items()
+    return {field: float(value) for field, value in fields if not isinstance(value, str)}
 
 
 def gossip_view(member: MemberView) -> GossipMemberView:

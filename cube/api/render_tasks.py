@@ -1,4 +1,4 @@
-"""Tasks, and slots without one, as views. Pure."""
+"""Pure functions that turn tasks and unfilled slots into API views."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from cube.api.render import rfc3339
 from cube.api.slots import Unplaced
 from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.explain import Explanation
-from cube.model.diagnostics.memory import kills_told
+from cube.model.diagnostics.memory import describe_oom_kills
 from cube.model.diagnostics.wording import reworded
 from cube.model.ids import TaskId
 from cube.model.job import GroupSpec
@@ -32,8 +32,11 @@ def _bound_address(task: Task, group: GroupSpec | None, port: TaskPort) -> str |
 
 
 def task_view(task: Task, node: Node | None, group: GroupSpec | None, range_: str = "") -> TaskView:
-    """`node` None: removed meanwhile. `group` None: its version is forgotten. `range_`: of the network
-    between tasks."""
+    """Return the view of a task.
+
+    `node` is None if the node has been removed, and `group` is None if the task's version is no
+    longer kept. `range_` is the address range of the network between tasks.
+    """
     return TaskView(
         id=task.id,
         name=task.name,
@@ -77,8 +80,8 @@ def _message(task: Task, group: GroupSpec | None) -> str:
     message = reworded(task.message)
     if not task.oom_kills or task.state is not TaskState.RUNNING:
         return message
-    told = kills_told(task.oom_kills, 0 if group is None else group.memory_max_bytes)
-    return f"{told}; {message}" if message else told
+    kills = describe_oom_kills(task.oom_kills, 0 if group is None else group.memory_max_bytes)
+    return f"{kills}; {message}" if message else kills
 
 
 def task_ip(task: Task, node: Node | None, range_: str) -> str | None:
@@ -88,7 +91,7 @@ def task_ip(task: Task, node: Node | None, range_: str) -> str | None:
 
 
 def _by_time(task: Task) -> Sequence[HistoryEntry]:
-    """Its life, and the commands beside it where they belong."""
+    """Return the task's history merged with its exec sessions, in time order."""
     if not task.execs:
         return task.history
     return sorted((*task.history, *task.execs), key=lambda entry: entry.at_ms)
@@ -105,7 +108,7 @@ def _history(entry: HistoryEntry) -> HistoryView:
 
 
 def unplaced_view(row: Unplaced, explanations: Sequence[Explanation] | None) -> TaskView:
-    """`explanations` None: nobody asked why."""
+    """Return the view of a slot without a task. `explanations` is None if none were computed."""
     group = row.job.spec.groups[row.group]
     reason, message = UNPLACED_REASON, f"not placed yet; see cube why {row.job.name}"
     for explanation in explanations or ():
@@ -144,28 +147,29 @@ def unplaced_view(row: Unplaced, explanations: Sequence[Explanation] | None) -> 
     )
 
 
-TASKS_REMEMBERED_MAX = 4_096  # about 1 KiB each; a page has 1,000 at most
+CACHED_TASKS_MAX = 4_096  # about 1 KiB each; a page holds at most 1,000 tasks
 
 
 class RenderedTasks:
-    """Tasks as JSON, kept while the task and its node are the same values.
+    """A cache of tasks encoded as JSON, valid while the task and its node are unchanged.
 
-    A list of a hundred tasks is asked for thousands of times between two changes; frozen values make
-    "the same" an identity test, so a list costs a lookup a task instead of an encoding.
+    A list of a hundred tasks may be requested thousands of times between two changes. Because the
+    values are frozen, an identity test detects changes, and a list costs one lookup per task
+    instead of one encoding.
     """
 
     def __init__(self) -> None:
-        self._known: dict[TaskId, tuple[Task, Node | None, TaskView]] = {}
+        self._cache: dict[TaskId, tuple[Task, Node | None, TaskView]] = {}
 
     def of(self, state: ClusterState, task: Task) -> TaskView:
-        """As JSON already: it can only be encoded."""
+        """Return the task's view as pre-encoded JSON, which can be embedded but not inspected."""
         node = state.nodes.get(task.node_id)
-        known = self._known.get(task.id)
-        if known is not None and known[0] is task and known[1] is node:
-            return known[2]
+        cached = self._cache.get(task.id)
+        if cached is not None and cached[0] is task and cached[1] is node:
+            return cached[2]
         view = task_view(task, node, state.group_of(task), state.settings.network.range)
         raw = cast("TaskView", msgspec.Raw(msgspec.json.encode(view)))
-        if known is None and len(self._known) >= TASKS_REMEMBERED_MAX:
-            del self._known[next(iter(self._known))]
-        self._known[task.id] = (task, node, raw)
+        if cached is None and len(self._cache) >= CACHED_TASKS_MAX:
+            del self._cache[next(iter(self._cache))]
+        self._cache[task.id] = (task, node, raw)
         return raw

@@ -1,6 +1,6 @@
-"""Every route there is, with the role that may use it. A route without a role cannot exist.
+"""The table of all API routes, each with the role that it requires.
 
-`body`, `statuses` and `media` are for cube.api.openapi, which says what a route lacks.
+`body`, `statuses` and `media` are used by cube.api.openapi, which reports any that are missing.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _TEXT, _BYTES, _LINES = "text/plain", "application/octet-stream", "application/x
 def _route(
     method: str, path: str, role: Role, kind: Kind, answer: Answer, *query: str, **more: Any
 ) -> Route:
-    """`more`: as of Route."""
+    """Return a Route. Extra keyword arguments are passed on to its constructor."""
     return Route(method, path, role, kind, answer, frozenset(query), **more)
 
 
@@ -86,7 +86,8 @@ _CLUSTER = (
     _route("POST", "/v1/rebalance", _OPERATOR, _WRITE, rebalance.start_rebalance),
     _route("GET", "/v1/gossip", _OPERATOR, _PAGE, cluster.show_gossip),
     _route("GET", "/metrics", _VIEWER, _READ, metrics.show_metrics, media=_TEXT),
-    # The same for every cluster of this release, like the dashboard's files.
+    # Needs no token, because it is the same for every cluster of a release, like the dashboard's
+    # files.
     _route(
         "GET", "/v1/openapi.json", _OPEN, _PLAIN, document_of(lambda: ROUTES),
         statuses=(200, 304),
@@ -225,7 +226,8 @@ _TRUST = (
 
 
 def _stored_routes(kind: StoredKind) -> tuple[Route, ...]:
-    # Who may run a job may read what it is given: a role above deployer would protect nothing.
+    # Any user who can run a job can read that job's secrets, so a role above deployer would protect
+    # nothing.
     noun = f"/v1/{kind.value}s"
     named = f"{noun}/{{name}}"
     return (
@@ -245,7 +247,7 @@ def _stored_routes(kind: StoredKind) -> tuple[Route, ...]:
 
 _STORED = (
     *_stored_routes(StoredKind.SECRET),
-    _route(  # not for viewers, who could guess values with it
+    _route(  # viewers could use this route to guess values
         "POST", "/v1/secrets/{name}/compare", _DEPLOYER, _READ, secrets_and_configs.compare_secret,
         body=secrets_and_configs.BODY,
     ),
@@ -258,7 +260,7 @@ _STORED = (
 
 _IMAGES = (
     _route("GET", "/v1/images", _VIEWER, _PAGE, images.list_images),
-    # Names have slashes: shop/web:1.
+    # Image names contain slashes, as in shop/web:1.
     _route("GET", "/v1/images/{image:.+}", _VIEWER, _READ, images.show_image),
     _route("DELETE", "/v1/images/{image:.+}", _DEPLOYER, _WRITE, images.remove_image),
 )
@@ -280,7 +282,8 @@ _PEERS = (
     _route("POST", "/v1/internal/blobs/{digest}/source", _NODE, _PEER, internal_images.source),
     _route("POST", "/v1/internal/blobs/{digest}/hold", _NODE, _PEER, internal_images.hold),
     _route("POST", "/v1/internal/images/fetch", _NODE, _PEER, internal_images.fetch),
-    # Before one is a node there is nothing to show: these answer with what proves itself.
+    # A joining host has no credentials yet, so these routes are open and their responses are
+    # self-authenticating.
     _route("GET", "/v1/internal/bootstrap", _OPEN, _PEER, internal.bootstrap, "nonce"),
     _route("GET", "/v1/internal/ca", _OPEN, _PEER, internal.ca),
     _route("POST", "/v1/internal/enrol", _OPEN, _PEER, internal.enrol),
@@ -304,7 +307,8 @@ _DASHBOARD = (
     _route("GET", "/ui/{path:.+}", _OPEN, _PLAIN, dashboard.show_file),
 )
 
-# What is fixed comes before what has a parameter in the same place (/v1/jobs/validate, /plan).
+# Literal paths (/v1/jobs/validate, /v1/jobs/plan) must come before patterns that would also match
+# them.
 ROUTES: tuple[Route, ...] = (
     *_CLUSTER, *_JOBS, *_DEPLOYMENTS, *_TASKS, *_NODES, *_TRUST, *_STORED, *_IMAGES, *_PEERS,
     *_BOOK, *_DASHBOARD, *REGISTRY_ROUTES,

@@ -1,6 +1,6 @@
-"""What became of each slot that a job wants: pure derivations from state.
+"""Derive the status of a job's slots from the state, using pure functions.
 
-Every wanted slot is one of: running, pending, failed, completed; so the counts of a group add up.
+Every desired slot is running, pending, failed or completed, so a group's counts always add up.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from cube.model.task import Task
 from cube.model.task_ids import JobTaskIds
 from cube.model.views.jobs import GroupCounts
 from cube.scheduler import dependencies, filters
-from cube.scheduler.precheck import one_task_a_slot
-from cube.scheduler.restart import Next, past_of, up_to_date
+from cube.scheduler.precheck import tally_if_one_task_per_slot
+from cube.scheduler.restart import Next, slot_history, up_to_date
 
-SUMMARIES_MAX = 2_000  # jobs of whom only counts are kept
-JOBS_REMEMBERED_MAX = 256  # whose slots are kept between requests: more are not watched at once
-_LAST = (1 << 63) - 1  # an unplaced slot comes after the tasks that were in it
+SUMMARIES_MAX = 2_000  # jobs whose summaries are cached
+CACHED_JOBS_MAX = 256  # jobs whose slots are cached; clients rarely watch more at once
+_LAST = (1 << 63) - 1  # sorts an unplaced slot after its earlier tasks
 
-Place = tuple[str, str, str, int, int, str]  # job, job id, group, slot, created at, id: the order
+Place = tuple[str, str, str, int, int, str]  # sort key: job, job id, group, slot, creation time, id
 
 
 class SlotState(enum.StrEnum):
@@ -50,7 +50,7 @@ class JobStatus(enum.StrEnum):
 
 
 class Unplaced(msgspec.Struct, frozen=True):
-    """A pending slot that no task stands for."""
+    """A pending slot that has no live task."""
 
     job: Job
     group: str
@@ -70,8 +70,12 @@ def place_of(task: Task) -> Place:
 
 
 class Tally(msgspec.Struct, frozen=True):
-    """Of one group. `given_up`: slots that are not tried again, or never will be. `troubled`: slots in
-    which something went wrong. `active`: tasks that have not ended, wanted or not."""
+    """The slot counts of one group.
+
+    `given_up` counts slots that will not be retried or can never start. `troubled` counts slots
+    that have had a failure. `active` counts unfinished tasks, whether they are still desired or
+    not.
+    """
 
     counts: GroupCounts
     given_up: int = 0
@@ -80,38 +84,38 @@ class Tally(msgspec.Struct, frozen=True):
 
 
 class JobSummary(msgspec.Struct, frozen=True):
-    """What there is to say of a job as a whole."""
+    """A job's overall status and the counts of each of its groups."""
 
     groups: dict[str, GroupCounts]
     status: JobStatus
 
 
 class JobSlots(JobSummary, frozen=True):
-    """`rows` in the order of their places: every task of the job, every unplaced slot."""
+    """A job's summary together with `rows`, the sorted list of its tasks and unplaced slots."""
 
     rows: tuple[tuple[Place, Task | Unplaced], ...]
 
 
 class SlotsOfJobs:
-    """slots_of_job, remembered while nothing it depends on has changed."""
+    """A cache of slots_of_job() results, each valid until its inputs change."""
 
     def __init__(self) -> None:
-        self.looks = 0  # at tasks, for jobs of whom nothing was known
+        self.looks = 0  # number of tasks scanned on cache misses
         self._summaries: dict[JobId, tuple[Job, JobTaskIds, JobSummary]] = {}
-        self._known: dict[JobId, tuple[Job, _Mark, _Nodes, JobSlots]] = {}
+        self._known: dict[JobId, tuple[Job, _ChangeMarker, _Nodes, JobSlots]] = {}
         self._jobs: immutables.Map[JobId, Job] | None = None
         self._ordered: list[Job] = []
 
     def of(self, state: ClusterState, job: Job) -> JobSlots:
-        return self.known(state, job) or self.keep(state, job, slots_in_short(state, job))
+        return self.known(state, job) or self.keep(state, job, slots_of_job_fast(state, job))
 
     def known(self, state: ClusterState, job: Job) -> JobSlots | None:
-        """None: nobody has asked since something changed."""
+        """Return the job's cached slots, or None if they are missing or out of date."""
         known = self._known.get(job.id)
         if (
             known is not None
             and known[0] is job
-            and known[1] is _mark(state, job)
+            and known[1] is _change_marker(state, job)
             and (known[2] is state.nodes or not job.spec.has_everywhere)
         ):
             return known[3]
@@ -119,19 +123,19 @@ class SlotsOfJobs:
 
     def keep(self, state: ClusterState, job: Job, slots: JobSlots) -> JobSlots:
         self._known.pop(job.id, None)
-        if len(self._known) >= JOBS_REMEMBERED_MAX:
+        if len(self._known) >= CACHED_JOBS_MAX:
             del self._known[next(iter(self._known))]
-        self._known[job.id] = (job, _mark(state, job), state.nodes, slots)
+        self._known[job.id] = (job, _change_marker(state, job), state.nodes, slots)
         return slots
 
     def summary(self, state: ClusterState, job: Job) -> JobSummary:
-        """As `of` has it, and for most jobs in a tenth of the time."""
+        """Return the same summary as of(), about ten times faster for most jobs."""
         ids = state.ids_of_job(job.id)
         known = self._summaries.get(job.id)
         if known is not None and known[0] is job and known[1] is ids:
             return known[2]
         self.looks += len(ids) if ids.tally is None else 0
-        summary = _summary_if_whole(state, job)
+        summary = _summary_if_steady(state, job)
         if summary is None:
             return self.of(state, job)
         self._summaries.pop(job.id, None)
@@ -141,7 +145,7 @@ class SlotsOfJobs:
         return summary
 
     def ordered(self, state: ClusterState) -> list[Job]:
-        """Every job, deleted ones too, by name and id."""
+        """Return all jobs, including deleted ones, sorted by name and id."""
         if self._jobs is not state.jobs:
             self._ordered = sorted(state.jobs.values(), key=lambda job: (job.name, job.id))
             self._jobs = state.jobs
@@ -149,36 +153,42 @@ class SlotsOfJobs:
 
 
 _Nodes = immutables.Map[NodeId, Node]
-_Mark = JobTaskIds | immutables.Map[TaskId, Task]
+_ChangeMarker = JobTaskIds | immutables.Map[TaskId, Task]
 
 
-def _mark(state: ClusterState, job: Job) -> _Mark:
-    """Another object whenever one of the tasks has changed that the job's slots depend on: of a cron
-    job those of its runs."""
+def _change_marker(state: ClusterState, job: Job) -> _ChangeMarker:
+    """Return an object whose identity changes whenever one of the job's tasks changes.
+
+    For a cron job, this covers the tasks of its runs.
+    """
     return state.ids_of_job(job.id) if job.cron is None else state.tasks
 
 
-def slots_in_short(state: ClusterState, job: Job) -> JobSlots:
-    """As slots_of_job, and for most jobs in a fraction of the time."""
-    return _slots_if_whole(state, job) or slots_of_job(state, job)
+def slots_of_job_fast(state: ClusterState, job: Job) -> JobSlots:
+    """Return the same result as slots_of_job(), using a fast path for most jobs."""
+    return _slots_if_steady(state, job) or slots_of_job(state, job)
 
 
 def slots_of_job(state: ClusterState, job: Job) -> JobSlots:
-    """Of a cron job: what became of its newest run, whose rows are its own."""
+    """Compute the status of all of a job's slots.
+
+    A cron job reports the counts of its newest run. It has no rows, because those belong to the
+    run.
+    """
     if job.cron is not None:
         return _slots_of_cron(state, job, job.cron)
     tasks = state.tasks_of_job(job.id)
     rows: list[tuple[Place, Task | Unplaced]] = [(place_of(task), task) for task in tasks]
     tallies: dict[str, Tally] = {}
     for group in job.spec.groups:
-        mine = [task for task in tasks if task.group == group]
-        tallies[group], unplaced = tally_group(state, job, group, mine)
+        group_tasks = [task for task in tasks if task.group == group]
+        tallies[group], unplaced = tally_group(state, job, group, group_tasks)
         rows.extend((row.place, row) for row in unplaced)
     rows.sort(key=lambda row: row[0])
     given_up = [group for group, tally in tallies.items() if tally.given_up]
     if job.spec.type is JobType.BATCH and given_up:
         started = {task.group for task in tasks}
-        for group in dependencies.never_met(job.spec, given_up) - started:
+        for group in dependencies.blocked_groups(job.spec, given_up) - started:
             tally = tallies[group]
             tallies[group] = msgspec.structs.replace(tally, given_up=tally.counts.pending)
     orphans = sum(task.group not in job.spec.groups and not task.ended for task in tasks)
@@ -189,18 +199,21 @@ def slots_of_job(state: ClusterState, job: Job) -> JobSlots:
     )
 
 
-def _summary_if_whole(state: ClusterState, job: Job) -> JobSummary | None:
-    """Of a service none of whose tasks has ended or is to, and no two have one slot. None: it takes
-    more."""
+def _summary_if_steady(state: ClusterState, job: Job) -> JobSummary | None:
+    """Summarise a steady service quickly, or return None if the full computation is needed.
+
+    A service is steady if none of its tasks has ended or is stopping, and no two tasks share a
+    slot.
+    """
     if job.spec.type is not JobType.SERVICE or job.stopped or job.deleted:
         return None
     if job.spec.has_everywhere:
         return None
-    found = one_task_a_slot(state, job)
+    found = tally_if_one_task_per_slot(state, job)
     if found is None:
         return None
     tallies = {
-        name: _of_whole(group.count, found.get(name, _NO_TASKS))
+        name: _steady_tally(group.count, found.get(name, _NO_TASKS))
         for name, group in job.spec.groups.items()
     }
     counts = {name: tally.counts for name, tally in tallies.items()}
@@ -210,7 +223,7 @@ def _summary_if_whole(state: ClusterState, job: Job) -> JobSummary | None:
 _NO_TASKS = GroupTally()
 
 
-def _of_whole(count: int, tally: GroupTally) -> Tally:
+def _steady_tally(count: int, tally: GroupTally) -> Tally:
     return Tally(
         GroupCounts(
             count=count,
@@ -224,9 +237,9 @@ def _of_whole(count: int, tally: GroupTally) -> Tally:
     )
 
 
-def _slots_if_whole(state: ClusterState, job: Job) -> JobSlots | None:
-    """What slots_of_job would find, when each wanted slot has one task; None: not so."""
-    summary = _summary_if_whole(state, job)
+def _slots_if_steady(state: ClusterState, job: Job) -> JobSlots | None:
+    """Return the job's slots quickly if every desired slot has exactly one task, or else None."""
+    summary = _summary_if_steady(state, job)
     wanted = sum([group.count for group in job.spec.groups.values()])
     if summary is None or wanted != len(state.ids_of_job(job.id)):
         return None
@@ -243,13 +256,14 @@ def _slots_of_cron(state: ClusterState, job: Job, cron: CronState) -> JobSlots:
     if newest is None or child is None:
         return JobSlots(groups, JobStatus.STOPPED if job.stopped else JobStatus.PENDING, ())
     if not newest.active and newest.status is not RunStatus.STOPPED:
-        child = msgspec.structs.replace(child, stopped=False)  # as it was when it ended
+        # report the run as it was when it finished
+        child = msgspec.structs.replace(child, stopped=False)
     groups |= slots_of_job(state, child).groups
     return JobSlots(groups, _cron_status(job, cron), ())
 
 
 def _cron_status(job: Job, cron: CronState) -> JobStatus:
-    """`running` while a run is, else what the last finished one came to."""
+    """Return `running` while a run is active, and otherwise the result of the last finished run."""
     if job.stopped:
         return JobStatus.STOPPING if cron.active else JobStatus.STOPPED
     if cron.active:
@@ -265,7 +279,7 @@ def _cron_status(job: Job, cron: CronState) -> JobStatus:
 def tally_group(
     state: ClusterState, job: Job, group: str, tasks: list[Task]
 ) -> tuple[Tally, list[Unplaced]]:
-    """`tasks` of the group, each slot's by age."""
+    """Count a group's slots and list the unplaced ones. Each slot's `tasks` must be oldest first."""
     spec = job.spec.groups[group]
     by_slot: dict[int, list[Task]] = {}
     for task in tasks:
@@ -307,10 +321,10 @@ def tally_group(
 def _wanted_slots(
     state: ClusterState, job: Job, spec: GroupSpec, by_slot: dict[int, list[Task]]
 ) -> list[tuple[int | None, list[Task]]]:
-    """With their tasks. A slot without a number (None) was never placed and is nobody's yet."""
+    """Return the desired slots with their tasks. A slot that was never placed may have no number."""
     if job.spec.is_everywhere(spec):
         return _slots_everywhere(state, spec, by_slot)
-    if job.spec.type is JobType.CRON:  # its runs are jobs of their own
+    if job.spec.type is JobType.CRON:  # a cron job's runs are separate jobs
         return []
     return [(slot, by_slot.get(slot, [])) for slot in range(spec.count)]
 
@@ -318,26 +332,35 @@ def _wanted_slots(
 def _slots_everywhere(
     state: ClusterState, spec: GroupSpec, by_slot: dict[int, list[Task]]
 ) -> list[tuple[int | None, list[Task]]]:
-    """One for each node that suits and takes tasks or has one. Where none suits, one waits for it: else
-    nobody would hear of it."""
+    """Return one slot for each suitable node that accepts tasks or already has one.
+
+    If no node is suitable, return a single pending slot so that the problem is visible.
+    """
     by_node: dict[NodeId, tuple[int, list[Task]]] = {}
     for slot, tasks in sorted(by_slot.items()):
         by_node[tasks[-1].node_id] = (slot, tasks)
     wanted: list[tuple[int | None, list[Task]]] = []
     suiting = 0
     for node in sorted(state.nodes.values(), key=lambda node: (node.name, node.id)):
-        is_right = filters.suits(spec, node)
-        suiting += is_right
+        is_suitable = filters.suits(spec, node)
+        suiting += is_suitable
         here = by_node.get(node.id)
-        if is_right and here is not None and (node.accepts_tasks or any(t.live for t in here[1])):
+        if (
+            is_suitable
+            and here is not None
+            and (node.accepts_tasks or any(t.live for t in here[1]))
+        ):
             wanted.append(here)
-        elif is_right and here is None and node.accepts_tasks:
+        elif is_suitable and here is None and node.accepts_tasks:
             wanted.append((None, []))
     return wanted if suiting else [(max(by_slot, default=-1) + 1, [])]
 
 
 def count_everywhere(state: ClusterState, spec: GroupSpec, tasks: list[Task]) -> int:
-    """How many tasks a group that runs everywhere is to have now. `tasks` of it, each slot's by age."""
+    """Return the desired task count of a group that runs on every node.
+
+    `tasks` are the group's tasks, oldest first within each slot.
+    """
     by_slot: dict[int, list[Task]] = {}
     for task in tasks:
         by_slot.setdefault(task.slot, []).append(task)
@@ -347,14 +370,14 @@ def count_everywhere(state: ClusterState, spec: GroupSpec, tasks: list[Task]) ->
 def state_of_slot(
     state: ClusterState, job: Job, spec: GroupSpec, tasks: list[Task]
 ) -> tuple[SlotState, bool]:
-    """Of a wanted slot with these tasks, by age; and whether it was given up."""
+    """Return a desired slot's state and whether it was given up, from its tasks (oldest first)."""
     live = [task for task in tasks if task.live]
     if live:
         is_running = any(task.state is TaskState.RUNNING for task in live)
         return (SlotState.RUNNING if is_running else SlotState.PENDING), False
     if not tasks or not all(task.ended for task in tasks):
         return SlotState.PENDING, False
-    past = past_of(job, spec, tasks, state.nodes, state.now_ms)
+    past = slot_history(job, spec, tasks, state.nodes, state.now_ms)
     match past.verdict:
         case Next.DONE:
             return SlotState.COMPLETED, False
@@ -381,11 +404,11 @@ def _is_troubled(newest: Task) -> bool:
 
 
 def job_status(job: Job, tallies: Iterable[Tally], orphans: int = 0) -> JobStatus:
-    """One word for a whole job. `orphans`: unfinished tasks of groups that it has no more.
+    """Return a job's overall status. `orphans` counts unfinished tasks of groups that were removed.
 
-    A service or system job is `running` when every slot serves (or was done and is not restarted),
-    `pending` when none does and nothing went wrong, `failed` when every slot was given up, else
-    `degraded`.
+    A service or system job is `running` when every slot is serving, or has completed and is not
+    restarted. It is `pending` when no slot is serving and nothing has failed, `failed` when every
+    slot was given up, and `degraded` otherwise.
     """
     found = list(tallies)
     if job.stopped:

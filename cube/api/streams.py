@@ -1,7 +1,7 @@
-"""Answers that last: written as they come, ended when either side goes.
+"""Write long-lived responses incrementally, and end them when either side disconnects.
 
-aiohttp does not tell a handler that its client has gone before the next write, and a quiet stream
-may not write for hours; so every wait here is short, and looks at the connection after each.
+aiohttp reports a disconnected client only on the next write, and a quiet stream may not write for
+hours. Every wait in this module is therefore short, and is followed by a check of the connection.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from cube.model.errors import CubeError
 
 log = logging.getLogger(__name__)
 
-AHEAD_BYTES_MAX = 64 * 1024  # read of a source that its client has not taken; then the source waits
-PIECE_COST_BYTES = 64  # beside its data: many short lines are a lot, too
+AHEAD_BYTES_MAX = 64 * 1024  # read-ahead limit; the source pauses until the client catches up
+PIECE_COST_BYTES = 64  # overhead per chunk, so that many short lines also reach the limit
 
 
 class ClientGone(Exception):
-    """The client closed its end, reads nothing any more, or may read nothing any more."""
+    """Raised when the client has disconnected, stopped reading or lost its access."""
 
 
 def client_is_gone(call: Call) -> bool:
@@ -32,31 +32,36 @@ def client_is_gone(call: Call) -> bool:
     return transport is None or transport.is_closing()
 
 
-def may_still(call: Call) -> bool:
-    """Whoever asked could ask again. Looked at before each write and after each wait: what lasts would
-    outlast its token, and be worth as much."""
-    return lost_right(call) is None
+def is_still_authorised(call: Call) -> bool:
+    """Return True if the caller's credentials are still valid.
+
+    This is checked before each write and after each wait, so that a stream cannot outlive its
+    token.
+    """
+    return access_problem(call) is None
 
 
-def lost_right(call: Call) -> Problem | None:
-    """What whoever asked would be told now; None: they would be let in."""
+def access_problem(call: Call) -> Problem | None:
+    """Return the Problem that the caller would get for a new request, or None if it is authorised."""
     try:
-        call.check_still_good()
+        call.recheck_access()
     except Problem as problem:
         return problem
     return None
 
 
 def cut_off(call: Call) -> None:
-    """Its token has gone before it."""
+    """Abort a stream whose token is no longer valid."""
     log.info("stream_ended path=%s actor=%s reason=token_gone", call.route.path, call.actor)
     abort(call)
 
 
 async def write(call: Call, response: web.StreamResponse, data: bytes) -> None:
-    """Raises ClientGone; a client that takes nothing for stream_write_ms is dropped, and so is one that
-    may not have it any more."""
-    if not may_still(call):
+    """Write to the stream, or raise ClientGone.
+
+    The client is disconnected if it reads nothing for stream_write_ms or has lost its access.
+    """
+    if not is_still_authorised(call):
         cut_off(call)
         raise ClientGone
     try:
@@ -71,7 +76,7 @@ async def write(call: Call, response: web.StreamResponse, data: bytes) -> None:
 
 
 def abort(call: Call) -> None:
-    """The client sees a broken stream rather than a complete one."""
+    """Abort the connection, so that the client sees a broken stream instead of a complete one."""
     transport = call.request.transport
     if transport is not None:
         transport.abort()
@@ -81,8 +86,11 @@ async def relay(
     call: Call, response: web.StreamResponse, source: AsyncIterator[bytes], *, follow: bool,
     heartbeat: bytes = b"",
 ) -> web.StreamResponse:  # fmt: skip
-    """`response` carries all of `source`. A CubeError of the source's first moments is raised; a
-    later one breaks the stream. `heartbeat`: sent when nothing has come for a while."""
+    """Stream everything from `source` into `response`.
+
+    A CubeError before the response has started is raised, while a later one aborts the stream.
+    `heartbeat` is sent whenever the source has been idle for a while.
+    """
     poll_s = call.api.settings.stream_poll_ms / 1000
     chunks = _Chunks(source)
     try:
@@ -94,7 +102,7 @@ async def relay(
             while not await chunks.wait(poll_s):
                 if client_is_gone(call):
                     return response
-                if not may_still(call):
+                if not is_still_authorised(call):
                     cut_off(call)
                     return response
                 silent_ms += call.api.settings.stream_poll_ms
@@ -119,16 +127,18 @@ async def relay(
 
 
 class _Chunks:
-    """Reads an iterator on a task of its own, a little ahead: all that it has at hand is one write. A task
-    and a write for each line took a hundred times as long as the line."""
+    """A read-ahead buffer that drains an iterator in its own task and batches the results.
+
+    Using one task and one write per line was a hundred times slower than producing the line.
+    """
 
     def __init__(self, source: AsyncIterator[bytes]) -> None:
         self._source = source
         self._pieces: list[bytes] = []
         self._ahead_bytes = 0
-        self._is_there, self._has_room = asyncio.Event(), asyncio.Event()
+        self._is_ready, self._has_room = asyncio.Event(), asyncio.Event()
         self._reading = asyncio.get_running_loop().create_task(self._read())
-        self._reading.add_done_callback(lambda _: self._is_there.set())
+        self._reading.add_done_callback(lambda _: self._is_ready.set())
 
     async def _read(self) -> None:
         async for piece in self._source:
@@ -136,16 +146,16 @@ class _Chunks:
                 continue
             self._pieces.append(piece)
             self._ahead_bytes += len(piece) + PIECE_COST_BYTES
-            self._is_there.set()
+            self._is_ready.set()
             if self._ahead_bytes >= AHEAD_BYTES_MAX:
                 self._has_room.clear()
                 await self._has_room.wait()
 
     async def wait(self, timeout_s: float | None) -> bool:
-        """True when there is more, the end or an error."""
+        """Wait for data, the end of the source or an error. Return False on timeout."""
         try:
             async with asyncio.timeout(timeout_s):
-                return await self._is_there.wait()
+                return await self._is_ready.wait()
         except TimeoutError:
             return False
 
@@ -154,19 +164,23 @@ class _Chunks:
             self._reading.result()
 
     def take(self) -> bytes:
-        """All that came; empty at the end. Raises what the source raised, once all before it is taken."""
+        """Return all buffered data, or b"" at the end.
+
+        An exception from the source is re-raised once the data before it has been taken.
+        """
         self.raise_if_failed()
         data, self._pieces, self._ahead_bytes = b"".join(self._pieces), [], 0
         self._has_room.set()
         if not self._reading.done():
-            self._is_there.clear()
+            self._is_ready.clear()
         return data
 
     async def close(self) -> None:
         self._reading.cancel()
         await asyncio.wait({self._reading})
         if not self._reading.cancelled():
-            self._reading.exception()  # seen already, or of no interest any more
+            # mark the exception as retrieved; it was handled or no longer matters
+            self._reading.exception()
         close = getattr(self._source, "aclose", None)
         if close is not None:
             with contextlib.suppress(CubeError):

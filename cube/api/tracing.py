@@ -1,8 +1,8 @@
-"""Which request a log line is about: its id, and the trace that its sender is in (W3C Trace Context).
+"""Associate log lines with the current request's id and its W3C Trace Context.
 
-Cube makes no spans, so it passes `traceparent` and `tracestate` on to other nodes as they came, and makes
-none where there is none: the request's id goes along, and does as well.
-Source: w3.org/TR/trace-context, "traceparent Header".
+Cube creates no spans. It forwards `traceparent` and `tracestate` to other nodes unchanged, and
+never starts a trace, because the forwarded request id serves the same purpose. See "traceparent
+Header" in w3.org/TR/trace-context.
 """
 
 from __future__ import annotations
@@ -14,14 +14,15 @@ import msgspec
 from multidict import MultiMapping
 
 REQUEST_ID_HEADER = "X-Request-Id"
-STATE_CHARS_MAX = 4_096  # the standard asks for 512; all headers together have 8 KiB
+# the standard requires at least 512; all headers together are limited to 8 KiB
+STATE_CHARS_MAX = 4_096
 _REQUEST_ID = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _PARENT = re.compile(r"([0-9a-f]{2})-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})(-.*)?")
 _KNOWN_VERSION, _INVALID_VERSION = "00", "ff"
 
 
 class Trace(msgspec.Struct, frozen=True):
-    """`id`: of the trace. `parent`: the header as it goes on."""
+    """A W3C trace context. `id` is the trace id, and `parent` is the traceparent header to forward."""
 
     id: str
     parent: str
@@ -29,13 +30,13 @@ class Trace(msgspec.Struct, frozen=True):
 
 
 class RequestContext(msgspec.Struct, frozen=True):
-    """What log lines are told of the request that is being answered."""
+    """The identifiers that are added to log lines while a request is being handled."""
 
     request_id: str
     trace: Trace | None = None
 
     def headers(self) -> dict[str, str]:
-        """Of requests to other nodes on its behalf."""
+        """Return the headers that carry this context to other nodes."""
         sent = {REQUEST_ID_HEADER: self.request_id}
         if self.trace is not None:
             sent["traceparent"] = self.trace.parent
@@ -48,7 +49,7 @@ REQUEST: ContextVar[RequestContext | None] = ContextVar("request", default=None)
 
 
 def context_of(headers: MultiMapping[str], new_id: str) -> RequestContext:
-    """The sender's own id, else the trace's, else `new_id`."""
+    """Build a request's context. Its id is the client's request id, the trace id or else `new_id`."""
     trace = trace_of(headers)
     given = headers.get(REQUEST_ID_HEADER, "")
     if _REQUEST_ID.fullmatch(given):
@@ -57,9 +58,9 @@ def context_of(headers: MultiMapping[str], new_id: str) -> RequestContext:
 
 
 def trace_of(headers: MultiMapping[str]) -> Trace | None:
-    """None where there is none, or one that the standard wants ignored."""
-    told = headers.getall("traceparent", [])
-    match = _PARENT.fullmatch(told[0].strip(" \t")) if len(told) == 1 else None
+    """Parse the trace headers. Return None if they are absent or the standard says to ignore them."""
+    values = headers.getall("traceparent", [])
+    match = _PARENT.fullmatch(values[0].strip(" \t")) if len(values) == 1 else None
     if match is None:
         return None
     version, trace_id, parent_id, flags, more = match.groups()
@@ -67,7 +68,7 @@ def trace_of(headers: MultiMapping[str]) -> Trace | None:
         return None
     if not (trace_id.strip("0") and parent_id.strip("0")):
         return None
-    if version != _KNOWN_VERSION:  # a later one begins alike; what it adds is not known here
+    if version != _KNOWN_VERSION:  # later versions share this prefix; drop their unknown additions
         flags = f"{int(flags, 16) & 1:02x}"
     state = ",".join(headers.getall("tracestate", []))
     return Trace(

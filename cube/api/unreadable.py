@@ -1,7 +1,10 @@
-"""What aiohttp says of requests that it cannot read: a trace each, which anybody can cause as often as they
-like. Here it is one line a minute; its other words are bugs, and stay as they are.
+"""Rate-limit aiohttp's log messages about malformed requests.
 
-What aiohttp's parser refuses, such as a header of 10 KiB, it answers itself: plain text with status 400.
+aiohttp logs a traceback for each one, which any client can trigger at will. This module reduces
+them to one line per minute. aiohttp's other messages indicate bugs and are left unchanged.
+
+aiohttp itself responds to requests that its parser rejects, such as a 10 KiB header, with a
+plain-text 400.
 """
 
 from __future__ import annotations
@@ -14,15 +17,18 @@ from aiohttp.web import RequestPayloadError
 
 from cube.model.diagnostics.log_throttle import LogThrottle
 
-ERROR_CHARS_MAX = 100  # some of it is what the stranger sent: quoted, and cut
+ERROR_CHARS_MAX = 100  # the text includes client input, so it is quoted and truncated
 
 
 class Unreadable(logging.Filter):
-    """Of a logger that aiohttp's server writes to. `is_told` False: not even a line."""
+    """A filter for aiohttp's server log that condenses errors about malformed requests.
+
+    If `is_told` is False, those errors are dropped entirely.
+    """
 
     def __init__(self, *, is_told: bool = True) -> None:
         super().__init__()
-        self._is_told = is_told
+        self._is_logged = is_told
         self._seldom = LogThrottle()
 
     def filter(self, record: logging.LogRecord) -> bool:
@@ -34,11 +40,11 @@ class Unreadable(logging.Filter):
         record.exc_info = record.exc_text = None
         record.msg = "requests_unreadable count=%d error=%s %r"
         record.args = (count, type(error).__name__, str(error)[:ERROR_CHARS_MAX])
-        return self._is_told and count > 0
+        return self._is_logged and count > 0
 
 
 log = logging.getLogger("cube.api.http")
 log.addFilter(Unreadable())
-# Engines try TLS first, each time, where they find out that there is none.
+# Engines always try TLS first on the plain registry port, so do not log those errors.
 engines = logging.getLogger("cube.api.engines")
 engines.addFilter(Unreadable(is_told=False))

@@ -1,4 +1,4 @@
-"""Loops that may die of a bug without taking the node with them."""
+"""Restart background loops that crash, so that a bug in one loop does not stop the node."""
 
 from __future__ import annotations
 
@@ -6,69 +6,77 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
-RESTART_S = 1.0  # after the first death; doubles up to
+RESTART_S = 1.0  # pause after the first crash; doubles after each further crash
 RESTART_MAX_S = 30.0
-CALM_S = 60.0  # lived for longer than this: the next death counts as the first
+STABLE_AFTER_S = 60.0  # a loop that ran for longer than this starts again with no crash history
 
 _log = logging.getLogger(__name__)
 
 
 class LoopSupervisor:
-    """Knows which of an agent's loops keep dying: elsewhere all looks well."""
+    """A supervisor that restarts loops and tracks repeated crashes, which nothing else would reveal."""
 
     def __init__(self) -> None:
-        self._failing: dict[str, BaseException] = {}  # by loop, what it died of first
+        self._failing: dict[str, BaseException] = {}  # root cause of the first crash, by loop name
 
     @property
     def failing(self) -> str:
-        """`leader loop: libopenblas.so: file too short`; empty: no loop has died twice in a row."""
-        return "; ".join(f"{name} loop: {_said(cause)}" for name, cause in self._failing.items())
+        """Describe the loops that crashed twice in a row, or return "" if there are none.
+
+        An example is `leader loop: libopenblas.so: file too short`.
+        """
+        return "; ".join(
+            f"{name} loop: {_one_line(cause)}" for name, cause in self._failing.items()
+        )
 
     @property
     def lacks_library(self) -> bool:
-        """This node cannot do what another one may: a bug would follow the work."""
+        """Return True if a loop keeps crashing because a library cannot be imported.
+
+        Another node could take over in that case, whereas a bug would affect every node alike.
+        """
         return any(isinstance(cause, ImportError) for cause in self._failing.values())
 
     async def keep_running(self, name: str, run: Callable[[], Awaitable[None]]) -> None:
-        """`run()` for ever: when it raises, it is told at CRITICAL and begun anew after a pause.
+        """Run `run()`, and restart it after a pause whenever it raises. Crashes are logged as CRITICAL.
 
-        Only for loops that begin with a full pass over the state and keep nothing that a death could
-        leave half done: the leader's. A job that the scheduler cannot digest must not end one leader
-        after the other; every other loop's bug ends the process, and whatever started it starts it
-        again.
+        Use this only for loops, like the leader's, that start with a full pass over the state and
+        leave nothing half done. A job that crashes the scheduler must not take down one leader
+        after another. A bug in any other loop exits the process, and its service manager restarts
+        it.
         """
         pause_s = RESTART_S
         first: BaseException | None = None
         loop = asyncio.get_running_loop()
         while True:
-            began_s = loop.time()
-            calm = loop.call_later(CALM_S, self._failing.pop, name, None)
+            started_s = loop.time()
+            reset_timer = loop.call_later(STABLE_AFTER_S, self._failing.pop, name, None)
             try:
                 await run()
             except Exception as error:  # noqa: BLE001 - a named boundary (DESIGN.md)
-                if loop.time() - began_s > CALM_S:
+                if loop.time() - started_s > STABLE_AFTER_S:
                     pause_s, first = RESTART_S, None
                 _log.critical("loop_died name=%s restart_in_s=%g", name, pause_s, exc_info=True)
                 if first is None:
-                    first = _root(error)
+                    first = _root_cause(error)
                 else:
                     self._failing[name] = first
             else:
                 return
             finally:
-                calm.cancel()
+                reset_timer.cancel()
             await asyncio.sleep(pause_s)
             pause_s = min(pause_s * 2, RESTART_MAX_S)
 
 
-def _root(error: BaseException) -> BaseException:
-    """What libraries wrap in a page of advice."""
+def _root_cause(error: BaseException) -> BaseException:
+    """Return an exception's root cause, which libraries often wrap in lengthy advice."""
     while error.__cause__ is not None:
         error = error.__cause__
     return error
 
 
-def _said(cause: BaseException) -> str:
-    """In a line, without the directories of a file."""
-    words = " ".join(str(cause).split()) or type(cause).__name__
-    return words.rpartition("/")[2] if isinstance(cause, ImportError) else words
+def _one_line(cause: BaseException) -> str:
+    """Return an exception's message on one line, without directory names for import errors."""
+    message = " ".join(str(cause).split()) or type(cause).__name__
+    return message.rpartition("/")[2] if isinstance(cause, ImportError) else message

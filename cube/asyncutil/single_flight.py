@@ -1,4 +1,4 @@
-"""Work that several may ask for at the same time, and that is done once."""
+"""Deduplicate concurrent requests for the same work, so that it runs only once."""
 
 from __future__ import annotations
 
@@ -11,8 +11,11 @@ T = TypeVar("T")
 
 
 class SingleFlight(Generic[K, T]):
-    """By key, while it is being done. Who waits for it should do so by asyncio.wait or shield: others wait,
-    too."""
+    """A set of running tasks with at most one task per key.
+
+    Callers should wait with asyncio.wait or asyncio.shield, so that they do not cancel the task for
+    other waiters.
+    """
 
     def __init__(self) -> None:
         self._tasks: dict[K, asyncio.Task[T]] = {}
@@ -24,7 +27,7 @@ class SingleFlight(Generic[K, T]):
         return key in self._tasks
 
     def begin(self, key: K, work: Callable[[], Coroutine[Any, Any, T]]) -> asyncio.Task[T]:
-        """What is under way for the key; else it begins."""
+        """Return the running task for `key`, or start `work` if there is none."""
         task = self._tasks.get(key)
         if task is None:
             task = self._tasks[key] = asyncio.create_task(work(), name=f"once {key}")
@@ -34,10 +37,10 @@ class SingleFlight(Generic[K, T]):
     def _end(self, key: K, task: asyncio.Task[T]) -> None:
         del self._tasks[key]
         if not task.cancelled():
-            task.exception()  # who still wants to know asks again
+            task.exception()  # mark the exception as retrieved; interested callers will retry
 
     async def close(self) -> None:
-        """All of it is cancelled, and has ended."""
+        """Cancel all tasks and wait for them to finish."""
         tasks = tuple(self._tasks.values())
         for task in tasks:
             task.cancel()

@@ -1,4 +1,4 @@
-"""How long a thread of this process computes before another one has a turn."""
+"""Tune how long a thread may hold the GIL before another thread gets a turn."""
 
 from __future__ import annotations
 
@@ -6,27 +6,27 @@ import contextlib
 import sys
 from collections.abc import Callable, Iterator
 
-# A thread that wants to go on waits for up to this long for one that computes. The loop's does so at
-# each message that it waits for: while the Raft thread applies a large plan, an answer of the API took
-# 8 ms with CPython's own 5 ms, and takes 2.5 ms; what the other thread gets done is the same.
-TURN_S = 0.001
-# What the loop does in one go, and holds up everybody on it meanwhile, is over sooner when the Raft thread
-# waits for its end: taking turns, both take twice as long. Elections wait for a second.
-UNDISTURBED_S = 0.1
+# A ready thread waits up to this long for a busy one, and the event loop pays that delay for every
+# message. While the Raft thread applies a large plan, an API response takes 2.5 ms instead of 8 ms
+# with CPython's default of 5 ms. The Raft thread's throughput is unchanged.
+SHORT_INTERVAL_S = 0.001
+# Blocking work on the event loop finishes sooner if the Raft thread waits for it, because
+# alternating makes both take twice as long. This is well below the election timeout of one second.
+LONG_INTERVAL_S = 0.1
 
 
 def use_short_switch_interval() -> Callable[[], None]:
-    """From now on, in the whole process, until the returned function is called."""
+    """Shorten the process's switch interval, and return a function that restores it."""
     before = sys.getswitchinterval()
-    sys.setswitchinterval(TURN_S)
+    sys.setswitchinterval(SHORT_INTERVAL_S)
     return lambda: sys.setswitchinterval(before)
 
 
 @contextlib.contextmanager
 def long_switch_interval() -> Iterator[None]:
-    """The thread inside goes on for UNDISTURBED_S at least, unless it waits for something."""
+    """Let the current thread run for at least `LONG_INTERVAL_S` without preemption, unless it blocks."""
     before = sys.getswitchinterval()
-    sys.setswitchinterval(max(before, UNDISTURBED_S))
+    sys.setswitchinterval(max(before, LONG_INTERVAL_S))
     try:
         yield
     finally:

@@ -1,4 +1,4 @@
-"""Waiting for something, but not for ever."""
+"""A helper for waiting with a timeout."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Awaitable
 
 
 async def within(seconds: float, awaited: Awaitable[object]) -> bool:
-    """Whether it came in time; else nobody waits for it any more."""
+    """Return True if `awaited` finishes within `seconds`. Otherwise cancel it and return False."""
     try:
         async with asyncio.timeout(seconds):
             await awaited

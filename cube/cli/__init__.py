@@ -1,19 +1,19 @@
-"""The command line. See DESIGN.md."""
+"""The `cube` command-line interface. See DESIGN.md."""
 
 from __future__ import annotations
 
 
 def main() -> None:
-    """The process has done what its arguments said, and exits with the codes of cube/cli/exits.py."""
+    """Run the command line, and exit with one of the codes in cube/cli/exits.py."""
     try:
         from cube.cli.conceal import conceal_arguments
 
-        conceal_arguments()  # first of all: they can be read meanwhile
+        conceal_arguments()  # do this first, because other users can read the arguments until then
         from cube.cli.inherited import ignore_write_errors, reset_signals
         from cube.cli.root import run
 
         reset_signals()
         ignore_write_errors("stderr")
-    except KeyboardInterrupt:  # Ctrl-C before anything was begun
+    except KeyboardInterrupt:  # Ctrl-C during startup
         raise SystemExit(130) from None
     raise SystemExit(run())

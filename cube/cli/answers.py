@@ -1,4 +1,4 @@
-"""Where an application answers, at the end of `cube run` and in `cube status`."""
+"""Print the addresses at which an application is reachable, for `cube run` and `cube status`."""
 
 from __future__ import annotations
 
@@ -14,29 +14,33 @@ LINES_MAX = 12
 def print_answers(
     services: Sequence[ServiceView], say: Callable[[str], None] = out, hint: str = ""
 ) -> None:
-    """A line for each port that is open to the outside, on standard output; nothing without one. `say`
-    prints what holds for several of them, once. `hint`: a command that lists them all."""
+    """Print a line to standard output for each externally reachable port.
+
+    `say` prints notes that apply to several ports. `hint` is a command that lists all addresses.
+    """
     for service in services:
         for site in service.sites:
-            late = "" if site.state in ("valid", "own") else f"  certificate: {site.certificate}"
-            out(clean(f"  {service.group}  https://{site.name}{late}"))
-    found = [(service, one) for service in services for one in service.answers]
+            certificate_note = (
+                "" if site.state in ("valid", "own") else f"  certificate: {site.certificate}"
+            )
+            out(clean(f"  {service.group}  https://{site.name}{certificate_note}"))
+    found = [(service, address) for service in services for address in service.answers]
     shown = found[:LINES_MAX]
     names = max((len(service.group) for service, _ in shown), default=0)
-    urls = max((len(one.url) for _, one in shown), default=0)
-    for service, one in shown:
-        line = f"  {service.group:<{names}}  {one.url:<{urls}}  {_remark(service, one)}"
+    urls = max((len(address.url) for _, address in shown), default=0)
+    for service, address in shown:
+        line = f"  {service.group:<{names}}  {address.url:<{urls}}  {_remark(service, address)}"
         out(clean(line.rstrip()))
     if len(found) > len(shown):
         out(f"  … and {len(found) - len(shown)} more{hint and ': '}{hint}")
     by_missing: dict[tuple[str, ...], dict[int, None]] = {}
-    for service, one in found:
-        if one.is_everywhere:
-            by_missing.setdefault(one.missing, {})[service.published] = None
+    for service, address in found:
+        if address.is_everywhere:
+            by_missing.setdefault(address.missing, {})[service.published] = None
     for missing, ports in by_missing.items():
         verb = "port {} answers" if len(ports) == 1 else "ports {} answer"
-        but = f" except {', '.join(missing)}" if missing else ""
-        say(f"{verb.format(', '.join(map(str, ports)))} on every node{but}")
+        exceptions = f" except {', '.join(missing)}" if missing else ""
+        say(f"{verb.format(', '.join(map(str, ports)))} on every node{exceptions}")
 
 
 def _remark(service: ServiceView, one: AnswerView) -> str:

@@ -1,4 +1,4 @@
-"""The question that comes before any command destroys or replaces data or a running application."""
+"""The confirmation prompt shown before a command destroys or replaces data or a running job."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask for conf
 
 
 def confirm(action: str, consequences: Sequence[str] = (), *, yes: bool, hint: str = "") -> None:
-    """Return if the user agrees to `action`, such as "remove job shop", or has passed --yes.
+    """Ask the user to confirm `action`, such as "remove job shop", unless --yes was passed.
 
-    Raises CommandError with exit code 2 if there is no terminal, and with 1 if the user declines.
+    Raise CommandError with exit code 2 if there is no terminal, and with 1 if the user declines.
     """
     if yes:
         return

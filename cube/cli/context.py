@@ -1,4 +1,4 @@
-"""What every command has: the global options, a client, and the help that all commands share."""
+"""Infrastructure shared by all commands: global options, the API client and help formatting."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class Settings(Options):
-    """All global options, and the cluster that they lead to."""
+    """The global command-line options, and access to the cluster that they select."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -44,11 +44,11 @@ class Settings(Options):
 
             self.token_path = self.token_file
             self.token, self.token_file = read_token(self.token_file, "API token"), None
-        _ = self.timeout_s  # a wrong one is told before anything is done
+        _ = self.timeout_s  # Validate --timeout before the command does anything.
 
     @property
     def client(self) -> Client:
-        """Connected lazily; see `target`."""
+        """Return the shared client for `target`, creating it on first use."""
         if self._client is None:
             client = self._client = self.another_client()
             client.on_no_quorum(lambda: _warn_of_quorum(client))
@@ -59,7 +59,7 @@ class Settings(Options):
             self._client.close()
 
     def use_token(self, token: str) -> None:
-        """Send this token from now on."""
+        """Use `token` for all further requests."""
         self.close()
         self.token, self._client = token, None
 
@@ -77,15 +77,16 @@ class Settings(Options):
         return str(token_file_in(os.environ))
 
     def another_client(self, timeout_s: float | None = None) -> Client:
-        """One of its own, for a thread. `timeout_s`: of an answer."""
+        """Create a separate client, e.g. for another thread. `timeout_s` applies to each response."""
         from cube.client.base import TIMEOUT_S
         from cube.client.client import Client
 
         try:
             addresses = self._contexts.order(self.target.addresses)
             if not self.target.said_by and self.credentials.are_any:
-                # Learned of a cluster without encryption: nobody has typed that http://.
-                addresses = [one for one in addresses if not one.startswith("http://")]
+                # These http:// addresses were cached from an insecure cluster rather than chosen by
+                # the user, so they must not receive credentials.
+                addresses = [address for address in addresses if not address.startswith("http://")]
             return Client(addresses, self.credentials, timeout_s or TIMEOUT_S)
         except ValueError as error:
             raise CommandError(USAGE, f"{self.target.said_by or 'CA'}: {error}") from None
@@ -98,15 +99,18 @@ class Settings(Options):
 
     @functools.cached_property
     def target(self) -> Target:
-        """Whom commands ask: --addr or --context, CUBE_ADDR or CUBE_CONTEXT, the context in use, or this
-        machine's agent."""
+        """Return the cluster that commands talk to.
+
+        The order of precedence is --addr or --context, then CUBE_ADDR or CUBE_CONTEXT, then the
+        current context, then this machine's agent.
+        """
         from cube.cli.target import choose
 
         return choose(self._contexts, addr=self.addr, context_name=self.context)
 
     @property
     def has_address(self) -> bool:
-        """Somebody has said whom to ask."""
+        """Return True if an option, variable or context specifies which cluster to use."""
         try:
             return bool(self.target.said_by)
         except CommandError:
@@ -114,21 +118,21 @@ class Settings(Options):
 
     @functools.cached_property
     def report(self) -> JsonReport:
-        """What a command that waits tells with `-o json`."""
+        """Return the reporter that waiting commands use for `-o json` output."""
         from cube.cli.waiting.json_lines import JsonReport
 
         return JsonReport(is_told=self.output == "json")
 
     @property
     def at_cluster(self) -> str:
-        """For questions before something is deleted: where, if this user has several clusters."""
+        """Return " on CLUSTER" for confirmation prompts, or "" unless the user has several clusters."""
         if len(self._contexts.names()) < 2:
             return ""
         target = self.target
         return f" on {target.context.name if target.context is not None else target.addresses[0]}"
 
     def remember(self) -> None:
-        """What this command has learned of the cluster's nodes helps the next one."""
+        """Cache the node addresses that this command has learned, for later commands."""
         if self._client is None:
             return
         from cube.cli.target import remember
@@ -136,7 +140,7 @@ class Settings(Options):
         remember(self._contexts, self.target, self._client)
 
     def follow_ca(self) -> None:
-        """The user's own copy of the cluster's CA has the new one, too, while the cluster replaces it."""
+        """Add the new CA to the user's CA file while the cluster is rotating its CA."""
         if self._client is None or not self._client.ca_ids:
             return
         path = self.cacert or os.environ.get("CUBE_CACERT")
@@ -149,12 +153,12 @@ class Settings(Options):
 
         from cube.cli.output import note
         from cube.client.errors import ClientError
-        from cube.client.known_cas import follow
+        from cube.client.known_cas import sync_ca_file
 
         client = self._client
         with contextlib.suppress(ClientError):
             try:
-                changed = follow(Path(path), client.ca_ids, lambda: client.ca().certificates)
+                changed = sync_ca_file(Path(path), client.ca_ids, lambda: client.ca().certificates)
             except OSError as error:
                 changed = (
                     f"cannot write {path}, and the cluster has another CA soon: {error.strerror}"
@@ -164,12 +168,16 @@ class Settings(Options):
 
     @property
     def credentials(self) -> Credentials:
-        """--token and --cacert, their variables, the context's, or what this user's data directory has."""
+        """Return the token and CA for the target cluster.
+
+        They come from --token and --cacert, their environment variables, the context, or the user's
+        data directory, in that order.
+        """
         from cube.cli.target import credentials
-        from cube.cli.tokenfile import checked
+        from cube.cli.tokenfile import validate_token
 
         given = self.token or os.environ.get("CUBE_TOKEN")
-        token = checked(given) if given else None
+        token = validate_token(given) if given else None
         return credentials(self._contexts, self.target, token=token, ca_file=self.cacert)
 
 
@@ -203,14 +211,14 @@ def _add_global_options(command: click.Command) -> None:
 
 
 class _GlobalOption(click.Option):
-    """Completed and taken everywhere, explained in one place."""
+    """An option that every command accepts, but that only `cube --help` describes."""
 
     def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
         return None
 
 
 def _write_global_options(formatter: click.HelpFormatter) -> None:
-    """One line on each command's page; `cube --help` says what they mean."""
+    """List the global options in one line of a command's help, referring to `cube --help`."""
     names = " ".join(names[0] for names, values in GLOBAL_OPTIONS if "is_flag" not in values)
     formatter.write_paragraph()
     formatter.write_text(f"Also (see cube --help): {names}")
@@ -224,7 +232,7 @@ def _take_global_options(ctx: click.Context) -> Settings:
 
 
 class WithExamples(click.Command):
-    """A command whose help shows how it is typed, before the options."""
+    """A command whose help shows usage examples before the options."""
 
     def format_help_text(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         from cube.cli.examples import examples_of
@@ -232,12 +240,12 @@ class WithExamples(click.Command):
         super().format_help_text(ctx, formatter)
         if lines := examples_of(ctx.command_path.partition(" ")[2]):
             with formatter.section("Examples"):
-                for line in lines:  # as they are: who copies them needs whole lines
+                for line in lines:  # Do not wrap the lines, so that they can be copied.
                     formatter.write(f"{'':{formatter.current_indent}}{line}\n")
 
 
 class GroupWithExamples(WithExamples, click.Group):
-    """Says what was probably meant by a subcommand that it does not have."""
+    """A command group that suggests alternatives for an unknown subcommand."""
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -250,10 +258,14 @@ class GroupWithExamples(WithExamples, click.Group):
 
 
 class Command(WithExamples):
-    """A command that takes the global options too. Its function gets Settings as `settings`."""
+    """A command that also accepts the global options and receives them as `settings`."""
 
     def __init__(self, *args: Any, waits: bool = False, **kwargs: Any) -> None:
-        """`waits`: with `-o json` it prints lines, the last of which is how it ended: see `json_lines`."""
+        """Initialize the command.
+
+        If `waits` is True, `-o json` prints a series of lines that ends with the outcome. See
+        `json_lines`.
+        """
         super().__init__(*args, **kwargs)
         self.waits = waits
         _add_global_options(self)
@@ -266,7 +278,7 @@ class Command(WithExamples):
         try:
             return super().parse_args(ctx, args)
         except click.UsageError as error:
-            error.ctx = error.ctx or ctx  # so that the advice names this command's help
+            error.ctx = error.ctx or ctx  # so that the error message points to this command's help
             raise
 
     def invoke(self, ctx: click.Context) -> Any:
@@ -283,7 +295,7 @@ class Command(WithExamples):
 
 
 class Group(GroupWithExamples):
-    """Commands about one noun. Global options may stand between the noun and the verb."""
+    """A group of subcommands that accepts global options before the subcommand's name."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -294,7 +306,7 @@ class Group(GroupWithExamples):
         return super().invoke(ctx)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """The first sentence of each, whole: click cuts it."""
+        """List the subcommands with their full first sentences, which click would truncate."""
         commands = [(name, self.get_command(ctx, name)) for name in self.list_commands(ctx)]
         with formatter.section("Commands"):
             formatter.write_dl(
@@ -309,12 +321,12 @@ def _first_sentence(text: str) -> str:
 
 
 def command(name: str, **kwargs: Any) -> Callable[[Callable[..., Any]], click.Command]:
-    """Decorator: a Command of this name. The function's keyword `settings` is the Settings."""
+    """Return a decorator that creates a Command, whose function receives `settings`."""
     return click.command(name, cls=Command, **kwargs)
 
 
 def group(name: str, **kwargs: Any) -> Callable[[Callable[..., Any]], click.Group]:
-    """Decorator: a Group of this name."""
+    """Return a decorator that creates a Group with the given name."""
     return click.group(name, cls=Group, **kwargs)
 
 
@@ -322,7 +334,10 @@ DIGITS_MAX = 9
 
 
 class Count(click.ParamType):  # type: ignore[type-arg]  # generic in later releases of click
-    """A whole number from `least` to `most` (None: any above). What it refuses it says in our words."""
+    """An integer parameter from `least` to `most`, with error messages in Cube's style.
+
+    If `most` is None, there is no upper limit.
+    """
 
     name = "N"
 

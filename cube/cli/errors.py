@@ -1,4 +1,4 @@
-"""What people are told of an error, and its exit code. Loaded when there is one."""
+"""Turn exceptions into error messages and exit codes. Imported only when an error occurs."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from cube.cli.exits import (
     TIMED_OUT,
     USAGE,
     CommandError,
-    complain,
+    print_error,
 )
 from cube.client.errors import (
     RAFT,
@@ -31,7 +31,7 @@ _BY_STATUS = {
     400: USAGE, 401: FORBIDDEN, 403: FORBIDDEN, 404: NOT_FOUND, 409: CONFLICT, 412: CONFLICT,
     413: USAGE, 415: USAGE, 422: USAGE, 429: NO_CLUSTER, 501: USAGE, 503: NO_CLUSTER, 504: TIMED_OUT,
 }  # fmt: skip
-# What the API advises those who use it with curl, in words of the command line.
+# Command-line equivalents of the hints that the API gives to HTTP users.
 _COMMANDS = {
     "GET /v1/jobs lists them": "cube job ls",
     "GET /v1/nodes lists them": "cube node ls",
@@ -47,29 +47,31 @@ _COMMANDS = {
 
 
 def exit_code_of(status: int) -> int:
-    """Of an HTTP answer that was no success."""
+    """Return the exit code for an HTTP error status."""
     return _BY_STATUS.get(status, FAILED)
 
 
 def report(error: BaseException, *, has_address: bool = True) -> int:
-    """The error is told on stderr; returns the exit code. Raises what is none of ours. `has_address`: the
-    user has said which cluster to ask."""
-    told = in_words(error, has_address=has_address)
-    if told is None:
+    """Print an error to stderr and return its exit code. Re-raise unexpected errors.
+
+    `has_address` is True if the user specified which cluster to use.
+    """
+    command_error = to_command_error(error, has_address=has_address)
+    if command_error is None:
         raise error
-    complain(told.what, told.why, told.hint)
-    return told.code
+    print_error(command_error.what, command_error.why, command_error.hint)
+    return command_error.code
 
 
-def in_words(error: BaseException, *, has_address: bool = True) -> CommandError | None:
-    """What people are told of an error, and its exit code. None: it is none of ours."""
+def to_command_error(error: BaseException, *, has_address: bool = True) -> CommandError | None:
+    """Convert a known error to a CommandError, or return None for any other exception."""
     match error:
         case CommandError():
             return error
         case ApiProblem():
-            return _of_problem(error)
+            return _from_api_problem(error)
         case NoAgent():
-            return _of_silence(error, has_address=has_address)
+            return _from_no_agent(error, has_address=has_address)
         case StreamBroken():
             return CommandError(
                 NO_CLUSTER, str(error) or "lost the connection", hint="run the command again"
@@ -82,7 +84,7 @@ def in_words(error: BaseException, *, has_address: bool = True) -> CommandError 
             return None
 
 
-def _of_problem(problem: ApiProblem) -> CommandError:
+def _from_api_problem(problem: ApiProblem) -> CommandError:
     code = exit_code_of(problem.status)
     match problem.code:
         case "not_an_agent":
@@ -95,11 +97,11 @@ def _of_problem(problem: ApiProblem) -> CommandError:
             hint = problem.hint or "the same command in a few seconds"
             return CommandError(code, "the agent is not ready yet", problem.detail, hint)
         case "unauthenticated":
-            told = "this cluster requires an API token"
+            message = "this cluster requires an API token"
             return CommandError(
                 code,
-                told,
-                "" if problem.detail == told else problem.detail,
+                message,
+                "" if problem.detail == message else problem.detail,
                 "cube login HOST    asks for one, and keeps it; or CUBE_TOKEN, --token-file\n"
                 "cube token create  on the node that made the cluster makes one (its data directory has\n"
                 "                   the operator's: operator-token)",
@@ -118,8 +120,8 @@ def _of_problem(problem: ApiProblem) -> CommandError:
     return CommandError(code, problem.detail, "\n".join(problem.candidates), hint)
 
 
-def _of_silence(error: NoAgent, *, has_address: bool) -> CommandError:
-    """No agent answered: what to do depends on what is there instead, and on whether anybody said where."""
+def _from_no_agent(error: NoAgent, *, has_address: bool) -> CommandError:
+    """Return the error for an unreachable agent, with a hint that fits the cause."""
     where = ", ".join(address for address, _ in error.causes)
     why = "; ".join(dict.fromkeys(cause for _, cause in error.causes))
     if error.unencrypted:
@@ -129,7 +131,7 @@ def _of_silence(error: NoAgent, *, has_address: bool) -> CommandError:
 
 
 def is_service_here() -> bool:
-    """This host has a node of root's, whose operator's token this user cannot read."""
+    """Return True if this host has a root-owned node whose operator token the user cannot read."""
     return os.geteuid() != 0 and os.path.exists(default_data_dir({}, is_root=True))
 
 

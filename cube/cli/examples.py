@@ -1,8 +1,8 @@
-"""Examples in the help of commands: the most usual use first. Imported only to print them.
+"""Usage examples for command help, most common use first. Imported only to print help.
 
-Each is typed as it stands; what follows # says what it does. They speak of one small world: the job shop
-with the groups web and cache, the nodes n1, n2 and n3. tests/e2e/test_examples_run.py runs them, and
-tells those that cannot run there.
+Each example can be typed as shown, and the text after # explains it. All examples assume a job
+named shop with the groups web and cache, and the nodes n1, n2 and n3.
+tests/e2e/test_examples_run.py runs them and lists the ones that it cannot run.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import textwrap
 
 COMMENT = "  # "
 
-# By the words after `cube`; "": of `cube` itself.
+# Examples by command path, without the leading `cube`. The key "" is for `cube` itself.
 EXAMPLES: dict[str, str] = {
     "": """
         cube dev --run hello  # try Cube on this machine
@@ -336,8 +336,11 @@ EXAMPLES: dict[str, str] = {
 
 
 def examples_of(words: str) -> list[str]:
-    """Lines for the help of `cube WORDS`, comments below each other; none if it has no examples."""
+    """Return the example lines for `cube WORDS` with their comments aligned, if there are any."""
     text = textwrap.dedent(EXAMPLES.get(words, "")).strip()
     pairs = [line.partition(COMMENT) for line in text.splitlines()]
-    width = max((len(typed) for typed, mark, _ in pairs if mark), default=0)
-    return [f"{typed:{width if mark else 0}}{mark}{told}" for typed, mark, told in pairs]
+    width = max((len(command) for command, separator, _ in pairs if separator), default=0)
+    return [
+        f"{command:{width if separator else 0}}{separator}{comment}"
+        for command, separator, comment in pairs
+    ]

@@ -1,4 +1,4 @@
-"""Exit codes, and the one form that all errors have: `error:` what, `why:`, `try:`."""
+"""Exit codes, and the `error:` / `why:` / `try:` format shared by all error messages."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ import sys
 
 OK = 0
 FAILED = 1  # the operation failed, or a plan has changes
-USAGE = 2  # wrong arguments, invalid file
+USAGE = 2  # invalid arguments or an invalid file
 UNPLACED = 3
 NOT_FOUND = 4
 CONFLICT = 5
 FORBIDDEN = 6
-NO_CLUSTER = 7  # no agent, no leader
+NO_CLUSTER = 7  # no agent is reachable, or there is no leader
 TIMED_OUT = 8
 INTERRUPTED = 130
 
@@ -20,7 +20,7 @@ CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 
 class CommandError(Exception):
-    """A command cannot go on. `code` is the exit code; empty parts are not printed."""
+    """An error that ends a command with exit code `code`. Empty message parts are not printed."""
 
     def __init__(self, code: int, what: str, why: str = "", hint: str = "") -> None:
         super().__init__(what)
@@ -30,13 +30,13 @@ class CommandError(Exception):
         self.hint = hint
 
 
-def complain(what: str, why: str = "", hint: str = "") -> None:
-    """On stderr, in the one form that all errors have."""
-    from cube.model.errors import complaint
+def print_error(what: str, why: str = "", hint: str = "") -> None:
+    """Print an error to stderr in the standard format."""
+    from cube.model.errors import format_complaint
 
-    sys.stderr.write(clean(complaint(what, why, hint)))
+    sys.stderr.write(clean(format_complaint(what, why, hint)))
 
 
 def clean(text: str) -> str:
-    """Without control characters: what tasks and files say must not drive a terminal."""
+    """Replace control characters, so that text from tasks or files cannot control the terminal."""
     return CONTROL.sub("?", text)

@@ -1,4 +1,4 @@
-"""Why tasks are not placed, as the scheduler explains it."""
+"""Print the scheduler's explanations of why tasks are not placed."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _SLOTS_SHOWN = 5
 def print_explanations(
     explanations: Sequence[ExplanationView], line: Callable[[str], None]
 ) -> None:
-    """Each cause with its nodes and reasons, then what would help."""
+    """Print each explanation with its per-node reasons, followed by suggested fixes."""
     for item in explanations:
         line(f"{_names(item)}: {clean(item.summary)}")
         for reason in item.reasons:
@@ -25,31 +25,35 @@ def print_explanations(
                 line(f"  {clean(reason.message)}")
         width = max((len(node.node) for node in item.nodes), default=0)
         for node in item.nodes[:NODES_SHOWN]:
-            told = "; ".join(_with_figures(reason) for reason in node.reasons) or "fits"
-            line(f"  {node.node:<{width}}  {told}")
+            details = "; ".join(_format_reason(reason) for reason in node.reasons) or "fits"
+            line(f"  {node.node:<{width}}  {details}")
         if len(item.nodes) > NODES_SHOWN:
             line(f"  … and {plural(len(item.nodes) - NODES_SHOWN, 'more node')}")
         for number, suggestion in enumerate(item.suggestions):
             line(f"  {'try:' if number == 0 else '    '} {clean(suggestion)}")
 
 
-def _with_figures(reason: ReasonView) -> str:
-    """`not enough cpu (needs 0.1, 0.067 free)`; without what there is none of."""
-    have = "" if reason.have == "none" else reason.have  # of a driver: the message has it
-    figures = [("needs ", reason.need), ("", have)]
-    told = ", ".join(
-        word + text for word, text in figures if text and not _has(reason.message, text)
+def _format_reason(reason: ReasonView) -> str:
+    """Format a reason with any amounts, e.g. `not enough cpu (needs 0.1, 0.067 free)`."""
+    # "none" refers to a missing driver, which the message already mentions.
+    have = "" if reason.have == "none" else reason.have
+    amounts = [("needs ", reason.need), ("", have)]
+    details = ", ".join(
+        word + text for word, text in amounts if text and not _contains_words(reason.message, text)
     )
-    return clean(f"{reason.message} ({told})" if told else reason.message)
+    return clean(f"{reason.message} ({details})" if details else reason.message)
 
 
-def _has(message: str, text: str) -> bool:
-    """Return True if the text is there as words: a node `a` is no part of `constraint`."""
+def _contains_words(message: str, text: str) -> bool:
+    """Return True if `text` occurs in `message` as whole words.
+
+    For example, the node name `a` does not match inside `constraint`.
+    """
     return re.search(rf"(?<!\w){re.escape(text)}(?!\w)", message) is not None
 
 
 def _names(item: ExplanationView) -> str:
-    if item.kind == ExplanationKind.ROLLED_BACK:  # a version is the whole job's
+    if item.kind == ExplanationKind.ROLLED_BACK:  # a rollback applies to the whole job
         return item.job
     names = [f"{item.job}.{item.group}.{slot}" for slot in item.slots[:_SLOTS_SHOWN]]
     if not names:

@@ -1,4 +1,4 @@
-"""Standard streams and signal state, which a process inherits and which may be unusable."""
+"""Repair the standard streams and signal state that the process inherited."""
 
 from __future__ import annotations
 
@@ -29,7 +29,8 @@ def ignore_write_errors(name: Literal["stdout", "stderr"]) -> None:
     when Python exits, and turns the exit code into 120.
     """
     stream = getattr(sys, name)
-    if stream is None or stream is not getattr(sys, f"__{name}__"):  # closed, or redirected
+    # the stream is closed or was replaced
+    if stream is None or stream is not getattr(sys, f"__{name}__"):
         return
     buffer = io.BufferedWriter(_LossyFile(stream.fileno(), "w", closefd=False))
     setattr(sys, name, io.TextIOWrapper(buffer, stream.encoding, "replace", line_buffering=True))

@@ -1,4 +1,4 @@
-"""How far tasks are, in words and as a whole: what the commands that wait and those that list share."""
+"""Helpers that describe the state of tasks and jobs, shared by waiting and listing commands."""
 
 from __future__ import annotations
 
@@ -20,46 +20,49 @@ def serves(task: TaskView) -> bool:
     return task.state == "running" and task.health in (None, "healthy")
 
 
-def word_of(task: TaskView) -> str:
-    """One word for how far a task is. Only checks that pass make it healthy."""
+def display_state(task: TaskView) -> str:
+    """Return a task's state as one word. A task is `healthy` only if it has checks that pass."""
     if task.state == "running" and task.health in ("healthy", "unhealthy"):
         return task.health
     return task.state
 
 
 def summary(tasks: Sequence[TaskView]) -> str:
-    """`3 tasks healthy`; `running` of those without checks."""
+    """Return a summary such as `3 tasks healthy`. Tasks without checks count as `running`."""
     counts: dict[str, int] = {}
     for task in tasks:
         if serves(task) or task.state == "completed":
-            counts[word_of(task)] = counts.get(word_of(task), 0) + 1
-    told = [f"{plural(count, 'task')} {word}" for word, count in sorted(counts.items())]
-    return ", ".join(told) or "0 tasks"
+            counts[display_state(task)] = counts.get(display_state(task), 0) + 1
+    parts = [f"{plural(count, 'task')} {word}" for word, count in sorted(counts.items())]
+    return ", ".join(parts) or "0 tasks"
 
 
 def short_name(image: str) -> str:
-    """With so much of the digest as docker shows."""
+    """Return an image name with its digest shortened as Docker displays it."""
     name, at, digest = image.partition("@")
     return f"{name}{at}{short(digest)}"
 
 
 def from_cluster(images: Sequence[str]) -> str:
-    """`image shop/web:1 comes from this cluster`."""
+    """Return a message such as `image shop/web:1 comes from this cluster`."""
     names = clean(", ".join(map(short_name, images)))
     what = f"images {names} come" if len(images) > 1 else f"image {names} comes"
     return f"{what} from this cluster"
 
 
-def has_no_place(task: TaskView) -> bool:
-    """Check whether the task stands for a slot that no node can take, and not one that waits its turn.
+def is_unplaceable(task: TaskView) -> bool:
+    """Return True if the task's slot fits on no node, rather than just waiting for its turn.
 
-    The reason of a slot without a task is the kind of its explanation.
+    For a slot without a task, `reason` holds the kind of its explanation.
     """
     return task.node_id is None and task.reason not in _MAKING_PROGRESS
 
 
 def is_done(job: JobView, tasks: Sequence[TaskView]) -> bool:
-    """Every group is as it is wanted now. A system job is when all its tasks serve, one at least."""
+    """Return True if every group of the job has reached its desired state.
+
+    A system job is done when it has at least one task and all of its tasks are serving.
+    """
     if job.type == "batch":
         return job.status == "completed"
     serving = {
@@ -76,12 +79,12 @@ def is_done(job: JobView, tasks: Sequence[TaskView]) -> bool:
 
 
 def is_everywhere(job: JobView, group: str) -> bool:
-    """The group has a task on each node, and slots as nodes came and went."""
+    """Return True if the group runs a task on every node, so that its slot numbers may have gaps."""
     return job.type == "system" or spec_of(job, group).get("everywhere") is True
 
 
 def is_surplus(job: JobView, task: TaskView) -> bool:
-    """It runs yet and has no slot any more: the group was made smaller."""
+    """Return True if the task is still running although its group was scaled down past its slot."""
     group = job.groups.get(task.group)
     wanted = group.count if group is not None else 0
     if job.type != "service" or task.state in ENDED or is_everywhere(job, task.group):
@@ -89,8 +92,8 @@ def is_surplus(job: JobView, task: TaskView) -> bool:
     return task.slot >= wanted
 
 
-def stays_ended(job: JobView, group: str) -> bool:
-    """Its tasks are not started again."""
+def never_restarts(job: JobView, group: str) -> bool:
+    """Return True if the group's tasks are never restarted."""
     restart = spec_of(job, group).get("restart")
     return isinstance(restart, dict) and restart.get("policy") == "never"
 
@@ -100,13 +103,15 @@ def has_checks(job: JobView, group: str) -> bool:
 
 
 def update_s(job: JobView, key: str) -> float:
-    """The longest of its groups' `update.KEY`, which is a time."""
+    """Return the largest value of the duration `update.KEY` among the job's groups, in seconds."""
     updates = [spec_of(job, group).get("update") for group in job.groups]
-    return max((_time_s(one, key) for one in updates if isinstance(one, dict)), default=0.0)
+    return max(
+        (_time_s(update, key) for update in updates if isinstance(update, dict)), default=0.0
+    )
 
 
 def stop_s(job: JobView) -> float:
-    """How long the last of its tasks may take to stop."""
+    """Return the longest time in seconds that any of the job's tasks may take to stop."""
     specs = [spec_of(job, group) for group in job.groups]
     times = (_time_s(spec, "shutdown_delay") + _time_s(spec, "stop_timeout") for spec in specs)
     return max(times, default=0.0)
@@ -117,8 +122,8 @@ def _time_s(spec: Mapping[str, Any], key: str) -> float:
     return float(value) if isinstance(value, int | float) else 0.0
 
 
-def rollout_of(found: DeploymentView) -> str:
-    """`rolling out v2: 2 of 6`; empty: no task is being replaced."""
+def rollout_summary(found: DeploymentView) -> str:
+    """Return a progress text such as `rolling out v2: 2 of 6`, or "" if nothing is being replaced."""
     if not found.replaces or found.status not in ("running", "paused"):
         return ""
     groups = found.groups.values()
@@ -131,7 +136,7 @@ def rollout_of(found: DeploymentView) -> str:
 
 
 def version_number(text: str, job: str) -> int:
-    """Of `3` or `v3`. Raises CommandError."""
+    """Parse a version such as `3` or `v3`, or raise CommandError."""
     number = whole_number(text.removeprefix("v"))
     if not number:
         raise CommandError(USAGE, f"{text!r} is not a version", hint=f"cube job versions {job}")
@@ -139,7 +144,7 @@ def version_number(text: str, job: str) -> int:
 
 
 def spec_of(job: JobView, group: str) -> Mapping[str, Any]:
-    """Of one group, as a job file has it; empty: the job has no such group."""
+    """Return a group's spec in job-file form, or an empty mapping if there is no such group."""
     groups = job.spec.get("groups")
     spec = groups.get(group) if isinstance(groups, dict) else None
     return spec if isinstance(spec, dict) else {}

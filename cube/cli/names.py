@@ -1,4 +1,7 @@
-"""What a word names: a job, a task, or a group as `shop/web`, `shop.web` or the service `web.shop`."""
+"""Resolve a command-line argument to a job, a task or a group.
+
+A group can be written as `shop/web`, `shop.web`, or as the service name `web.shop`.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +14,12 @@ from cube.model.views.jobs import JobView
 
 
 def names_group(name: str) -> bool:
-    """`shop/web` or `shop.web`: neither a job nor a task is called so."""
+    """Return True for names like `shop/web` or `shop.web`, which can only refer to a group."""
     return "/" in name or (name.count(".") == 1 and not name.endswith("."))
 
 
 def find_group(client: Client, name: str) -> tuple[JobView, str]:
-    """The job, and its group. Raises CommandError, ApiProblem."""
+    """Resolve a group name to its job and group. May raise CommandError or ApiProblem."""
     job, separator, group = name.partition("/")
     if not separator:
         job, _, group = name.partition(".")
@@ -42,8 +45,11 @@ def find_group(client: Client, name: str) -> tuple[JobView, str]:
 
 
 def job_or_task(client: Client, name: str, instead: str) -> tuple[str, str | None]:
-    """As `job_of`, for commands that groups do not have. `instead`: what to type for `{job}` and `{group}`.
-    Raises CommandError, ApiProblem."""
+    """Resolve a name like `job_of`, but raise CommandError if it refers to a group.
+
+    `instead` is the hint for that error, with the placeholders `{job}` and `{group}`. May also
+    raise ApiProblem.
+    """
     if not names_group(name):
         return job_of(client, name)
     found, group = find_group(client, name)
@@ -52,7 +58,7 @@ def job_or_task(client: Client, name: str, instead: str) -> tuple[str, str | Non
 
 
 def job_of(client: Client, name: str) -> tuple[str, str | None]:
-    """The job that a word names, and the task when it names one."""
+    """Return the job that `name` refers to, and the task id if `name` refers to a task."""
     if "." not in name:
         try:
             return client.job(name).name, None

@@ -1,4 +1,4 @@
-"""The global options that shape what a command prints and how long it waits."""
+"""The global options that control a command's output and timeout."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ FORMATS = ("table", "wide", "json", "name")
 
 
 class Options:
-    """As the user gave them: before or after the command, and the later one wins."""
+    """The output and timeout options. If an option is given twice, the later value wins."""
 
     def __init__(self) -> None:
         self.output = "table"
@@ -21,21 +21,21 @@ class Options:
 
     @property
     def timeout_s(self) -> float | None:
-        """None: as long as it takes."""
+        """Return the timeout in seconds, or None to wait indefinitely."""
         if self.timeout is None:
             return None
         from cube.model.units import parse_duration_ms
 
         text: str | float = self.timeout
         with contextlib.suppress(ValueError):
-            text = float(self.timeout)  # a plain number is seconds
+            text = float(self.timeout)  # a plain number means seconds
         try:
             return parse_duration_ms(text) / 1000
         except ValueError as error:
             raise CommandError(USAGE, f"--timeout: {error}") from None
 
     def colored(self, stream: TextIO) -> bool:
-        """It is a terminal that wants colours."""
+        """Return True if `stream` is a terminal and colours are not disabled."""
         return (
             not self.no_color
             and not os.environ.get("NO_COLOR")

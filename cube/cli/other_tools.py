@@ -1,7 +1,7 @@
-"""What people type who know another tool, and the command of Cube for it.
+"""Suggest Cube equivalents for commands and options that users know from other tools.
 
-Pure: words in, a command line out. Only what is no command is looked up here, so a name may become a
-command later and its line below is then never asked.
+The functions here are pure. Only unknown commands are looked up, so an entry is simply ignored if
+its name later becomes a real command.
 """
 
 from __future__ import annotations
@@ -10,9 +10,9 @@ import difflib
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
 
-# Word → Cube's words for it. What follows the word is kept where a command takes it: `*` all of it,
-# NAME (JOB, NODE, FILE …) the next word or, without one, the placeholder itself.
-SAID: Mapping[str, str] = {
+# The Cube command for each foreign command. A trailing placeholder (JOB, NODE, FILE …) is replaced
+# by the user's next argument if there is one.
+EQUIVALENT_COMMANDS: Mapping[str, str] = {
     "add": "run FILE",
     "apply": "run FILE",
     "attach": "logs -f TASK",
@@ -94,7 +94,7 @@ _NOUNS: Mapping[str, str] = {
     "configs": "config", "tokens": "token", "users": "token", "user": "token",
 }  # fmt: skip
 _VERBS_FIRST = frozenset({"create", "delete", "describe", "edit", "get", "inspect", "list", "ls"})
-# Below a noun. The first that the noun has is taken.
+# Equivalents of foreign subcommands. The first one that the command group has is suggested.
 _VERBS: Mapping[str, tuple[str, ...]] = {
     "add": ("create", "set"),
     "create": ("set", "create"),
@@ -110,12 +110,15 @@ _VERBS: Mapping[str, tuple[str, ...]] = {
     "status": ("show", "ls"),
     "update": ("set",),
 }
-_LOOKING: Mapping[str, str] = {
+_READ_VERBS: Mapping[str, str] = {
     "describe": "show", "get": "show", "info": "show", "inspect": "show", "list": "ls", "ls": "ls",
 }  # fmt: skip
-# Where the noun's own command is none, or tells a program more than a person.
-_ELSEWHERE: Mapping[tuple[str, str], str] = {("job", "show"): "status", ("task", "ls"): "ps"}
-# Option → Cube's, in order of preference: the first that the command has is taken.
+# Top-level commands to suggest where the subcommand does not exist or is meant for scripts.
+_TOP_LEVEL_EQUIVALENTS: Mapping[tuple[str, str], str] = {
+    ("job", "show"): "status",
+    ("task", "ls"): "ps",
+}
+# Equivalents of foreign options. The first one that the command has is suggested.
 OPTIONS: Mapping[str, tuple[str, ...]] = {
     "-A": ("--all",),
     "-d": ("--detach",),
@@ -144,61 +147,67 @@ OPTIONS: Mapping[str, tuple[str, ...]] = {
     "--wide": ("-o wide",),
     "--yes": ("",),
 }
-_NEAR_ENOUGH = 0.7  # of a word that is none of the above: `stauts`
+_SIMILARITY_CUTOFF = 0.7  # similarity cutoff for typos such as `stauts`
 
-Tree = Mapping[str, Sequence[str]]  # command → its subcommands, none for a command of its own
+Tree = Mapping[str, Sequence[str]]  # maps each command to its subcommands, if any
 
 
 def suggest(words: Sequence[str], tree: Tree) -> str:
-    """The command for `words`, the first of which is no command; "" when nothing is like it."""
-    word, rest = words[0].lower(), _harmless(words[1:])
+    """Suggest a command line for `words`, which start with an unknown command, or return ""."""
+    word, rest = words[0].lower(), _without_tokens(words[1:])
     if word in _VERBS_FIRST and rest:
-        below_it = _NOUNS.get(rest[0].lower(), rest[0].lower())
-        if tree.get(below_it) and (found := suggest_below(below_it, [word, *rest[1:]], tree)):
+        group_name = _NOUNS.get(rest[0].lower(), rest[0].lower())
+        if tree.get(group_name) and (
+            found := suggest_subcommand(group_name, [word, *rest[1:]], tree)
+        ):
             return found
     noun = _NOUNS.get(word, "")  # `nodes drain n2`, `user ls`
-    if noun and rest and (found := suggest_below(noun, rest, tree)):
+    if noun and rest and (found := suggest_subcommand(noun, rest, tree)):
         return found
-    near = difflib.get_close_matches(word, tree, n=1, cutoff=_NEAR_ENOUGH)
-    said = {name: command for name, command in SAID.items() if command.split()[0] in tree}
-    if word in said:
-        return _filled(said[word], rest)
+    near = difflib.get_close_matches(word, tree, n=1, cutoff=_SIMILARITY_CUTOFF)
+    equivalents = {
+        name: command for name, command in EQUIVALENT_COMMANDS.items() if command.split()[0] in tree
+    }
+    if word in equivalents:
+        return _fill_placeholder(equivalents[word], rest)
     owners = [name for name, verbs in tree.items() if word in verbs]
     if len(owners) == 1 or (owners and not near):
         return _joined(owners[0], word, *rest)
     if near:
         return _joined(near[0], *rest)
-    known = difflib.get_close_matches(word, said, n=1, cutoff=_NEAR_ENOUGH)
-    return _filled(said[known[0]], rest) if known else ""
+    known = difflib.get_close_matches(word, equivalents, n=1, cutoff=_SIMILARITY_CUTOFF)
+    return _fill_placeholder(equivalents[known[0]], rest) if known else ""
 
 
-def suggest_below(noun: str, words: Sequence[str], tree: Tree) -> str:
-    """The command for `cube NOUN WORDS`, the first of which the noun does not have; "" for none."""
-    word, rest = words[0].lower(), _harmless(words[1:])
+def suggest_subcommand(noun: str, words: Sequence[str], tree: Tree) -> str:
+    """Suggest a command line for an unknown subcommand of `cube NOUN`, or return ""."""
+    word, rest = words[0].lower(), _without_tokens(words[1:])
     verbs = tree[noun]
     if noun == "secret":
-        rest = rest[:1]  # its name: a value that was typed is not repeated
-    if word in _LOOKING and not rest:
+        rest = rest[:1]  # Keep only the name, so that a secret value is never echoed.
+    if word in _READ_VERBS and not rest:
         word = "list"
-    if (noun, _LOOKING.get(word, "")) in _ELSEWHERE:
-        return _joined(_ELSEWHERE[noun, _LOOKING[word]], *rest)
+    if (noun, _READ_VERBS.get(word, "")) in _TOP_LEVEL_EQUIVALENTS:
+        return _joined(_TOP_LEVEL_EQUIVALENTS[noun, _READ_VERBS[word]], *rest)
     for verb in (word, *_VERBS.get(word, ())):
         if verb in verbs:
             return _joined(noun, verb, *rest)
-    if near := difflib.get_close_matches(word, verbs, n=1, cutoff=_NEAR_ENOUGH):
+    if near := difflib.get_close_matches(word, verbs, n=1, cutoff=_SIMILARITY_CUTOFF):
         return _joined(noun, near[0], *rest)
     # `job stop shop`, `task logs shop.web.0`
     if noun in ("job", "task", "service", "deployment", "image"):
         if word in tree:
             return _joined(word, *rest)
-        if word in SAID:
-            return _filled(SAID[word], rest)
+        if word in EQUIVALENT_COMMANDS:
+            return _fill_placeholder(EQUIVALENT_COMMANDS[word], rest)
     return ""
 
 
 def suggest_option(name: str, known: Iterable[str]) -> str | None:
-    """What an option that the command does not have is called here; "": it needs none. None: nobody
-    knows."""
+    """Return Cube's equivalent of an unknown option.
+
+    Return "" if the option is unnecessary, or None if there is no known equivalent.
+    """
     options = {*known, "-o"}
     for found in OPTIONS.get(name, ()):
         if not found or found.split()[0] in options:
@@ -206,8 +215,8 @@ def suggest_option(name: str, known: Iterable[str]) -> str | None:
     return None
 
 
-def _harmless(words: Sequence[str]) -> list[str]:
-    """Without tokens: what is advised may end in a log."""
+def _without_tokens(words: Sequence[str]) -> list[str]:
+    """Remove tokens from the arguments, because the suggestion may end up in a log."""
     found: list[str] = []
     rest = iter(words)
     for word in rest:
@@ -218,8 +227,8 @@ def _harmless(words: Sequence[str]) -> list[str]:
     return found
 
 
-def _filled(command: str, rest: Sequence[str]) -> str:
-    """The words after the command take the place of what it wants: JOB, FILE …"""
+def _fill_placeholder(command: str, rest: Sequence[str]) -> str:
+    """Replace a command's trailing placeholder, such as JOB, with the user's first argument."""
     words = command.split()
     if not words[-1].isupper():
         return _joined(*words)

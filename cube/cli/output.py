@@ -1,4 +1,4 @@
-"""Tables, colours and times for people; bodies of the API for programs."""
+"""Output helpers: tables, colours and times for users, and raw API responses for scripts."""
 
 from __future__ import annotations
 
@@ -29,7 +29,8 @@ COLORS = {
     "blue": "34", "magenta": "35", "light green": "92", "light yellow": "93", "light blue": "94",
     "light magenta": "95", "light cyan": "96",
 }  # fmt: skip
-# For telling things apart: no colour that means something, and neighbours that differ.
+# Colours for distinguishing items. Red and grey are avoided because they carry meaning, and
+# adjacent colours differ clearly.
 PALETTE = (
     "cyan", "yellow", "magenta", "green", "blue",
     "light cyan", "light yellow", "light magenta", "light green", "light blue",
@@ -41,15 +42,16 @@ STATE_COLORS = {
     "stopped": "grey", "failed": "red", "rejected": "red", "lost": "red", "down": "red",
     "unhealthy": "red", "dead": "red", "left": "grey",
 }  # fmt: skip
-COLUMNS_DEFAULT = 80  # of a terminal that does not say
-COLUMNS_MIN = 20  # below that, text under a row is wider than the terminal
-UNDER_INDENT = 4  # of what stands under a row
+COLUMNS_DEFAULT = 80  # used if the terminal does not report its width
+# Text below a row is never wrapped narrower than this, even if it overflows the terminal.
+COLUMNS_MIN = 20
+UNDER_INDENT = 4  # indentation of text printed below a row
 _ANSI = re.compile(r"\x1b\[[0-9;]*m")
-_DRIVING = re.compile(rf"({_ANSI.pattern}|\r\n)|{CONTROL.pattern}")
+_ESCAPES = re.compile(rf"({_ANSI.pattern}|\r\n)|{CONTROL.pattern}")
 
 
 def out(text: str = "") -> None:
-    """A line of data, at once: whoever follows a stream through a pipe waits for it."""
+    """Print a line to stdout and flush it, so that a reader of a pipe sees it immediately."""
     sys.stdout.write(clean_but_colors(text) + "\n")
     sys.stdout.flush()
 
@@ -61,17 +63,17 @@ def note(text: str = "") -> None:
 
 
 def actor_name(name: str, actor: str) -> str:
-    """`token:3fa9c1d2 (ana)`; `name` may be empty."""
+    """Format an actor such as `token:3fa9c1d2 (ana)`, omitting the name if it is empty."""
     return f"{actor} ({name})" if name else actor
 
 
 def clean_but_colors(text: str) -> str:
-    """clean(), but colours stay: they hide text at worst."""
-    return _DRIVING.sub(lambda found: found[1] or "?", text)
+    """Replace control characters like `clean`, but keep colour codes, which can at worst hide text."""
+    return _ESCAPES.sub(lambda found: found[1] or "?", text)
 
 
 class Style:
-    """Colours, or not. `stream`: where they go, if not to standard output."""
+    """A text styler that adds colours only if they are enabled for `stream` (default: stdout)."""
 
     def __init__(self, options: Options, stream: TextIO | None = None) -> None:
         self._on = options.colored(stream or sys.stdout)
@@ -80,7 +82,10 @@ class Style:
         return f"\x1b[{COLORS[color]}m{text}\x1b[0m" if self._on and text else text
 
     def output(self, line: str) -> str:
-        """What a task has printed: its colours end with the line, and go where none are wanted."""
+        """Sanitize a line of task output.
+
+        Its colours are reset at the end of the line, or removed if colours are disabled.
+        """
         if not self._on:
             return clean(_ANSI.sub("", line))
         return clean_but_colors(line) + ("\x1b[0m" if _ANSI.search(line) else "")
@@ -98,32 +103,35 @@ def table(
     spare: Sequence[str] = (),
     below: str = "",
 ) -> None:
-    """Columns as wide as their widest cell, two spaces between, nothing at line ends. Where it is cut to
-    fit a terminal, see `fitted`; elsewhere, and with `-o wide`, all columns, a line for each row."""
-    for line in fitted(header, [list(row) for row in rows], room(), idle, spare, below):
+    """Print a table with columns as wide as their widest cell, separated by two spaces.
+
+    On a terminal, the table is narrowed as described in `fitted`. Otherwise, and with `-o wide`,
+    all columns are printed with one line per row.
+    """
+    for line in fitted(header, [list(row) for row in rows], terminal_width(), idle, spare, below):
         out(line)
 
 
 def out_beside(line: str, text: str) -> None:
-    """The line, and the text after it, or under it where a terminal has no room for both."""
-    width = room()
+    """Print `line` followed by `text`, moving `text` below it if the terminal is too narrow."""
+    width = terminal_width()
     if width is None or len(_plain(line)) + 2 + len(text) <= width or not text:
         out(f"{line}  {text}".rstrip())
         return
     out(line.rstrip())
-    for part in _under(text, width):
+    for part in _wrap_below_row(text, width):
         out(part)
 
 
-def _under(text: str, width: int) -> list[str]:
-    """On lines of their own, under a row."""
+def _wrap_below_row(text: str, width: int) -> list[str]:
+    """Wrap text into indented lines for printing below a row."""
     indent = " " * UNDER_INDENT
     width = max(width, COLUMNS_MIN)
     return textwrap.wrap(text, width, initial_indent=indent, subsequent_indent=indent)
 
 
-def room() -> int | None:
-    """Columns of the terminal that tables have to fit; None: a program reads them, or `-o wide`."""
+def terminal_width() -> int | None:
+    """Return the terminal width that tables must fit, or None for pipes and `-o wide`."""
     context = click.get_current_context(silent=True)
     options = None if context is None else context.find_object(Options)
     if not sys.stdout.isatty() or (options is not None and options.output == "wide"):
@@ -139,15 +147,20 @@ def fitted(
     spare: Sequence[str],
     below: str,
 ) -> list[str]:
-    """The table's lines. With a width, columns that say nothing are left out: all cells are empty, `–` or
-    what `idle` has for that column. If lines are still too long, the column `below` goes under its rows,
-    then those of `spare` are left out, the ones that are all the same first."""
+    """Return the lines of a table, narrowed to fit `width` if one is given.
+
+    Uninformative columns are dropped, meaning those whose cells are all empty, `–` or the column's
+    value in `idle`. If the lines are still too long, the column `below` is moved under each row.
+    Then the columns in `spare` are dropped, starting with those whose cells are all equal.
+    """
     lines = [list(header), *rows]
     widths = [max(len(_plain(line[i])) for line in lines) for i in range(len(header))]
     shown = list(range(len(header)))
     if width is not None and rows:
-        silent = [{"", "–", idle.get(name, "")} for name in header]
-        shown = [i for i in shown if not i or any(_plain(row[i]) not in silent[i] for row in rows)]
+        empty_values = [{"", "–", idle.get(name, "")} for name in header]
+        shown = [
+            i for i in shown if not i or any(_plain(row[i]) not in empty_values[i] for row in rows)
+        ]
 
     def is_too_long() -> bool:
         return width is not None and sum(widths[i] + 2 for i in shown) - 2 > width
@@ -155,8 +168,8 @@ def fitted(
     under = next((i for i in shown if header[i] == below), None) if is_too_long() else None
     if under is not None:
         shown.remove(under)
-    may_go = [i for name in spare for i in shown if header[i] == name]
-    for i in sorted(may_go, key=lambda i: len({row[i] for row in rows}) > 1):
+    droppable = [i for name in spare for i in shown if header[i] == name]
+    for i in sorted(droppable, key=lambda i: len({row[i] for row in rows}) > 1):
         if is_too_long():
             shown.remove(i)
     return list(_lines(lines, shown, widths, under, width or 0))
@@ -169,12 +182,15 @@ def _lines(
     under: int | None,
     width: int,
 ) -> Iterator[str]:
-    """`shown`: columns. `under`: the one whose text follows each row but the first, indented."""
+    """Yield the table's lines, using the column indexes in `shown`.
+
+    The text of column `under` is printed indented below each row except the header.
+    """
     for number, line in enumerate(lines):
         cells = (line[i] + " " * (widths[i] - len(_plain(line[i]))) for i in shown)
         yield "  ".join(cells).rstrip()
         if under is not None and number and _plain(line[under]) not in ("", "–"):
-            yield from _under(line[under], width)
+            yield from _wrap_below_row(line[under], width)
 
 
 def _plain(cell: str) -> str:
@@ -182,7 +198,7 @@ def _plain(cell: str) -> str:
 
 
 def age(at: str | None, until: datetime.datetime | None = None) -> str:
-    """`5m` since an RFC 3339 time; `–` for none."""
+    """Return the time since an RFC 3339 timestamp, such as `5m`, or `–` if it is None."""
     if at is None:
         return "–"
     then = datetime.datetime.fromisoformat(at)
@@ -191,13 +207,13 @@ def age(at: str | None, until: datetime.datetime | None = None) -> str:
 
 
 def until(at: str) -> str:
-    """`5m` from now to an RFC 3339 time; `0s` when it has passed."""
+    """Return the time until an RFC 3339 timestamp, such as `5m`, or `0s` if it has passed."""
     left_s = (datetime.datetime.fromisoformat(at) - now()).total_seconds()
     return format_duration(max(0, int(left_s)) * 1000) if left_s >= 1 else "0s"
 
 
 def write(data: bytes) -> None:
-    """Byte for byte; on a terminal without what could drive it."""
+    """Write bytes to stdout unchanged, except that control characters are replaced on a terminal."""
     if sys.stdout.isatty():
         data = clean_but_colors(data.decode(errors="replace")).encode()
     sys.stdout.buffer.write(data)
@@ -205,7 +221,7 @@ def write(data: bytes) -> None:
 
 
 def raw(body: bytes) -> None:
-    """The API's answer, unmodified, with a line end."""
+    """Print an API response body unmodified, ending with a newline."""
     write(body if body.endswith(b"\n") else body + b"\n")
 
 
@@ -213,20 +229,23 @@ def listing(
     options: Options, client: Client, path: str, read: Callable[[], list[T]], key: str = "name",
     **query: str,
 ) -> list[T] | None:  # fmt: skip
-    """What `read` finds, for a table. None: with `-o json` or `-o name` it is printed here, as the API has
-    it at `path`, or by its `key`."""
+    """Return the items from `read` for a table, or print them and return None.
+
+    With `-o json`, print the API response for `path`. With `-o name`, print each item's `key`
+    attribute.
+    """
     if options.output == "json":
         raw(client.read_raw(path, limit="1000", **query))
         return None
     found = read()
     if options.output != "name":
         return found
-    for one in found:
-        out(getattr(one, key))
+    for item in found:
+        out(getattr(item, key))
     return None
 
 
-def answer(options: Options, value: msgspec.Struct) -> None:
-    """With `-o json`, what the API answered to a write, on standard output."""
+def print_json_result(options: Options, value: msgspec.Struct) -> None:
+    """Print the API's response to a write request if `-o json` was given."""
     if options.output == "json":
         raw(msgspec.json.encode(value))

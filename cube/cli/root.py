@@ -1,4 +1,4 @@
-"""The tree of commands. Knows each command's name and one sentence, and imports it only to run it."""
+"""The root command, which knows each subcommand's name and summary and imports it lazily."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from typing import Any
 import click
 
 from cube.cli.context import GLOBAL_OPTIONS, GroupWithExamples, Settings
-from cube.cli.exits import FAILED, INTERRUPTED, OK, USAGE, CommandError, complain
+from cube.cli.exits import FAILED, INTERRUPTED, OK, USAGE, CommandError, print_error
 
-# name → (its module in cube.cli.commands, sentence), in the order of the help. In the module it has the
-# same name, or the one after the colon.
+# Maps each command name to (module in cube.cli.commands, summary), in help order. The attribute in
+# the module has the command's name unless another name follows a colon.
 COMMANDS: dict[str, tuple[str, str]] = {
     "agent": ("agent", "Run this host's agent."),
     "dev": ("dev", "Start a temporary cluster on this machine."),
@@ -68,16 +68,17 @@ MOVED = {
 
 
 class Root(GroupWithExamples):
-    """Loads the module of the command that was asked for, and no other: that is what keeps it quick."""
+    """The root command group. It imports only the requested command's module, to start quickly."""
 
     def invoke(self, ctx: click.Context) -> Any:
         try:
             code = super().invoke(ctx)
-            sys.stdout.flush()  # a failure is reported here; at exit it would only give the code 120
+            # Flush now so that errors are reported. At exit they would only cause exit code 120.
+            sys.stdout.flush()
             return code
         except BrokenPipeError:
-            # Whoever read our output has enough (`| head`): nothing more to say. Caught here, since
-            # click would make it a failure.
+            # The reader closed the pipe (e.g. `| head`), which is not an error. Catch it here,
+            # because click would report a failure.
             _drop_output()
             return OK
 
@@ -107,16 +108,16 @@ class Root(GroupWithExamples):
         return super().resolve_command(ctx, args)
 
     def _help_of(self, ctx: click.Context, words: Sequence[str]) -> str:
-        """`cube help node drain` is `cube node drain --help`."""
+        """Return the help for a command path, so that `cube help node drain` works like `--help`."""
         found: click.Command = self
         for word in words:
-            below = found.get_command(ctx, word) if isinstance(found, click.Group) else None
-            if below is None:
+            subcommand = found.get_command(ctx, word) if isinstance(found, click.Group) else None
+            if subcommand is None:
                 from cube.cli.usage import unknown_command
 
                 raise unknown_command(ctx, [word])
-            ctx = click.Context(below, parent=ctx, info_name=word)
-            found = below
+            ctx = click.Context(subcommand, parent=ctx, info_name=word)
+            found = subcommand
         return found.get_help(ctx)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -157,7 +158,7 @@ def _version(ctx: click.Context, _parameter: click.Parameter, value: bool) -> No
 
 
 def run(arguments: list[str] | None = None) -> int:
-    """The exit code of the command line."""
+    """Run the command line and return its exit code."""
     _make_streams_safe()
     settings = Settings()
     try:
@@ -177,21 +178,22 @@ def _run(arguments: list[str] | None, settings: Settings) -> int:
     except KeyboardInterrupt:
         sys.stderr.write("\n")
         return INTERRUPTED
-    except click.exceptions.NoArgsIsHelpError as asked:
-        sys.stderr.write(asked.ctx.get_help() + "\n")
+    except click.exceptions.NoArgsIsHelpError as no_arguments:
+        sys.stderr.write(no_arguments.ctx.get_help() + "\n")
         return USAGE
     except click.ClickException as error:
         return _usage(error)
     except CommandError as error:
-        complain(error.what, error.why, error.hint)
+        print_error(error.what, error.why, error.hint)
         return error.code
-    except UnicodeEncodeError:  # which has the whole text, a token perhaps
-        complain("an argument contains characters that are not UTF-8")
+    # Do not print the exception, because it contains the whole argument, which may be a token.
+    except UnicodeEncodeError:
+        print_error("an argument contains characters that are not UTF-8")
         return USAGE
     except Exception as error:  # noqa: BLE001 - the boundary: told, or raised again by report()
         if isinstance(error, OSError) and error.errno in _CANNOT_WRITE:
             _drop_output()
-            complain(f"cannot write the output: {error.strerror}")
+            print_error(f"cannot write the output: {error.strerror}")
             return FAILED
         from cube.cli.errors import report
 
@@ -200,8 +202,10 @@ def _run(arguments: list[str] | None, settings: Settings) -> int:
 
 
 def _make_streams_safe() -> None:
-    """Printing never fails because of what is printed: a terminal without UTF-8 gets `?`, and a
-    closed stream swallows."""
+    """Make the standard streams tolerate unencodable characters and closed descriptors.
+
+    A terminal without UTF-8 gets `?`, and output to a closed stream is discarded.
+    """
     for name in ("stdin", "stdout", "stderr"):
         stream = getattr(sys, name)
         if stream is None:
@@ -212,15 +216,15 @@ def _make_streams_safe() -> None:
 
 
 def _drop_output() -> None:
-    """What could not be written is not tried again, with a traceback, when Python ends."""
+    """Discard unwritten output, so that Python does not retry it at exit and print a traceback."""
     devnull = os.open(os.devnull, os.O_WRONLY)
     os.dup2(devnull, sys.stdout.fileno())
     os.close(devnull)
 
 
 def _usage(error: click.ClickException) -> int:
-    from cube.cli.usage import in_words
+    from cube.cli.usage import describe_usage_error
 
-    what, hint = in_words(error)
-    complain(what, hint=hint)
+    what, hint = describe_usage_error(error)
+    print_error(what, hint=hint)
     return USAGE if isinstance(error, click.UsageError) else FAILED

@@ -1,5 +1,8 @@
-"""Which cluster a command asks: the one that was named, else the context's, else that of this machine's
-agent, also after the agent has died."""
+"""Choose the cluster that a command talks to.
+
+An explicit address comes first, then the context, then the cluster of this machine's agent, which
+stays reachable through other nodes if that agent is down.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +24,17 @@ from cube.model.parsing.addresses import is_loopback, join_address
 if TYPE_CHECKING:
     from cube.client.client import Client
 
-HERE = Context(name="", addresses=("127.0.0.1:7700",))  # this machine's agent
-LEARN_EVERY_MS = 3_600_000  # nodes come and go; asking takes some milliseconds of a command
+LOCAL_CONTEXT = Context(name="", addresses=("127.0.0.1:7700",))  # this machine's agent
+# Refresh the cached node list hourly, since each refresh adds a few milliseconds to a command.
+REFRESH_INTERVAL_MS = 3_600_000
 
 
 class Target(msgspec.Struct, frozen=True):
-    """`said_by`: where the addresses are from, for people; empty: nobody said any. `context`: whose CA and
-    token are used."""
+    """The addresses of the chosen cluster.
+
+    `said_by` describes where the addresses came from, and is empty for the default. `context`
+    supplies the CA and token.
+    """
 
     addresses: tuple[str, ...]
     said_by: str
@@ -35,8 +42,10 @@ class Target(msgspec.Struct, frozen=True):
 
 
 def choose(contexts: Contexts, *, addr: str | None, context_name: str | None) -> Target:
-    """A flag, then the environment, then the context in use. Raises CommandError for a context that there
-    is not."""
+    """Choose the target from the flags, then the environment, then the current context.
+
+    Raise CommandError if the named context does not exist.
+    """
     env = os.environ
     name = context_name or env.get("CUBE_CONTEXT") or contexts.current()
     context = contexts.get(name) if name else None
@@ -49,24 +58,32 @@ def choose(contexts: Contexts, *, addr: str | None, context_name: str | None) ->
             "cube login HOST    makes one",
         )  # fmt: skip
     if given:
-        is_its = context is not None and (bool(context_name) or _may_be(given, context))
-        return Target(given, "--addr" if addr else "CUBE_ADDR", context if is_its else None)
+        uses_context = context is not None and (
+            bool(context_name) or _may_belong_to(given, context)
+        )
+        return Target(given, "--addr" if addr else "CUBE_ADDR", context if uses_context else None)
     if context is not None:
         return Target(context.addresses, f"context {context.name}", context)
-    return Target((contexts.here() or HERE).addresses, "")
+    return Target((contexts.here() or LOCAL_CONTEXT).addresses, "")
 
 
-def _may_be(addresses: tuple[str, ...], context: Context) -> bool:
-    """Of its cluster: known ones, or new ones elsewhere, which have to prove it. What is on this machine
-    has a data directory of its own, or none, as `cube dev` has it."""
-    known = {_place(address) for address in context.addresses}
-    return any(_place(one) in known or not is_loopback(_place(one)[0]) for one in addresses)
+def _may_belong_to(addresses: tuple[str, ...], context: Context) -> bool:
+    """Return True if the addresses may belong to the context's cluster.
+
+    Known addresses qualify, as do new remote ones, which must still pass TLS verification. Unknown
+    loopback addresses do not, because a local agent has its own data directory, or no credentials
+    in the case of `cube dev`.
+    """
+    known = {_host_and_port(address) for address in context.addresses}
+    return any(
+        _host_and_port(one) in known or not is_loopback(_host_and_port(one)[0]) for one in addresses
+    )
 
 
-def _place(address: str) -> tuple[str, int]:
+def _host_and_port(address: str) -> tuple[str, int]:
     try:
         found = parse_address(address)
-    except ValueError:  # told by who uses it
+    except ValueError:  # the client reports invalid addresses later
         return "", 0
     return found.host, found.port
 
@@ -74,8 +91,10 @@ def _place(address: str) -> tuple[str, int]:
 def credentials(
     contexts: Contexts, target: Target, *, token: str | None, ca_file: str | None
 ) -> Credentials:
-    """Given or in the environment, else the context's, else what this user's data directory has. A
-    context's token is only for whom its CA vouches for."""
+    """Return the credentials from flags or the environment, the context, or the data directory.
+
+    A context's token is sent only to servers that the context's own CA has certified.
+    """
     context = target.context
     if context is None or ca_file or os.environ.get("CUBE_CACERT"):
         return find(os.environ, token=token, ca_file=ca_file)
@@ -88,43 +107,48 @@ def credentials(
 
 
 def remember(contexts: Contexts, target: Target, client: Client) -> None:
-    """Who answered is asked first next time, though this machine's agent always comes before others. The
-    context knows the cluster's other nodes."""
+    """Record which node responded, and refresh the context's node list if it is old.
+
+    That node is tried first next time, although this machine's agent always takes precedence.
+    """
     if not client.has_answered:
         return
     answered = client.address.host, client.address.port
     if not target.said_by:
-        if answered != _place(target.addresses[0]):
+        if answered != _host_and_port(target.addresses[0]):
             note(f"this machine's agent is not available; {join_address(*answered)} answered")
-        context = contexts.here() or HERE
+        context = contexts.here() or LOCAL_CONTEXT
     else:
         for address in target.addresses:
-            if _place(address) == answered:
+            if _host_and_port(address) == answered:
                 contexts.note_answer(target.addresses, address)
         if target.context is None or target.addresses != target.context.addresses:
             return
         context = target.context
-    if not 0 <= now_ms() - context.learned_at_ms < LEARN_EVERY_MS:
+    if not 0 <= now_ms() - context.learned_at_ms < REFRESH_INTERVAL_MS:
         learn(contexts, context, client)
 
 
 def learn(contexts: Contexts, context: Context, client: Client) -> None:
-    """Commands go on with these nodes if those that they ask first are down."""
+    """Cache the cluster's node addresses, so that later commands can fail over to them."""
     with contextlib.suppress(ClientError):
         found = with_nodes(context, client)
         contexts.learn(msgspec.structs.replace(found, learned_at_ms=now_ms()))
 
 
 def with_nodes(context: Context, client: Client) -> Context:
-    """Its addresses are the one that was typed, and the cluster's nodes'. Raises ClientError."""
+    """Return the context with the cluster's node addresses added after the user's own.
+
+    May raise ClientError.
+    """
     typed = context.addresses[0]
-    is_here = is_loopback(_place(typed)[0])
+    is_local = is_loopback(_host_and_port(typed)[0])
     nodes = sorted(client.nodes(), key=lambda node: (node.role == "learner", node.name))
     others = [
         f"{client.address.scheme}://{node.http_address}"
         for node in nodes
         if node.status != "left"
-        and _place(node.http_address) != _place(typed)
-        and (is_here or not is_loopback(_place(node.http_address)[0]))
+        and _host_and_port(node.http_address) != _host_and_port(typed)
+        and (is_local or not is_loopback(_host_and_port(node.http_address)[0]))
     ]
     return msgspec.structs.replace(context, addresses=(typed, *others)[:ADDRESSES_MAX])

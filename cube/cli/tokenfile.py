@@ -1,9 +1,9 @@
-"""A token from where nobody else can read it: a file, standard input, or a terminal without an echo."""
+"""Read a token privately from a file, standard input, or a terminal with echo turned off."""
 
 from __future__ import annotations
 
 import sys
-from codecs import BOM_UTF8  # editors on Windows write it
+from codecs import BOM_UTF8  # some Windows editors write a byte order mark
 
 from cube.cli.exits import USAGE, CommandError
 
@@ -11,7 +11,10 @@ LINE_BYTES_MAX = 1_024  # a join token has 104 characters
 
 
 def read_token(path: str, kind: str) -> str:
-    """The first line of the file; `-` is standard input. `kind` of token, for people."""
+    """Read a token from the first line of a file, or of standard input if `path` is `-`.
+
+    `kind` names the token in prompts and error messages.
+    """
     try:
         if path != "-":
             with open(path, "rb") as file:
@@ -21,7 +24,8 @@ def read_token(path: str, kind: str) -> str:
 
             line = getpass(f"{kind}: ").encode()
         else:
-            line = sys.stdin.buffer.readline(LINE_BYTES_MAX)  # what follows is the command's
+            # leave the rest of the input for the command
+            line = sys.stdin.buffer.readline(LINE_BYTES_MAX)
     except EOFError:
         line = b""
     except OSError as error:
@@ -32,9 +36,11 @@ def read_token(path: str, kind: str) -> str:
     return token
 
 
-def checked(token: str) -> str:
-    """An API token as it can be sent, without the line end of the file that it came from. Raises
-    CommandError, which does not show it, for what is none."""
+def validate_token(token: str) -> str:
+    """Return an API token without surrounding whitespace.
+
+    Raise CommandError, without revealing the token, if it contains invalid characters.
+    """
     found = token.strip()
     if not (found and found.isascii() and found.isprintable()):
         raise CommandError(

@@ -1,4 +1,4 @@
-"""What click finds wrong with a command line, in sentences that help."""
+"""Turn click's usage errors into helpful messages."""
 
 from __future__ import annotations
 
@@ -8,22 +8,22 @@ from collections.abc import Sequence
 import click
 
 from cube.cli.exits import USAGE, CommandError
-from cube.cli.files.job_files import unnamed
-from cube.cli.other_tools import suggest, suggest_below, suggest_option
+from cube.cli.files.job_files import default_compose_command
+from cube.cli.other_tools import suggest, suggest_option, suggest_subcommand
 
-# Where names of that kind are listed, for commands whose noun does not list them itself.
+# The command that lists each kind of name, for command groups that have no `ls` of their own.
 _LISTS = {"JOB": "cube job ls", "TASK": "cube ps", "NODE": "cube node ls"}
 
 
-def in_words(error: click.ClickException) -> tuple[str, str]:
-    """What is wrong, and what to type."""
+def describe_usage_error(error: click.ClickException) -> tuple[str, str]:
+    """Return the error message and the suggested command for a click error."""
     ctx: click.Context | None = getattr(error, "ctx", None)
     if ctx is None:
         return error.format_message(), "cube --help"
-    usual = f"{ctx.command_path} --help"
+    help_command = f"{ctx.command_path} --help"
     match error:
         case click.NoSuchOption():
-            return _unknown_option(error, ctx, usual)
+            return _unknown_option(error, ctx, help_command)
         case click.MissingParameter() if isinstance(error.param, click.Argument):
             kind = _metavar(error.param)
             return f"missing {' or '.join(kind.split('|'))}", "\n".join(
@@ -33,18 +33,20 @@ def in_words(error: click.ClickException) -> tuple[str, str]:
             words = re.sub(r".*\((.*)\)", r"\1", error.message)
             return f"unexpected argument: {words}", _synopsis(ctx)
         case _:
-            return error.format_message(), usual
+            return error.format_message(), help_command
 
 
-def _unknown_option(error: click.NoSuchOption, ctx: click.Context, usual: str) -> tuple[str, str]:
+def _unknown_option(
+    error: click.NoSuchOption, ctx: click.Context, help_command: str
+) -> tuple[str, str]:
     if ctx.parent is None and error.option_name in ("-v", "-V"):
         return f"unknown option {error.option_name}", "cube version"
     known = [name for parameter in ctx.command.params for name in parameter.opts]
     found = suggest_option(error.option_name, known)
     if found is None:
-        return error.format_message(), usual
-    instead = found or f"leave it out: `{ctx.command_path}` does not need it"
-    return f"unknown option {error.option_name}", instead
+        return error.format_message(), help_command
+    hint = found or f"leave it out: `{ctx.command_path}` does not need it"
+    return f"unknown option {error.option_name}", hint
 
 
 def _metavar(argument: click.Argument) -> str:
@@ -52,12 +54,14 @@ def _metavar(argument: click.Argument) -> str:
 
 
 def _synopsis(ctx: click.Context) -> str:
-    arguments = [one for one in ctx.command.params if isinstance(one, click.Argument)]
+    arguments = [
+        parameter for parameter in ctx.command.params if isinstance(parameter, click.Argument)
+    ]
     return " ".join([ctx.command_path, *map(_metavar, arguments)])
 
 
 def _list_of(ctx: click.Context, kind: str) -> list[str]:
-    """The command that lists such names."""
+    """Return the command that lists the valid names for a missing argument."""
     noun = ctx.parent.command if ctx.parent is not None else None
     if isinstance(noun, click.Group) and "ls" in noun.commands and noun.name:
         return [f"cube {noun.name} ls"]
@@ -65,7 +69,10 @@ def _list_of(ctx: click.Context, kind: str) -> list[str]:
 
 
 def unknown_command(ctx: click.Context, words: Sequence[str]) -> CommandError:
-    """`cube lgos`, `cube node list`: what is near, or what there is. `ctx`: of what stands before them."""
+    """Return the error for an unknown command, with a suggestion or the available commands.
+
+    `ctx` is the context of the parent command.
+    """
     root = ctx.find_root().command
     assert isinstance(root, click.Group)
     commands = tree(root)
@@ -73,17 +80,20 @@ def unknown_command(ctx: click.Context, words: Sequence[str]) -> CommandError:
     if ctx.parent is None:
         hint = suggest(words, commands)
         if hint == "cube run FILE":
-            hint = unnamed("run") or hint
+            hint = default_compose_command("run") or hint
     else:
         noun = str(ctx.info_name)
-        hint = suggest_below(noun, words, commands) if noun in commands else ""
+        hint = suggest_subcommand(noun, words, commands) if noun in commands else ""
         if not hint and isinstance(ctx.command, click.Group):
             what += f"; available: {', '.join(ctx.command.list_commands(ctx))}"
     return CommandError(USAGE, what, hint=hint or f"{ctx.command_path} --help")
 
 
 def tree(root: click.Group) -> dict[str, list[str]]:
-    """Every command with its subcommands. Imports them all: for who has typed what is no command."""
+    """Return a mapping of every command to its subcommands.
+
+    This imports all commands, so it is used only after an unknown command.
+    """
     ctx = click.Context(root, info_name="cube")
     found = {}
     for name in root.list_commands(ctx):

@@ -1,4 +1,4 @@
-"""The typed HTTP client of the API."""
+"""A typed HTTP client for the Cube API."""
 
 from cube.client.base import JSON, TOML
 from cube.client.client import Client

@@ -1,4 +1,4 @@
-"""Sends requests and decodes answers. client.py has the routes."""
+"""Send API requests and decode the responses. The routes are defined in client.py."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from cube.client.retries import ReadRetries
 from cube.client.transport import Address, Request, Transport, random_key
 from cube.model.views.answers import Page
 
-TIMEOUT_S = 30.0  # above every wait of the server that a plain request can meet
+TIMEOUT_S = 30.0  # longer than any server-side wait for an ordinary request
 PAGE_LIMIT = "1000"
 JSON = "application/json"
 TOML = "application/toml"
@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 class BaseClient:
-    """`addresses` are tried in turn; the one that answers is asked first from then on."""
+    """The base of the API client. It tries `addresses` in turn and then prefers the one that responded."""
 
     def __init__(
         self,
@@ -31,7 +31,7 @@ class BaseClient:
         credentials: Credentials | None = None,
         timeout_s: float = TIMEOUT_S,
     ) -> None:
-        """Raises ValueError for an address that is none."""
+        """Initialize the client, and raise ValueError if an address is invalid."""
         self._transport = Transport(list(addresses), credentials or Credentials(), timeout_s)
 
     def __enter__(self) -> Self:
@@ -45,7 +45,7 @@ class BaseClient:
 
     @property
     def address(self) -> Address:
-        """Of the agent that answered last, if any has."""
+        """Return the address of the agent that responded last, or else the first address."""
         return self._transport.first
 
     @property
@@ -54,30 +54,41 @@ class BaseClient:
 
     @property
     def has_quorum(self) -> bool | None:
-        """Of the cluster's voters, as the last answer said; None: no answer has, or the agent is older."""
+        """Return whether the cluster had a quorum according to the last response.
+
+        Return None if there has been no response yet or the agent is too old to report it.
+        """
         return self._transport.has_quorum
 
-    def on_no_quorum(self, tell: Callable[[], None]) -> None:
-        """`tell` is called once, before a method returns, if the first answer says that there is none."""
-        self._transport.on_no_quorum = tell
+    def on_no_quorum(self, callback: Callable[[], None]) -> None:
+        """Register a callback for when the first response reports that there is no quorum.
 
-    def keep_trying(self, limit_s: float, tell: Callable[[], object]) -> None:
-        """From now on, reads are repeated for so long when no agent can answer: see ReadRetries.
-        `on_no_quorum` then tells of a quorum that is lost later, too."""
-        self._transport.retries = ReadRetries(limit_s, tell)
+        It is called at most once, before the requesting method returns.
+        """
+        self._transport.on_no_quorum = callback
+
+    def keep_trying(self, limit_s: float, callback: Callable[[], object]) -> None:
+        """Retry reads for up to `limit_s` seconds when no agent responds. See `ReadRetries`.
+
+        From then on, the `on_no_quorum` callback is also called if the quorum is lost later.
+        """
+        self._transport.retries = ReadRetries(limit_s, callback)
 
     @property
     def scheme(self) -> str:
-        """http or https: how the agent that answered last was asked."""
+        """Return the scheme, http or https, used with the agent that responded last."""
         return self._transport.scheme
 
     def read_raw(self, path: str, **query: str) -> bytes:
-        """The body of a GET as it came, for `-o json`. `path` may end in a word that a user has typed."""
-        whole = quote(path, safe="/%")  # what the caller has quoted stays
-        return self._transport.send(Request("GET", whole, given(**query))).body
+        """Return the unparsed body of a GET request, for `-o json`.
+
+        `path` is percent-encoded here, because it may end in user input.
+        """
+        quoted_path = quote(path, safe="/%")  # keep existing percent-escapes
+        return self._transport.send(Request("GET", quoted_path, given(**query))).body
 
     def read_list(self, path: str) -> list[dict[str, Any]]:
-        """Every page of a list, each item as it came."""
+        """Return the items from all pages of a list, as plain dicts."""
         return self._all(path, Page[dict[str, Any]])
 
     def _get(self, path: str, shape: type[T], query: dict[str, str] | None = None) -> T:
@@ -96,7 +107,7 @@ class BaseClient:
         return _decode(self._transport.send(request).body, shape)
 
     def _all(self, path: str, shape: type[Page[T]], **filters: str) -> list[T]:
-        """Every page."""
+        """Fetch all pages of a list and return their items."""
         query = {**given(**filters), "limit": PAGE_LIMIT}
         found: list[T] = []
         while True:

@@ -1,4 +1,4 @@
-"""Why a request failed, as a sentence for people. It may connect a second time to find out."""
+"""Explain to the user why a request failed, connecting a second time if necessary."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ import ssl
 
 from cube.client.errors import NO_HTTPS, RAFT, SPEAKS_TLS, UNKNOWN_CA
 from cube.model.parsing.addresses import is_loopback
-from cube.tls import greet, is_cut_off, stranger_context, why_not_dated
+from cube.tls import explain_date_error, is_cut_off, tls_handshake, unauthenticated_context
 
-LOOK_S = 2.0  # for a handshake, and for the goodbye of a port that wants a certificate
+# timeout for the probe's handshake, and for the rejection by a port that requires a certificate
+LOOK_S = 2.0
 _UNANSWERED = (http.client.RemoteDisconnected, ConnectionResetError, BrokenPipeError)
 _CLOSED = (*_UNANSWERED, http.client.IncompleteRead)
 _NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "HTTP_REQUEST")
@@ -19,14 +20,18 @@ _WANTS_CERTIFICATE = "TLSV13_ALERT_CERTIFICATE_REQUIRED"
 
 
 def cause_of(error: Exception, host: str, port: int, *, is_tls: bool, has_ca: bool) -> str:
-    """Why a request to that address failed. `has_ca`: the CA of a cluster was given or found."""
+    """Return a sentence that explains why a request to the address failed.
+
+    `has_ca` is True if a cluster's CA was given or found.
+    """
     if isinstance(error, ssl.SSLError) and error.reason in _NOT_TLS:
         return NO_HTTPS
     if isinstance(error, ssl.SSLError) and error.reason == _WANTS_CERTIFICATE:
         return RAFT
-    # Who has answered half, or proved to be a node, is no stranger.
+    # Probe only in these cases. A server that sent a partial response or proved to be a node needs
+    # no probe.
     if isinstance(error, (*_UNANSWERED, ssl.SSLCertVerificationError)):
-        found = look(host, port)
+        found = probe_port(host, port)
         if found == RAFT or (found and not is_tls):
             return found
     match error:
@@ -34,7 +39,7 @@ def cause_of(error: Exception, host: str, port: int, *, is_tls: bool, has_ca: bo
             return "the connection was closed"
         case ssl.SSLCertVerificationError() if not has_ca:
             return UNKNOWN_CA
-        case ssl.SSLCertVerificationError() if dated := why_not_dated(error):
+        case ssl.SSLCertVerificationError() if dated := explain_date_error(error):
             return dated
         case ssl.SSLCertVerificationError():
             return (
@@ -53,13 +58,16 @@ def cause_of(error: Exception, host: str, port: int, *, is_tls: bool, has_ca: bo
             return f"not HTTP: {error!r}"
 
 
-def look(host: str, port: int) -> str:
-    """SPEAKS_TLS; RAFT, which alone insists on a certificate of the asker; empty: no TLS. Nothing is told
-    but that somebody speaks TLS."""
+def probe_port(host: str, port: int) -> str:
+    """Probe a port and return SPEAKS_TLS, RAFT, or "" if it does not speak TLS.
+
+    Only the Raft port requires a client certificate. The probe sends nothing but a TLS handshake.
+    """
     try:
         plain = socket.create_connection((host, port), LOOK_S)
-        with greet(stranger_context(), plain, host) as connection:
-            connection.settimeout(0.2 if is_loopback(host) else 0.5)  # the refusal comes at once
+        with tls_handshake(unauthenticated_context(), plain, host) as connection:
+            # a rejection arrives immediately
+            connection.settimeout(0.2 if is_loopback(host) else 0.5)
             with contextlib.suppress(TimeoutError):
                 connection.recv(1)
         return SPEAKS_TLS

@@ -1,7 +1,8 @@
-"""Client: the routes of the API that commands use, as methods; answers are of cube.model.views.
+"""The API client, with one method per route that the CLI uses.
 
-Synchronous, on http.client, for commands that live for a moment: it imports neither asyncio nor
-aiohttp. All methods raise ApiProblem and NoAgent.
+Responses are decoded into the types in cube.model.views. The client is synchronous and uses
+http.client, so that short-lived commands need not import asyncio or aiohttp. All methods may raise
+ApiProblem or NoAgent.
 """
 
 from __future__ import annotations
@@ -49,19 +50,19 @@ from cube.model.views.volumes import NodeVolumes, VolumeRecovered, VolumeRemoved
 from cube.model.views.why import WhyView
 
 if TYPE_CHECKING:
-    from cube.client.conversation import Conversation
+    from cube.client.conversation import ExecSession
     from cube.client.registry import ClusterRegistry
     from cube.model.sessions import ExecOrder
 
 
 class Client(BaseClient):
-    # The cluster
+    # Cluster
 
     def status(self) -> StatusView:
         return self._get("/v1/status", StatusView)
 
     def is_alive(self) -> bool:
-        """The process answers. Raises NoAgent."""
+        """Return True if the agent's liveness check passes. Raise NoAgent if it is unreachable."""
         try:
             self._transport.send(Request("GET", "/v1/livez", fresh=False))
         except ApiProblem as problem:
@@ -74,13 +75,18 @@ class Client(BaseClient):
         return self._get("/v1/raft", RaftView)
 
     def transfer_leadership(self, node: str = "") -> RaftView:
-        """To the node of this id, prefix or name; "": to any voter that has the log."""
+        """Transfer leadership to the node with the given id, id prefix or name.
+
+        If `node` is empty, any up-to-date voter is chosen.
+        """
         body = {"node": node} if node else {}
         return self._write_json("POST", "/v1/raft/transfer", RaftView, body)
 
     def save_state(self) -> Iterator[bytes]:
-        """A saved state (cube.model.encoding.saved_state), pieces cut anywhere. Raises StreamBroken when it
-        breaks off."""
+        """Stream a state snapshot (cube.model.encoding.saved_state) in arbitrary chunks.
+
+        Raise StreamBroken if the stream is interrupted.
+        """
         request = Request("POST", "/v1/raft/snapshot", fresh=False)
         return read_output(self._transport, request, follow=False)
 
@@ -91,15 +97,18 @@ class Client(BaseClient):
         self, topics: Sequence[str] = (), since: str = "", *, tail: int | None = None,
         follow: bool = True,
     ) -> Iterator[StreamedEvent]:  # fmt: skip
-        """Those after `since`, or the last `tail` that are remembered; then, when following, what comes:
-        endless, through another agent when this one goes away."""
+        """Yield the events after `since`, or the last `tail` stored events.
+
+        If `follow` is True, keep yielding new events forever, failing over to other agents as
+        needed.
+        """
         query = given(topic=",".join(topics), since=since)
         query |= {} if tail is None else {"tail": str(tail)}
         query |= {} if follow else {"follow": "0"}
         request = Request("GET", "/v1/events", query, fresh=False)
         return read_events(self._transport, request, follow=follow)
 
-    # Trust
+    # Tokens and applications
 
     def tokens(self) -> list[TokenView]:
         return self._all("/v1/tokens", Page[TokenView])
@@ -108,7 +117,7 @@ class Client(BaseClient):
         self, role: str, lifetime: str | None, description: str, app: str = ""
     ) -> TokenMade:
         body = {"role": role, "lifetime": lifetime, "description": description}
-        if app:  # older agents refuse the key
+        if app:  # older agents reject this key
             body["app"] = app
         return self._write_json("POST", "/v1/tokens", TokenMade, body)
 
@@ -117,10 +126,10 @@ class Client(BaseClient):
 
     def change_app(self, app: str, action: str, names: tuple[str, ...]) -> AppView:
         body = {"action": action, "names": names}
-        return self._write_json("POST", f"/v1/apps/{_part(app)}", AppView, body)
+        return self._write_json("POST", f"/v1/apps/{_quote_segment(app)}", AppView, body)
 
     def remove_token(self, id_: str) -> TokenChanged:
-        return self._write("DELETE", f"/v1/tokens/{_part(id_)}", TokenChanged)
+        return self._write("DELETE", f"/v1/tokens/{_quote_segment(id_)}", TokenChanged)
 
     def revoke_tokens(self, keep: Sequence[str]) -> TokenChanged:
         """Remove all join tokens, and all API tokens except the caller's and those in `keep`."""
@@ -129,31 +138,35 @@ class Client(BaseClient):
         )
 
     def sign_in_code(self) -> SignInCode:
-        """For a browser, at the agent that `address` then names."""
+        """Create a browser sign-in code, which is valid only at the agent in `address`."""
         return self._write("POST", "/v1/sign-in/codes", SignInCode)
 
     # Secrets and configs
 
     def stored(self, kind: str) -> list[StoredView]:
-        """`kind`: secret or config."""
+        """List the stored values of a kind, which is "secret" or "config"."""
         return self._all(f"/v1/{kind}s", Page[StoredView])
 
     def stored_path(self, kind: str, name: str) -> str:
-        return f"/v1/{kind}s/{_part(name)}"
+        return f"/v1/{kind}s/{_quote_segment(name)}"
 
     def stored_one(self, kind: str, name: str) -> StoredView:
         return self._get(self.stored_path(kind, name), StoredView)
 
     def config_value(self, name: str, version: int | None = None) -> bytes:
-        """The newest, or that version of it."""
+        """Return the given version of a config's value, or the newest version."""
         query = {} if version is None else {"version": str(version)}
         return self.read_raw(self.stored_path("config", name) + "/value", **query)
 
     def store(
         self, kind: str, name: str, value: bytes, version: int | None = None, except_job: str = ""
     ) -> StoredChanged:
-        """`version`: refused (ApiProblem 412) unless it is at that one; 0: unless it is new.
-        `except_job`: not rolled out because of it; it is submitted next."""
+        """Store a new version of a secret or config.
+
+        If `version` is given, raise ApiProblem 412 unless that is the current version; 0 means that
+        the value must be new. The job `except_job` is not redeployed, because the caller is about
+        to submit it.
+        """
         headers = {"Content-Type": "application/octet-stream", **_precondition(version)}
         path, query = self.stored_path(kind, name), given(**{"except": except_job})
         return self._write("PUT", path, StoredChanged, value, headers, query)
@@ -171,12 +184,12 @@ class Client(BaseClient):
     def create_join_token(
         self, lifetime: str | None, uses: int | None, description: str, *, rotate: bool
     ) -> JoinTokenMade:
-        """`lifetime` None: until it is removed; `uses` None: for any number of nodes."""
+        """Create a join token. None means no expiry for `lifetime` and no limit for `uses`."""
         body = {"lifetime": lifetime, "uses": uses, "description": description, "rotate": rotate}
         return self._write_json("POST", "/v1/cluster/join-tokens", JoinTokenMade, body)
 
     def remove_join_token(self, id_: str) -> TokenChanged:
-        return self._write("DELETE", f"/v1/cluster/join-tokens/{_part(id_)}", TokenChanged)
+        return self._write("DELETE", f"/v1/cluster/join-tokens/{_quote_segment(id_)}", TokenChanged)
 
     def settings(self) -> SettingsView:
         return self._get("/v1/cluster/settings", SettingsView)
@@ -195,7 +208,7 @@ class Client(BaseClient):
 
     @property
     def ca_ids(self) -> tuple[str, ...]:
-        """Of the CAs that the cluster believes, as the last answer said; the newest first."""
+        """Return the ids of the CAs that the cluster trusts, newest first, as of the last response."""
         return self._transport.ca_ids
 
     def ca(self) -> CaView:
@@ -221,8 +234,12 @@ class Client(BaseClient):
         format_: str = "",
         origin: str = "",
     ) -> JobChanged:
-        """`expected_version` 0: it must not exist; N: it must be at N, else ApiProblem 412. `format_`:
-        compose, where `data` was made from such a file. `origin`: as of model.origin."""
+        """Create or update a job.
+
+        If `expected_version` is given, raise ApiProblem 412 unless the job is at that version; 0
+        means that the job must not exist. `format_` is "compose" if `data` was converted from a
+        compose file. `origin` is described in cube.model.origin.
+        """
         headers = {"Content-Type": content_type, **_precondition(expected_version)}
         query = given(format=format_, origin=origin)
         return self._write("POST", "/v1/jobs", JobChanged, data, headers, query)
@@ -230,18 +247,24 @@ class Client(BaseClient):
     def update(
         self, tree: Mapping[str, object], expected_version: int, image: str = ""
     ) -> JobChanged:
-        """The job's spec with a change; it stays the job of the file that it came from. `image`: that the
-        change names, even if it did before: what its tag means now. ApiProblem 412 when the job is not at
-        that version any more."""
+        """Submit an edited spec for a job, keeping the job's origin.
+
+        If `image` is given, its tag is resolved again even if the spec already named it. Raise
+        ApiProblem 412 if the job is no longer at `expected_version`.
+        """
         headers = {"Content-Type": JSON, **_precondition(expected_version)}
-        # msgspec would make null, which is the default, of a number that is none: the API has to see it.
+        # msgspec would encode NaN as null, which means the default. The API must see the invalid
+        # number.
         data = json.dumps(tree).encode()
         return self._write(
             "POST", "/v1/jobs", JobChanged, data, headers, given(edit="1", image=image)
         )
 
     def submit_book_task(self, data: bytes) -> bytes:
-        """A task as the book's own API has it becomes a job of one; the answer is the book's."""
+        """Submit a task in the format of the book's API, and return the response in that format.
+
+        The task becomes a job with a single task.
+        """
         headers = {"Content-Type": JSON, "Idempotency-Key": random_key()}
         return self._transport.send(Request("POST", "/tasks", body=data, headers=headers)).body
 
@@ -254,8 +277,10 @@ class Client(BaseClient):
         is_update: bool = False,
         image: str = "",
     ) -> JobPlanView:
-        """What `submit`, or `update` with `image`, would come to. Nothing is changed. `stored`: secrets and
-        configs, as KIND/NAME, that would have another value by then."""
+        """Return the changes that `submit`, or `update` with `image`, would make.
+
+        `stored` lists the secrets and configs, as KIND/NAME, that would get a new value first.
+        """
         query = given(stored=",".join(stored), edit="1" if is_update else "", image=image)
         return self._plan("/v1/jobs/plan", JobPlanView, data, content_type, query)
 
@@ -290,16 +315,16 @@ class Client(BaseClient):
     # Deployments
 
     def deployments(self, job: str = "", latest: bool = False) -> list[DeploymentView]:
-        """`latest`: the newest of each job only."""
+        """List deployments. If `latest` is True, return only the newest one of each job."""
         given = {"latest": "1"} if latest else {}
         return self._all("/v1/deployments", Page[DeploymentView], job=job, **given)
 
     def deployment(self, name: str) -> DeploymentView:
-        """By id, or a job's newest."""
+        """Return the deployment with the given id, or the newest deployment of the named job."""
         return self._get(_deployment(name), DeploymentView)
 
     def steer(self, name: str, action: str) -> DeploymentView:
-        """`action`: promote, pause, resume or fail."""
+        """Promote, pause, resume or fail a deployment, according to `action`."""
         return self._write("POST", f"{_deployment(name)}/{action}", DeploymentView)
 
     # Tasks
@@ -307,12 +332,12 @@ class Client(BaseClient):
     def tasks(
         self, job: str = "", group: str = "", node: str = "", state: str = ""
     ) -> list[TaskView]:
-        """`state` may be several, comma-separated."""
+        """List the tasks that match the filters. `state` may be a comma-separated list."""
         path = "/v1/tasks"
         return self._all(path, Page[TaskView], job=job, group=group, node=node, state=state)
 
     def task(self, task: str) -> TaskView:
-        """By id, unique prefix or name."""
+        """Return the task with the given id, unique id prefix or name."""
         return self._get(_task(task), TaskView)
 
     def stop_task(self, task: str) -> TaskChanged:
@@ -334,7 +359,7 @@ class Client(BaseClient):
         follow: bool = False,
         timestamps: bool = False,
     ) -> Iterator[bytes]:
-        """Its output, pieces cut anywhere. Raises StreamBroken when it breaks off."""
+        """Stream a task's output in arbitrary chunks. Raise StreamBroken if it is interrupted."""
         query = given(
             stream=",".join(streams),
             tail="" if tail is None else str(tail),
@@ -344,8 +369,8 @@ class Client(BaseClient):
         )
         return read_output(self._transport, Request("GET", _task(task, "/logs"), query), follow)
 
-    def exec(self, task: str, order: ExecOrder) -> Conversation:
-        """A command beside the task, under way. The caller closes it."""
+    def exec(self, task: str, order: ExecOrder) -> ExecSession:
+        """Start a command in a task and return its session, which the caller must close."""
         from cube.client.conversation import connect
 
         return connect(self._transport, _task(task, "/exec"), order)
@@ -356,15 +381,15 @@ class Client(BaseClient):
         return self._all("/v1/nodes", Page[NodeView])
 
     def node(self, node: str) -> NodeView:
-        """By id, unique prefix or name."""
+        """Return the node with the given id, unique id prefix or name."""
         return self._get(_node(node), NodeView)
 
     def volumes(self, *, retired: bool = False) -> list[VolumeView]:
-        """Return the volumes of every slot, or with `retired` those that jobs had earlier."""
+        """Return the volumes of all slots or, if `retired` is True, the jobs' former volumes."""
         return self._all("/v1/volumes", Page[VolumeView], retired="1" if retired else "")
 
     def node_volumes(self, node: str) -> NodeVolumes:
-        """What is on the node's disk."""
+        """Return the volumes that exist on a node's disk."""
         return self._get(_node(node, "/volumes"), NodeVolumes)
 
     def remove_volume(self, node: str, name: str) -> VolumeRemoved:
@@ -377,11 +402,11 @@ class Client(BaseClient):
         return self._write_json("POST", "/v1/volumes/recover", VolumeRecovered, body)
 
     def images(self) -> list[ImageView]:
-        """That the cluster has itself: by repository, the newest first."""
+        """List the images stored in the cluster, by repository and newest first."""
         return self._all("/v1/images", Page[ImageView])
 
     def image(self, name: str) -> RepositoryView:
-        """A repository; with a tag or digest, that image of it alone."""
+        """Return a repository, restricted to one image if `name` has a tag or digest."""
         return self._get(_image(name), RepositoryView)
 
     def remove_image(self, name: str) -> ImageRemoved:
@@ -401,7 +426,7 @@ class Client(BaseClient):
         return self._write("DELETE", _node(node), NodeChanged, query=query)
 
     def plan_node(self, node: str, action: str, deadline: str = "5m") -> NodePlanView:
-        """What draining or losing (`action`: drain or lose) the node would come to."""
+        """Return the effects of draining or losing a node. `action` is "drain" or "lose"."""
         data = msgspec.json.encode({"action": action, "deadline": deadline})
         return self._plan(_node(node, "/plan"), NodePlanView, data, JSON)
 
@@ -422,26 +447,26 @@ class Client(BaseClient):
     # Images
 
     def registry(self) -> ClusterRegistry:
-        """What the cluster has as a registry, for one thread."""
+        """Return a client for the cluster's image registry, for use by a single thread."""
         from cube.client.registry import ClusterRegistry
 
         return ClusterRegistry(self._transport)
 
 
-def _part(text: str) -> str:
+def _quote_segment(text: str) -> str:
     return quote(text, safe="")
 
 
 def _job(name: str, rest: str = "") -> str:
-    return f"/v1/jobs/{_part(name)}{rest}"
+    return f"/v1/jobs/{_quote_segment(name)}{rest}"
 
 
 def _deployment(name: str) -> str:
-    return f"/v1/deployments/{_part(name)}"
+    return f"/v1/deployments/{_quote_segment(name)}"
 
 
 def _task(task: str, rest: str = "") -> str:
-    return f"/v1/tasks/{_part(task)}{rest}"
+    return f"/v1/tasks/{_quote_segment(task)}{rest}"
 
 
 def _image(name: str) -> str:
@@ -449,7 +474,7 @@ def _image(name: str) -> str:
 
 
 def _node(node: str, rest: str = "") -> str:
-    return f"/v1/nodes/{_part(node)}{rest}"
+    return f"/v1/nodes/{_quote_segment(node)}{rest}"
 
 
 def _precondition(expected_version: int | None) -> dict[str, str]:

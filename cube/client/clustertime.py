@@ -1,4 +1,4 @@
-"""The cluster's time, by its last answer: ages are right on a machine whose own clock is wrong."""
+"""Track the cluster's clock, so that ages are correct even if the local clock is wrong."""
 
 from __future__ import annotations
 
@@ -7,19 +7,23 @@ import datetime
 from cube.model.units import whole_number
 
 HEADER = "x-cube-time"
-DIGITS_MAX = 14  # of its milliseconds: until the year 5138
-ON_THE_WAY = datetime.timedelta(seconds=2)  # of an answer: less is no difference
+DIGITS_MAX = 14  # digits of a millisecond timestamp, enough until the year 5138
+# Smaller clock offsets are ignored, because they may just be network latency.
+LATENCY_TOLERANCE = datetime.timedelta(seconds=2)
 
-_off = [datetime.timedelta()]  # of this process: one cluster, one command
+_off = [datetime.timedelta()]  # global, because a process runs one command against one cluster
 
 
-def hear(text: str) -> None:
-    """`text`: ms since the epoch, from an answer's HEADER; anything else has no effect."""
+def update_clock_offset(text: str) -> None:
+    """Update the clock offset from a response's time header, ignoring invalid values.
+
+    `text` is the cluster's time in milliseconds since the epoch.
+    """
     at_ms = whole_number(text, DIGITS_MAX)
     if at_ms is not None:
-        told = datetime.datetime.fromtimestamp(at_ms / 1000, datetime.UTC)
-        off = told - _own()
-        _off[0] = off if abs(off) > ON_THE_WAY else datetime.timedelta()
+        cluster_time = datetime.datetime.fromtimestamp(at_ms / 1000, datetime.UTC)
+        offset = cluster_time - _own()
+        _off[0] = offset if abs(offset) > LATENCY_TOLERANCE else datetime.timedelta()
 
 
 def now() -> datetime.datetime:

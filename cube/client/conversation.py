@@ -1,7 +1,7 @@
-"""The client's end of a command beside a task: descriptors at one side, a WebSocket at the other.
+"""The client side of an exec session, which connects file descriptors to a WebSocket.
 
-One thread and one poll(): what cannot be sent is not read, and what cannot be printed is not
-received, so that both ends wait for each other and nothing piles up.
+A single thread runs one poll() loop. Input is not read while it cannot be sent, and output is not
+received while it cannot be written, so backpressure keeps all buffers bounded.
 """
 
 from __future__ import annotations
@@ -26,19 +26,22 @@ from cube.model.views.answers import ProblemView
 from cube.sockets import keep_alive
 
 READ_BYTES = 64 * 1024
-UNSENT_BYTES_MAX = 256 * 1024  # then the input is not read until some of it has left
-_FROM = msgspec.json.Decoder(FromCommand)
+UNSENT_BYTES_MAX = 256 * 1024  # stop reading input while this much is waiting to be sent
+_MESSAGE_DECODER = msgspec.json.Decoder(FromCommand)
 
 
 class Ended(msgspec.Struct, frozen=True):
-    """`exit_code` None: nobody knows it. `reason`: more than the code says, or empty."""
+    """The result of an exec session.
+
+    `exit_code` is None if it is unknown. `reason` gives additional details and may be empty.
+    """
 
     exit_code: int | None
     reason: str
 
 
-class Conversation:
-    """Open from connect() to close()."""
+class ExecSession:
+    """An exec session, which is open from `connect()` until `close()`."""
 
     def __init__(
         self, connection: http.client.HTTPConnection, response: http.client.HTTPResponse
@@ -49,10 +52,10 @@ class Conversation:
         self._socket.setblocking(False)
         keep_alive(self._socket)
         self._websocket = Connection(CLIENT)
-        self._message = bytearray()  # what has come of it
+        self._message = bytearray()  # the message received so far
         self._unsent = bytearray()
-        # Owed, and sent once there is room: the last of each will do. An agent that does not read must
-        # not make this program grow.
+        # A pending pong and resize, sent when the buffer has space. Only the latest of each is
+        # kept, so that an agent that does not read cannot make memory grow.
         self._pong: Pong | None = None
         self._size: tuple[int, int] | None = None
         self._ended: Ended | None = None
@@ -75,9 +78,12 @@ class Conversation:
     def run(
         self, stdin: int | None, outs: dict[int, int], wake: int, on_wake: Callable[[], None]
     ) -> Ended:
-        """Until the command has ended. `stdin` None: it has no input. `outs`: the descriptor for
-        stream 1 and 2. Whenever `wake` can be read, it is emptied and `on_wake` called. Raises
-        ApiProblem, StreamBroken, BadAnswer; BrokenPipeError when nobody reads the output."""
+        """Relay input and output until the command exits, and return its result.
+
+        If `stdin` is None, the command gets no input. `outs` maps streams 1 and 2 to file
+        descriptors. Whenever `wake` is readable, it is drained and `on_wake` is called. May raise
+        ApiProblem, StreamBroken or BadAnswer, and BrokenPipeError if the output is closed.
+        """
         if stdin is None:
             self.tell(ToCommand(end_input=True))
         poll = select.poll()
@@ -86,7 +92,7 @@ class Conversation:
             takes_input = (
                 stdin is not None and self.is_started and len(self._unsent) < UNSENT_BYTES_MAX
             )
-            self._pay()
+            self._queue_pending_control()
             poll.register(self._socket, select.POLLIN | (select.POLLOUT if self._unsent else 0))
             if takes_input and stdin is not None:
                 poll.register(stdin, select.POLLIN)
@@ -99,12 +105,13 @@ class Conversation:
             if self._unsent:
                 self._send()
             if takes_input and stdin is not None:
-                poll.unregister(stdin)  # a closed one would be told of even when nobody asks
-                if stdin in ready and not self._take(stdin):
+                # poll() would report a closed descriptor even with no events requested.
+                poll.unregister(stdin)
+                if stdin in ready and not self._read_input(stdin):
                     stdin = None
         return self._ended
 
-    def _pay(self) -> None:
+    def _queue_pending_control(self) -> None:
         if len(self._unsent) >= UNSENT_BYTES_MAX:
             return
         if self._pong is not None:
@@ -115,11 +122,11 @@ class Conversation:
             self._size = None
 
     def _has_pending(self) -> bool:
-        """TLS has decrypted more than was asked for: poll() does not know of that."""
+        """Return True if TLS has buffered decrypted data, which poll() cannot detect."""
         return isinstance(self._socket, ssl.SSLSocket) and self._socket.pending() > 0
 
-    def _take(self, stdin: int) -> bool:
-        """Some input is on its way. False: it has ended, and the command is told."""
+    def _read_input(self, stdin: int) -> bool:
+        """Queue some input for sending. At end of input, notify the command and return False."""
         try:
             data = os.read(stdin, READ_BYTES)
         except BlockingIOError:
@@ -138,7 +145,7 @@ class Conversation:
         except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
             return
         except OSError as error:
-            raise StreamBroken(_broken(error)) from None
+            raise StreamBroken(_broken_connection_message(error)) from None
         del self._unsent[:sent]
 
     def _receive(self, outs: dict[int, int]) -> None:
@@ -147,29 +154,29 @@ class Conversation:
         except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
             return
         except OSError as error:
-            raise StreamBroken(_broken(error)) from None
+            raise StreamBroken(_broken_connection_message(error)) from None
         if not data:
-            raise StreamBroken(_broken(None))
+            raise StreamBroken(_broken_connection_message(None))
         self._websocket.receive_data(data)
         for event in self._websocket.events():
             match event:
                 case TextMessage() | BytesMessage():
-                    self._gather(event, outs)
+                    self._collect_fragment(event, outs)
                 case Ping():
                     self._pong = event.response()
                 case CloseConnection():
                     if (
                         self._websocket.state is ConnectionState.OPEN
-                    ):  # it is the library that ends it
+                    ):  # wsproto reports protocol errors as a close event
                         raise BadAnswer(f"what answers does not speak WebSocket: {event.reason}")
-                    raise StreamBroken(_broken(None))
+                    raise StreamBroken(_broken_connection_message(None))
                 case _:
-                    pass  # a Pong, which nobody has asked for
+                    pass  # an unsolicited Pong
             if self._ended is not None:
                 return
 
-    def _gather(self, event: TextMessage | BytesMessage, outs: dict[int, int]) -> None:
-        """A message comes in any number of parts."""
+    def _collect_fragment(self, event: TextMessage | BytesMessage, outs: dict[int, int]) -> None:
+        """Collect a message fragment, and handle the message once it is complete."""
         data = event.data
         self._message += data.encode() if isinstance(data, str) else data
         if len(self._message) > MESSAGE_BYTES_MAX:
@@ -178,25 +185,27 @@ class Conversation:
             return
         message, self._message = bytes(self._message), bytearray()
         if isinstance(event, TextMessage):
-            self._hear(message)
+            self._handle_control_message(message)
         elif message[:1] in (b"\x01", b"\x02"):
-            _print(outs[message[0]], message[1:])
+            _write_all(outs[message[0]], message[1:])
 
-    def _hear(self, message: bytes) -> None:
+    def _handle_control_message(self, message: bytes) -> None:
         try:
-            told = _FROM.decode(message)
-            if told.problem is not None:
-                raise ApiProblem(msgspec.convert(told.problem, ProblemView))
+            control = _MESSAGE_DECODER.decode(message)
+            if control.problem is not None:
+                raise ApiProblem(msgspec.convert(control.problem, ProblemView))
         except msgspec.MsgspecError as error:
             raise BadAnswer(f"the agent's answer is not understood: {error}") from None
-        self.is_started = self.is_started or told.started
-        if told.ended:
-            self._ended = Ended(told.exit_code, told.reason)
+        self.is_started = self.is_started or control.started
+        if control.ended:
+            self._ended = Ended(control.exit_code, control.reason)
 
 
-def connect(transport: Transport, path: str, order: ExecOrder) -> Conversation:
-    """The order is on its way through the first agent that answers. Raises ApiProblem, NoAgent,
-    BadAnswer."""
+def connect(transport: Transport, path: str, order: ExecOrder) -> ExecSession:
+    """Open an exec session through the first agent that responds, and queue the request.
+
+    May raise ApiProblem, NoAgent or BadAnswer.
+    """
     nonce = generate_nonce()
     headers = {
         "Connection": "Upgrade", "Upgrade": "websocket",
@@ -207,21 +216,21 @@ def connect(transport: Transport, path: str, order: ExecOrder) -> Conversation:
     if response.status != 101 or accepted != generate_accept_token(nonce).decode():
         connection.close()
         raise BadAnswer("what answers there does not speak WebSocket")
-    conversation = Conversation(connection, response)
+    conversation = ExecSession(connection, response)
     conversation.tell(order)
     return conversation
 
 
-def _print(fd: int, data: bytes) -> None:
-    """All of it, however long whoever reads takes."""
+def _write_all(fd: int, data: bytes) -> None:
+    """Write all of `data`, blocking for as long as the reader needs."""
     view = memoryview(data)
     while view:
         try:
             view = view[os.write(fd, view) :]
-        except BlockingIOError:  # somebody else made it so
+        except BlockingIOError:  # another process made the descriptor non-blocking
             select.select([], [fd], [])
 
 
-def _broken(error: OSError | None) -> str:
+def _broken_connection_message(error: OSError | None) -> str:
     why = f" ({error.strerror or error})" if error is not None else ""
     return f"the connection to the command broke off{why}; it was hung up, its exit code is unknown"

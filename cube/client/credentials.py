@@ -1,4 +1,4 @@
-"""What a client shows, and whom it believes: found where the agent of the same user has left it."""
+"""The client's token and trusted CA, by default taken from the same user's agent."""
 
 from __future__ import annotations
 
@@ -21,9 +21,13 @@ TOKEN_BYTES_MAX = 1_024
 
 
 class Credentials(msgspec.Struct, frozen=True, kw_only=True):
-    """`ca_file` None: the system's CAs are believed. `is_found`: the token was found, not given; it
-    goes only to who has proved to be a node of the cluster. `node_files`: certificate and key of the
-    node whose data directory this user can read; a node may read all."""
+    """The credentials that a client presents, and the CA that it trusts.
+
+    If `ca_file` is None, the system's CAs are trusted. `is_found` is True if the token was
+    discovered rather than given, in which case it is sent only to verified nodes of the cluster.
+    `node_files` holds the certificate and key of a node whose data directory the user can read. A
+    node's certificate grants read access to everything.
+    """
 
     token: str | None = None
     ca_file: str | None = None
@@ -35,14 +39,20 @@ class Credentials(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def are_any(self) -> bool:
-        """There is a cluster whose nodes can prove who they are: without that nothing is sent, unless the
-        address says http://."""
+        """Return True if there is a token, CA or node certificate.
+
+        In that case, nothing is sent to an unverified server unless its address starts with
+        http://.
+        """
         return any((self.token, self.ca_file, self.node_files))
 
 
 def find(env: Mapping[str, str], *, token: str | None, ca_file: str | None) -> Credentials:
-    """Given, else in the environment (CUBE_TOKEN, CUBE_CACERT), else in the data directory
-    (CUBE_DATA_DIR, or where an agent of this user has it)."""
+    """Return the given credentials, filling gaps from the environment and the data directory.
+
+    The variables are CUBE_TOKEN and CUBE_CACERT. The data directory is CUBE_DATA_DIR, or the
+    default one for this user's agent.
+    """
     token = token or env.get("CUBE_TOKEN") or None
     ca_file = ca_file or env.get("CUBE_CACERT") or None
     directory = token_file_in(env).parent
@@ -80,7 +90,7 @@ def _token_in(path: Path) -> str | None:
 
 
 def _is_insecure(directory: Path) -> bool:
-    """The node there was made with --insecure: its CA is for the nodes among themselves."""
+    """Return True if the node was created with --insecure, so that its API does not use the CA."""
     try:
         data = (directory / NODE_RECORD_FILE).read_bytes()
         return bool(msgspec.json.decode(data, type=_Record).insecure)
@@ -89,6 +99,6 @@ def _is_insecure(directory: Path) -> bool:
 
 
 class _Record(msgspec.Struct, frozen=True):
-    """Of cube.trust.joining.record.NodeRecord."""
+    """The subset of cube.trust.joining.record.NodeRecord that the client needs."""
 
     insecure: bool | None = None

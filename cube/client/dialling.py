@@ -1,6 +1,6 @@
-"""One TCP connection to whichever of several agents takes it first, as browsers do (RFC 8305).
+"""Connect to whichever of several agents accepts first, as browsers do (RFC 8305).
 
-Only connections race: what is asked goes out once, over the one that won.
+Only the connection attempts race. The request is sent once, over the winning connection.
 """
 
 from __future__ import annotations
@@ -16,15 +16,18 @@ from typing import Any
 
 import msgspec
 
-HEAD_START_S = 0.2  # of an address before the next one, unless it fails sooner
-_UNDER_WAY = (errno.EINPROGRESS, errno.EWOULDBLOCK, errno.EINTR)
+HEAD_START_S = 0.2  # delay before trying the next address, unless the previous one fails sooner
+_IN_PROGRESS = (errno.EINPROGRESS, errno.EWOULDBLOCK, errno.EINTR)
 
-Place = tuple[str, int]  # host and port
+HostPort = tuple[str, int]  # host and port
 
 
 class Dialled(msgspec.Struct, frozen=True):
-    """`failures`: those that cannot be reached, by the number of their place. Without a `winner` that is
-    all of them."""
+    """The result of a connection race.
+
+    `failures` maps the indexes of unreachable addresses to their errors. If `winner` is None, all
+    addresses have failed.
+    """
 
     winner: int | None
     connection: socket.socket | None
@@ -32,14 +35,16 @@ class Dialled(msgspec.Struct, frozen=True):
 
 
 class _Attempt(msgspec.Struct, frozen=True):
-    number: int  # of its place
+    number: int  # index in the list of addresses
     gives_up_at: float
 
 
-def dial(places: Sequence[Place], timeout_s: float) -> Dialled:
-    """The first of them that takes a connection; each has `timeout_s`. The connection blocks, with that
-    timeout."""
-    race = _Race(places, timeout_s)
+def dial(addresses: Sequence[HostPort], timeout_s: float) -> Dialled:
+    """Connect to the first address that accepts, allowing `timeout_s` for each attempt.
+
+    The resulting socket is blocking and has the same timeout.
+    """
+    race = _Race(addresses, timeout_s)
     try:
         return race.run()
     finally:
@@ -47,11 +52,11 @@ def dial(places: Sequence[Place], timeout_s: float) -> Dialled:
 
 
 class _Race:
-    def __init__(self, places: Sequence[Place], timeout_s: float) -> None:
-        self._places = places
+    def __init__(self, addresses: Sequence[HostPort], timeout_s: float) -> None:
+        self._addresses = addresses
         self._timeout_s = timeout_s
-        self._waiting = list(range(len(places)))
-        # Of a place that has several addresses.
+        self._waiting = list(range(len(addresses)))
+        # Resolved addresses still to be tried for the current host.
         self._targets: list[tuple[int, tuple[Any, ...]]] = []
         self._selector = selectors.DefaultSelector()
         self._open: dict[socket.socket, _Attempt] = {}
@@ -67,7 +72,7 @@ class _Race:
         while self._waiting or self._targets or self._open:
             now = time.monotonic()
             if (self._waiting or self._targets) and (now >= next_at or not self._open):
-                self._begin(now)
+                self._start_attempt(now)
                 next_at = now + HEAD_START_S
                 continue
             until = min(attempt.gives_up_at for attempt in self._open.values())
@@ -78,14 +83,14 @@ class _Race:
                 if won is not None:
                     return won
                 next_at = time.monotonic()
-            self._give_up(time.monotonic())
+            self._expire_attempts(time.monotonic())
         return Dialled(None, None, self._failures)
 
-    def _begin(self, now: float) -> None:
-        """One more attempt, or a failure at once."""
+    def _start_attempt(self, now: float) -> None:
+        """Start the next connection attempt, or record its immediate failure."""
         if not self._targets:
             number = self._waiting.pop(0)
-            host, port = self._places[number]
+            host, port = self._addresses[number]
             try:
                 found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
             except OSError as error:
@@ -101,7 +106,7 @@ class _Race:
             connection = socket.socket(family, kind, protocol)
             connection.setblocking(False)
             code = connection.connect_ex(address)
-            if code not in (0, *_UNDER_WAY):
+            if code not in (0, *_IN_PROGRESS):
                 raise OSError(code, os.strerror(code))
         except OSError as error:
             self._failures[number] = error
@@ -112,7 +117,7 @@ class _Race:
         self._selector.register(connection, selectors.EVENT_WRITE)
 
     def _settle(self, connection: socket.socket) -> Dialled | None:
-        """It is connected, or has failed."""
+        """Finish a completed attempt. Return the result if it connected, or None if it failed."""
         code = connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         attempt = self._drop(connection)
         if code:
@@ -130,7 +135,7 @@ class _Race:
             attempt.number, connection, {n: error for n, error in tried.items() if n not in busy}
         )
 
-    def _give_up(self, now: float) -> None:
+    def _expire_attempts(self, now: float) -> None:
         for connection, attempt in list(self._open.items()):
             if now >= attempt.gives_up_at:
                 self._failures[self._drop(connection).number] = TimeoutError("timed out")
@@ -142,5 +147,5 @@ class _Race:
 
 
 def _error(code: int) -> OSError:
-    """Of the class that goes with it, such as ConnectionRefusedError."""
+    """Return the OSError subclass instance for an errno, such as ConnectionRefusedError."""
     return OSError(code, os.strerror(code))

@@ -1,4 +1,4 @@
-"""How a request can fail, as a client sees it."""
+"""The exceptions that the API client raises."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from cube.model.views.answers import ProblemError, ProblemView
 
 
 class ClientError(Exception):
-    """Never raised as itself."""
+    """The base class of all client errors. It is never raised directly."""
 
 
 class ApiProblem(ClientError):
-    """An agent answered, and the answer is no. `code` is stable, the texts are for people."""
+    """An error response from an agent. `code` is stable, whereas the texts are meant for users."""
 
     def __init__(self, problem: ProblemView) -> None:
         super().__init__(problem.detail)
@@ -32,7 +32,7 @@ RAFT = "that is the port of Raft, for nodes only"
 
 
 class NoAgent(ClientError):
-    """None of the addresses answered. `causes`: (address, what happened) in the order of trying."""
+    """Raised when no address responded. `causes` lists (address, reason) pairs in the order tried."""
 
     def __init__(self, causes: Sequence[tuple[str, str]]) -> None:
         super().__init__("; ".join(f"{address}: {cause}" for address, cause in causes))
@@ -40,13 +40,13 @@ class NoAgent(ClientError):
 
     @property
     def unencrypted(self) -> list[str]:
-        """Addresses at which somebody speaks plain HTTP and was told nothing."""
+        """Return the addresses that speak plain HTTP and were therefore not sent the request."""
         return [address for address, cause in self.causes if cause == NO_HTTPS]
 
 
 class StreamBroken(ClientError):
-    """A stream ended before its end."""
+    """Raised when a stream ends prematurely."""
 
 
 class BadAnswer(ClientError):
-    """What answered is no agent that this client understands."""
+    """Raised when a response does not come from an agent that this client understands."""

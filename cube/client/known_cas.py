@@ -1,6 +1,7 @@
-"""A user's own copy of ca.crt follows the cluster's CA while that is replaced: both are in it then.
+"""Keep the user's copy of ca.crt up to date while the cluster rotates its CA.
 
-Only who has asked a node in that time has the new one. Whoever was away needs a new copy.
+During a rotation, the file holds both CAs. A client gets the new CA only if it contacts a node in
+that period. Otherwise the user needs a fresh copy of the file.
 """
 
 from __future__ import annotations
@@ -14,43 +15,54 @@ from cube.model.paths import NODE_KEY_FILE
 from cube.model.security.rotation import ca_id
 
 FILE_BYTES_MAX = 64 << 10
-_MARK = re.compile(r"# cube: CA ([0-9a-f]{16}) is being replaced by the next\n")
+_ROTATION_MARKER = re.compile(r"# cube: CA ([0-9a-f]{16}) is being replaced by the next\n")
 _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
 
 
-def follow(path: Path, told: tuple[str, ...], ask: Callable[[], str]) -> str:
-    """`told`: the ids of the CAs that the cluster believes, the newest first. `ask` gets their
-    certificates. What was changed in the file, in a sentence; empty: nothing. Raises OSError."""
-    if not told or path.with_name(NODE_KEY_FILE).exists():  # a data directory: its agent sees to it
+def sync_ca_file(
+    path: Path, trusted_ids: tuple[str, ...], fetch_certificates: Callable[[], str]
+) -> str:
+    """Add the new CA to the file during a rotation, or remove the old CA afterwards.
+
+    `trusted_ids` lists the ids of the CAs that the cluster trusts, newest first, and `fetch_certificates` fetches their
+    certificates. Return a description of the change, or "" if there was none. May raise OSError.
+    """
+    # In a data directory, the agent maintains the file itself.
+    if not trusted_ids or path.with_name(NODE_KEY_FILE).exists():
         return ""
     with path.open(encoding="ascii", errors="replace") as file:
         text = file.read(FILE_BYTES_MAX)
     known = {ca_id(pem): pem for pem in _CERTIFICATE.findall(text)}
-    if len(told) > 1 and told[0] not in known and told[1] in known:
-        found = {ca_id(pem): pem for pem in _CERTIFICATE.findall(ask())}
-        if told[0] in found:
-            mark = f"# cube: CA {told[1]} is being replaced by the next\n"
-            _replace(path, f"{mark}{found[told[0]]}\n{text}")
+    if len(trusted_ids) > 1 and trusted_ids[0] not in known and trusted_ids[1] in known:
+        found = {ca_id(pem): pem for pem in _CERTIFICATE.findall(fetch_certificates())}
+        if trusted_ids[0] in found:
+            marker = f"# cube: CA {trusted_ids[1]} is being replaced by the next\n"
+            _replace(path, f"{marker}{found[trusted_ids[0]]}\n{text}")
             return f"added the cluster's new CA to {path}"
-    mark_found = _MARK.search(text)
-    if mark_found is not None and len(told) == 1 and told[0] in known and mark_found[1] in known:
-        text = text.replace(mark_found[0], "").replace(known[mark_found[1]], "")
+    marker_match = _ROTATION_MARKER.search(text)
+    if (
+        marker_match is not None
+        and len(trusted_ids) == 1
+        and trusted_ids[0] in known
+        and marker_match[1] in known
+    ):
+        text = text.replace(marker_match[0], "").replace(known[marker_match[1]], "")
         _replace(path, text.strip() + "\n")
         return f"removed the cluster's old CA from {path}"
     return ""
 
 
 def _replace(path: Path, text: str) -> None:
-    """The file has its mode, and the old content or the new."""
+    """Replace a file's contents atomically, keeping its mode."""
     path = path.resolve()
-    fresh = path.with_name(f"{path.name}.{os.getpid()}")
-    fd = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL, path.stat().st_mode & 0o777)
+    temporary = path.with_name(f"{path.name}.{os.getpid()}")
+    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, path.stat().st_mode & 0o777)
     try:
         with open(fd, "w", encoding="ascii") as file:
             file.write(text)
             file.flush()
             os.fsync(fd)
-        os.replace(fresh, path)
+        os.replace(temporary, path)
     except BaseException:
-        fresh.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
         raise

@@ -1,4 +1,4 @@
-"""The cluster as a registry of images, as the distribution specification has it: /v2/ of any agent.
+"""A client for the cluster's image registry, which every agent serves under /v2/.
 
 Source: opencontainers/distribution-spec, "Pushing".
 """
@@ -17,23 +17,25 @@ from cube.client.transport import Address, Request, Transport
 from cube.model.views.answers import ProblemView
 
 PIECE_BYTES = 1 << 20
-TEXT_BYTES_MAX = 64 * 1024  # of an error, of which people are shown a line
-ATTEMPTS = 3  # for one blob, when its node stops responding in the middle
-_CODES = {401: "unauthenticated", 403: "forbidden"}  # as everywhere in the API
-# A second attempt, perhaps at another node, may do better: 404 is for an upload that is unknown there.
-_MAY_PASS = frozenset({404, 408, 416, 429, 500, 502, 503, 504})
+TEXT_BYTES_MAX = 64 * 1024  # read limit for an error body, of which only one line is shown
+ATTEMPTS = 3  # attempts per blob, in case its node stops responding during the upload
+# the same error codes as in the rest of the API
+_CODES = {401: "unauthenticated", 403: "forbidden"}
+# Statuses worth retrying, possibly on another node. 404 means that the node does not know the
+# upload.
+_RETRYABLE_STATUSES = frozenset({404, 408, 416, 429, 500, 502, 503, 504})
 
 
 class Answered(msgspec.Struct, frozen=True):
-    """`at`: the agent, which has the upload that this began."""
+    """A registry response. `at` is the agent that sent it, and that holds any upload it started."""
 
     at: Address
     status: int
     headers: http.client.HTTPMessage
-    body: bytes  # TEXT_BYTES_MAX at most
+    body: bytes  # truncated to TEXT_BYTES_MAX
 
     def problem(self) -> ApiProblem:
-        return refusal(self.status, self.body)
+        return registry_error(self.status, self.body)
 
 
 class _Error(msgspec.Struct, frozen=True):
@@ -45,8 +47,8 @@ class _Errors(msgspec.Struct, frozen=True):
     errors: tuple[_Error, ...]
 
 
-def refusal(status: int, body: bytes) -> ApiProblem:
-    """The error of a registry's answer, in the form that all errors of the API have."""
+def registry_error(status: int, body: bytes) -> ApiProblem:
+    """Convert a registry error response to an ApiProblem."""
     with contextlib.suppress(msgspec.MsgspecError):
         return ApiProblem(msgspec.json.decode(body, type=ProblemView))
     detail, code = f"the cluster answered with HTTP status {status}", _CODES.get(status, "registry")
@@ -61,12 +63,12 @@ def _problem(status: int, detail: str, code: str = "registry") -> ApiProblem:
     return ApiProblem(view)
 
 
-def may_pass(status: int) -> bool:
-    return status in _MAY_PASS
+def is_retryable(status: int) -> bool:
+    return status in _RETRYABLE_STATUSES
 
 
-def in_pieces(read: Callable[[int], bytes], size_bytes: int) -> Iterator[bytes]:
-    """So many bytes. Raises ConnectionAbortedError when there are fewer."""
+def read_chunks(read: Callable[[int], bytes], size_bytes: int) -> Iterator[bytes]:
+    """Yield `size_bytes` bytes in chunks. Raise ConnectionAbortedError if the input ends early."""
     while size_bytes:
         piece = read(min(size_bytes, PIECE_BYTES))
         if not piece:
@@ -76,32 +78,35 @@ def in_pieces(read: Callable[[int], bytes], size_bytes: int) -> Iterator[bytes]:
 
 
 def path_of(location: str) -> str:
-    """Of a Location, which may name the agent: who asks reaches it by another address."""
+    """Return the path and query of a Location header.
+
+    The host is dropped, because the client may reach the agent at a different address.
+    """
     parts = urllib.parse.urlsplit(location)
     return urllib.parse.urlunsplit(("", "", parts.path, parts.query, ""))
 
 
 class ClusterRegistry:
-    """Not for several threads. All methods raise ApiProblem and NoAgent."""
+    """A registry client that is not thread-safe. All methods may raise ApiProblem or NoAgent."""
 
     def __init__(self, transport: Transport) -> None:
         self.transport = transport
 
     def check(self) -> None:
-        """This user may ask, and the agents have a registry."""
-        answer = self._ask("GET", "/v2/")
-        if answer.status == 404:
+        """Check that the agents have a registry and that the user may access it."""
+        reply = self._ask("GET", "/v2/")
+        if reply.status == 404:
             detail = "this cluster keeps no images: its agents are of an older release"
             raise _problem(501, detail)
-        if answer.status >= 400:
-            raise answer.problem()
+        if reply.status >= 400:
+            raise reply.problem()
 
     def check_push(self, repository: str) -> None:
-        """This user may push: an upload is begun, and given back."""
-        begun = self._ask("POST", f"/v2/{repository}/blobs/uploads/")
-        if begun.status != 202:
-            raise begun.problem()
-        self._ask("DELETE", path_of(begun.headers.get("Location", "")), at=begun.at)
+        """Check that the user may push, by starting an upload and cancelling it."""
+        upload = self._ask("POST", f"/v2/{repository}/blobs/uploads/")
+        if upload.status != 202:
+            raise upload.problem()
+        self._ask("DELETE", path_of(upload.headers.get("Location", "")), at=upload.at)
 
     def has_image(self, repository: str, reference: str) -> bool:
         return self._has(f"/v2/{repository}/manifests/{reference}")
@@ -110,44 +115,44 @@ class ClusterRegistry:
         return self._has(f"/v2/{repository}/blobs/{digest}")
 
     def _has(self, path: str) -> bool:
-        answer = self._ask("HEAD", path, headers={"Accept": "*/*"})
-        if answer.status not in (200, 404):
-            raise answer.problem()
-        return answer.status == 200
+        reply = self._ask("HEAD", path, headers={"Accept": "*/*"})
+        if reply.status not in (200, 404):
+            raise reply.problem()
+        return reply.status == 200
 
     def put_blob(
         self, repository: str, digest: str, size_bytes: int, pieces: Callable[[], Iterator[bytes]]
     ) -> None:
-        """`pieces` is called for each attempt."""
+        """Upload a blob with retries. `pieces` is called once per attempt to get the data."""
         for attempt in range(1, ATTEMPTS + 1):
             try:
-                begun = self._ask("POST", f"/v2/{repository}/blobs/uploads/")
-                if begun.status != 202:
-                    raise begun.problem()
-                target = path_of(begun.headers.get("Location", ""))
+                upload = self._ask("POST", f"/v2/{repository}/blobs/uploads/")
+                if upload.status != 202:
+                    raise upload.problem()
+                target = path_of(upload.headers.get("Location", ""))
                 target += f"{'&' if '?' in target else '?'}digest={digest}"
                 headers = {
                     "Content-Type": "application/octet-stream", "Content-Length": str(size_bytes),
                 }  # fmt: skip
-                answer = self._ask("PUT", target, pieces(), headers, begun.at)
-                if answer.status == 201:
+                reply = self._ask("PUT", target, pieces(), headers, upload.at)
+                if reply.status == 201:
                     return
-                raise answer.problem()
+                raise reply.problem()
             except ApiProblem as problem:
-                if attempt == ATTEMPTS or not may_pass(problem.status):
+                if attempt == ATTEMPTS or not is_retryable(problem.status):
                     raise
             except ClientError:
                 if attempt == ATTEMPTS:
                     raise
 
     def put_manifest(self, repository: str, reference: str, media_type: str, data: bytes) -> str:
-        """What the cluster warns of, or ""."""
+        """Upload a manifest and return the cluster's warning, or "" if there is none."""
         headers = {"Content-Type": media_type, "Content-Length": str(len(data))}
         path = f"/v2/{repository}/manifests/{reference}"
-        answer = self._ask("PUT", path, iter([data]), headers)
-        if answer.status != 201:
-            raise answer.problem()
-        return warning_of(answer.headers)
+        reply = self._ask("PUT", path, iter([data]), headers)
+        if reply.status != 201:
+            raise reply.problem()
+        return warning_of(reply.headers)
 
     def _ask(
         self, method: str, path: str, body: Iterator[bytes] | None = None,
@@ -163,11 +168,11 @@ class ClusterRegistry:
             finally:
                 connection.close()
         except (OSError, http.client.HTTPException) as error:
-            asked = str(at or self.transport.first)
-            raise NoAgent([(asked, f"the connection broke off ({error})")]) from None
+            address = str(at or self.transport.first)
+            raise NoAgent([(address, f"the connection broke off ({error})")]) from None
 
 
 def warning_of(headers: http.client.HTTPMessage) -> str:
-    """The text of `Warning: 299 - "text"` (RFC 7234), or ""."""
+    """Return the text of a `Warning: 299 - "text"` header (RFC 7234), or "" if there is none."""
     _, _, text = headers.get("Warning", "").partition('"')
     return text.rpartition('"')[0].replace('\\"', '"')

@@ -1,7 +1,7 @@
-"""A registry's port on loopback, for the Docker Engine of this machine.
+"""A loopback proxy through which the local Docker Engine pushes to the cluster's registry.
 
-Engines take 127.0.0.0/8 for a registry that needs no TLS. Each request is passed on to the cluster with
-the user's token, and what has passed is counted.
+Engines do not require TLS for registries in 127.0.0.0/8. The proxy forwards each request to the
+cluster with the user's token and keeps statistics on the transfer.
 """
 
 from __future__ import annotations
@@ -26,22 +26,29 @@ from cube.client.errors import ApiProblem, NoAgent
 from cube.client.registry import (
     PIECE_BYTES,
     TEXT_BYTES_MAX,
-    in_pieces,
-    may_pass,
+    is_retryable,
     path_of,
-    refusal,
+    read_chunks,
+    registry_error,
     warning_of,
 )
 from cube.client.transport import Address, Request
 from cube.model.images.manifests import MANIFEST_BYTES_MAX
 
-CHUNK_LINE_BYTES_MAX = 64  # a size in hex and its extensions, which nobody sends
-TLS_HANDSHAKE = b"\x16"  # what its first record begins with (RFC 8446, 5.1)
+CHUNK_LINE_BYTES_MAX = 64  # enough for a hex chunk size; chunk extensions are not used in practice
+TLS_HANDSHAKE = b"\x16"  # first byte of a TLS handshake record (RFC 8446, 5.1)
 _BLOB = re.compile(r"/v2/(.+)/blobs/(sha256:[0-9a-f]{64})")
 _MANIFEST = re.compile(r"/v2/(.+)/manifests/[^/]+")
 _UPLOAD = re.compile(r"/v2/(.+)/blobs/uploads/[^?]*")
-_ASKED = ("Accept", "Content-Type", "Content-Length", "Content-Range", "Range", "User-Agent")
-_TOLD = (
+_REQUEST_HEADERS = (
+    "Accept",
+    "Content-Type",
+    "Content-Length",
+    "Content-Range",
+    "Range",
+    "User-Agent",
+)
+_RESPONSE_HEADERS = (
     "Content-Type", "Content-Length", "Content-Range", "Range", "Docker-Content-Digest",
     "Docker-Distribution-Api-Version", "Docker-Upload-Uuid", "Link", "Warning", "Retry-After",
     "OCI-Chunk-Min-Length", "OCI-Subject",
@@ -49,20 +56,21 @@ _TOLD = (
 
 
 class Passed(msgspec.Struct):
-    """What has passed for one image, so far."""
+    """The running statistics of one image's push."""
 
-    asked: int = 0  # requests
+    asked: int = 0  # number of requests from the engine
     sent_bytes: int = 0
-    sent: set[str] = msgspec.field(default_factory=set)  # digests of blobs
-    there: set[str] = msgspec.field(default_factory=set)  # that the cluster had
-    manifest: bytes = b""  # the last one
+    sent: set[str] = msgspec.field(default_factory=set)  # digests of uploaded blobs
+    # digests of blobs that the cluster already had
+    there: set[str] = msgspec.field(default_factory=set)
+    manifest: bytes = b""  # the most recently uploaded manifest
     warning: str = ""
-    refused: ApiProblem | NoAgent | None = None  # the last one
-    is_final: bool = False  # trying again does not help
+    refused: ApiProblem | NoAgent | None = None  # the most recent error
+    is_final: bool = False  # True if retrying cannot fix the error
 
     @property
     def layers(self) -> dict[str, int]:
-        """Size by digest, as the manifest says; empty for an index."""
+        """Return the manifest's layer sizes by digest. The result is empty for an image index."""
         try:
             found = json.loads(self.manifest).get("layers", ())
             return {str(layer["digest"]): int(layer["size"]) for layer in found}
@@ -71,7 +79,10 @@ class Passed(msgspec.Struct):
 
 
 class RegistryPort:
-    """Open from start to end of `with`. `make_client`: one for each connection of the engine."""
+    """A context manager that runs the registry proxy.
+
+    `make_client` is called once for each connection from the engine.
+    """
 
     def __init__(self, make_client: Callable[[], Client]) -> None:
         self._server = _Server(("127.0.0.1", 0), _Handler)
@@ -85,7 +96,7 @@ class RegistryPort:
         return int(self._server.server_address[1])
 
     def begin(self) -> Passed:
-        """What passes from now on is counted there."""
+        """Start counting a new push and return its statistics."""
         self._server.passed = Passed()
         return self._server.passed
 
@@ -107,28 +118,31 @@ class _Server(ThreadingHTTPServer):
         super().__init__(*args)
         self.passed = Passed()
         self.lock = threading.Lock()
-        self.homes: dict[str, Address] = {}  # path of an upload: the agent that has it
+        self.homes: dict[str, Address] = {}  # the agent that holds each upload, by upload path
 
     def verify_request(self, request: object, client_address: object) -> bool:
-        """The port lends the user's token: other users of this machine get nothing of it."""
+        """Accept only this user and root, because the proxy acts with the user's token."""
         assert isinstance(client_address, tuple)
         return is_trusted(int(client_address[1]), self.server_address[1])
 
     def handle_error(self, request: object, client_address: object) -> None:
-        """A connection that broke off is the engine's to begin again."""
+        """Ignore broken connections, since the engine retries them."""
 
 
 def is_trusted(port: int, own_port: int) -> bool:
-    """The other end is root's, as the engine is, or this user's. True where the system does not say."""
+    """Return True if the peer socket belongs to root (such as the engine) or to this user.
+
+    Also return True if the system does not expose socket owners.
+    """
     lines: list[str] = []
-    for table in ("tcp", "tcp6"):  # sockets of IPv6 reach ports of IPv4 too
+    for table in ("tcp", "tcp6"):  # IPv6 sockets can connect to IPv4 ports too
         with contextlib.suppress(OSError):
             lines += Path("/proc/net", table).read_text().splitlines()[1:]
     ends = (f"0100007F:{port:04X}", f"0100007F:{own_port:04X}")
-    for words in map(str.split, lines):
-        if words[1].endswith(ends[0]) and words[2].endswith(ends[1]):
-            owner, inode = int(words[7]), int(words[9])
-            # Without an inode its program has gone, and the owner is 0 whoever it was.
+    for fields in map(str.split, lines):
+        if fields[1].endswith(ends[0]) and fields[2].endswith(ends[1]):
+            owner, inode = int(fields[7]), int(fields[9])
+            # A socket without an inode has lost its process, and always shows uid 0.
             return inode != 0 and owner in (0, os.getuid())
     return not lines
 
@@ -148,8 +162,11 @@ class _Handler(BaseHTTPRequestHandler):
         super().finish()
 
     def handle_one_request(self) -> None:
-        """Engines with containerd's image store try TLS first, and go on without it when they are answered
-        in HTTP. Source: containerd, core/remotes/docker, NewHTTPFallback."""
+        """Answer a TLS handshake with an HTTP error, and handle other requests normally.
+
+        Engines with containerd's image store try TLS first, and fall back to HTTP if they get an
+        HTTP response. Source: containerd, core/remotes/docker, NewHTTPFallback.
+        """
         if self.rfile.peek(1)[:1] == TLS_HANDSHAKE:  # type: ignore[attr-defined]
             self.close_connection = True
             self.wfile.write(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n")
@@ -157,12 +174,12 @@ class _Handler(BaseHTTPRequestHandler):
         super().handle_one_request()
 
     def log_message(self, *_: object) -> None:
-        """Nothing: the user sees what has passed."""
+        """Suppress request logging, since the user sees a progress display instead."""
 
     def _serve(self) -> None:
         if not self.path.startswith("/v2/") or self._is_from_page():
             self.close_connection = True
-            self._answer(403, b"")
+            self._respond(403, b"")
             return
         passed = self.server.passed
         with self.server.lock:
@@ -170,7 +187,9 @@ class _Handler(BaseHTTPRequestHandler):
         path = urllib.parse.urlsplit(self.path).path
         body = _Body(self, passed, is_manifest=_MANIFEST.fullmatch(path) is not None)
         headers = {
-            name: ", ".join(found) for name in _ASKED if (found := self.headers.get_all(name))
+            name: ", ".join(found)
+            for name in _REQUEST_HEADERS
+            if (found := self.headers.get_all(name))
         }
         request = Request(
             self.command, self.path, {}, iter(body) if body.is_there else None, headers, fresh=False
@@ -178,38 +197,40 @@ class _Handler(BaseHTTPRequestHandler):
         try:
             at, connection, response = self._transport.pass_on(request, self.server.homes.get(path))
         except (OSError, http.client.HTTPException, NoAgent) as error:
-            # The engine begins the layer again, through another agent then.
+            # The engine will retry the layer, which then goes to another agent.
             self.server.homes.pop(path, None)
             where = str(self._client.address)
             passed.refused = error if isinstance(error, NoAgent) else NoAgent([(where, str(error))])
             self.close_connection = True
-            self._answer(503, b"")
+            self._respond(503, b"")
             return
         try:
             self.close_connection = self.close_connection or not body.is_whole
-            self._tell(path, at, response, body)
+            self._forward_response(path, at, response, body)
         finally:
             connection.close()
 
     def _is_from_page(self) -> bool:
-        """Of any site, in a browser of this user: see cube.api.security.browsers.check_browser.
-        No engine is one."""
+        """Return True if the request comes from a web page in a browser rather than from an engine.
+
+        See cube.api.security.browsers.check_browser.
+        """
         is_other = self.headers.get("Host") != f"127.0.0.1:{self.server.server_address[1]}"
         return is_other or "Origin" in self.headers or "Sec-Fetch-Site" in self.headers
 
-    def _tell(
+    def _forward_response(
         self, path: str, at: Address, response: http.client.HTTPResponse, body: _Body
     ) -> None:
         status = response.status
         if status >= 400 and self.command != "HEAD" and status != 404:
-            self._refuse(status, response.read(TEXT_BYTES_MAX))
+            self._forward_error(status, response.read(TEXT_BYTES_MAX))
             return
         location = path_of(response.headers.get("Location", ""))
         if status == 202 and location:
             self.server.homes[urllib.parse.urlsplit(location).path] = at
         self._count(path, response, body)
         self.send_response(status)
-        for name in _TOLD:
+        for name in _RESPONSE_HEADERS:
             if (value := response.headers.get(name)) is not None:
                 self.send_header(name, value)
         if location:
@@ -223,14 +244,14 @@ class _Handler(BaseHTTPRequestHandler):
         while not is_empty and (piece := response.read(PIECE_BYTES)):
             self.wfile.write(piece)
 
-    def _refuse(self, status: int, text: bytes) -> None:
-        """An engine that is told 401 would ask its user for a login."""
+    def _forward_error(self, status: int, text: bytes) -> None:
+        """Record and forward an error, turning 401 into 403 so that the engine does not ask for a login."""
         passed = self.server.passed
-        passed.refused = refusal(status, text)
-        passed.is_final = not may_pass(status)
-        self._answer(403 if status == 401 else status, text)
+        passed.refused = registry_error(status, text)
+        passed.is_final = not is_retryable(status)
+        self._respond(403 if status == 401 else status, text)
 
-    def _answer(self, status: int, body: bytes) -> None:
+    def _respond(self, status: int, body: bytes) -> None:
         self.send_response(status)
         self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(body)))
@@ -262,7 +283,7 @@ for _method in ("GET", "HEAD", "POST", "PATCH", "PUT", "DELETE"):
 
 
 class _Body:
-    """What the engine sends with a request, passed on as it comes. `kept`: a manifest."""
+    """A request body that is streamed from the engine. `kept` holds a copy if it is a manifest."""
 
     def __init__(self, handler: _Handler, passed: Passed, *, is_manifest: bool) -> None:
         self._handler, self._passed = handler, passed
@@ -276,7 +297,7 @@ class _Body:
 
     def __iter__(self) -> Iterator[bytes]:
         read = self._handler.rfile
-        pieces = _chunks(read) if self._is_chunked else in_pieces(read.read1, self._size_bytes)
+        pieces = _chunks(read) if self._is_chunked else read_chunks(read.read1, self._size_bytes)
         for piece in pieces:
             if self._is_manifest and len(self.kept) < MANIFEST_BYTES_MAX:
                 self.kept += piece
@@ -288,13 +309,13 @@ class _Body:
 
 
 def _chunks(stream: Any) -> Iterator[bytes]:
-    """Of a chunked body (RFC 9112). Raises ConnectionAbortedError."""
+    """Yield the data of a chunked body (RFC 9112). Raise ConnectionAbortedError if it is truncated."""
     while True:
         line = stream.readline(CHUNK_LINE_BYTES_MAX).partition(b";")[0].strip()
         if not re.fullmatch(rb"[0-9a-fA-F]{1,15}", line):
             raise ConnectionAbortedError("ended early")
         size = int(line, 16)
-        yield from in_pieces(stream.read, size)
+        yield from read_chunks(stream.read, size)
         stream.readline(CHUNK_LINE_BYTES_MAX)
         if size == 0:
             return

@@ -1,4 +1,4 @@
-"""Reads that call a moment in which no agent can answer: it restarts, or a leader is being elected."""
+"""Retry reads during short outages, such as an agent restart or a leader election."""
 
 from __future__ import annotations
 
@@ -9,34 +9,36 @@ from typing import TypeVar
 from cube.client.errors import ApiProblem, NoAgent
 
 AGAIN_S = 0.5
-TOLD_AFTER_S = 3.0  # most elections are over by then
-# Codes of cube.api.errors that say "not now".
-_PASSING = frozenset({"unavailable", "not_joined", "not_ready", "behind", "overloaded"})
+TOLD_AFTER_S = 3.0  # most elections finish within this time
+# The error codes from cube.api.errors that indicate a temporary condition.
+_TRANSIENT_CODES = frozenset({"unavailable", "not_joined", "not_ready", "behind", "overloaded"})
 
 T = TypeVar("T")
 
 
 class ReadRetries:
-    """For a command that waits for something that continues without it. `tell` is called when an outage
-    lasts."""
+    """A retry policy for commands that wait for an operation which continues during outages.
 
-    def __init__(self, limit_s: float, tell: Callable[[], object]) -> None:
+    `on_outage` is called if an outage lasts more than a few seconds.
+    """
+
+    def __init__(self, limit_s: float, on_outage: Callable[[], object]) -> None:
         self._limit_s = limit_s
-        self._tell = tell
+        self._on_outage = on_outage
 
     def call(self, ask: Callable[[], T]) -> T:
-        """Return what `ask` returns. Raise what it raises once that has lasted for the limit."""
-        began = time.monotonic()
-        is_told = False
+        """Call `ask` and return its result, retrying transient errors until the time limit."""
+        started_at = time.monotonic()
+        is_reported = False
         while True:
             try:
                 return ask()
             except (ApiProblem, NoAgent) as error:
-                past_s = time.monotonic() - began
-                passes = isinstance(error, NoAgent) or error.code in _PASSING
-                if not passes or past_s >= self._limit_s:
+                elapsed_s = time.monotonic() - started_at
+                is_transient = isinstance(error, NoAgent) or error.code in _TRANSIENT_CODES
+                if not is_transient or elapsed_s >= self._limit_s:
                     raise
-            if past_s >= TOLD_AFTER_S and not is_told:
-                is_told = True
-                self._tell()
+            if elapsed_s >= TOLD_AFTER_S and not is_reported:
+                is_reported = True
+                self._on_outage()
             time.sleep(AGAIN_S)

@@ -1,4 +1,4 @@
-"""Streams as iterators: a task's output, and events that go on through the next agent."""
+"""Iterators over streamed task output, and over events with failover between agents."""
 
 from __future__ import annotations
 
@@ -9,17 +9,20 @@ from collections.abc import Iterator
 import msgspec
 
 from cube.client.errors import NoAgent, StreamBroken
-from cube.client.transport import Request, Transport, check_whole
+from cube.client.transport import Request, Transport, check_complete
 
 READ_BYTES = 64 * 1024
-EVENT_IDLE_S = 45.0  # three heartbeats
-LINE_BYTES_MAX = 1 << 20  # of an event stream
-RECONNECTS_MAX = 20  # in a row without an event in between
+EVENT_IDLE_S = 45.0  # three times the stream's heartbeat interval
+LINE_BYTES_MAX = 1 << 20  # maximum line length in an event stream
+RECONNECTS_MAX = 20  # maximum consecutive reconnects without receiving an event
 RECONNECT_DELAY_S = 0.5
 
 
 class StreamedEvent(msgspec.Struct, frozen=True):
-    """`name` is the topic, or `reset`: events are missing, read the state anew."""
+    """An event from the event stream.
+
+    `name` is the topic, or `reset` if events were missed and the state must be read again.
+    """
 
     id: str
     name: str
@@ -27,13 +30,16 @@ class StreamedEvent(msgspec.Struct, frozen=True):
 
 
 def read_output(transport: Transport, request: Request, follow: bool) -> Iterator[bytes]:
-    """Raises ApiProblem, NoAgent; StreamBroken when it breaks off."""
+    """Yield a response body in chunks, and raise StreamBroken if it is interrupted.
+
+    May also raise ApiProblem or NoAgent.
+    """
     timeout_s = None if follow else EVENT_IDLE_S
     connection, response = transport.open_stream(request, timeout_s)
     try:
         while data := response.read1(READ_BYTES):
             yield data
-        check_whole(response)
+        check_complete(response)
     except (OSError, http.client.HTTPException) as error:
         raise StreamBroken(f"the output broke off: {error!r}") from None
     finally:
@@ -44,8 +50,10 @@ def read_output(transport: Transport, request: Request, follow: bool) -> Iterato
 def read_events(
     transport: Transport, request: Request, *, follow: bool = True
 ) -> Iterator[StreamedEvent]:
-    """When following, endless. Goes on at the next agent when one goes away. Raises ApiProblem,
-    NoAgent, StreamBroken."""
+    """Yield events, resuming at another agent if the connection is lost.
+
+    If `follow` is True, the iterator never ends. May raise ApiProblem, NoAgent or StreamBroken.
+    """
     last_id = ""
     failures = 0
     while True:
@@ -70,7 +78,7 @@ def read_events(
             if not follow:
                 return
         except (OSError, http.client.HTTPException):
-            pass  # it went away; so does a stream that simply ends
+            pass  # reconnect, just as when the stream ends normally
         finally:
             response.close()
             connection.close()

@@ -1,6 +1,7 @@
-"""Requests to whichever agent answers: addresses in turn, kept connections, reads never in the past.
+"""Send requests to the first agent that responds, with connection reuse and monotonic reads.
 
-Every request may be sent twice: reads change nothing, and writes carry an Idempotency-Key.
+Any request may be sent twice. That is safe because reads change nothing and writes carry an
+Idempotency-Key.
 """
 
 from __future__ import annotations
@@ -24,32 +25,38 @@ from cube.client.retries import ReadRetries
 from cube.model.parsing.addresses import is_loopback, join_address
 from cube.model.units import whole_number
 from cube.model.views.answers import ProblemView
-from cube.tls import client_context, greet, is_cut_off
+from cube.tls import client_context, is_cut_off, tls_handshake
 
 PORT_DEFAULT = 7700
-ANSWER_BYTES_MAX = 256 << 20  # a thousand tasks are a few MB: what is larger is no agent
-WRITTEN_S = 300.0  # for the answer to a long body: it is copied to another node first
-ROUNDS = 2  # through all addresses, when a connection broke or an outcome is unknown
-# Another agent may well answer these better.
-_ELSEWHERE = frozenset(
+# A thousand tasks take a few MB, so a response this large cannot come from an agent.
+ANSWER_BYTES_MAX = 256 << 20
+# Response timeout for uploads, which the agent first copies to another node.
+UPLOAD_TIMEOUT_S = 300.0
+ROUNDS = 2  # passes over all addresses when a connection breaks or an outcome is unknown
+# Error codes for which another agent may succeed.
+_FAILOVER_CODES = frozenset(
     {"unavailable", "not_joined", "not_ready", "behind", "overloaded",
      "node_unreachable", "too_many_streams"}
 )  # fmt: skip
 
 Query = Mapping[str, str]
-# Of an address: a kept connection, a new one that has said nothing yet, or why there is none.
+# The result of reaching an address: a pooled connection, a fresh socket, or the connection error.
 _Reached = http.client.HTTPConnection | socket.socket | OSError
 
 
 class Answer(msgspec.Struct, frozen=True):
     status: int
-    headers: dict[str, str]  # names in lower case
+    headers: dict[str, str]  # with lower-case names
     body: bytes
 
 
 class Request(msgspec.Struct, frozen=True):
-    """`fresh`: a read asks for state no older than what was seen before. `reads`: a POST that does.
-    A body in pieces is for pass_on() alone: it can be sent once."""
+    """An HTTP request to an agent.
+
+    If `fresh` is True, a read demands state at least as new as any seen before. `reads` marks a
+    POST as a read. An iterator body is allowed only with `pass_on`, because it can be sent only
+    once.
+    """
 
     method: str
     path: str
@@ -61,7 +68,7 @@ class Request(msgspec.Struct, frozen=True):
 
 
 class Address(msgspec.Struct, frozen=True):
-    """`scheme` empty: not said."""
+    """An agent's address. `scheme` is empty if the user did not specify one."""
 
     scheme: str
     host: str
@@ -72,7 +79,7 @@ class Address(msgspec.Struct, frozen=True):
 
 
 def parse_address(text: str) -> Address:
-    """`http://host:port`, `https://host:port`, `host:port` or `host`. Raises ValueError."""
+    """Parse `http://host:port`, `https://host:port`, `host:port` or `host`, or raise ValueError."""
     scheme, separator, rest = text.strip().partition("://")
     if not separator:
         scheme, rest = "", text.strip()
@@ -85,10 +92,13 @@ def parse_address(text: str) -> Address:
 
 
 class Transport:
-    """Not for several threads. `index` is the highest state this client has seen."""
+    """An HTTP transport with failover between agents. It is not thread-safe.
+
+    `index` is the highest state index that this client has seen.
+    """
 
     def __init__(self, addresses: list[str], credentials: Credentials, timeout_s: float) -> None:
-        """Raises ValueError for an address or a CA that is none."""
+        """Initialize the transport, and raise ValueError if an address or the CA is invalid."""
         if not addresses:
             raise ValueError("at least one address is needed")
         self._addresses = [_with_scheme(parse_address(text), credentials) for text in addresses]
@@ -98,59 +108,64 @@ class Transport:
             self._tls = _context(credentials)
         self._ca_stamp = _stamp(credentials.ca_file)
         self._timeout_s = timeout_s
-        self._kept: dict[Address, http.client.HTTPConnection] = {}
+        self._pool: dict[Address, http.client.HTTPConnection] = {}
         self.index = 0
         self.has_answered = False
-        self.has_quorum: bool | None = None  # as the last answer said; None: none did
-        # Called once, when the first answer that tells says that there is none. With `retries`, any one.
+        self.has_quorum: bool | None = None  # from the last response, or None if unknown
+        # Called at most once, if the first response with quorum information reports no quorum. With
+        # `retries`, any later response can trigger it too.
         self.on_no_quorum: Callable[[], None] | None = None
-        self.retries: ReadRetries | None = None  # with reads that nobody can answer now
-        self.ca_ids: tuple[str, ...] = ()  # that the cluster believes, as the last answer said
+        self.retries: ReadRetries | None = None  # retry policy for reads during an outage
+        # ids of the CAs that the cluster trusts, from the last response
+        self.ca_ids: tuple[str, ...] = ()
 
     def close(self) -> None:
-        for connection in self._kept.values():
+        for connection in self._pool.values():
             connection.close()
-        self._kept.clear()
+        self._pool.clear()
 
     def send(self, request: Request) -> Answer:
-        """The first answer that another agent could not better. Raises ApiProblem, NoAgent."""
+        """Send a request and return the response, failing over to other agents where that may help.
+
+        May raise ApiProblem or NoAgent.
+        """
         try:
             if self.retries is None or request.method != "GET":
                 return self._send(request)
             return self.retries.call(lambda: self._send(request))
         finally:
-            self._heed_quorum()
+            self._check_quorum()
 
-    def _heed_quorum(self) -> None:
+    def _check_quorum(self) -> None:
         if self.has_quorum is None or self.on_no_quorum is None:
             return
         if self.has_quorum and self.retries is not None:
-            return  # it may be lost later
-        tell, self.on_no_quorum = self.on_no_quorum, None
+            return  # keep the callback, since the quorum may be lost later
+        callback, self.on_no_quorum = self.on_no_quorum, None
         if not self.has_quorum:
-            tell()
+            callback()
 
     def _send(self, request: Request) -> Answer:
         failures: list[tuple[Address, Exception]] = []
         problem: ApiProblem | None = None
         for _ in range(ROUNDS):
-            again = False
+            should_retry = False
             for address, reached in self._reach():
                 try:
                     answer = self._try(address, reached, request)
                 except (OSError, http.client.HTTPException) as error:
                     failures.append((address, error))
-                    again = again or _may_pass(error)
+                    should_retry = should_retry or _is_transient(error)
                 else:
                     self._prefer(address)
                     if answer.status < 400:
                         return answer
                     problem = problem_of(answer)
                     if problem.status == 504:
-                        again = True
-                    elif problem.code not in _ELSEWHERE:
+                        should_retry = True
+                    elif problem.code not in _FAILOVER_CODES:
                         raise problem
-            if not again:
+            if not should_retry:
                 break
         if problem is not None:
             raise problem
@@ -158,18 +173,18 @@ class Transport:
 
     @property
     def scheme(self) -> str:
-        """Of the agent that answered last."""
+        """Return the scheme of the agent that responded last."""
         return self._addresses[0].scheme
 
     @property
     def first(self) -> Address:
-        """Who is asked first: the agent that answered last, if any did."""
+        """Return the address that is tried first, which is the last one that responded, if any."""
         return self._addresses[0]
 
     def _connect(self, address: Address) -> http.client.HTTPConnection:
         if address.scheme == "https":
             stamp = _stamp(self._credentials.ca_file)
-            if stamp != self._ca_stamp:  # the cluster's CA may be replaced while a command lasts
+            if stamp != self._ca_stamp:  # The cluster's CA may be rotated while a command runs.
                 self._ca_stamp = stamp
                 with contextlib.suppress(ValueError):
                     self._tls = _context(self._credentials)
@@ -179,7 +194,7 @@ class Transport:
         return http.client.HTTPConnection(address.host, address.port, timeout=self._timeout_s)
 
     def _prefer(self, address: Address) -> None:
-        """The one that answers is asked first from now on."""
+        """Move the address that responded to the front of the list."""
         self.has_answered = True
         if self._addresses[0] != address:
             self._addresses.remove(address)
@@ -188,28 +203,30 @@ class Transport:
     def _reach(
         self, *, is_new: bool = False, only: Address | None = None
     ) -> Iterator[tuple[Address, _Reached]]:
-        """Each address once, with a connection or why there is none: who is quick before who is slow.
-        `is_new`: none that was kept."""
-        left = list(self._addresses) if only is None else [only]
-        while left:
-            kept = None if is_new else self._kept.pop(left[0], None)
-            if kept is not None:
-                yield left.pop(0), kept
+        """Yield each address once with its connection or connection error, fastest first.
+
+        If `is_new` is True, pooled connections are not used.
+        """
+        remaining = list(self._addresses) if only is None else [only]
+        while remaining:
+            pooled = None if is_new else self._pool.pop(remaining[0], None)
+            if pooled is not None:
+                yield remaining.pop(0), pooled
                 continue
-            dialled = dial([(address.host, address.port) for address in left], self._timeout_s)
-            now, rest = dialled.failures, []
-            for number, address in enumerate(left):
-                if number in now:
-                    yield address, now[number]
+            dialled = dial([(address.host, address.port) for address in remaining], self._timeout_s)
+            errors, rest = dialled.failures, []
+            for number, address in enumerate(remaining):
+                if number in errors:
+                    yield address, errors[number]
                 elif number != dialled.winner:
                     rest.append(address)
             if dialled.winner is not None:
                 assert dialled.connection is not None
-                yield left[dialled.winner], dialled.connection
-            left = rest
+                yield remaining[dialled.winner], dialled.connection
+            remaining = rest
 
-    def _over(self, address: Address, reached: _Reached) -> http.client.HTTPConnection:
-        """Raises OSError, also the one that stands for the connection."""
+    def _connection_for(self, address: Address, reached: _Reached) -> http.client.HTTPConnection:
+        """Turn a result from `_reach` into an HTTP connection, or raise its OSError."""
         if isinstance(reached, OSError):
             raise reached
         if isinstance(reached, http.client.HTTPConnection):
@@ -218,11 +235,11 @@ class Transport:
         connection.sock = reached
         if address.scheme == "https":
             assert self._tls is not None
-            connection.sock = greet(self._tls, reached, address.host)
+            connection.sock = tls_handshake(self._tls, reached, address.host)
         return connection
 
     def _no_agent(self, failures: list[tuple[Address, Exception]]) -> NoAgent:
-        """With the last cause at each address."""
+        """Return a NoAgent error with the last failure of each address."""
         has_ca = self._credentials.ca_file is not None
         return NoAgent(
             [
@@ -232,22 +249,25 @@ class Transport:
         )
 
     def _try(self, address: Address, reached: _Reached, request: Request) -> Answer:
-        """A kept connection may turn out to be closed: that is what the second round is for."""
-        connection = self._over(address, reached)
+        """Send a request to one address and read the whole response.
+
+        A pooled connection may turn out to be closed, in which case the second round retries.
+        """
+        connection = self._connection_for(address, reached)
         done = False
         try:
             response = self._ask(connection, request)
             body = response.read(ANSWER_BYTES_MAX + 1)
             if len(body) > ANSWER_BYTES_MAX:
                 raise BadAnswer(f"{address} answered more than {ANSWER_BYTES_MAX} bytes")
-            check_whole(response)
+            check_complete(response)
             answer = Answer(response.status, _headers(response), body)
             self.note_index(answer.headers)
             done = not response.will_close
             return answer
         finally:
             if done:
-                self._kept[address] = connection
+                self._pool[address] = connection
             else:
                 connection.close()
 
@@ -266,14 +286,15 @@ class Transport:
         try:
             connection.request(request.method, target, body=request.body, headers=headers)
         except (BrokenPipeError, ConnectionResetError):
-            # The agent may have refused the body before it had all of it: its answer says why.
+            # The agent may have rejected the body before receiving all of it, so read its response
+            # for the reason.
             if request.body is None or connection.sock is None:
                 raise
         return connection.getresponse()
 
     def note_index(self, headers: Mapping[str, str]) -> None:
         self.index = max(self.index, whole_number(headers.get("x-cube-index", "")) or 0)
-        clustertime.hear(headers.get(clustertime.HEADER, ""))
+        clustertime.update_clock_offset(headers.get(clustertime.HEADER, ""))
         if "x-cube-quorum" in headers:
             self.has_quorum = headers["x-cube-quorum"] != "no"
         if "x-cube-ca" in headers:
@@ -282,19 +303,22 @@ class Transport:
     def open_stream(
         self, request: Request, idle_timeout_s: float | None
     ) -> tuple[http.client.HTTPConnection, http.client.HTTPResponse]:
-        """A connection of its own, whose answer is a success and not read yet (101: there is none, and
-        the socket speaks what was asked for). The caller closes it. Raises ApiProblem, NoAgent."""
+        """Open a dedicated connection and return it with its successful, unread response.
+
+        With status 101 there is no body, and the socket has switched protocols. The caller must
+        close the connection. May raise ApiProblem or NoAgent.
+        """
         failures: list[tuple[Address, Exception]] = []
         problem: ApiProblem | None = None
         for address, reached in self._reach(is_new=True):
             connection = None
             try:
-                connection = self._over(address, reached)
+                connection = self._connection_for(address, reached)
                 response = self._ask(connection, request)
                 if response.status in (101, 200):
                     self.note_index(_headers(response))
                     self._prefer(address)
-                    self._heed_quorum()
+                    self._check_quorum()
                     if connection.sock is not None:
                         connection.sock.settimeout(idle_timeout_s)
                     return connection, response
@@ -308,7 +332,7 @@ class Transport:
                 continue
             connection.close()
             problem = problem_of(answer)
-            if problem.code not in _ELSEWHERE:
+            if problem.code not in _FAILOVER_CODES:
                 raise problem
         if problem is not None:
             raise problem
@@ -317,17 +341,20 @@ class Transport:
     def pass_on(
         self, request: Request, only: Address | None = None
     ) -> tuple[Address, http.client.HTTPConnection, http.client.HTTPResponse]:
-        """The answer to a request, whatever it says: not read yet, and the caller closes the connection.
-        `only`: no other agent will do. Raises NoAgent; OSError and HTTPException when a body broke off."""
+        """Send a request and return the address, connection and unread response, whatever its status.
+
+        The caller must close the connection. If `only` is given, no other agent is tried. Raise
+        NoAgent if no agent is reachable, and OSError or HTTPException if sending a body fails.
+        """
         failures: list[tuple[Address, Exception]] = []
         found: tuple[Address, http.client.HTTPConnection, http.client.HTTPResponse] | None = None
         for address, reached in self._reach(is_new=True, only=only):
             connection = None
             try:
-                connection = self._over(address, reached)
+                connection = self._connection_for(address, reached)
                 assert connection.sock is not None
                 if request.method in ("PATCH", "PUT"):
-                    connection.sock.settimeout(WRITTEN_S)
+                    connection.sock.settimeout(UPLOAD_TIMEOUT_S)
                 response = self._ask(connection, request)
             except (OSError, http.client.HTTPException) as error:
                 if connection is not None:
@@ -339,7 +366,7 @@ class Transport:
             if found is not None:
                 found[1].close()
             found = address, connection, response
-            # Its disk is full, say: another agent may have room. A body has been sent once and for all.
+            # On 503 (e.g. a full disk), another agent may succeed, but a body cannot be sent twice.
             if response.status != 503 or request.body is not None:
                 self._prefer(address)
                 break
@@ -349,17 +376,22 @@ class Transport:
 
 
 def _with_scheme(address: Address, credentials: Credentials) -> Address:
-    """As it was said. Else without encryption only where agents with --insecure are, on loopback, and
-    for who has nothing to protect: another program may have taken an agent's port."""
+    """Return the address with a default scheme if it has none.
+
+    The default is plain HTTP only on loopback, where --insecure agents run, and only without
+    credentials, because another program may have taken the agent's port.
+    """
     if address.scheme:
         return address
     is_plain = is_loopback(address.host) and not credentials.are_any
     return Address("http" if is_plain else "https", address.host, address.port)
 
 
-def check_whole(response: http.client.HTTPResponse) -> None:
-    """To be asked once nothing more comes. Raises IncompleteRead when fewer bytes came than were
-    announced: http.client lets that pass."""
+def check_complete(response: http.client.HTTPResponse) -> None:
+    """Raise IncompleteRead if a fully read response was shorter than announced.
+
+    http.client does not check this itself.
+    """
     if response.length:
         raise http.client.IncompleteRead(b"", response.length)
 
@@ -388,7 +420,7 @@ def _headers(response: http.client.HTTPResponse) -> dict[str, str]:
 
 
 def _stamp(ca_file: str | None) -> tuple[int, int] | None:
-    """Another one once the file has another content."""
+    """Return a value that changes whenever the CA file changes."""
     if ca_file is None:
         return None
     try:
@@ -399,22 +431,23 @@ def _stamp(ca_file: str | None) -> tuple[int, int] | None:
 
 
 def _context(credentials: Credentials) -> ssl.SSLContext:
-    """Raises ValueError."""
+    """Create the TLS context for the credentials. Raise ValueError if the CA file is invalid."""
     ca_file = credentials.ca_file
     try:
         context = client_context(ca_file)
     except (OSError, ssl.SSLError) as error:
         raise ValueError(f"{ca_file} holds no CA certificate ({error})") from None
     if credentials.node_files is not None:
-        with contextlib.suppress(OSError, ssl.SSLError):  # without it, a token is asked for
+        # without a node certificate, the agent will ask for a token
+        with contextlib.suppress(OSError, ssl.SSLError):
             context.load_cert_chain(*credentials.node_files)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    # The cluster's CA vouches for its nodes only, and every node answers everything: which of them
-    # it is does not matter, and they are reached under addresses that they do not know of.
+    # The cluster's CA signs only its nodes, and any node can serve any request, so the host name
+    # does not matter. Nodes may also be reached at addresses that they do not know about.
     context.check_hostname = ca_file is None
     return context
 
 
-def _may_pass(error: Exception) -> bool:
-    """The same agent may answer in a moment."""
+def _is_transient(error: Exception) -> bool:
+    """Return True if the error is transient, so that retrying the same agent may succeed."""
     return is_cut_off(error) or not isinstance(error, ssl.SSLError | ConnectionRefusedError)

@@ -1,7 +1,8 @@
-"""Backups by schedule, on each node that has a directory for them.
+"""Scheduled backups, written by every node that has a backup directory.
 
-Nobody is chosen to write them: each node looks how old the newest one in its directory is. Nodes that share
-a directory take turns, so the first that is up writes one, and the others find it.
+No node is elected for this. Each node checks the age of the newest backup in its directory. Nodes
+that share a directory are staggered, so the first live node writes the backup and the others find
+it.
 """
 
 from __future__ import annotations
@@ -19,18 +20,19 @@ from cube.ports.backups import Backup, Backups
 from cube.ports.clock import Clock
 from cube.ports.cluster import MemberView
 
-TURN_MS = 10_000  # from one node to the next: mostly enough to write it
-LOOK_MS = 600_000  # somebody may have deleted one, or the directory
+TURN_MS = 10_000  # stagger between nodes, usually long enough to write a backup
+RECHECK_INTERVAL_MS = 600_000  # Recheck this often, in case a backup or the directory was deleted.
 RETRY_MS = 60_000
 BARRIER_MS = 5_000
-AHEAD_MS = 60_000  # one from later than this was made while a clock was wrong
-NAMED_MAX = 5  # nodes in a warning
+# A backup dated further in the future than this was made with a wrong clock.
+FUTURE_TOLERANCE_MS = 60_000
+NAMED_MAX = 5  # maximum number of nodes named in a warning
 
 _log = logging.getLogger(__name__)
 
 
 def failed_backups(members: Iterable[MemberView]) -> list[str]:
-    """A warning for each reason."""
+    """Return one warning for each distinct reason why nodes cannot write backups."""
     names: dict[str, list[str]] = {}
     for member in members:
         if member.state == "alive" and member.stats is not None and member.stats.backup_fault:
@@ -42,8 +44,11 @@ def failed_backups(members: Iterable[MemberView]) -> list[str]:
 
 
 class BackupLoop:
-    """`saved_at_ms`: of the newest backup in the directory, 0 for none. `fault`: why there is no new one,
-    and what a person can do; mostly empty."""
+    """A loop that writes backups on schedule and deletes old ones.
+
+    `saved_at_ms` is the time of the newest backup in the directory, or 0 if there is none. `fault`
+    explains why backups fail and how to fix it, and is normally empty.
+    """
 
     def __init__(
         self,
@@ -56,7 +61,10 @@ class BackupLoop:
         barrier: Callable[[int], Awaitable[int]],
         encode: Callable[[ClusterState, int], tuple[SavedHeader, list[bytes]]],
     ) -> None:
-        """`backups` None: none are wanted. `barrier`: the log's."""
+        """Initialize the loop.
+
+        If `backups` is None, backups are disabled. `barrier` is the Raft log's read barrier.
+        """
         self._node_id = node_id
         self._backups = backups
         self._every_ms = every_ms
@@ -65,7 +73,7 @@ class BackupLoop:
         self._state = state
         self._barrier = barrier
         self._encode = encode
-        self._began_ms = clock.monotonic_ms()
+        self._started_ms = clock.monotonic_ms()
         self.saved_at_ms = 0
         self.fault = ""
 
@@ -82,38 +90,43 @@ class BackupLoop:
             await asyncio.sleep(pause_ms / 1000)
 
     async def _step(self, backups: Backups) -> int:
-        """For how long there is nothing to do. Raises Unavailable."""
+        """Write a backup if one is due, and return the milliseconds until the next check.
+
+        May raise Unavailable.
+        """
         state = self._state()
         found = await backups.found(state.cluster_id)
         self.saved_at_ms = found[-1].header.saved_at_ms if found else 0
         if not (state.jobs or state.stored):
-            return TURN_MS  # a new cluster: a day with a backup of nothing helps nobody
+            # Skip an empty cluster, or a useless backup would delay the first real one by a day.
+            return TURN_MS
         wait_ms = self._wait_ms(state, found)
         if wait_ms > 0:
-            return min(wait_ms, LOOK_MS)
+            return min(wait_ms, RECHECK_INTERVAL_MS)
         try:
             await self._barrier(BARRIER_MS)
-        except Unavailable:  # a state that may be old would pass for the newest
+        except Unavailable:  # A backup of possibly stale state would be mistaken for the newest.
             return RETRY_MS
         state = self._state()
         node = state.nodes.get(self._node_id)
         name = self._node_id if node is None else node.name
-        made = await backups.save(name, lambda: self._encode(state, self._clock.now_ms()))
-        self.saved_at_ms = made.header.saved_at_ms
-        _log.info("backup_saved name=%s bytes=%d", made.name, made.header.size)
+        saved = await backups.save(name, lambda: self._encode(state, self._clock.now_ms()))
+        self.saved_at_ms = saved.header.saved_at_ms
+        _log.info("backup_saved name=%s bytes=%d", saved.name, saved.header.size)
         found = await backups.found(state.cluster_id)
-        if made in found:
+        if saved in found:
             for old in found[: -self._keep]:
-                if old != made:  # after a second restore, backups of the first one sort later
+                # after a second restore, backups from the first restore sort later
+                if old != saved:
                     await backups.remove(old.name)
         return TURN_MS
 
     def _wait_ms(self, state: ClusterState, found: Sequence[Backup]) -> int:
-        """Until it is this node's turn to write one."""
+        """Return the milliseconds until it is this node's turn to write a backup."""
         now_ms = self._clock.now_ms()
         turn_ms = sum(other < self._node_id for other in state.nodes) * TURN_MS
-        ages_ms = [now_ms - one.header.saved_at_ms for one in found]
-        sane_ms = [age_ms for age_ms in ages_ms if age_ms >= -AHEAD_MS]
+        ages_ms = [now_ms - backup.header.saved_at_ms for backup in found]
+        sane_ms = [age_ms for age_ms in ages_ms if age_ms >= -FUTURE_TOLERANCE_MS]
         if not sane_ms:
-            return turn_ms - (self._clock.monotonic_ms() - self._began_ms)
+            return turn_ms - (self._clock.monotonic_ms() - self._started_ms)
         return self._every_ms + turn_ms - min(sane_ms)

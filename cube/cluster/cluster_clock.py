@@ -1,4 +1,4 @@
-"""The wall clock that most nodes agree on: what cube.cluster.core.clocks found, on every node."""
+"""The wall clock that most nodes agree on, as computed by cube.cluster.core.clocks."""
 
 from __future__ import annotations
 
@@ -8,19 +8,23 @@ from cube.ports.clock import Clock
 
 
 class ClusterClock:
-    """ports.clock.Clock. The leader keeps it by look() and hear(); the others are told in the answers to
-    their heartbeats how far their own clocks are off. Until then it is the node's own."""
+    """An implementation of ports.clock.Clock that shows the cluster's agreed time.
+
+    The leader maintains it with `look` and `hear`. Other nodes learn their clock offsets from
+    heartbeat responses, and use their own clocks until then.
+    """
 
     def __init__(self, node_id: NodeId, own: Clock) -> None:
         self._node_id = node_id
         self._own = own
-        self._epoch_ms: int | None = None  # what it shows when the monotonic clock is at 0
-        self._clocks: Clocks | None = None  # while this node leads
-        self.led_ms = 0  # what it showed when there was a leader last
-        self.is_sure = False  # others have confirmed it, or had time to: LeaderLoop
+        self._epoch_ms: int | None = None  # cluster time at which the monotonic clock was 0
+        self._clocks: Clocks | None = None  # set only while this node is the leader
+        self.led_ms = 0  # cluster time at which a leader was last known
+        # True once other nodes have confirmed the time, or have had time to (see LeaderLoop)
+        self.is_sure = False
 
     def now_ms(self) -> int:
-        """On any thread."""
+        """Return the cluster time in milliseconds. This method is thread-safe."""
         epoch_ms = self._epoch_ms
         return self._own.now_ms() if epoch_ms is None else epoch_ms + self._own.monotonic_ms()
 
@@ -28,37 +32,42 @@ class ClusterClock:
         return self._own.monotonic_ms()
 
     def own_ms(self) -> int:
-        """What this node's clock shows."""
+        """Return the time on this node's own wall clock."""
         return self._own.now_ms()
 
     def off_ms(self) -> int:
-        """How far this node's clock is ahead."""
+        """Return how far this node's clock is ahead of the cluster time."""
         return self._own.now_ms() - self.now_ms()
 
     def tell(self, off_ms: int) -> None:
-        """The leader's answer."""
+        """Apply the clock offset from the leader's heartbeat response."""
         self._epoch_ms = self._own.now_ms() - off_ms - self._own.monotonic_ms()
         self.led_ms = self.now_ms()
         self.is_sure = True
 
-    # On the leader
+    # Methods used on the leader
 
     def look(self, nodes: int, last_ms: int | None = None) -> bool:
-        """It shows what most clocks do if most of `nodes` have been heard; else it goes on as it did.
-        Returns whether they have. `last_ms`: see Clocks.agree."""
+        """Adopt the majority's time if most of the `nodes` have reported, and return True if so.
+
+        Otherwise the clock keeps running unchanged. See `Clocks.agree` for `last_ms`.
+        """
         now_ms = self._own.monotonic_ms()
         if self._clocks is None:
             self._clocks = Clocks(self.now_ms() - now_ms)
         self._clocks.hear(self._node_id, self._own.now_ms(), now_ms)
         is_agreed = self._clocks.agree(now_ms, nodes, last_ms)
-        if is_agreed:  # until then its own clock may be wrong, and be set right
+        # Until a majority agrees, follow the local clock, which may still be corrected.
+        if is_agreed:
             self._epoch_ms = self._clocks.epoch_ms
         self.led_ms = self.now_ms()
         return is_agreed
 
     def hear(self, node_id: NodeId, wall_ms: int) -> int | None:
-        """From the node's heartbeat. How far its clock is ahead; None: this node does not lead, or does not
-        know yet."""
+        """Record the wall clock from a node's heartbeat, and return how far that clock is ahead.
+
+        Return None if this node is not the leader or is not yet sure of the time.
+        """
         if self._clocks is None:
             return None
         self._clocks.hear(node_id, wall_ms, self._own.monotonic_ms())
@@ -68,5 +77,5 @@ class ClusterClock:
         return 0 if self._clocks is None else self._clocks.off_ms(node_id)
 
     def end(self) -> None:
-        """Another node leads."""
+        """Discard the collected clock readings, because another node is now the leader."""
         self._clocks = None

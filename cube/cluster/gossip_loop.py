@@ -1,6 +1,8 @@
-"""The shell around the gossip machine: one owner task, one bounded queue in, effects out.
+"""The event loop task that drives the gossip state machine.
 
-Decides nothing. Datagrams that cannot be queued are lost, as the network may lose them.
+One owner task reads inputs from a bounded queue and executes the resulting effects. It makes no
+protocol decisions. Datagrams that do not fit in the queue are dropped, just as the network may drop
+them.
 """
 
 from __future__ import annotations
@@ -27,14 +29,15 @@ from cube.ports.datagrams import DATAGRAM_BYTES_MAX, Datagrams
 
 assert PACKET_BYTES_MAX + SEAL_BYTES_MAX <= DATAGRAM_BYTES_MAX
 
-QUEUE_MAX = 1_024  # inputs: a second's worth in a cluster of some hundred, at 1.4 kB each
-QUEUE_RESERVED = (
-    64  # of it, for what this node itself wants: a flood of packets must not crowd it out
-)
-BATCH_MAX = 64  # inputs between two looks at the timers
-EXCHANGES_MAX = 8  # under way from here; one more is not made, the machine tries again
-INPUTS_REMEMBERED = 1_000  # for debugging
-GREETING_EVERY_MS = 20  # at most: who replays packets at us must not make us talk more than listen
+# About a second's worth of inputs, at 1.4 kB each, in a cluster of a few hundred nodes.
+QUEUE_MAX = 1_024
+QUEUE_RESERVED = 64  # slots reserved for local calls, so that a packet flood cannot crowd them out
+BATCH_MAX = 64  # inputs handled between two timer checks
+# Maximum concurrent outgoing exchanges. Extra ones are skipped, and the state machine retries.
+EXCHANGES_MAX = 8
+INPUT_HISTORY_MAX = 1_000  # for debugging
+# Minimum gap between greetings, so that replayed packets cannot make this node flood the network.
+GREETING_INTERVAL_MS = 20
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +61,7 @@ class AnswerIn(msgspec.Struct, frozen=True):
 
 
 class LocalCall(msgspec.Struct, frozen=True):
-    """Something this node itself wants of the machine."""
+    """A call that this node makes to its own gossip state machine."""
 
     name: str
     act: Callable[[int], list[Effect]]
@@ -71,10 +74,11 @@ Count = Literal[
 
 
 class GossipLoop:
-    """Owns `swim` from start() on: nobody else calls its inputs. Reading it is free at any time, on
-    the same event loop.
+    """The loop that feeds packets and timer ticks to the SWIM state machine.
 
-    Callbacks of subscribe() run in the owner task: they must be short and must not raise.
+    After start(), only this loop may call the input methods of `swim`. Other code on the same event
+    loop may read it at any time. Callbacks passed to subscribe() run in the owner task, so they
+    must be short and must not raise.
     """
 
     def __init__(self, swim: Swim, datagrams: Datagrams, clock: Clock, seal: Seal) -> None:
@@ -90,18 +94,20 @@ class GossipLoop:
         self._quiet = asyncio.Event()
         self._greet_after_ms = 0
         self.counts: Counter[Count] = Counter()
-        self.inputs: deque[tuple[int, str, str]] = deque(maxlen=INPUTS_REMEMBERED)
+        self.inputs: deque[tuple[int, str, str]] = deque(maxlen=INPUT_HISTORY_MAX)
 
     async def start(self, seeds: Iterable[str] = ()) -> None:
-        """Listening, and joining through the seeds until one has answered. Raises Unavailable when
-        the port is taken."""
+        """Start listening, and keep trying to join through the seeds until one answers.
+
+        Raise Unavailable if the port is in use.
+        """
         assert self._owner is None
         await self._datagrams.open(self._on_packet, self._on_exchange)
         self.join(seeds)
         self._owner = asyncio.get_running_loop().create_task(self._run(), name="gossip")
 
     async def wait(self) -> None:
-        """Returns when stopped. Raises what ended the owner task: a bug."""
+        """Wait until the loop stops. If a bug crashed the owner task, re-raise its exception."""
         assert self._owner is not None
         try:
             await asyncio.shield(self._owner)
@@ -110,7 +116,7 @@ class GossipLoop:
                 raise
 
     async def stop(self) -> None:
-        """Closed without goodbye: the others will find this node dead. Idempotent."""
+        """Stop without notifying other members, which will declare this node dead. Idempotent."""
         owner = self._owner
         if owner is None:
             return
@@ -120,46 +126,54 @@ class GossipLoop:
         await asyncio.wait(tasks)
         if not owner.cancelled() and owner.exception() is not None:
             log.error("gossip_ended cause=%r", owner.exception())
-        self._refuse_waiting()
+        self._reject_queued_requests()
         await self._datagrams.close()
 
     async def leave(self, timeout_ms: int = 1_000) -> None:
-        """Others have been told that this node is gone for good, or the time is over. Call stop()
-        next."""
+        """Announce that this node is leaving permanently, and wait until the message has spread.
+
+        Give up after `timeout_ms`. Call stop() afterwards.
+        """
         self._quiet.clear()
         self._call("leave", self._swim.leave)
         if not await within(timeout_ms / 1000, self._quiet.wait()):
             log.info("goodbye_unfinished timeout_ms=%d", timeout_ms)
 
     def join(self, seeds: Iterable[str]) -> None:
-        """These addresses are tried until they answer once."""
+        """Keep contacting the seed addresses until they have answered once."""
         addresses = tuple(seeds)
         if addresses:
             self._call("join", lambda now_ms: self._swim.on_join(now_ms, addresses))
 
     def set_meta(self, meta: bytes) -> None:
-        """Others will know it. At most META_BYTES_MAX."""
+        """Publish this node's metadata, which may be at most META_BYTES_MAX long."""
         self._call("set_meta", lambda now_ms: self._swim.set_meta(now_ms, meta))
 
     def set_stats(self, stats: bytes) -> None:
-        """Others will soon know it, or a later one. At most STATS_BYTES_MAX. Each change costs a few
-        datagrams: every few seconds is often enough."""
+        """Publish this node's statistics, which may be at most STATS_BYTES_MAX long.
+
+        Other members soon receive this value or a newer one. Each change costs a few datagrams, so
+        updating every few seconds is enough.
+        """
         self._call("set_stats", lambda now_ms: self._swim.set_stats(now_ms, stats))
 
     def members(self) -> tuple[Member, ...]:
-        """Everyone known, this node too, by id."""
+        """Return all known members, including this node, sorted by id."""
         return self._swim.members()
 
     def member(self, node_id: NodeId) -> Member | None:
         return self._swim.member(node_id)
 
     def states(self) -> dict[NodeId, MemberState]:
-        """What is believed of each known member."""
+        """Return the gossip state of each known member."""
         return {member.node_id: member.state for member in self._swim.members()}
 
     def heard_ms(self, node_id: NodeId) -> int:
-        """When the member itself was last heard, by this node's wall clock; 0: never. In a large
-        cluster members hear each other seldom: use the state to judge, this for display."""
+        """Return the local wall-clock time of the last packet from the member, or 0 if none.
+
+        In a large cluster, members rarely hear from each other directly. Use this value for display
+        only, and use the member's state to decide whether it is alive.
+        """
         if node_id == self._swim.me.node_id:
             return self._clock.now_ms()
         return self._heard_ms.get(node_id, 0)
@@ -169,7 +183,7 @@ class GossipLoop:
         return self._swim.health_score
 
     def subscribe(self, on_change: OnChange) -> Callable[[], None]:
-        """`on_change` is called for each change from now on. Returns what ends that."""
+        """Call `on_change` for every future membership change. Return an unsubscribe function."""
         self._subscribers.append(on_change)
         return lambda: self._subscribers.remove(on_change)
 
@@ -178,13 +192,16 @@ class GossipLoop:
             await self._serve_inputs()
             if self._clock.monotonic_ms() >= self._swim.next_tick_ms:
                 self.counts["ticks"] += 1
-                self._obey(self._swim.on_tick(self._clock.monotonic_ms()))
+                self._run_effects(self._swim.on_tick(self._clock.monotonic_ms()))
             if not self._swim.has_news:
                 self._quiet.set()
 
     async def _serve_inputs(self) -> None:
-        """Inputs until a timer is due; what had come before the timer is served before it, so that
-        after a pause of this process the answers that wait in the socket count first."""
+        """Wait for input until the next timer is due, then handle a batch of queued inputs.
+
+        Inputs are handled before the timer fires. After this process has been paused, the replies
+        waiting in the socket therefore count before any timeout does.
+        """
         wait_ms = self._swim.next_tick_ms - self._clock.monotonic_ms()
         try:
             async with asyncio.timeout(max(0, wait_ms) / 1000):
@@ -198,36 +215,36 @@ class GossipLoop:
         now_ms = self._clock.monotonic_ms()
         match item:
             case PacketIn():
-                packet = self._opened(item.sender, item.data, may_greet=True)
+                packet = self._open_packet(item.sender, item.data, may_greet=True)
                 if packet is not None:
-                    self._note(now_ms, item.sender, packet)
-                    self._obey(self._swim.on_packet(now_ms, item.sender, packet))
+                    self._record_packet(now_ms, item.sender, packet)
+                    self._run_effects(self._swim.on_packet(now_ms, item.sender, packet))
             case RequestIn():
                 self._serve_request(now_ms, item)
             case AnswerIn():
-                packet = self._opened(item.address, item.data)
+                packet = self._open_packet(item.address, item.data)
                 if packet is not None:
-                    self._note(now_ms, item.address, packet)
-                    self._obey(self._swim.on_answer(now_ms, item.address, packet))
+                    self._record_packet(now_ms, item.address, packet)
+                    self._run_effects(self._swim.on_answer(now_ms, item.address, packet))
             case LocalCall():
                 self.inputs.append((now_ms, "self", item.name))
-                self._obey(item.act(now_ms))
+                self._run_effects(item.act(now_ms))
 
     def _serve_request(self, now_ms: int, item: RequestIn) -> None:
         if item.answer.done():
-            return  # its asker has given up
-        request = self._opened(item.sender, item.data)
+            return  # the requester has given up
+        request = self._open_packet(item.sender, item.data)
         answer: Packet | None = None
         if request is not None:
-            self._note(now_ms, item.sender, request)
+            self._record_packet(now_ms, item.sender, request)
             answer, effects = self._swim.on_exchange(now_ms, item.sender, request)
-            self._obey(effects)
+            self._run_effects(effects)
         if answer is None:
             item.answer.set_exception(BadPacket("not a request that is answered"))
         else:
             item.answer.set_result(self._seal.seal(encode(answer)))
 
-    def _opened(self, sender: str, data: bytes, *, may_greet: bool = False) -> Packet | None:
+    def _open_packet(self, sender: str, data: bytes, *, may_greet: bool = False) -> Packet | None:
         self.counts["received"] += 1
         try:
             return decode(self._seal.open(data))
@@ -239,31 +256,33 @@ class GossipLoop:
             return None
 
     def _greet(self, sender: str) -> None:
-        """A member does not know yet that this node has restarted: hearing of it, it makes itself
-        understood (cube.gossip.replay_filter)."""
+        """Tell a member that this node has restarted, so that its packets are accepted again.
+
+        See cube.gossip.replay_filter.
+        """
         now_ms = self._clock.monotonic_ms()
         if now_ms >= self._greet_after_ms:
-            self._greet_after_ms = now_ms + GREETING_EVERY_MS
+            self._greet_after_ms = now_ms + GREETING_INTERVAL_MS
             self.counts["greetings"] += 1
             self._datagrams.send(sender, self._seal.seal(encode(Gossip(self._swim.me.node_id))))
 
-    def _note(self, now_ms: int, sender: str, packet: Packet) -> None:
+    def _record_packet(self, now_ms: int, sender: str, packet: Packet) -> None:
         self.inputs.append((now_ms, sender, type(packet).__name__))
         if self._swim.member(packet.source) is not None:
             self._heard_ms[packet.source] = self._clock.now_ms()
 
-    def _obey(self, effects: list[Effect]) -> None:
+    def _run_effects(self, effects: list[Effect]) -> None:
         for effect in effects:
             match effect:
                 case Send():
                     self.counts["sent"] += 1
                     self._datagrams.send(effect.address, self._seal.seal(encode(effect.packet)))
                 case Exchange():
-                    self._begin_exchange(effect)
+                    self._start_exchange(effect)
                 case MemberChanged():
-                    self._announce(effect)
+                    self._notify_subscribers(effect)
 
-    def _begin_exchange(self, effect: Exchange) -> None:
+    def _start_exchange(self, effect: Exchange) -> None:
         if len(self._exchanges) >= EXCHANGES_MAX:
             self.counts["exchanges_failed"] += 1
             return
@@ -284,7 +303,7 @@ class GossipLoop:
             return
         self._put(AnswerIn(address, data))
 
-    def _announce(self, change: MemberChanged) -> None:
+    def _notify_subscribers(self, change: MemberChanged) -> None:
         member = change.after or change.before
         assert member is not None
         log.info(
@@ -321,7 +340,7 @@ class GossipLoop:
         self._queue.put_nowait(item)
         return True
 
-    def _refuse_waiting(self) -> None:
+    def _reject_queued_requests(self) -> None:
         while not self._queue.empty():
             item = self._queue.get_nowait()
             if isinstance(item, RequestIn) and not item.answer.done():

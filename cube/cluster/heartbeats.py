@@ -1,4 +1,4 @@
-"""Every node's heartbeat to the leader, and the lease that comes back with its answer."""
+"""Send heartbeats to the leader and receive the leases that come back in its replies."""
 
 from __future__ import annotations
 
@@ -20,17 +20,19 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class Leases:
-    """What heartbeats ask for, and give, where tasks run that need a lease."""
+    """Callbacks that heartbeats use to request and deliver leases for this node's tasks."""
 
     clock: Clock
     wanted: Callable[[], bool]
-    ask_here: Callable[[], Awaitable[int | None]]  # LeaderLoop.lease for this node itself
+    ask_here: Callable[[], Awaitable[int | None]]  # LeaderLoop.lease for the local node
     on_leased: Callable[[int, int], None]  # (sent_ms, index): see WorkerLoop.on_leased
 
 
 class Heartbeats:
-    """Once a second this node tells the leader that it is there, and how far its log goes; the leader
-    need not tell itself, but for a lease."""
+    """A loop that reports this node's liveness and log index to the leader once a second.
+
+    The leader does not send heartbeats to itself, but it still renews its own lease.
+    """
 
     def __init__(
         self,
@@ -49,22 +51,22 @@ class Heartbeats:
         self._hurry = asyncio.Event()
 
     def hurry(self) -> None:
-        """The next heartbeat is sent at once: somebody waits for a lease."""
+        """Send the next heartbeat immediately, because a lease is needed now."""
         self._hurry.set()
 
     async def run(self) -> None:
         now_s = asyncio.get_running_loop().time
         while True:
-            next_s = now_s() + HEARTBEAT_S  # a slow answer must not stretch the interval
+            next_s = now_s() + HEARTBEAT_S  # a slow reply must not stretch the interval
             self._hurry.clear()
             leader = self._leader_http()
             if leader is not None:
-                await self._beat(leader)
+                await self._send_heartbeat(leader)
             else:
-                await self._beat_here()
+                await self._renew_own_lease()
             await within(max(0.0, next_s - now_s()), self._hurry.wait())
 
-    async def _beat(self, leader: str) -> None:
+    async def _send_heartbeat(self, leader: str) -> None:
         leases = self._leases
         wants_lease, sent_ms = leases.wanted(), leases.clock.monotonic_ms()
         try:
@@ -82,8 +84,8 @@ class Heartbeats:
             if index is not None:
                 leases.on_leased(sent_ms, index)
 
-    async def _beat_here(self) -> None:
-        """A leader leases to itself what its followers confirm, too."""
+    async def _renew_own_lease(self) -> None:
+        """Renew the leader's own lease, which its followers must also confirm."""
         leases = self._leases
         if not leases.wanted():
             return

@@ -1,4 +1,4 @@
-"""The time of the cluster, as its leader stamps it into entries."""
+"""The cluster time with which the leader timestamps log entries."""
 
 from __future__ import annotations
 
@@ -7,21 +7,24 @@ from collections.abc import Callable
 from cube.model.cluster import TIME_OFF_MS
 from cube.ports.clock import Clock
 
-SLOWER_BY = 10  # a tenth: a second too much is gone in ten, and timers are hardly late
-# Since the last entry: a longer time may be an outage, or this node's clock. Others know (LeaderLoop).
-DOUBT_MS = 60_000
+# Run a tenth slower: a one-second lead is gone in ten seconds, and timers are barely delayed.
+SLOWDOWN_DIVISOR = 10
+# A longer gap since the last entry may be an outage or a wrong local clock. Only the other nodes'
+# clocks can show which (see LeaderLoop).
+SUSPICIOUS_GAP_MS = 60_000
 
 
 class LeaderClock:
-    """Cluster time: the time that is stamped into entries and that plans are made at.
+    """The source of cluster time, used to timestamp entries and to make plans.
 
-    It is what most nodes' clocks show (`clock`: a ClusterClock). Where the last stamp is ahead of that by
-    up to TIME_OFF_MS (an earlier leader's, a clock that was set back a little), time goes on from there,
-    slower than it passes, until both are the same: never back, and never still. Where it is further ahead,
-    stamps are right from now on, and the leader corrects the state's time (CorrectTime).
+    Cluster time is the time that most nodes' clocks show (`clock` is a ClusterClock). The last
+    timestamp may be ahead of that, because an earlier leader wrote it or a clock was set back
+    slightly. If it is ahead by at most TIME_OFF_MS, time continues from that timestamp at a reduced
+    rate until the two agree, so it never stops or goes backwards. If it is further ahead, new
+    timestamps use the correct time, and the leader corrects the state's time with CorrectTime.
 
-    Called from the log's thread and the main loop; a race between the two costs a repeated millisecond at
-    worst, which apply's own maximum takes care of.
+    Both the log's thread and the main loop call this class. At worst, a race between them repeats a
+    millisecond, which is harmless because apply takes the maximum.
     """
 
     def __init__(
@@ -30,7 +33,10 @@ class LeaderClock:
         last_applied_ms: Callable[[], int],
         is_sure: Callable[[], bool] = lambda: True,
     ) -> None:
-        """`is_sure`: ClusterClock's. Until then time does not jump from the last stamp."""
+        """Create the clock. `is_sure` reports whether the ClusterClock can be trusted yet.
+
+        Until it can, time does not jump ahead from the last timestamp.
+        """
         self._is_sure = is_sure
         self._clock = clock
         self._last_applied_ms = last_applied_ms
@@ -40,10 +46,10 @@ class LeaderClock:
         stamp_ms, at_ms = self._base
         monotonic_ms = self._clock.monotonic_ms()
         passed_ms = monotonic_ms - at_ms
-        slewed_ms = stamp_ms + passed_ms - passed_ms // SLOWER_BY
+        slewed_ms = stamp_ms + passed_ms - passed_ms // SLOWDOWN_DIVISOR
         applied_ms, wall_ms = self._last_applied_ms(), self._clock.now_ms()
         last_ms = max(slewed_ms, applied_ms)
-        if not self._is_sure() and applied_ms and wall_ms - last_ms > DOUBT_MS:
+        if not self._is_sure() and applied_ms and wall_ms - last_ms > SUSPICIOUS_GAP_MS:
             wall_ms = last_ms
         if not wall_ms < last_ms <= wall_ms + TIME_OFF_MS:
             self._base = (wall_ms, monotonic_ms)

@@ -1,5 +1,8 @@
-"""A node without a vote follows the log: asks a voter for what comes next, and hands the answer to its
-own log. The loop around cube.cluster.core.following. Runs on every node; voters follow their leader."""
+"""Replicate the log to a learner by polling a voter for new entries.
+
+This is the loop around cube.cluster.core.following. It runs on every node, but voters normally get
+their entries from the leader.
+"""
 
 from __future__ import annotations
 
@@ -17,19 +20,22 @@ from cube.ports.cluster import LogRequest
 from cube.ports.log import Log, LogPosition, RaftRole
 from cube.ports.remote import NodeRemoved, Redirected, RemoteNodes
 
-# A voter answers after this long without news, so that its silence is noticed.
+# A voter replies after this long even without new entries, so that a dead voter is noticed.
 HOLD_MS = 1_000
-LOOK_S = 0.25  # between looks whether this node has to follow, and whom
-STEP_S = 0.005  # of a pause that ends when somebody here waits for an entry
-# A voter that has heard no leader for this long may have been removed without knowing it.
+LOOK_S = 0.25  # interval between checks of whether to follow, and which node
+STEP_S = 0.005  # sleep step, so that a pause can end early when a local caller awaits an entry
+# A voter that has had no leader for this long may have been removed without knowing it.
 LEADERLESS_MS = 2_000
 
 _log = logging.getLogger(__name__)
 
 
 class LogFollower:
-    """`source` is whom this node follows at present, by HTTP address; None when nobody answers, or
-    it has a leader of its own."""
+    """A loop that fetches log entries from another node.
+
+    `source` is the HTTP address of the node being followed. It is None if no node responds, or if
+    this node gets its entries directly from a leader.
+    """
 
     def __init__(
         self,
@@ -43,40 +49,44 @@ class LogFollower:
         on_obstacle: Callable[[str], None] = lambda _: None,
         on_removed: Callable[[], None] = lambda: None,
     ) -> None:
-        """`told`: HTTP addresses where nodes may answer, besides those that the state knows.
-        `on_obstacle` gets the sentence that says why nobody is followed. `on_removed`: the cluster has this
-        node no more; maybe more than once."""
+        """Create the follower.
+
+        `told` returns HTTP addresses to try in addition to those in the state. `on_obstacle`
+        receives a message explaining why no node can be followed. `on_removed` is called, possibly
+        more than once, when this node has been removed from the cluster.
+        """
         self._node_id = node_id
         self._log = log
         self._feed = feed
         self._clock = clock
         self._remote = remote
         self._gossip_states = gossip_states
-        self._told = told
+        self._extra_addresses = told
         self._on_obstacle = on_obstacle
         self._on_removed = on_removed
         self._sources = Sources(node_id)
-        self._next: LogPosition | None = None  # of the conversation with `source`
-        self._is_more = False
-        self._candidates_seen: list[Source] = []
-        self._look_again_ms = 0
+        self._next: LogPosition | None = None  # next position to request from `source`
+        self._has_more = False
+        self._cached_candidates: list[Source] = []
+        self._candidates_expire_ms = 0
         self._leaderless_since_ms: int | None = None
-        self._causes: dict[str, str] = {}  # told already, by source; forgotten when one answers
-        self._is_removed = False  # as far as it was told
+        # Last logged failure cause, by source. Cleared when a source responds.
+        self._causes: dict[str, str] = {}
+        self._is_removed = False  # as last reported by another node
         self.source: str | None = None
 
     async def run(self) -> None:
         while True:
             choice = None
             if self._must_follow():
-                is_awaited = self._is_more or self._log.is_awaited()
+                is_awaited = self._has_more or self._log.is_awaited()
                 now_ms = self._clock.monotonic_ms()
-                begun = self._next is not None and self._next.snapshot > 0
+                is_fetching_snapshot = self._next is not None and self._next.snapshot > 0
                 choice = self._sources.choose(
                     self._candidates(now_ms),
                     now_ms,
                     is_awaited=is_awaited,
-                    keep=self.source if begun else None,
+                    keep=self.source if is_fetching_snapshot else None,
                 )
             if choice is None:
                 self.source = self._next = None
@@ -101,10 +111,10 @@ class LogFollower:
         return since_ms is not None and now_ms - since_ms >= LEADERLESS_MS
 
     def _candidates(self, now_ms: int) -> list[Source]:
-        """Some tenths of a second old: it is a pass over all nodes."""
-        if now_ms < self._look_again_ms:
-            return self._candidates_seen
-        self._look_again_ms = now_ms + round(LOOK_S * 1000)
+        """Return the nodes that could be followed, cached briefly to avoid scanning all nodes."""
+        if now_ms < self._candidates_expire_ms:
+            return self._cached_candidates
+        self._candidates_expire_ms = now_ms + round(LOOK_S * 1000)
         status = self._log.status()
         voters = {voter.address for voter in status.voters}
         states = self._gossip_states()
@@ -117,52 +127,60 @@ class LogFollower:
                     is_leader=node.facts.member == status.leader,
                     is_voter=node.facts.member in voters,
                 )
-        for address in self._told():
+        for address in self._extra_addresses():
             found.setdefault(address, Source(address, is_voter=False))
-        self._candidates_seen = list(found.values())
-        return self._candidates_seen
+        self._cached_candidates = list(found.values())
+        return self._cached_candidates
 
     async def _pause(self, until_ms: int) -> None:
-        """Until then, or somebody waits here; in steps, for the sources may change as well."""
+        """Sleep one short step towards `until_ms`.
+
+        Short steps let the loop react when a caller starts waiting for an entry or the sources
+        change.
+        """
         left_s = (until_ms - self._clock.monotonic_ms()) / 1000
         await asyncio.sleep(min(left_s, STEP_S if left_s < LOOK_S else LOOK_S))
 
     async def _ask(self, address: str) -> None:
         position = self._log.position()
-        going_on = self._next
-        if address == self.source and going_on is not None and going_on.index == position.index:
-            position = going_on
+        next_position = self._next
+        if (
+            address == self.source
+            and next_position is not None
+            and next_position.index == position.index
+        ):
+            position = next_position
         request = LogRequest(
             node_id=self._node_id,
             was_member=self._node_id in self._feed.state.nodes,
             position=position,
             wait_ms=HOLD_MS,
         )
-        self._is_more = False
+        self._has_more = False
         try:
             answer = await self._remote.log(address, request)
             taken = await self._log.take(address, answer)
         except Redirected as redirect:
             self._sources.on_redirect(address, redirect.leader, self._clock.monotonic_ms())
-            self._lose(address, "")
+            self._drop_source(address, "")
         except (Unavailable, BadPacket) as error:
             self._sources.on_result(address, Result.FAILED, self._clock.monotonic_ms())
             is_removed = isinstance(error, NodeRemoved)
-            self._lose(address, "" if is_removed and self._is_removed else str(error))
-            if is_removed:  # every node says so, each time: it is logged once
+            self._drop_source(address, "" if is_removed and self._is_removed else str(error))
+            if is_removed:  # every node reports this on every request, so log it only once
                 self._is_removed = True
                 self._on_removed()
         else:
             result = Result.FINE if taken.is_current else Result.STALE
             self._sources.on_result(address, result, self._clock.monotonic_ms())
-            self._next, self._is_more = taken.next, taken.is_more
+            self._next, self._has_more = taken.next, taken.is_more
             self._is_removed = False
             if self.source != address:
                 _log.info("following source=%s index=%d", address, taken.next.index)
                 self.source = address
                 self._causes.clear()
 
-    def _lose(self, address: str, cause: str) -> None:
+    def _drop_source(self, address: str, cause: str) -> None:
         if self.source == address:
             self.source = self._next = None
         if cause and cause != self._causes.get(address):

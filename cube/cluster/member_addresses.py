@@ -1,4 +1,7 @@
-"""Where members are now: they are called by the address that they began with, and may have moved."""
+"""Find the current addresses of members.
+
+A member is identified by its original address, but may have moved since then.
+"""
 
 from __future__ import annotations
 
@@ -12,36 +15,43 @@ from cube.ports.cluster import MemberView
 
 
 def known_http_addresses(
-    own: str, told: Iterable[str], nodes: Iterable[Node], members: Iterable[MemberView]
+    own: str, given: Iterable[str], nodes: Iterable[Node], members: Iterable[MemberView]
 ) -> tuple[str, ...]:
-    """HTTP addresses where others may answer the node at `own`: those it was told of, those it knows, and
-    who gossips with it; when all it knew are gone, those alive know it."""
+    """Return the HTTP addresses at which the node at `own` may reach other nodes.
+
+    These are the addresses it was given, those in the state, and those of live gossip members.
+    Gossip still finds the live nodes when all previously known nodes are gone.
+    """
     known = {node.facts.http_address for node in nodes}
-    heard = {member.http_address for member in members if member.state == "alive"}
-    return tuple(sorted({*told, *known, *heard} - {"", own}))
+    from_gossip = {member.http_address for member in members if member.state == "alive"}
+    return tuple(sorted({*given, *known, *from_gossip} - {"", own}))
 
 
 class MemberAddresses:
-    """Answers on any thread, at once, with addresses that are worth a try: who is there has to prove who it
-    is. Gossip knows of a move before the state does, and without a quorum."""
+    """A resolver from member names to candidate Raft addresses.
+
+    It never blocks and may be called from any thread. The addresses are only hints, so the peer
+    must still prove its identity. Gossip learns of a move before the state does, and needs no
+    quorum.
+    """
 
     def __init__(self, feed: StateFeed) -> None:
         self._feed = feed
-        self._heard: dict[str, str] = {}  # by NodeFacts.member
+        self._gossiped: dict[str, str] = {}  # gossiped Raft address, by NodeFacts.member
 
     def on_change(self, change: MemberChanged) -> None:
-        """For GossipLoop.subscribe()."""
+        """Record a member's address change. Pass this method to GossipLoop.subscribe()."""
         if change.after is not None:
             meta = decode_meta(change.after.meta)
             if meta.raft_address:
-                self._heard[meta.raft_name or meta.raft_address] = meta.raft_address
+                self._gossiped[meta.raft_name or meta.raft_address] = meta.raft_address
         elif change.before is not None:
             meta = decode_meta(change.before.meta)
-            self._heard.pop(meta.raft_name or meta.raft_address, None)
+            self._gossiped.pop(meta.raft_name or meta.raft_address, None)
 
     def __call__(self, member: str) -> tuple[str, ...]:
-        """Raft addresses, by NodeFacts.member; the likeliest first."""
-        heard = self._heard.get(member)
+        """Return the Raft addresses for a NodeFacts.member name, most likely first."""
+        from_gossip = self._gossiped.get(member)
         nodes = self._feed.state.nodes.values()
-        told = (node.facts.raft_address for node in nodes if node.facts.member == member)
-        return tuple(dict.fromkeys((*(() if heard is None else (heard,)), *told)))
+        from_state = (node.facts.raft_address for node in nodes if node.facts.member == member)
+        return tuple(dict.fromkeys((*(() if from_gossip is None else (from_gossip,)), *from_state)))

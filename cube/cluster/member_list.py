@@ -1,4 +1,4 @@
-"""Gossip's members as the API and the leader see them, and what this node says of itself there."""
+"""Gossip members as the API and the leader see them, and this node's own gossip payload."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from cube.model.ids import NodeId
 from cube.model.lifecycle import GossipStatus
 from cube.ports.cluster import MemberStats, MemberView
 
-STATS_EVERY_S = 5.0  # seconds old is good enough for bars on a page
+STATS_EVERY_S = 5.0  # slightly stale values are good enough for dashboard gauges
 
 NAME_CHARS_MAX = 64
-TEXTS_BYTES_MAX = 138  # together: what the numbers leave of STATS_BYTES_MAX
+TEXTS_BYTES_MAX = 138  # total for all text fields: STATS_BYTES_MAX minus the numeric fields
 _UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 _log = logging.getLogger(__name__)
 _STATES = {
@@ -30,8 +30,11 @@ _STATES = {
 
 
 class Meta(msgspec.Struct, frozen=True, array_like=True):
-    """What others need before Raft has told them: name and addresses; and what Raft cannot tell them,
-    which history of the cluster this node is part of (LogStatus)."""
+    """The metadata that a node publishes through gossip.
+
+    Other nodes need the name and addresses before Raft has replicated them. Raft cannot tell them
+    the lineage, which identifies the cluster history that this node belongs to (see LogStatus).
+    """
 
     name: str
     http_address: str
@@ -41,7 +44,7 @@ class Meta(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Stats(msgspec.Struct, frozen=True, array_like=True):
-    """MemberStats without its field names: a datagram has room for few bytes."""
+    """MemberStats encoded without field names, to fit in a datagram."""
 
     cpu_percent: float
     cpu_cores: int
@@ -60,7 +63,10 @@ class _Stats(msgspec.Struct, frozen=True, array_like=True):
 def encode_meta(
     name: str, http_address: str, raft_address: str, lineage: str = "", raft_name: str = ""
 ) -> bytes:
-    """At most META_BYTES_MAX. Addresses that are too long for that are left to the state to tell."""
+    """Encode the metadata in at most META_BYTES_MAX bytes.
+
+    Addresses that do not fit are omitted. Other nodes then get them from the state.
+    """
     name = name[:NAME_CHARS_MAX]
     data = msgspec.msgpack.encode(Meta(name, http_address, raft_address, lineage, raft_name))
     if len(data) > META_BYTES_MAX:
@@ -70,8 +76,10 @@ def encode_meta(
 
 
 def encode_stats(stats: MemberStats) -> bytes:
-    """At most STATS_BYTES_MAX: of texts that are too long, the end of `failing` and the beginning of the
-    backups' fault are kept."""
+    """Encode the statistics in at most STATS_BYTES_MAX bytes.
+
+    If the texts are too long, keep the end of `failing` and the start of `backup_fault`.
+    """
     failing = stats.failing.encode()[-TEXTS_BYTES_MAX:]
     fault = stats.backup_fault.encode()[: TEXTS_BYTES_MAX - len(failing)]
     stats = msgspec.structs.replace(
@@ -87,37 +95,37 @@ def encode_stats(stats: MemberStats) -> bytes:
 def decode_meta(data: bytes) -> Meta:
     try:
         return msgspec.msgpack.decode(data, type=Meta)
-    except _UNREADABLE:  # of another release: the member is shown without its addresses
+    except _UNREADABLE:  # written by another release, so show the member without addresses
         return Meta("", "", "")
 
 
 def _decode_stats(data: bytes) -> MemberStats | None:
     try:
-        told = msgspec.msgpack.decode(data, type=_Stats)
+        decoded = msgspec.msgpack.decode(data, type=_Stats)
     except _UNREADABLE:
         return None
-    return MemberStats(**{field: getattr(told, field) for field in _Stats.__struct_fields__})
+    return MemberStats(**{field: getattr(decoded, field) for field in _Stats.__struct_fields__})
 
 
 class MemberList:
-    """Reads the gossip machine; owns nothing but the timer of this node's own statistics."""
+    """A read-only view of gossip members that also publishes this node's statistics."""
 
     def __init__(self, gossip: GossipLoop, measure: Callable[[], MemberStats]) -> None:
-        """`measure` raises Unavailable."""
+        """Create the list. `measure` returns this node's statistics or raises Unavailable."""
         self._gossip = gossip
         self._measure = measure
 
     async def run(self) -> None:
-        """This node's statistics are in the gossip, some seconds old at most."""
+        """Publish this node's statistics through gossip every few seconds."""
         while True:
             try:
                 self._gossip.set_stats(encode_stats(self._measure()))
-            except Unavailable as error:  # others keep what they know
+            except Unavailable as error:  # other nodes keep the previous values
                 _log.debug("not_measured reason=%s", error)
             await asyncio.sleep(STATS_EVERY_S)
 
     def states(self) -> dict[NodeId, GossipStatus]:
-        """Of each known member."""
+        """Return the gossip status of each known member."""
         return {id_: _STATES[state] for id_, state in self._gossip.states().items()}
 
     def is_failing(self, node_id: NodeId) -> bool:
@@ -126,7 +134,7 @@ class MemberList:
         return stats is not None and bool(stats.failing)
 
     def members(self) -> list[MemberView]:
-        """By node id."""
+        """Return all known members, sorted by node id."""
         return [self._view(member) for member in self._gossip.members()]
 
     def _view(self, member: Member) -> MemberView:

@@ -1,4 +1,4 @@
-"""An agent that ends for a restart tells the cluster so, and its tasks stay where they are."""
+"""Announce an agent's restart to the cluster, so that its tasks are not rescheduled."""
 
 from __future__ import annotations
 
@@ -14,8 +14,9 @@ from cube.model.outcome import Rejected
 from cube.model.restarts import AnnounceRestart
 from cube.ports.cluster import Cluster
 
-# A leader is elected within that time. Without a quorum nobody hears it, and nobody moves tasks either.
-ANNOUNCE_S = 2.0
+# Long enough to elect a leader. Without a quorum the announcement fails, but no tasks are moved
+# either.
+ANNOUNCE_TIMEOUT_S = 2.0
 
 _log = logging.getLogger(__name__)
 
@@ -23,14 +24,17 @@ _log = logging.getLogger(__name__)
 async def announce_restart(
     cluster: Cluster, grace_ms: int, is_host_ending: Callable[[], Awaitable[bool]]
 ) -> None:
-    """The cluster waits for this node. Not where it is drained, which is how nodes leave, nor where the
-    whole host is going down, and its tasks with it."""
+    """Ask the cluster to wait for this node to restart.
+
+    Do nothing if the node is being drained, which is how nodes leave, or if the whole host is
+    shutting down and taking its tasks with it.
+    """
     node = cluster.state().nodes.get(cluster.node_id())
     if not grace_ms or node is None or node.drain_deadline_ms is not None or await is_host_ending():
         return
     within_ms = back_within_ms(cluster.state(), node.id, grace_ms)
     try:
-        async with asyncio.timeout(ANNOUNCE_S):
+        async with asyncio.timeout(ANNOUNCE_TIMEOUT_S):
             proposed = await cluster.propose(AnnounceRestart(node.id, within_ms), actor="node")
     except (TimeoutError, Unavailable, OutcomeUnknown) as error:
         _log.warning("restart_not_announced cause=%s", str(error) or "no leader")
@@ -42,8 +46,10 @@ async def announce_restart(
 
 
 def back_within_ms(state: ClusterState, node_id: NodeId, grace_ms: int) -> int:
-    """Not longer than the shortest lease of a task there: by then that task has ended, and to wait on would
-    only keep its slot empty."""
+    """Return the grace period, capped at the shortest lease of any task on the node.
+
+    A task stops when its lease expires, so waiting longer would only leave its slot empty.
+    """
     leases = [
         wait_ms(state.jobs[task.job_id], task)
         for task in state.tasks_of_node(node_id)

@@ -1,4 +1,4 @@
-"""Typed commands in, outcomes out."""
+"""Propose typed commands to the log and return their outcomes."""
 
 from __future__ import annotations
 
@@ -19,21 +19,22 @@ from cube.ports.clock import Clock
 from cube.ports.cluster import Proposed
 from cube.ports.log import ENTRY_BYTES_MAX, Log, LogStatus, LogStopped
 
-PROPOSALS_MAX = 1_024  # in flight from this node: above it the log is stuck, and memory is not
-RETRY_PAUSE_MS = 50  # when no change of leadership tells us sooner
-ATTEMPT_MS_MIN = 100  # what is left of the deadline must be worth a round trip
+# Maximum proposals in flight from this node. It bounds memory use when the log is stuck.
+PROPOSALS_MAX = 1_024
+RETRY_PAUSE_MS = 50  # cut short by a leadership change
+ATTEMPT_MS_MIN = 100  # do not retry with less time left than a round trip needs
 
 _log = logging.getLogger(__name__)
 
 
 class Propose(Protocol):
-    """Proposer.propose, as most need it."""
+    """The subset of Proposer.propose's signature that most callers need."""
 
     async def __call__(self, body: Body, *, actor: str = "") -> Proposed: ...
 
 
 class ProposeWithId(Protocol):
-    """The same, of those who repeat a command until its outcome is known."""
+    """A variant of Propose for callers that retry a command until its outcome is known."""
 
     async def __call__(
         self,
@@ -46,8 +47,11 @@ class ProposeWithId(Protocol):
 
 
 class Proposer:
-    """Proposes, and proposes again with the same command_id as soon as a leader is known, until
-    `write_timeout_ms`: a lost leader costs its caller time, never a doubled command."""
+    """A client of the log that proposes commands and retries them across leader changes.
+
+    A command is retried with the same command_id as soon as a leader is known, for up to
+    `write_timeout_ms`. Losing a leader delays the caller but never applies a command twice.
+    """
 
     def __init__(
         self,
@@ -58,7 +62,11 @@ class Proposer:
         usable: Callable[[Body], Body | str] = lambda body: body,
         on_committed: Callable[[float], None] = lambda _seconds: None,
     ) -> None:
-        """`usable`: see model.levels. `on_committed`: how long each took."""
+        """Create the proposer.
+
+        `usable` adapts a command to the cluster's feature level (see model.levels). `on_committed`
+        receives the duration of each proposal in seconds.
+        """
         self._on_committed = on_committed
         self._usable = usable
         self._log = log
@@ -69,7 +77,7 @@ class Proposer:
         self._leadership = asyncio.Event()
 
     def on_log_status(self, _status: LogStatus) -> None:
-        """A leader came or went: waiting proposals try again at once."""
+        """Wake waiting proposals so that they retry immediately after a leadership change."""
         event, self._leadership = self._leadership, asyncio.Event()
         event.set()
 
@@ -83,26 +91,26 @@ class Proposer:
         timeout_ms: int | None = None,
         notes: tuple[AuditNote, ...] = (),
     ) -> Proposed:
-        """See ports.cluster.Cluster.propose."""
+        """Propose a command and return its outcome. See ports.cluster.Cluster.propose."""
         usable = self._usable(body)
         if isinstance(usable, str):
             return Proposed(Rejected(RejectReason.REFUSED, usable), 0)
         id_ = command_id or CommandId(self._new_command_id())
         data = encode_command(Command(id_, usable, actor, digest, notes))
         if len(data) > ENTRY_BYTES_MAX:
-            refusal = Rejected(
+            rejection = Rejected(
                 RejectReason.LIMIT, f"{len(data)} bytes, above the {ENTRY_BYTES_MAX} of one entry"
             )
-            return Proposed(refusal, 0)
+            return Proposed(rejection, 0)
         if self._in_flight >= PROPOSALS_MAX:
             raise Unavailable(f"this node already has {PROPOSALS_MAX} waiting writes; try again")
         self._in_flight += 1
         loop = asyncio.get_running_loop()
-        began_s = loop.time()
+        started_s = loop.time()
         try:
             deadline_ms = self._clock.monotonic_ms() + (timeout_ms or self._write_timeout_ms)
             done = await self._until(deadline_ms, data)
-            self._on_committed(loop.time() - began_s)
+            self._on_committed(loop.time() - started_s)
             return done
         finally:
             self._in_flight -= 1
@@ -114,7 +122,7 @@ class Proposer:
             left_ms = deadline_ms - self._clock.monotonic_ms()
             try:
                 committed = await self._log.propose(data, max(left_ms, ATTEMPT_MS_MIN))
-            except LogStopped as error:  # whoever asks another node now loses no time
+            except LogStopped as error:  # fail fast so that the caller can try another node
                 raise (unknown or error) from None
             except OutcomeUnknown as error:
                 unknown = error
@@ -131,17 +139,20 @@ class Proposer:
             await within(min(RETRY_PAUSE_MS, left_ms) / 1000, leadership.wait())
 
 
-async def propose_surely(
+async def propose_until_committed(
     propose: Callable[[CommandId], Awaitable[Proposed]],
     command_id: CommandId,
     retry_s: float,
-    waits: str,
+    log_event: str,
 ) -> Proposed:
-    """The command is in the log once, however often it takes. For what nobody waits for: `waits` is
-    what the node's log says meanwhile."""
+    """Retry a proposal indefinitely until it is committed exactly once.
+
+    Use this for background work that has no waiting caller. `log_event` is the event name that is
+    logged after each failed attempt.
+    """
     while True:
         try:
             return await propose(command_id)
         except (Unavailable, OutcomeUnknown) as error:
-            _log.info("%s cause=%s", waits, error)
+            _log.info("%s cause=%s", log_event, error)
             await asyncio.sleep(retry_s)

@@ -1,4 +1,4 @@
-"""Why this node cannot do its work yet, for whoever asks it or starts it."""
+"""Track why this node is not ready yet, for clients and for the process that starts it."""
 
 from __future__ import annotations
 
@@ -8,14 +8,18 @@ _log = logging.getLogger(__name__)
 
 
 class Readiness:
-    """`why` None: it can. `hint`: what a person can do, where waiting does not help; else empty."""
+    """The readiness of this node.
+
+    `why` is the reason the node is not ready, or None if it is ready. `hint` tells the operator
+    what to do when waiting will not help, and is otherwise empty.
+    """
 
     def __init__(self) -> None:
         self.why: str | None = "this node is starting"
         self.hint = ""
 
     def not_ready(self, why: str, hint: str = "") -> None:
-        """Each reason is logged once."""
+        """Mark the node as not ready, and log the reason if it has changed."""
         if why != self.why and hint:
             _log.warning("not_ready why=%s; %s", why, hint.replace("\n", " "))
         elif why != self.why:

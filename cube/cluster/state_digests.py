@@ -1,7 +1,7 @@
-"""The digest of this node's state, and the leader's comparison of all nodes' digests.
+"""Compute the digest of this node's state and, on the leader, compare all nodes' digests.
 
-For 100,000 tasks a digest takes 1.6 s of processor time, in small slices (`scripts/bench snapshot`). A new
-node that got its state from a wrong one votes with it.
+With 100,000 tasks, a digest takes 1.6 s of CPU time, in small slices (`scripts/bench snapshot`). A
+new node that copied its state from a diverged node counts towards that node's digest.
 """
 
 from __future__ import annotations
@@ -16,10 +16,11 @@ from cube.ports.clock import Clock
 from cube.statemachine.content import content_digest
 from cube.statemachine.divergence import Judged, StateDigest, Verdict, judge
 
-# Between two slices: the Raft thread and the event loop wait for the interpreter.
+# Pause between slices so that the Raft thread and the event loop can get the GIL.
 PAUSE_S = 0.0005
-# Between two digests, in the time that one took: with a million tasks and a busy log they would never end.
-# A milestone that is passed over is one that this node tells nothing of.
+# Idle time between digests, as a multiple of the time the last one took. Without it, hashing would
+# never stop with a million tasks and a busy log. This node reports no digest for milestones that it
+# skips.
 REST_RATIO = 20
 
 
@@ -28,32 +29,35 @@ def pause() -> None:
 
 
 class StateDigests:
-    """ports.remote.ComparedState. `judged` is the leader's word on this node's state; `leader` its HTTP
-    address, empty: this node."""
+    """The implementation of ports.remote.ComparedState.
+
+    `judged` is the leader's verdict on this node's state. `leader` is the leader's HTTP address, or
+    empty if this node is the leader.
+    """
 
     def __init__(self, node_id: NodeId, feed: StateFeed, clock: Clock) -> None:
         self._node_id = node_id
         self._feed = feed
         self._clock = clock
         self._own: StateDigest | None = None
-        self._next_ms = 0  # no digest is begun before
-        self._restored = 0  # StateFeed.restored when the state was that of `_own`
+        self._next_ms = 0  # earliest start of the next digest
+        self._restored = 0  # value of StateFeed.restored when `_own` was computed
         self._judged = Judged()
         self.leader = ""
-        # While this node leads
-        self._told: dict[NodeId, StateDigest] | None = None
-        self._since_ms = 0  # it leads, and has its own newest digest
+        # Used only while this node is the leader.
+        self._reported: dict[NodeId, StateDigest] | None = None
+        self._since_ms = 0  # when this node became leader or last computed its own digest
         self._verdicts: dict[NodeId, Judged] = {}
 
     async def look(self) -> None:
-        """The digest is that of the newest milestone, some seconds later."""
+        """Compute the digest of the newest milestone, if one is due. This may take seconds."""
         now_ms = self._clock.monotonic_ms()
         if not self._feed.milestones or now_ms < self._next_ms:
             return
         restored = self._feed.restored
         try:
             milestone = self._feed.milestones.pop()
-        except IndexError:  # a snapshot was loaded just now
+        except IndexError:  # a snapshot has just been loaded
             return
         digest = await asyncio.to_thread(content_digest, milestone.state, pause)
         self._own, self._restored = StateDigest(milestone.at, digest), restored
@@ -61,7 +65,7 @@ class StateDigests:
         self._next_ms = self._since_ms + REST_RATIO * (self._since_ms - now_ms)
 
     def own_digest(self) -> StateDigest | None:
-        """None: none yet, or the state has been replaced since."""
+        """Return this node's digest, or None if there is none for the current state yet."""
         return self._own if self._restored == self._feed.restored else None
 
     def tell(self, leader: str, judged: Judged) -> None:
@@ -72,35 +76,35 @@ class StateDigests:
         own = self.own_digest()
         return self._judged if own is not None and own.index == self._judged.index else Judged()
 
-    # On the leader
+    # Methods used on the leader
 
     def compare(self, voters: Collection[str]) -> None:
-        """`voters`: their names in the log."""
-        if self._told is None:
-            self._told, self._verdicts = {}, {}
+        """Compare the reported digests and update the verdicts. `voters` holds Raft member names."""
+        if self._reported is None:
+            self._reported, self._verdicts = {}, {}
             self._since_ms = self._clock.monotonic_ms()
         own = self.own_digest()
         if own is None:
             return
         nodes = self._feed.state.nodes
-        self._told = {id_: told for id_, told in self._told.items() if id_ in nodes}
-        self._told[self._node_id] = own
+        self._reported = {id_: digest for id_, digest in self._reported.items() if id_ in nodes}
+        self._reported[self._node_id] = own
         ids = [id_ for id_, node in nodes.items() if node.facts.member in voters]
         waited_ms = self._clock.monotonic_ms() - self._since_ms
-        found = judge(self._node_id, ids, self._told, waited_ms)
-        if len(nodes) == 1:  # the one that had another state was removed
-            found = {self._node_id: Verdict.SAME}
-        self._verdicts = {id_: Judged(own.index, verdict) for id_, verdict in found.items()}
+        verdicts = judge(self._node_id, ids, self._reported, waited_ms)
+        if len(nodes) == 1:  # the node whose state differed has been removed
+            verdicts = {self._node_id: Verdict.SAME}
+        self._verdicts = {id_: Judged(own.index, verdict) for id_, verdict in verdicts.items()}
         self.tell("", self._verdicts.get(self._node_id, Judged()))
 
     def hear(self, node_id: NodeId, told: StateDigest | None) -> Judged | None:
-        """See ports.cluster.Peers.judge_state."""
-        if self._told is None:
+        """Record a node's digest and return its verdict. See ports.cluster.Peers.judge_state."""
+        if self._reported is None:
             return None
         if told is not None:
-            self._told[node_id] = told
+            self._reported[node_id] = told
         return self._verdicts.get(node_id, Judged())
 
     def end(self) -> None:
-        """Another node leads."""
-        self._told = None
+        """Stop comparing digests because another node is the leader."""
+        self._reported = None

@@ -1,4 +1,7 @@
-"""commit → apply → publish. The one place where entries become state on this node."""
+"""Apply committed log entries to this node's state and publish the results.
+
+This is the only place where entries become state.
+"""
 
 from __future__ import annotations
 
@@ -24,25 +27,27 @@ from cube.model.outcome import Outcome, Rejected, RejectReason
 from cube.ports.cluster import AppliedEvents
 from cube.statemachine import snapshot
 from cube.statemachine.apply import Step, apply
-from cube.statemachine.divergence import DIGEST_EVERY
+from cube.statemachine.divergence import DIGEST_INTERVAL
 
-# Remembered for watchers that resume: five full plans, or some minutes of a busy cluster; about 20 MB.
-# Counted in events: one entry may have ten thousand.
+# Events kept for watchers that resume. This covers five full plans or a few minutes of a busy
+# cluster, and takes about 20 MB. The limit counts events because one entry may have ten thousand of
+# them.
 EVENTS_KEPT = 50_000
-TRAIL_STEPS_MAX = 10_000  # entries between two looks of a leader: seconds of a busy log
-# Placements of one entry from which on applying it is not interrupted by the garbage collector: it
-# took two fifths of the time. What is a cycle's garbage at that moment is not given back, and these
-# are too few for that to add up.
+TRAIL_STEPS_MAX = 10_000  # entries between two polls by the leader: a few seconds of a busy log
+# Entries with at least this many placements are applied with the garbage collector off, because it
+# took two fifths of the time. Any cyclic garbage that exists at that moment is never freed, but
+# such entries are too rare for the leak to matter.
 LARGE_PLACEMENTS = 500
-# Of entries applied while a state is fetched: a minute of a busy cluster. Beyond it, it is tried again.
+# Limit on the entries buffered while a state is being fetched, about a minute of a busy cluster. If
+# it is exceeded, the fetch is retried.
 REPLACEMENT_BYTES_MAX = 64 << 20
-_ALL_OF_IT = 1 << 32  # above the number of events of any entry
+_ALL_EVENTS = 1 << 32  # greater than the number of events in any entry
 
 _log = logging.getLogger(__name__)
 
 
 class StateChange(NamedTuple):
-    """`events`: all that led from `before` to `after`; None: they are not known."""
+    """Two states and the events that led from one to the other (None if they are unknown)."""
 
     before: ClusterState
     after: ClusterState
@@ -50,7 +55,7 @@ class StateChange(NamedTuple):
 
 
 class ChangeTracker:
-    """What has been applied since the last look, for one reader on the loop."""
+    """A record of the changes applied since the last poll, for one reader on the event loop."""
 
     def __init__(self, state: ClusterState) -> None:
         self._last = state
@@ -61,47 +66,50 @@ class ChangeTracker:
     def add(
         self, before: ClusterState, after: ClusterState, events: tuple[Event, ...] | None
     ) -> None:
-        """On the log's thread. None: `after` came in one piece."""
+        """Record a step, on the log's thread. `events` is None if `after` came from a snapshot."""
         self._steps.append((before, after, events))
 
     def look(self) -> StateChange:
         before = after = self._last
         events: list[Event] | None = []
         while self._steps:
-            came_from, after_step, news = self._steps.popleft()
-            # A step that is missing was before the first look, or one of too many.
-            if came_from is not after or news is None:
+            came_from, after_step, step_events = self._steps.popleft()
+            # A missing step either preceded the first poll or was dropped from the full queue.
+            if came_from is not after or step_events is None:
                 events = None
             elif events is not None:
-                events.extend(news)
+                events.extend(step_events)
             after = after_step
         self._last = after
         return StateChange(before, after, events)
 
 
 class Milestone(NamedTuple):
-    """`state`: what the entries before the one `at` have made. The same on every replica."""
+    """The state produced by all entries before index `at`, identical on every replica."""
 
     at: int
     state: ClusterState
 
 
 class Replaced(NamedTuple):
-    """Two states at the same entry."""
+    """The states before and after a replacement, both at the same log index."""
 
     before: ClusterState
     after: ClusterState
 
 
 class Replacement:
-    """Entries that are applied while another node's state is fetched, which lacks the last of them."""
+    """A buffer of the entries applied while another node's state is being fetched.
+
+    The fetched state lacks the most recent of these entries.
+    """
 
     def __init__(self) -> None:
         self._entries: deque[tuple[int, Entry]] = deque()
         self._bytes = 0
 
     def add(self, after: int, entry: Entry, size: int) -> None:
-        """On the log's thread. `after`: the index of the state that it was applied to."""
+        """Buffer an entry that was applied to the state at index `after`. Runs on the log's thread."""
         self._bytes += size
         if self._bytes <= REPLACEMENT_BYTES_MAX:
             self._entries.append((after, entry))
@@ -109,7 +117,7 @@ class Replacement:
     def complete(
         self, state: ClusterState, apply_entry: Callable[[ClusterState, Entry], Step]
     ) -> ClusterState:
-        """With all of them that it lacks, as long as none is missing."""
+        """Return `state` with the buffered entries that it lacks applied, up to the first gap."""
         while self._entries:
             after, entry = self._entries.popleft()
             if after == state.index:
@@ -118,16 +126,19 @@ class Replacement:
 
 
 class AppliedEntry(msgspec.Struct, frozen=True):
-    """What a proposal comes back with."""
+    """The result of a proposal: its outcome and its log index."""
 
     outcome: Outcome
     index: int
 
 
 @contextlib.contextmanager
-def _no_collections() -> Iterator[None]:
-    """Nothing made inside is looked at by the garbage collector, now or later: a state of 100,000
-    tasks holds up every thread for a quarter of a second each time. It has no cycles."""
+def _gc_disabled() -> Iterator[None]:
+    """Permanently exempt the objects created in this block from garbage collection.
+
+    Scanning a state of 100,000 tasks blocks every thread for a quarter of a second each time, and
+    the state contains no reference cycles.
+    """
     was_enabled = gc.isenabled()
     gc.disable()
     try:
@@ -151,25 +162,26 @@ class States(Protocol):
     def state(self) -> ClusterState: ...
 
     async def changed(self, after_index: int) -> ClusterState:
-        """The newest state, as soon as its index is above `after_index`."""
+        """Wait until the state's index exceeds `after_index`, then return the newest state."""
         ...
 
 
 class StateFeed:
-    """The replica that the log drives (its thread), and what the loops read (any thread).
+    """The local replica, which the log's thread updates and any thread may read.
 
-    `state` is the newest applied state: one reference, replaced as a whole. Subscribers wait with
-    changed(); events are remembered for a while for those that resume. `caught_up` is set for good
-    when all that was committed before this process started is applied here.
+    `state` is the newest applied state. It is a single reference that is replaced atomically.
+    Subscribers wait with changed(), and events are kept for a while so that subscribers can resume.
+    `caught_up` is set permanently once every entry committed before this process started has been
+    applied.
     """
 
-    def __init__(self, digest_every: int = DIGEST_EVERY) -> None:
+    def __init__(self, digest_every: int = DIGEST_INTERVAL) -> None:
         self.state = ClusterState()
         self.digest_every = digest_every
-        self.milestones: deque[Milestone] = deque(maxlen=1)  # the newest; who takes it removes it
-        self.restored = 0  # how often the state came in one piece
+        self.milestones: deque[Milestone] = deque(maxlen=1)  # only the newest; the consumer pops it
+        self.restored = 0  # number of times the state was loaded from a snapshot
         self._replacement: Replacement | None = None
-        self._writing = threading.Lock()  # held by who sets `state`
+        self._writing = threading.Lock()  # held while `state` is being set
         self._loop: asyncio.AbstractEventLoop | None = None
         self.caught_up = asyncio.Event()
         self._changed = asyncio.Event()
@@ -178,22 +190,25 @@ class StateFeed:
         self._incoming: deque[AppliedEvents] = deque()
         self._wake_pending = False
         self._tracker: ChangeTracker | None = None
-        # (index, number) of the newest event that is not remembered here any more.
+        # (index, number) of the newest event that has been discarded.
         self._forgotten = (0, -1)
         self._restored_index: int | None = None
-        # Held while a large entry is applied, and by who plans on the loop: in one process the two
-        # can only take turns, and then both take as long as both together.
+        # Held while a large entry is applied, and while the event loop makes a plan. In one process
+        # the two cannot run in parallel, so interleaving them would only delay both.
         self.large_entries = threading.Lock()
 
     def open(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Publications go to this loop from now on."""
+        """Publish changes on the given event loop from now on."""
         self._loop = loop
 
-    # On the log's thread (ports.log.Replica)
+    # Methods called on the log's thread (ports.log.Replica)
 
     def apply(self, index: int, term: int, at_ms: int, data: bytes) -> AppliedEntry:
-        """See Replica. Bytes that do not decode are a command of a newer release: going on without
-        it would make this replica differ, so TooOld ends the process."""
+        """Apply a committed entry to the state. See Replica.
+
+        Data that cannot be decoded is a command from a newer release. Skipping it would make this
+        replica diverge, so raise TooOld, which terminates the process.
+        """
         try:
             entry = Entry(index, term, at_ms, decode_command(data))
         except BadPacket as error:
@@ -211,19 +226,22 @@ class StateFeed:
                 self._replacement.add(before.index, entry, len(data))
             if self._tracker is not None:
                 self._tracker.add(before, step.state, step.events)
-        self._hand_over(AppliedEvents(index, step.state.now_ms, step.events, entry.command.actor))
+        self._queue_publication(
+            AppliedEvents(index, step.state.now_ms, step.events, entry.command.actor)
+        )
         return AppliedEntry(step.outcome, step.index)
 
     def _step(self, state: ClusterState, entry: Entry) -> Step:
         try:
             if _is_large(entry.command.body):
-                with self.large_entries, _no_collections():
+                with self.large_entries, _gc_disabled():
                     return apply(state, entry)
             return apply(state, entry)
         except (MemoryError, RecursionError):
             raise
         except Exception as error:  # noqa: BLE001 - a named boundary (DESIGN.md)
-            # A bug. Every replica has it alike and keeps the old state, which is safe: immutable.
+            # This is a bug. Every replica hits it the same way and keeps the old state, which is
+            # intact because it is immutable.
             _log.critical(
                 "apply_failed index=%d command=%s",
                 entry.index,
@@ -231,15 +249,15 @@ class StateFeed:
                 exc_info=True,
             )
             state = msgspec.structs.replace(state, index=entry.index, term=entry.term)
-            refusal = Rejected(RejectReason.INTERNAL, f"internal error: {error!r}"[:200])
-            return Step(state, refusal, (), entry.index)
+            rejection = Rejected(RejectReason.INTERNAL, f"internal error: {error!r}"[:200])
+            return Step(state, rejection, (), entry.index)
 
     def dump(self) -> Callable[[], Iterator[bytes]]:
         state = self.state
         return lambda: snapshot.dump_slices(state)
 
     def load(self, data: bytes, index: int) -> None:
-        with _no_collections():
+        with _gc_disabled():
             state = snapshot.load(data)
         if state.index > index:
             raise BadPacket(f"a dump at index {index} holds a state of index {state.index}")
@@ -254,13 +272,13 @@ class StateFeed:
         if self._tracker is not None:
             self._tracker.add(before, state, None)
         self._restored_index = state.index
-        self._hand_over(None)
+        self._queue_publication(None)
 
-    # On any other thread
+    # Methods called on any other thread
 
     @contextlib.contextmanager
     def replacing(self) -> Iterator[Replacement]:
-        """Entries are remembered for replace(). One at a time."""
+        """Buffer applied entries for replace(). Only one replacement can be active at a time."""
         replacement = self._replacement = Replacement()
         try:
             yield replacement
@@ -269,12 +287,16 @@ class StateFeed:
                 self._replacement = None
 
     def replace(self, replacement: Replacement, data: bytes) -> Replaced:
-        """Another node's state takes the place of this one, at the same entry. `data` was dumped since
-        `replacement` began, and this replica has applied as much. Raises BadPacket, and Unavailable: an
-        entry is missing."""
-        with _no_collections():
+        """Replace this state with another node's state, brought up to the same log index.
+
+        `data` must have been dumped after `replacement` started, and this replica must have applied
+        at least as many entries. Raise BadPacket if the data is invalid, and Unavailable if an
+        entry is missing.
+        """
+        with _gc_disabled():
             state = snapshot.load(data)
-        state = replacement.complete(state, self._step)  # most of them, while the log goes on
+        # Apply most of the buffered entries without blocking the log.
+        state = replacement.complete(state, self._step)
         with self._writing:
             state = replacement.complete(state, self._step)
             if self._replacement is not replacement or state.index != self.state.index:
@@ -283,24 +305,24 @@ class StateFeed:
             self._restore(state)
         return replaced
 
-    def _hand_over(self, published: AppliedEvents | None) -> None:
+    def _queue_publication(self, published: AppliedEvents | None) -> None:
         if published is not None and published.events:
             self._incoming.append(published)
         if self._loop is not None and not self._wake_pending:
             self._wake_pending = True
             try:
                 self._loop.call_soon_threadsafe(self._publish)
-            except RuntimeError:  # the loop is closed: the process is ending
+            except RuntimeError:  # the loop is closed because the process is exiting
                 self._loop = None
 
-    # On the main loop
+    # Methods called on the main loop
 
     def _publish(self) -> None:
         self._wake_pending = False
         while self._incoming:
             entry = self._incoming.popleft()
             if self._published and entry.at_ms < self._published[-1].at_ms:  # time was corrected
-                self._published = _moved_back(self._published, entry.at_ms)
+                self._published = _shift_times_back(self._published, entry.at_ms)
             self._published.append(entry)
             self._events_kept += len(entry.events)
         while self._events_kept > EVENTS_KEPT:
@@ -308,15 +330,15 @@ class StateFeed:
             self._events_kept -= len(oldest.events)
             self._forgotten = (oldest.index, len(oldest.events) - 1)
         if self._restored_index is not None:
-            # How many events its last entry had, a dump does not say.
-            self._forgotten = max(self._forgotten, (self._restored_index, _ALL_OF_IT))
+            # A snapshot does not record how many events its last entry had.
+            self._forgotten = max(self._forgotten, (self._restored_index, _ALL_EVENTS))
             self._restored_index = None
         event, self._changed = self._changed, asyncio.Event()
         event.set()
 
     @contextlib.contextmanager
     def tracker(self) -> Iterator[ChangeTracker]:
-        """A trail that begins now. Only one is kept, the newest."""
+        """Track changes from now on. Only the most recently created tracker is updated."""
         tracker = self._tracker = ChangeTracker(self.state)
         try:
             yield tracker
@@ -325,17 +347,17 @@ class StateFeed:
                 self._tracker = None
 
     async def changed(self, after_index: int) -> ClusterState:
-        """The newest state, as soon as its index is above `after_index`."""
+        """Wait until the state's index exceeds `after_index`, then return the newest state."""
         while self.state.index <= after_index:
             await self._changed.wait()
         return self.state
 
     async def wait_index(self, index: int, timeout_ms: int) -> bool:
-        """True as soon as `index` is applied; False at the deadline."""
+        """Wait until `index` is applied and return True, or return False on timeout."""
         return await within(timeout_ms / 1000, self.changed(index - 1))
 
     def events_since(self, index: int, number: int) -> list[AppliedEvents] | None:
-        """See ports.cluster.Cluster."""
+        """Return the events after a position, or None if unavailable. See ports.cluster.Cluster."""
         if (index, number) < self._forgotten or index > self.state.index:
             return None
         found: list[AppliedEvents] = []
@@ -347,17 +369,17 @@ class StateFeed:
         return found
 
     def events_kept(self) -> list[AppliedEvents]:
-        """See ports.cluster.Cluster."""
+        """Return the events that are still in memory. See ports.cluster.Cluster."""
         first = self._forgotten[0]
         return [entry for entry in self._published if entry.events and entry.index > first]
 
 
-def _moved_back(published: deque[AppliedEvents], now_ms: int) -> deque[AppliedEvents]:
-    """What was in the future happened while time was wrong. The order stays."""
+def _shift_times_back(published: deque[AppliedEvents], now_ms: int) -> deque[AppliedEvents]:
+    """Shift future timestamps back after a time correction, preserving their order."""
     ahead_ms, latest_ms = published[-1].at_ms - now_ms, now_ms
     moved: deque[AppliedEvents] = deque()
-    for one in reversed(published):
-        at_ms = one.at_ms if one.at_ms <= now_ms else one.at_ms - ahead_ms
+    for entry in reversed(published):
+        at_ms = entry.at_ms if entry.at_ms <= now_ms else entry.at_ms - ahead_ms
         latest_ms = min(latest_ms, at_ms)
-        moved.appendleft(msgspec.structs.replace(one, at_ms=latest_ms))
+        moved.appendleft(msgspec.structs.replace(entry, at_ms=latest_ms))
     return moved

@@ -1,6 +1,7 @@
-"""A node whose state differs from most voters' loads the leader's. A leader hands over first.
+"""Replace this node's state with the leader's when it differs from that of most voters.
 
-Tasks are not touched: their node acts by the state that it has, as after any snapshot.
+If this node is the leader, it transfers leadership first. Tasks are not touched directly. Their
+node acts on the new state, as it does after loading any snapshot.
 """
 
 from __future__ import annotations
@@ -26,18 +27,22 @@ from cube.ports.remote import Redirected, RemoteNodes
 from cube.statemachine.divergence import Judged, Verdict
 from cube.statemachine.snapshot import differences
 
-LOOK_S = 1.0  # heartbeats carry digests, once a second
-RETRY_MS = 30_000  # after a failure: a state may be large
-# A bug that makes the state differ does so again: it costs a state's transfer a day, and is told as long.
-REPLACE_EVERY_MS = 24 * 3_600_000
-CATCH_UP_MS = 10_000  # for this node to apply what the leader had applied
+LOOK_S = 1.0  # heartbeats carry digests once a second
+RETRY_MS = 30_000  # delay after a failure; long because a state may be large
+# A bug that makes the state diverge will do so again. Limit its cost to one state transfer a day,
+# and report each replacement for that long.
+REPLACE_INTERVAL_MS = 24 * 3_600_000
+CATCH_UP_MS = 10_000  # time allowed for this node to reach the leader's applied index
 RECORD = "replaced.json"
 
 _log = logging.getLogger(__name__)
 
 
 class Record(msgspec.Struct, frozen=True):
-    """Of the last replacement; at 0: none yet. `differed`: the states did, and not only their bytes."""
+    """A record of the last state replacement. `at_ms` is 0 if there has been none.
+
+    `differed` is True if the contents of the states differed, and not only their encoding.
+    """
 
     index: int = 0
     at_ms: int = 0
@@ -45,10 +50,13 @@ class Record(msgspec.Struct, frozen=True):
 
 
 @dataclass(frozen=True)
-class Surroundings:
-    """What exists only once this node is part of a cluster. `hand_over`: another voter leads; raises
-    Unavailable, OutcomeUnknown. `compact`: the log's snapshot on this disk is made again. `on_told`:
-    attributes() may say something else."""
+class RepairDependencies:
+    """The dependencies that exist only once this node has joined a cluster.
+
+    `hand_over` transfers leadership to another voter, and raises Unavailable or OutcomeUnknown.
+    `compact` rewrites the log's snapshot on disk. `on_told` is called when the result of
+    attributes() may have changed.
+    """
 
     log: Log
     remote: RemoteNodes
@@ -58,7 +66,7 @@ class Surroundings:
 
 
 class StateRepair:
-    """Has `digests` computed, too."""
+    """A loop that keeps the state digests up to date and repairs a diverged state."""
 
     def __init__(
         self,
@@ -68,38 +76,45 @@ class StateRepair:
         disk: Disk,
         keep: Callable[[ClusterState], str],
     ) -> None:
-        """`keep` puts a state into a file, in place of the one before, and returns its path; on a thread.
-        Raises Unavailable. Raises Unavailable when the disk cannot be read."""
+        """Load the record of the last replacement. Raise Unavailable if the disk cannot be read.
+
+        `keep` runs on a thread. It saves a state to a file, overwriting the previous one, and
+        returns the path or raises Unavailable.
+        """
         self._feed = feed
         self._clock = clock
         self._disk = disk
         self.digests = digests
         self._keep = keep
         self._last = _read(disk)
-        self._differs = ""  # what the leader said last that is still true
+        self._differs = ""  # the leader's last verdict of divergence, if it still applies
         self._retry_at_ms = 0
-        self._told = self._to_tell()  # as of the last look
+        self._reported = self._status_text()  # attribute value as of the last check
 
     def attributes(self) -> dict[str, str]:
-        """For this node's facts: see cube.model.launch.STATE_FACT."""
-        return {STATE_FACT: self._told} if self._told else {}
+        """Return the attributes to add to this node's facts. See cube.model.launch.STATE_FACT."""
+        return {STATE_FACT: self._reported} if self._reported else {}
 
-    def _to_tell(self) -> str:
+    def _status_text(self) -> str:
         if not self._differs and self._is_recent and self._last.differed:
             return f"{Verdict.REPLACED} {self._last.index}"
         return self._differs
 
     @property
     def _is_recent(self) -> bool:
-        """The last replacement is. A clock that was set back is no reason for another."""
-        return self._clock.now_ms() - self._last.at_ms < REPLACE_EVERY_MS
+        """Return True if the last replacement was recent.
 
-    async def run(self, around: Surroundings) -> None:
+        It also counts as recent if the clock was set back, so that this does not trigger another
+        one.
+        """
+        return self._clock.now_ms() - self._last.at_ms < REPLACE_INTERVAL_MS
+
+    async def run(self, around: RepairDependencies) -> None:
         while True:
             await self.look(around)
             await asyncio.sleep(LOOK_S)
 
-    async def look(self, around: Surroundings) -> None:
+    async def look(self, around: RepairDependencies) -> None:
         await self.digests.look()
         status = around.log.status()
         if status.leads:
@@ -111,16 +126,16 @@ class StateRepair:
             if status.leads:
                 is_done = await self._hand_over(judged, around)
             elif self._is_recent or not self.digests.leader:
-                is_done = True  # there is nothing to do
+                is_done = True  # nothing to do
             else:
                 is_done = await self._replace(judged, around)
             self._retry_at_ms = 0 if is_done else self._clock.monotonic_ms() + RETRY_MS
-        self._note(self.digests.judged)
-        told, self._told = self._told, self._to_tell()
-        if self._told != told:
+        self._record_verdict(self.digests.judged)
+        previous, self._reported = self._reported, self._status_text()
+        if self._reported != previous:
             around.on_told()
 
-    def _note(self, judged: Judged) -> None:
+    def _record_verdict(self, judged: Judged) -> None:
         match judged.verdict:
             case Verdict.SPLIT:
                 self._differs = f"{Verdict.SPLIT} {judged.index}"
@@ -128,33 +143,33 @@ class StateRepair:
                 self._differs = f"{Verdict.ODD} {judged.index}"
             case Verdict.SAME:
                 self._differs = ""
-            case _:  # not yet, or the word of a newer release
+            case _:  # no verdict yet, or one from a newer release
                 pass
 
-    async def _hand_over(self, judged: Judged, around: Surroundings) -> bool:
+    async def _hand_over(self, judged: Judged, deps: RepairDependencies) -> bool:
         _log.error("state_differs index=%d next=hand_over", judged.index)
         try:
-            await around.hand_over()
+            await deps.hand_over()
         except (Unavailable, OutcomeUnknown) as error:
             _log.warning("hand_over_failed cause=%s", error)
             return False
         return True
 
-    async def _replace(self, judged: Judged, around: Surroundings) -> bool:
-        """Whether this node has the leader's state now."""
+    async def _replace(self, judged: Judged, deps: RepairDependencies) -> bool:
+        """Replace this node's state with the leader's. Return True on success."""
         leader, last = self.digests.leader, self._last
         _log.error("state_differs index=%d next=replace leader=%s", judged.index, leader)
         try:
-            # First, so that an agent that dies of it does not do it again and again.
-            await self._remember(Record(judged.index, self._clock.now_ms()))
-            replaced = await self._fetch(around.remote, leader)
+            # Record the attempt first, so that an agent that crashes here does not retry forever.
+            await self._save_record(Record(judged.index, self._clock.now_ms()))
+            replaced = await self._fetch(deps.remote, leader)
         except (Unavailable, BadPacket, Redirected) as error:
             _log.warning("state_not_replaced leader=%s cause=%s", leader, error)
             with contextlib.suppress(Unavailable):
-                await self._remember(last)
+                await self._save_record(last)
             return False
         self._differs = ""
-        await around.compact()
+        await deps.compact()
         await self._report(replaced)
         return True
 
@@ -166,20 +181,22 @@ class StateRepair:
             return await asyncio.to_thread(self._feed.replace, replacement, state)
 
     async def _report(self, replaced: Replaced) -> None:
-        """For those who look for the bug."""
-        found = await asyncio.to_thread(differences, *replaced)
+        """Log how the states differed, and save the old state for debugging."""
+        diffs = await asyncio.to_thread(differences, *replaced)
         index = replaced.before.index
         try:
-            if not found:
+            if not diffs:
                 _log.warning("state_was_equal index=%d", index)
-                await self._remember(msgspec.structs.replace(self._last, differed=False))
+                await self._save_record(msgspec.structs.replace(self._last, differed=False))
                 return
-            kept = await asyncio.to_thread(self._keep, replaced.before)
+            saved_path = await asyncio.to_thread(self._keep, replaced.before)
         except Unavailable as error:
-            kept = f"nowhere ({error})"
-        _log.error("state_replaced index=%d kept=%s differed=%s", index, kept, "; ".join(found))
+            saved_path = f"nowhere ({error})"
+        _log.error(
+            "state_replaced index=%d kept=%s differed=%s", index, saved_path, "; ".join(diffs)
+        )
 
-    async def _remember(self, record: Record) -> None:
+    async def _save_record(self, record: Record) -> None:
         await asyncio.to_thread(self._disk.replace, RECORD, msgspec.json.encode(record))
         self._last = record
 
@@ -189,4 +206,4 @@ def _read(disk: Disk) -> Record:
         data = disk.read(RECORD)
         return Record() if data is None else msgspec.json.decode(data, type=Record)
     except msgspec.MsgspecError:
-        return Record()  # at worst it is replaced again too soon
+        return Record()  # at worst, the state is replaced again too soon

@@ -1,6 +1,6 @@
-"""`build` of a service: the words of `docker build` for it. The command line runs them.
+"""Convert a service's `build` section to `docker build` arguments, which the CLI runs.
 
-Source: docker/compose, docs of the specification's build section; docker build --help.
+Sources: docker/compose, the build section of the specification, and docker build --help.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from cube.compose.section import ComposeSection, Reading, as_text
 from cube.model.images.repository import is_repository
 from cube.model.parsing.tree_reader import kind, shown
 
-_SERVICE = "service:"  # of additional_contexts: what another service builds
+_SERVICE = "service:"  # prefix in additional_contexts for an image that another service builds
 _REMOTE = re.compile(rf"(https?|git|ssh|oci-layout|docker-image)://|git@|github\.com/|{_SERVICE}")
 _GIT = re.compile(r"https?://.*\.git(#|$)|git://|git@|github\.com/")
 _NEEDS_BUILDKIT = frozenset(
@@ -25,8 +25,8 @@ _NEEDS_BUILDKIT = frozenset(
 )  # fmt: skip
 
 
-def own_image(project: str, service: str) -> str:
-    """As Docker Compose calls what it builds for a service without `image`."""
+def default_image_name(project: str, service: str) -> str:
+    """Return the image name that Docker Compose uses for a built service without `image`."""
     name = f"{project}-{service}".lower()
     return (
         name if is_repository(name) else f"{project}-{re.sub('[^a-z0-9]+', '-', name).strip('-')}"
@@ -34,14 +34,14 @@ def own_image(project: str, service: str) -> str:
 
 
 def is_remote(path: str) -> bool:
-    """A context that is not a directory here."""
+    """Return True if the build context is not a local directory."""
     return _REMOTE.match(path) is not None
 
 
 def read_build(
     service: ComposeSection, name: str, image: str, secrets: Mapping[str, object]
 ) -> Build:
-    """`secrets`: those of the top level, by name."""
+    """Read a service's `build` section. `secrets` holds the top-level secrets by name."""
     value = service.raw("build")
     tree = {"context": value} if isinstance(value, str) else value
     section = ComposeSection(service.reading, service.at("build"), "build", tree)
@@ -74,7 +74,7 @@ def _flags(section: ComposeSection, context: str) -> list[str]:
         section.error("dockerfile_inline", "conflicts with dockerfile", "leave one out")
     elif file:
         found += ["--file", file if is_remote(context) else posixpath.join(context, file)]
-    found += _arguments(section)
+    found += _build_args(section)
     for key, flag, separators in (("labels", "--label", "="), ("extra_hosts", "--add-host", "=:")):
         sign = separators[-1]
         for name, value in (section.pairs(key, separators) or {}).items():
@@ -91,8 +91,8 @@ def _flags(section: ComposeSection, context: str) -> list[str]:
         ("cache_from", "--cache-from"), ("cache_to", "--cache-to"), ("entitlements", "--allow"),
         ("no_cache_filter", "--no-cache-filter"),
     ):  # fmt: skip
-        for word in section.words(key) or ():
-            found += [flag, word]
+        for entry in section.words(key) or ():
+            found += [flag, entry]
     if platforms := section.words("platforms"):
         found += ["--platform", ",".join(platforms)]
     for name, value in _pairs(section, "ssh"):
@@ -100,15 +100,18 @@ def _flags(section: ComposeSection, context: str) -> list[str]:
     return found + _ulimits(section)
 
 
-def _arguments(section: ComposeSection) -> list[str]:
-    """One without a value has that of the environment, and is left out where that has none."""
-    found = []
+def _build_args(section: ComposeSection) -> list[str]:
+    """Return the --build-arg flags.
+
+    An argument without a value takes it from the environment, and is omitted if it is unset there.
+    """
+    flags = []
     variables = section.reading.inputs.variables or {}
     for name, value in (section.pairs("args") or {}).items():
         text = variables.get(name) if value is None else value
         if text is not None:
-            found += ["--build-arg", f"{name}={text}"]
-    return found
+            flags += ["--build-arg", f"{name}={text}"]
+    return flags
 
 
 def _pairs(section: ComposeSection, key: str) -> list[tuple[str, str]]:
@@ -149,18 +152,19 @@ def _secrets(
             value = (section.reading.inputs.variables or {}).get(variable)
             if value is None:
                 section.reading.errors.add(path, f"the variable {shown(variable)} is not set")
-            # With its own name it could tell docker which programs and libraries to run: PATH, LD_PRELOAD.
-            given = f"CUBE_SECRET_{variable}"
-            variables[given] = value or ""
-            found += ["--secret", f"id={name},env={given}"]
+            # Prefix the name. A variable such as PATH or LD_PRELOAD could otherwise control which
+            # programs and libraries docker runs.
+            env_name = f"CUBE_SECRET_{variable}"
+            variables[env_name] = value or ""
+            found += ["--secret", f"id={name},env={env_name}"]
         else:
             hint = "file or environment"
             section.reading.errors.add(path, "a build reads no secret of the cluster", hint)
     return found
 
 
-def in_order(reading: Reading, builds: Sequence[Build]) -> tuple[Build, ...]:
-    """Each once, though several services share it, and after those whose images it builds upon."""
+def order_builds(reading: Reading, builds: Sequence[Build]) -> tuple[Build, ...]:
+    """Deduplicate builds that services share, and sort each after the builds it depends on."""
     joined: dict[object, Build] = {}
     for build in builds:
         key = msgspec.structs.replace(build, services=(), images=(), buildkit=(), is_named=False)
@@ -173,19 +177,19 @@ def in_order(reading: Reading, builds: Sequence[Build]) -> tuple[Build, ...]:
                 is_named=other.is_named and build.is_named,
             )
         joined[key] = build
-    left = list(joined.values())
-    images = {service: build.images[0] for build in left for service in build.services}
-    found: list[Build] = []
-    while left:
-        waiting = {service for build in left for service in build.services}
-        ready = [build for build in left if not waiting.intersection(_bases(build))]
+    remaining = list(joined.values())
+    images = {service: build.images[0] for build in remaining for service in build.services}
+    ordered: list[Build] = []
+    while remaining:
+        waiting = {service for build in remaining for service in build.services}
+        ready = [build for build in remaining if not waiting.intersection(_bases(build))]
         if not ready:
-            at = f"services.{left[0].services[0]}.build.additional_contexts"
+            at = f"services.{remaining[0].services[0]}.build.additional_contexts"
             reading.errors.add(at, "is a cycle: each service builds upon the other")
             return ()
-        left = [build for build in left if build not in ready]
-        found += [_resolved(reading, build, images) for build in ready]
-    return tuple(found)
+        remaining = [build for build in remaining if build not in ready]
+        ordered += [_resolved(reading, build, images) for build in ready]
+    return tuple(ordered)
 
 
 def _bases(build: Build) -> list[str]:

@@ -1,4 +1,4 @@
-"""How many, where, with what, and how they are replaced: `deploy` and the older keys of its kind."""
+"""Read `deploy` and its legacy equivalents: replicas, placement, resources and updates."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from cube.model.job import COUNT_MAX, GroupSpec
 from cube.model.parsing.tree_reader import shown
 from cube.model.parsing.tree_text import limited_int
 
-# The type of job that a mode asks for, where all services have it.
+# The job type for each mode, used when all services have the same mode.
 MODES = {
     "replicated": "service", "global": "system", "replicated-job": "batch", "global-job": "service",
 }  # fmt: skip
-EVERYWHERE = frozenset({"global", "global-job"})
-JOBS = frozenset({"replicated-job", "global-job"})
+GLOBAL_MODES = frozenset({"global", "global-job"})
+JOB_MODES = frozenset({"replicated-job", "global-job"})
 
-_CPU_MILLI = GroupSpec().resources.cpu_milli  # what a group reserves that says nothing
+_CPU_MILLI = GroupSpec().resources.cpu_milli  # default CPU reservation of a group
 _MEMORY_BYTES = GroupSpec().resources.memory_bytes
 _CPU_PERIOD_US = 100_000
 _RESTART = {
@@ -40,7 +40,7 @@ _ARCHITECTURES = {"x86_64": "amd64", "x86-64": "amd64", "aarch64": "arm64"}
 
 
 def read_deploy(section: ComposeSection, group: GroupDraft) -> None:
-    """count, restart, update and placement. The mode is the job's: project.py."""
+    """Read the count, restart, update and placement settings. project.py reads the mode."""
     inner = section.section("deploy", "deploy")
     _count(section, inner, group)
     _restart(section, inner, group)
@@ -62,20 +62,23 @@ def _restart(section: ComposeSection, inner: ComposeSection, group: GroupDraft) 
     policy = section.raw("restart")
     if (
         policy is False
-    ):  # what is written as no or "no" is text, but interpolation and tools write false
+    ):  # no and "no" parse as strings, but interpolation and some tools write false
         policy = "no"
     if policy is not None:
-        word, _, number = str(policy).partition(":")
-        if word not in _RESTART or (number and not (number.isascii() and number.isdecimal())):
+        policy_name, _, number = str(policy).partition(":")
+        if policy_name not in _RESTART or (
+            number and not (number.isascii() and number.isdecimal())
+        ):
             accepted = 'accepted: "no", always, unless-stopped, on-failure, on-failure:3'
             section.error("restart", f"{shown(policy)} is not accepted", accepted)
         else:
-            group.put("restart.policy", _RESTART[word], section.at("restart"))
+            group.put("restart.policy", _RESTART[policy_name], section.at("restart"))
             if number:
                 group.put("restart.attempts", limited_int(number), section.at("restart"))
                 _note_attempts(section, "restart")
-    if policy is None and not inner.has("restart_policy") and not _is_of_swarm(inner):
-        # As with Docker Compose, what ends well is done. What fails is tried again, unlike there.
+    if policy is None and not inner.has("restart_policy") and not _is_swarm_file(inner):
+        # As in Docker Compose, a task that exits successfully is not restarted. Unlike in Docker
+        # Compose, a failed task is.
         group.put("restart.policy", "on-failure", section.path)
     if not inner.has("restart_policy"):
         return
@@ -96,8 +99,8 @@ def _restart(section: ComposeSection, inner: ComposeSection, group: GroupDraft) 
         _note_attempts(table, "max_attempts")
 
 
-def _is_of_swarm(deploy: ComposeSection) -> bool:
-    """A file for `docker stack deploy`, which starts again whatever ends."""
+def _is_swarm_file(deploy: ComposeSection) -> bool:
+    """Return True if the section targets `docker stack deploy`, which always restarts tasks."""
     return any(deploy.has(key) for key in ("replicas", "mode", "placement", "update_config"))
 
 
@@ -116,10 +119,10 @@ def _update(inner: ComposeSection, group: GroupDraft) -> None:
         parallelism = table.whole("parallelism")
         if parallelism is not None:
             count = group.get("count")
-            everything = count if isinstance(count, int) and count > 0 else 1
+            all_tasks = count if isinstance(count, int) and count > 0 else 1
             if inner.raw("mode") in ("global", "global-job"):
-                everything = COUNT_MAX  # as many nodes as there are
-            group.put("update.parallelism", parallelism or everything, table.at("parallelism"))
+                all_tasks = COUNT_MAX  # all nodes at once
+            group.put("update.parallelism", parallelism or all_tasks, table.at("parallelism"))
         if (order := table.text("order")) is not None:
             group.put("update.order", order, table.at("order"))
         if (monitor_ms := table.duration_ms("monitor")) is not None:
@@ -137,9 +140,9 @@ def _update(inner: ComposeSection, group: GroupDraft) -> None:
     if inner.has("rollback_config"):
         table = inner.section("rollback_config", "deploy.rollback_config")
         update = inner.raw("update_config")
-        same = update if isinstance(update, dict) else {}
+        update_config = update if isinstance(update, dict) else {}
         for key in ("parallelism", "delay", "monitor", "order", "max_failure_ratio"):
-            if table.has(key) and table.raw(key) != same.get(key):
+            if table.has(key) and table.raw(key) != update_config.get(key):
                 table.reading.note(
                     table.at(key), "a rollback goes as update_config says", Weight.QUIET
                 )
@@ -160,7 +163,7 @@ def _placement(table: ComposeSection, group: GroupDraft) -> None:
             continue
         attribute, operator, value = match[1], match[2], match[3]
         if attribute == "node.role" and value in ("manager", "worker"):
-            continue  # every node is both
+            continue  # every Cube node has both roles
         name = _ATTRIBUTES.get(attribute)
         if attribute.startswith("node.labels."):
             name = attribute
@@ -168,7 +171,7 @@ def _placement(table: ComposeSection, group: GroupDraft) -> None:
             name = attribute.replace("engine", "node", 1)
             table.reading.note(path, f"asks for {name}: cube node label NODE sets it")
         if name is None:
-            table.reading.errors.add(path, *_no_attribute(attribute))
+            table.reading.errors.add(path, *_unknown_attribute_error(attribute))
             continue
         if name == "node.arch":
             value = _ARCHITECTURES.get(value, value)
@@ -182,18 +185,18 @@ def _placement(table: ComposeSection, group: GroupDraft) -> None:
             spread.append(_ATTRIBUTES.get(text, text))
     if spread:
         group.put("placement.spread_over", spread, table.at("preferences"))
-    most = table.whole("max_replicas_per_node")
-    if most is not None:
-        group.put("placement.max_per_node", most, table.at("max_replicas_per_node"))
+    max_per_node = table.whole("max_replicas_per_node")
+    if max_per_node is not None:
+        group.put("placement.max_per_node", max_per_node, table.at("max_replicas_per_node"))
 
 
-def _no_attribute(name: str) -> tuple[str, str]:
+def _unknown_attribute_error(name: str) -> tuple[str, str]:
     accepted = f"accepted: {', '.join(_ATTRIBUTES)}, node.role, node.labels.X"
     return f"{shown(name)} is not an attribute", accepted
 
 
 def read_platform(section: ComposeSection, group: GroupDraft) -> None:
-    """`platform: linux/arm64`: constraints beside those of deploy.placement."""
+    """Add placement constraints for `platform`, such as linux/arm64, to any existing ones."""
     platform = section.text("platform")
     if not platform:
         return
@@ -201,18 +204,18 @@ def read_platform(section: ComposeSection, group: GroupDraft) -> None:
     if parts[0] != "linux" and len(parts) > 1:
         section.error("platform", f"{shown(platform)}: nodes of Cube run Linux")
         return
-    asked = [("node.os", parts[0])] if parts[0] == "linux" else []
-    if len(parts) > 1 or not asked:
+    requested = [("node.os", parts[0])] if parts[0] == "linux" else []
+    if len(parts) > 1 or not requested:
         architecture = parts[1] if len(parts) > 1 else parts[0]
-        asked.append(("node.arch", _ARCHITECTURES.get(architecture, architecture)))
-    there = group.get("placement.constraints")
-    constraints = list(there) if isinstance(there, list) else []
-    constraints += [{"attribute": name, "value": value} for name, value in asked]
+        requested.append(("node.arch", _ARCHITECTURES.get(architecture, architecture)))
+    existing = group.get("placement.constraints")
+    constraints = list(existing) if isinstance(existing, list) else []
+    constraints += [{"attribute": name, "value": value} for name, value in requested]
     group.put("placement.constraints", constraints, section.at("platform"))
 
 
 def read_resources(section: ComposeSection, group: GroupDraft) -> None:
-    """Reservations and limits, of `deploy` or of the older keys."""
+    """Read resource reservations and limits from `deploy` or from the legacy keys."""
     deploy = section.raw("deploy")
     resources = ComposeSection(
         section.reading, f"{section.path}.deploy.resources", "deploy.resources",
@@ -225,7 +228,7 @@ def read_resources(section: ComposeSection, group: GroupDraft) -> None:
     pids, origin = limits.whole("pids"), limits.at("pids")
     if pids is None:
         pids, origin = section.whole("pids_limit"), section.at("pids_limit")
-    if pids is not None:  # 0 and -1: as many as there can be
+    if pids is not None:  # 0 and -1 mean unlimited
         group.put("resources.pids", pids if pids > 0 else PIDS_MAX, origin)
     _gpus(section, reserved, group)
 
@@ -248,7 +251,7 @@ def _cpus(
 
 
 def _quota(section: ComposeSection) -> int | None:
-    """cpu_quota microseconds of each cpu_period, as millicores."""
+    """Convert cpu_quota microseconds per cpu_period to millicores."""
     quota, period = section.whole("cpu_quota"), section.whole("cpu_period")
     if period is not None and quota is None:
         section.error("cpu_period", "requires cpu_quota", "write cpus")
@@ -280,19 +283,19 @@ def _memory(
 
 
 def _swap(section: ComposeSection, limit: int | None, group: GroupDraft) -> None:
-    """memswap_limit is memory and swap together; 0 is as if it were not there."""
+    """Read memswap_limit, which limits memory plus swap. A value of 0 counts as unset."""
     key = "memswap_limit"
     if section.raw(key) in (-1, "-1"):
         if limit:
             section.reading.note(section.at(key), "no swap is used beside mem_limit", Weight.QUIET)
         return
-    both = section.size_bytes(key)
-    if not both:
+    memory_and_swap = section.size_bytes(key)
+    if not memory_and_swap:
         return
-    if not limit or both < limit:
+    if not limit or memory_and_swap < limit:
         section.error(key, "must be at least mem_limit, and mem_limit be given")
-    elif both > limit:
-        group.put("docker.memory_swap", both - limit, section.at(key))
+    elif memory_and_swap > limit:
+        group.put("docker.memory_swap", memory_and_swap - limit, section.at(key))
 
 
 def _gpus(section: ComposeSection, reserved: ComposeSection, group: GroupDraft) -> None:
@@ -300,7 +303,7 @@ def _gpus(section: ComposeSection, reserved: ComposeSection, group: GroupDraft) 
     if section.raw("gpus") == "all":
         group.put("docker.gpus", "all", section.at("gpus"))
         return
-    asked = [
+    requested = [
         (ComposeSection(section.reading, path, "gpus", item), False)
         for path, item in section.items("gpus")
     ] + [
@@ -310,13 +313,15 @@ def _gpus(section: ComposeSection, reserved: ComposeSection, group: GroupDraft) 
         )
         for path, item in reserved.items("devices")
     ]
-    if is_nvidia and not asked:
+    if is_nvidia and not requested:
         group.put("docker.gpus", "all", section.at("runtime"))
-    if len(asked) > 1:
-        asked[1][0].error("count", "is a second request for devices, and Cube makes one of GPUs")
-    for inner, must_name_gpu in asked[:1]:
-        words = inner.words("capabilities") or []
-        if must_name_gpu and "gpu" not in words:
+    if len(requested) > 1:
+        requested[1][0].error(
+            "count", "is a second request for devices, and Cube makes one of GPUs"
+        )
+    for inner, must_name_gpu in requested[:1]:
+        capabilities = inner.words("capabilities") or []
+        if must_name_gpu and "gpu" not in capabilities:
             inner.error("capabilities", "must name gpu: no other devices are reserved")
         ids, count = inner.words("device_ids"), inner.raw("count")
         if ids:

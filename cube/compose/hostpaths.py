@@ -1,11 +1,12 @@
-"""Mounts of paths beside the compose file. A cluster has no such directory, so the path is translated:
+"""Translate bind mounts of paths relative to the compose file, which nodes do not have.
 
-- If any service may write to it, it becomes a volume that is named after the path, whatever it contains.
-  Its files are copied into that volume (cube.model.storage.copies).
-- If it is read-only everywhere, each file travels with the job and is mounted by itself.
+- If any service may write to the path, it becomes a volume named after the path, whatever it
+  contains. Its files are copied into that volume (cube.model.storage.copies).
+- If the path is read-only everywhere, each file is shipped with the job and mounted individually.
 
-A file travels as a config, or as a secret if only its owner may read it. A path is refused if its files are
-too many or too large, or if they are writable and binary: that is data which is here and not on the nodes.
+A file is shipped as a config, or as a secret if only its owner may read it. A path is rejected if
+its files are too many or too large. It is also rejected if they are writable and binary, because
+such files are data that exists locally and not on the nodes.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import posixpath
 from collections.abc import Mapping
 
 from cube.compose.preparation import ValueToStore
-from cube.compose.section import Reading, kept_name
+from cube.compose.section import Reading, storage_name
 from cube.compose.stored_values import add_value
 from cube.compose.surroundings import LocalFile
 from cube.model.parsing.tree_reader import shown
@@ -22,28 +23,45 @@ from cube.model.storage.copies import FILE_VOLUME_SUFFIX
 from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.model.units import format_size
 
-FILES_MAX = 32  # of one directory: each is a mount, of which a group has 64
-_NO_DATA = frozenset(
+FILES_MAX = 32  # per directory; each file takes one of a group's 64 mounts
+_PLACEHOLDER_FILES = frozenset(
     {".gitkeep", ".gitignore", ".keep"}
-)  # they keep an empty directory in a repository
-_OF_SITES = (".gif", ".ico", ".jpeg", ".jpg", ".otf", ".png", ".ttf", ".webp", ".woff", ".woff2")
+)  # placeholders that keep an empty directory in a repository
+_WEB_ASSET_SUFFIXES = (
+    ".gif",
+    ".ico",
+    ".jpeg",
+    ".jpg",
+    ".otf",
+    ".png",
+    ".ttf",
+    ".webp",
+    ".woff",
+    ".woff2",
+)
 _OTHERS_READ = 0o044
-_PART = "part"  # a key of mounts that are a file of a mounted directory, until all are known
-_RUNS = 0o100
+# Temporary key that tags the mounts of files in a mounted directory until all mounts are known.
+_PART = "part"
+_OWNER_EXECUTE = 0o100
 
 Mounts = list[dict[str, object]]
 Files = Mapping[str, LocalFile]
 
 
 def path_name(project: str, path: str) -> str:
-    """The name of the volume, config or secret that stands for the path. What the file itself names is
-    called PROJECT_NAME, so the two never meet."""
-    return kept_name(f"{project}.{path.replace('/', '_')}").rstrip("._-")
+    """Return the name of the volume, config or secret that represents the path.
+
+    Resources declared in the compose file are named PROJECT_NAME, so the names cannot collide.
+    """
+    return storage_name(f"{project}.{path.replace('/', '_')}").rstrip("._-")
 
 
 def mounts_of(reading: Reading, at: str, mount: dict[str, object], source: str) -> Mounts:
-    """What a bind mount of this path becomes; `mount` is all of it but its type and source. Empty: an
-    error says why, or the path has to be looked at first."""
+    """Return the mounts that replace a bind mount of `source`.
+
+    `mount` holds all fields except type and source. The result is empty if an error was recorded or
+    the path still has to be inspected.
+    """
     path = posixpath.normpath(source)
     if path not in reading.inputs.mounted:
         reading.looks[path] = None
@@ -51,26 +69,26 @@ def mounts_of(reading: Reading, at: str, mount: dict[str, object], source: str) 
     mounted = reading.inputs.mounted[path]
     is_read_only = mount.get("read_only") is True and path not in reading.writable_paths
     if mounted is None:
-        if is_read_only:  # nobody could ever write to it
+        if is_read_only:  # a read-only volume would stay empty forever
             reading.errors.add(at, f"there is no {shown(path)} in {reading.inputs.directory}")
             return []
         return _volume(reading, at, mount, path)
-    files = {name: one for name, one in mounted.files.items() if name not in _NO_DATA}
+    files = {name: file for name, file in mounted.files.items() if name not in _PLACEHOLDER_FILES}
     if not files and not mounted.trouble:
         return _volume(reading, at, mount, path)
-    trouble = mounted.trouble or _trouble(files, is_read_only=is_read_only)
+    trouble = mounted.trouble or _shipping_problem(files, is_read_only=is_read_only)
     if trouble:
-        here = posixpath.normpath(posixpath.join(reading.inputs.directory, path))
+        absolute_path = posixpath.normpath(posixpath.join(reading.inputs.directory, path))
         target = mount["target"]
         reading.errors.add(
             at, f"{shown(path)} {trouble}, so it cannot travel with the job",
-            f"{here}:{target} is this path on a node, NAME:{target} a volume that begins empty; what "
+            f"{absolute_path}:{target} is this path on a node, NAME:{target} a volume that begins empty; what "
             "never changes belongs into the image",
         )  # fmt: skip
         return []
     target = str(mount["target"]).rstrip("/")
     if is_read_only:
-        # A tmpfs hides what the image has in the directory, as a bind mount would.
+        # A tmpfs hides the image's contents of the directory, as a bind mount would.
         cover: Mounts = [{"type": "tmpfs", "target": target}] if mounted.is_directory else []
         return cover + _files(reading, at, target, path, files, is_copied=False)
     volume = _volume(reading, at, mount, path, files)
@@ -97,19 +115,21 @@ def _volume(
     return [{**mount, "type": "volume", "source": name}]
 
 
-def _trouble(files: Files, *, is_read_only: bool) -> str:
-    """Why these files cannot travel; empty: they can."""
+def _shipping_problem(files: Files, *, is_read_only: bool) -> str:
+    """Return the reason these files cannot be shipped with the job, or "" if they can."""
     if len(files) > FILES_MAX:
         return f"has more than {FILES_MAX} files"
-    has_text = any(_is_text(one.data) for one in files.values())
-    for name, one in files.items():
-        what = f"has {shown(name)}, which" if name else ""
-        bytes_max = _kind(one).bytes_max
-        if len(one.data) > bytes_max:
-            return f"{what} is larger than {format_size(bytes_max)}".strip()
-        is_settings = _is_text(one.data) or (has_text and name.lower().endswith(_OF_SITES))
+    has_text = any(_is_text(file.data) for file in files.values())
+    for name, file in files.items():
+        subject = f"has {shown(name)}, which" if name else ""
+        bytes_max = _kind(file).bytes_max
+        if len(file.data) > bytes_max:
+            return f"{subject} is larger than {format_size(bytes_max)}".strip()
+        is_settings = _is_text(file.data) or (
+            has_text and name.lower().endswith(_WEB_ASSET_SUFFIXES)
+        )
         if not is_read_only and not is_settings:
-            return f"{what} is not text, and may be written to".strip()
+            return f"{subject} is not text, and may be written to".strip()
     return ""
 
 
@@ -129,15 +149,15 @@ def _files(
     reading: Reading, at: str, target: str, path: str, files: Files, *, is_copied: bool
 ) -> Mounts:
     """Return a secret or config mount for each file, and add the values to `reading.to_store`."""
-    found: Mounts = []
-    for name, one in sorted(files.items()):
-        said = posixpath.join(path, name) if name else path
-        kind = _kind(one)
-        ref = StoredRef(kind, path_name(reading.project, said))
-        if not add_value(reading, at, ValueToStore(ref, one.data, said, is_file=True)):
+    mounts: Mounts = []
+    for name, file in sorted(files.items()):
+        file_path = posixpath.join(path, name) if name else path
+        kind = _kind(file)
+        ref = StoredRef(kind, path_name(reading.project, file_path))
+        if not add_value(reading, at, ValueToStore(ref, file.data, file_path, is_file=True)):
             return []
         mode = 0o400 if kind is StoredKind.SECRET else 0o444
-        mode |= (0o111 if one.mode & _RUNS else 0) | (0o200 if is_copied else 0)
+        mode |= (0o111 if file.mode & _OWNER_EXECUTE else 0) | (0o200 if is_copied else 0)
         tree: dict[str, object] = {
             "type": kind.value,
             "source": ref.name,
@@ -148,16 +168,18 @@ def _files(
             tree["copy_to"] = target
         elif name:
             tree[_PART] = True
-        found.append(tree)
-    return found
+        mounts.append(tree)
+    return mounts
 
 
 def settle_parts(mounts: Mounts) -> list[int]:
-    """What is mounted by itself hides the file of a directory that is at the same place. The numbers of
-    those that stay."""
-    own = {mount["target"] for mount in mounts if _PART not in mount}
+    """Return the indexes of the mounts to keep.
+
+    An explicit mount replaces a mounted directory's file that has the same target.
+    """
+    explicit_targets = {mount["target"] for mount in mounts if _PART not in mount}
     return [
         number
         for number, mount in enumerate(mounts)
-        if not mount.pop(_PART, False) or mount["target"] not in own
+        if not mount.pop(_PART, False) or mount["target"] not in explicit_targets
     ]

@@ -1,10 +1,16 @@
-"""Every key of the compose specification, and what becomes of it here. A test walks the table against the
-specification's own schema, and docs/compose.md is made from it.
+"""A table of every key in the compose specification and how Cube handles it.
 
-HONOURED: `words` say what it becomes. NOTED: it changes nothing in Cube; `cube job convert` says so by
-path, and a warning where somebody may have to do something (`weight`). REFUSED: the application cannot
-work as the file says, so the file is not accepted; `hint` says what to try. Values in `neutral`, and
-empty ones, ask for what is so anyway, and are neither noted nor refused.
+A test checks the table against the specification's schema, and docs/compose.md is generated from
+it.
+
+- HONOURED: the key is supported, and `words` describes what it maps to.
+- NOTED: the key has no effect in Cube. `cube job convert` reports its path, as a warning if the
+  user may need to act (`weight`).
+- REFUSED: the application cannot work as specified, so the file is rejected. `hint` suggests an
+  alternative.
+
+Empty values and those in `neutral` request the default behavior, so they are neither reported nor
+rejected.
 """
 
 from __future__ import annotations
@@ -27,7 +33,7 @@ class Key(msgspec.Struct, frozen=True):
     words: str
     hint: str = ""
     neutral: tuple[object, ...] = ()
-    weight: Weight = Weight.QUIET  # of a note
+    weight: Weight = Weight.QUIET  # severity of the note
 
 
 def _honoured(words: str) -> Key:
@@ -46,11 +52,13 @@ def _refused(words: str, hint: str = "", *neutral: object) -> Key:
     return Key(Support.REFUSED, words, hint, neutral)
 
 
-# What an included file brings along, each by its name.
+# The sections whose named entries are imported from an included file.
 KINDS = ("services", "networks", "volumes", "secrets", "configs", "models")
 _NO_WINDOWS = "is for Windows, where Cube does not run"
 _NO_ADDRESS = "Cube gives tasks their addresses: others find the service by its name"
-_ONE_WAY = "nothing: tasks have one interface, and reach all networks of the service through it"
+_SINGLE_INTERFACE = (
+    "nothing: tasks have one interface, and reach all networks of the service through it"
+)
 _NO_LABELS = "labels of this are not kept"
 _NO_HOOKS = ("runs beside the task, which Cube does not do", "do it in the image's entrypoint")
 _STORED = (
@@ -357,14 +365,14 @@ SECTIONS: dict[str, dict[str, Key]] = {
     },
     "service networks": {
         "aliases": _honoured("aliases"),
-        "driver_opts": _honoured(_ONE_WAY),
-        "gw_priority": _honoured(_ONE_WAY),
+        "driver_opts": _honoured(_SINGLE_INTERFACE),
+        "gw_priority": _honoured(_SINGLE_INTERFACE),
         "interface_name": _noted("interfaces are not named"),
         "ipv4_address": _noted(_NO_ADDRESS),
         "ipv6_address": _noted(_NO_ADDRESS),
         "link_local_ips": _noted(_NO_ADDRESS),
         "mac_address": _noted("a MAC address is not set"),
-        "priority": _honoured(_ONE_WAY),
+        "priority": _honoured(_SINGLE_INTERFACE),
     },
     "service secrets": _FILE_REFERENCE,
     "service configs": _FILE_REFERENCE,

@@ -1,8 +1,9 @@
-"""What a service or a file says, merged over what is below it (the specification's 13-merge.md).
+"""Merge a service or file over a base, as specified in 13-merge.md.
 
-Maps are merged key by key, lists are appended to, everything else is replaced. The tables name what goes
-another way: by path within a service, as what a service, a volume or a label is called decides nothing.
-A list's members that mean the same thing (a mount's target, a port) are one, the later one as a whole.
+Maps are merged key by key, lists are concatenated, and all other values are replaced. The tables
+below list the exceptions. They are keyed by path within a service, so that user-chosen names of
+services, volumes or labels never affect the merge. List items with the same identity, such as a
+mount's target or a port, are deduplicated, and the later item replaces the earlier one entirely.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ Tree = dict[str, YamlNode]
 Path = tuple[str, ...]
 
 _REPLACED: frozenset[Path] = frozenset({("command",), ("entrypoint",), ("healthcheck", "test")})
-# Lists of NAME=VALUE, or maps: merged as maps.
+# These values may be NAME=VALUE lists or maps, and are always merged as maps.
 _PAIRS: dict[Path, str] = {
     ("environment",): "=", ("labels",): "=", ("annotations",): "=", ("sysctls",): "=",
     ("build", "args"): "=", ("build", "labels"): "=", ("build", "additional_contexts"): "=",
@@ -24,78 +25,83 @@ _PAIRS: dict[Path, str] = {
     ("storage_opt",): "=",
 }  # fmt: skip
 _BY_NAME: frozenset[Path] = frozenset({("depends_on",), ("networks",), ("models",)})
-# One text stands for a list of one.
-_WORDS: frozenset[Path] = frozenset(
+# For these keys, a single string stands for a one-item list.
+_STRING_OR_LIST: frozenset[Path] = frozenset(
     {("dns",), ("dns_opt",), ("dns_search",), ("env_file",), ("label_file",), ("tmpfs",)}
 )
 _TOP_LABELS = ("networks", "volumes", "secrets", "configs")
 
 
 def merged_service(base: YamlNode, over: YamlNode) -> YamlNode:
-    """The service `over`, with what it extends under it. Tags of `over` stay: it may itself be merged."""
+    """Return the service `over` merged over the service that it extends.
+
+    The YAML tags of `over` are kept, because the result may be merged again.
+    """
     return _merged(base, over, (), over.at)
 
 
 def merged_file(base: YamlNode, over: YamlNode) -> YamlNode:
-    """Two files as one. Their roots are maps; places of what both say are those of the first."""
+    """Merge two files whose roots are maps. Shared keys keep the first file's error location."""
     assert isinstance(base.value, dict)
     assert isinstance(over.value, dict)
-    found: Tree = dict(base.value)
+    merged: Tree = dict(base.value)
     for key, new in over.value.items():
-        old = found.get(key)
+        old = merged.get(key)
         if old is None or new.tag:
-            found[key] = new
+            merged[key] = new
         elif key in ("services", *_TOP_LABELS) and _are_maps(old, new):
-            found[key] = _merged_named(old, new, is_services=key == "services")
+            merged[key] = _merged_named(old, new, is_services=key == "services")
         else:
-            found[key] = _value(old, new, ("x",))
-    return YamlNode(found, base.at)
+            merged[key] = _value(old, new, ("x",))
+    return YamlNode(merged, base.at)
 
 
 def _merged_named(base: YamlNode, over: YamlNode, *, is_services: bool) -> YamlNode:
-    """Maps from the user's names to services, volumes and so on."""
+    """Merge two maps of named resources, such as services or volumes."""
     assert isinstance(base.value, dict)
     assert isinstance(over.value, dict)
-    found: Tree = dict(base.value)
+    merged: Tree = dict(base.value)
     for name, new in over.value.items():
-        old = found.get(name)
+        old = merged.get(name)
         if old is None or new.tag or not _are_maps(old, new):
-            is_silent = old is not None and new.value is None and not new.tag
-            found[name] = old if is_silent and old is not None else new
+            is_empty_override = old is not None and new.value is None and not new.tag
+            merged[name] = old if is_empty_override and old is not None else new
         else:
-            found[name] = _merged(old, new, () if is_services else ("top",), old.at)
-    return YamlNode(found, base.at)
+            merged[name] = _merged(old, new, () if is_services else ("top",), old.at)
+    return YamlNode(merged, base.at)
 
 
 def _merged(base: YamlNode, over: YamlNode, path: Path, at: str) -> YamlNode:
     assert isinstance(base.value, dict)
     assert isinstance(over.value, dict)
-    found: Tree = dict(base.value)
+    merged: Tree = dict(base.value)
     for key, new in over.value.items():
-        old = found.get(key)
-        found[key] = new if old is None or new.tag else _value(old, new, (*path, key))
-    return YamlNode(found, at)
+        old = merged.get(key)
+        merged[key] = new if old is None or new.tag else _value(old, new, (*path, key))
+    return YamlNode(merged, at)
 
 
 def _value(old: YamlNode, new: YamlNode, path: Path) -> YamlNode:
     if path in _REPLACED:
         return new
-    if path == ("logging",) and _have_other_drivers(old, new):
-        return new  # options of one driver mean nothing to another
+    if path == ("logging",) and _drivers_differ(old, new):
+        return new  # one driver's options do not apply to another driver
     if path == ("build",):
         old, new = (
-            YamlNode({"context": one}, one.at) if isinstance(one.value, str) else one
-            for one in (old, new)
+            YamlNode({"context": side}, side.at) if isinstance(side.value, str) else side
+            for side in (old, new)
         )
     separators = "=" if path == ("top", "labels") else _PAIRS.get(path)
     if separators is not None:
         old, new = _as_map(old, separators), _as_map(new, separators)
     elif path in _BY_NAME:
         old, new = _as_map(old, ""), _as_map(new, "")
-    elif path in _WORDS:
-        old, new = (YamlNode(_as_list(one), one.at) if one.value else one for one in (old, new))
+    elif path in _STRING_OR_LIST:
+        old, new = (
+            YamlNode(_as_list(side), side.at) if side.value else side for side in (old, new)
+        )
     if new.value is None and isinstance(old.value, dict | list):
-        return old  # a key with nothing behind it; !reset takes away what is below
+        return old  # an empty value changes nothing; only !reset removes the base value
     if _are_maps(old, new):
         return _merged(old, new, path, old.at)
     if isinstance(old.value, list) and isinstance(new.value, list):
@@ -106,15 +112,15 @@ def _value(old: YamlNode, new: YamlNode, path: Path) -> YamlNode:
 def _appended(
     old: list[YamlNode], new: list[YamlNode], key: Callable[[YamlNode], Hashable]
 ) -> list[YamlNode]:
-    """The old ones, each replaced by the new one with its key, and then the other new ones."""
+    """Concatenate two lists. A new item replaces the old item with the same key in place."""
     by_key = {key(item): item for item in new}
-    found: dict[Hashable, YamlNode] = {}
+    merged: dict[Hashable, YamlNode] = {}
     for item in old:
-        one = key(item)
-        found[one] = by_key.get(one, item)
-    for one, item in by_key.items():
-        found.setdefault(one, item)
-    return list(found.values())
+        item_key = key(item)
+        merged[item_key] = by_key.get(item_key, item)
+    for item_key, item in by_key.items():
+        merged.setdefault(item_key, item)
+    return list(merged.values())
 
 
 def _are_maps(old: YamlNode, new: YamlNode) -> bool:
@@ -126,27 +132,27 @@ def _as_list(node: YamlNode) -> list[YamlNode]:
 
 
 def _as_map(node: YamlNode, separators: str) -> YamlNode:
-    """A list of NAME=VALUE, or of names, as the map that it stands for."""
+    """Convert a list of NAME=VALUE strings or plain names to the equivalent map."""
     items = node.value
     if not isinstance(items, list) or not all(isinstance(item.value, str) for item in items):
         return node
-    found: Tree = {}
+    merged: Tree = {}
     for item in items:
         name, value = pair(item.value, separators)
-        found[name] = YamlNode(value, item.at, item.tag)
-    return YamlNode(found, node.at)
+        merged[name] = YamlNode(value, item.at, item.tag)
+    return YamlNode(merged, node.at)
 
 
-def _have_other_drivers(old: YamlNode, new: YamlNode) -> bool:
+def _drivers_differ(old: YamlNode, new: YamlNode) -> bool:
     drivers = [one.inner("driver") for one in (old, new)]
     return all(drivers) and drivers[0].value != drivers[1].value  # type: ignore[union-attr]
 
 
-# -- what makes two members of a list one ---------------------------------------------------------
+# -- identity of list items ------------------------------------------------------------------------
 
 
 def comparable(node: YamlNode) -> Hashable:
-    """Equal for equal trees; lists are long, and to look through one for each item of another longer."""
+    """Return a hashable key that is equal for equal trees, to avoid quadratic list searches."""
     value = node.value
     if isinstance(value, dict):
         return frozenset((key, comparable(inner)) for key, inner in value.items())
@@ -157,7 +163,7 @@ def comparable(node: YamlNode) -> Hashable:
 
 
 def _target(node: YamlNode) -> Hashable:
-    """Where in the container a volume or a device appears."""
+    """Return the path in the container at which a volume or device is mounted."""
     if isinstance(node.value, dict):
         target = node.inner("target")
         return comparable(node if target is None else target)
@@ -167,21 +173,21 @@ def _target(node: YamlNode) -> Hashable:
     return parts[1] if len(parts) > 1 else parts[0]
 
 
-def _mounted(beneath: str) -> Callable[[YamlNode], Hashable]:
-    """Where a secret or a config appears."""
+def _mount_path_key(directory: str) -> Callable[[YamlNode], Hashable]:
+    """Return a key function that gives the mount path of a secret or config."""
 
     def key(node: YamlNode) -> Hashable:
         target = node.inner("target") or node.inner("source") or node
         name = target.value
         if not isinstance(name, str):
             return comparable(node)
-        return name if name.startswith("/") else f"{beneath}/{name}"
+        return name if name.startswith("/") else f"{directory}/{name}"
 
     return key
 
 
 def _port(node: YamlNode) -> Hashable:
-    """{ip, target, published, protocol}, of the long form or of IP:PUBLISHED:TARGET/PROTOCOL."""
+    """Return (ip, target, published, protocol) for a port in long or short syntax."""
     if isinstance(node.value, dict):
         keys = ("host_ip", "target", "published", "protocol")
         values = [one.value if (one := node.inner(key)) else None for key in keys]
@@ -193,20 +199,20 @@ def _port(node: YamlNode) -> Hashable:
         return comparable(node)
     if not all(isinstance(value, str | int | None) for value in values):
         return comparable(node)
-    words = ["" if value is None else str(value) for value in values]
-    return (words[0].strip("[]"), words[1], words[2], words[3] or "tcp")
+    fields = ["" if value is None else str(value) for value in values]
+    return (fields[0].strip("[]"), fields[1], fields[2], fields[3] or "tcp")
 
 
 def _path(node: YamlNode) -> Hashable:
-    """The file that an env_file names."""
+    """Return the path of an env_file entry."""
     return comparable(node.inner("path") or node)
 
 
 _KEYS: dict[Path, Callable[[YamlNode], Hashable]] = {
     ("volumes",): _target,
     ("devices",): _target,
-    ("secrets",): _mounted("/run/secrets"),
-    ("configs",): _mounted(""),
+    ("secrets",): _mount_path_key("/run/secrets"),
+    ("configs",): _mount_path_key(""),
     ("ports",): _port,
     ("env_file",): _path,
 }

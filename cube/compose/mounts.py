@@ -1,21 +1,22 @@
-"""Volumes, bind mounts, tmpfs and devices of a service."""
+"""Read the volumes, bind mounts, tmpfs mounts and devices of a compose service."""
 
 from __future__ import annotations
 
 import posixpath
 
 from cube.compose.hostpaths import mounts_of, settle_parts
-from cube.compose.section import ComposeSection, GroupDraft, Reading, kept_name
-from cube.model.parsing.tree_reader import close_word, kind, shown
+from cube.compose.section import ComposeSection, GroupDraft, Reading, storage_name
+from cube.model.parsing.tree_reader import kind, shown, spelling_hint
 
 _TYPES = ("volume", "bind", "tmpfs")
-# What is so anyway, is for other systems, or is done without by a task that works: labels of SELinux, and
-# mounts that come later.
-_QUIET_OPTIONS = frozenset(
+# Options that are silently ignored. They are defaults, apply to other operating systems, or are not
+# needed for a task to work (SELinux labels and mount propagation).
+_IGNORED_OPTIONS = frozenset(
     {"rw", "cached", "delegated", "consistent", "z", "Z", "nocopy", "private", "rprivate", "slave",
      "rslave"}
 )  # fmt: skip
-# What a tmpfs of the engine is anyway; it is open to every user of the container.
+# Options that match the engine's tmpfs defaults. A tmpfs is writable by every user in the
+# container.
 _TMPFS_DEFAULTS = frozenset({"rw", "noexec", "nosuid", "nodev", "mode", "uid", "gid", "relatime"})
 
 
@@ -25,23 +26,26 @@ def read_mounts(
     volumes: dict[str, str],
     stored: dict[str, dict[str, str]],
 ) -> None:
-    """mounts, from `volumes`, `tmpfs`, `secrets` and `configs`. `volumes`: name in the file to the
-    volume's name; `stored` likewise, for each of the latter two."""
+    """Set the group's mounts from `volumes`, `tmpfs`, `secrets` and `configs`.
+
+    `volumes` maps names in the compose file to volume names. `stored` holds one such map for
+    secrets and one for configs.
+    """
     mounts: list[dict[str, object]] = []
     origins: list[str] = []
     for path, item in section.items("volumes"):
         mount = (
-            _short(section.reading, path, item, volumes)
+            _read_short_syntax(section.reading, path, item, volumes)
             if isinstance(item, str)
-            else _long(section.reading, path, item, volumes)
+            else _read_long_syntax(section.reading, path, item, volumes)
         )
         if mount is None:
             continue
         beside = mount.pop("beside", None)
-        for one in (
+        for expanded in (
             [mount] if beside is None else mounts_of(section.reading, path, mount, str(beside))
         ):
-            mounts.append(one)
+            mounts.append(expanded)
             origins.append(path)
     for text in section.words("tmpfs") or []:
         target, _, options = text.partition(":")
@@ -51,14 +55,14 @@ def read_mounts(
             origins.append(section.at("tmpfs"))
     for key, names in stored.items():
         for path, item in section.items(key):
-            mount = _stored(section.reading, path, key, item, names)
+            mount = _secret_or_config_mount(section.reading, path, key, item, names)
             if mount is not None:
                 mounts.append(mount)
                 origins.append(path)
-    kept = settle_parts(mounts)
-    if kept:
-        group.put("mounts", [mounts[number] for number in kept], section.at("volumes"))
-        for index, number in enumerate(kept):
+    kept_indexes = settle_parts(mounts)
+    if kept_indexes:
+        group.put("mounts", [mounts[number] for number in kept_indexes], section.at("volumes"))
+        for index, number in enumerate(kept_indexes):
             section.reading.origins[f"groups.{group.name}.mounts[{index}]"] = origins[number]
 
 
@@ -77,51 +81,58 @@ def writable_paths(service: object) -> set[str]:
     return set(map(posixpath.normpath, found))
 
 
-def _short(
+def _read_short_syntax(
     reading: Reading, path: str, text: str, volumes: dict[str, str]
 ) -> dict[str, object] | None:
     parts = text.split(":")
     if len(parts) == 1:
-        return {"type": "volume", "source": _unnamed(reading, path, text), "target": text}
+        return {
+            "type": "volume",
+            "source": _anonymous_volume_name(reading, path, text),
+            "target": text,
+        }
     if len(parts) > 3:
         reading.errors.add(
             path, f"{shown(text)} is not a volume", "write NAME:/path or /path:/path:ro"
         )
         return None
-    mount = _sourced(reading, path, "", parts[0], volumes)
+    mount = _mount_for_source(reading, path, "", parts[0], volumes)
     if mount is None:
         return None
     mount["target"] = parts[1]
     for option in parts[2].split(",") if len(parts) > 2 else []:
         if option == "ro":
             mount["read_only"] = True
-        elif option and option not in _QUIET_OPTIONS:
+        elif option and option not in _IGNORED_OPTIONS:
             reading.errors.add(
                 path, f"the option {shown(option)} is not honoured", "accepted: ro, rw"
             )
     is_directory = parts[0].startswith("/etc/") and parts[0].endswith(
         "/"
-    )  # not, say, /etc/localtime
-    _made(reading, path, mount, is_asked=is_directory and not mount.get("read_only"))
+    )  # a directory, unlike a file such as /etc/localtime
+    _create_if_missing(reading, path, mount, is_asked=is_directory and not mount.get("read_only"))
     return mount
 
 
-def _unnamed(reading: Reading, path: str, target: str) -> str:
-    """PROJECT_SERVICE-PATH, for a volume without a name: the next task finds it again."""
+def _anonymous_volume_name(reading: Reading, path: str, target: str) -> str:
+    """Name an anonymous volume PROJECT_SERVICE-PATH, so that the next task reuses it."""
     service = path.split(".")[1] if path.startswith("services.") else ""
-    return kept_name(f"{reading.job.get('name', '')}_{service}{target}").rstrip("-")
+    return storage_name(f"{reading.job.get('name', '')}_{service}{target}").rstrip("-")
 
 
-# Below these, what is missing on a node is no data, and an empty directory in its place would do harm.
-_OF_THE_SYSTEM = ("/boot", "/dev", "/etc", "/lib", "/proc", "/run", "/sys", "/usr", "/var/run")
+# System directories. A path that is missing under one of them is not application data, and creating
+# an empty directory in its place would do harm.
+_SYSTEM_DIRECTORIES = ("/boot", "/dev", "/etc", "/lib", "/proc", "/run", "/sys", "/usr", "/var/run")
 
 
-def _made(reading: Reading, path: str, mount: dict[str, object], *, is_asked: bool = False) -> None:
-    """The mount of a node's own directory, which is made there when it is missing."""
+def _create_if_missing(
+    reading: Reading, path: str, mount: dict[str, object], *, is_asked: bool = False
+) -> None:
+    """Make a bind mount create its host directory if it is missing on the node."""
     source = str(mount.get("source"))
     if mount.get("type") != "bind":
         return
-    is_system = any(source == top or source.startswith(f"{top}/") for top in _OF_THE_SYSTEM)
+    is_system = any(source == top or source.startswith(f"{top}/") for top in _SYSTEM_DIRECTORIES)
     if not is_asked and (mount.get("read_only") or source == "/" or is_system):
         return
     mount["create"] = True
@@ -131,7 +142,7 @@ def _made(reading: Reading, path: str, mount: dict[str, object], *, is_asked: bo
     )  # fmt: skip
 
 
-def _long(
+def _read_long_syntax(
     reading: Reading, path: str, item: object, volumes: dict[str, str]
 ) -> dict[str, object] | None:
     inner = ComposeSection(reading, path, "volumes", item)
@@ -141,50 +152,56 @@ def _long(
     if type_ not in _TYPES:
         inner.error("type", f"{shown(type_)} is not accepted", f"accepted: {', '.join(_TYPES)}")
         return None
-    below = {name: inner.section(name, f"volumes.{name}") for name in _TYPES}
-    size = below["tmpfs"].size_bytes("size")
+    options = {name: inner.section(name, f"volumes.{name}") for name in _TYPES}
+    size = options["tmpfs"].size_bytes("size")
     source = inner.text("source") or ""
     if type_ == "tmpfs":
         mount: dict[str, object] | None = {"type": "tmpfs"}
         if size and mount is not None:
             mount["size"] = size
     elif not source and type_ == "volume":
-        mount = {"type": "volume", "source": _unnamed(reading, path, inner.text("target") or "")}
+        mount = {
+            "type": "volume",
+            "source": _anonymous_volume_name(reading, path, inner.text("target") or ""),
+        }
     else:
-        mount = _sourced(reading, path, type_, source, volumes)
+        mount = _mount_for_source(reading, path, type_, source, volumes)
     if mount is None:
         return None
     mount["target"] = inner.text("target") or ""
     if inner.flag("read_only"):
         mount["read_only"] = True
-    if below["bind"].flag("create_host_path"):
-        _made(reading, path, mount, is_asked=True)
+    if options["bind"].flag("create_host_path"):
+        _create_if_missing(reading, path, mount, is_asked=True)
     return mount
 
 
-def _sourced(
+def _mount_for_source(
     reading: Reading, path: str, type_: str, source: str, volumes: dict[str, str]
 ) -> dict[str, object] | None:
-    """A volume or a bind mount; `beside`: of a path beside the compose file. `type_` empty: the source
-    tells which."""
+    """Return a volume mount or a bind mount for `source`.
+
+    For a path relative to the compose file, the result has only the key "beside". If `type_` is
+    empty, the type is inferred from the source.
+    """
     is_path = source.startswith(("/", ".", "~"))
     if type_ == "volume" or (not type_ and not is_path):
         if source not in volumes:
-            near = close_word(source, list(volumes))
+            near = spelling_hint(source, list(volumes))
             hint = near or f"write volumes: {{ {source[:40]}: }} at the top level"
             reading.errors.add(path, f"there is no volume {shown(source)} at the top level", hint)
             return None
         return {"type": "volume", "source": volumes[source]}
     if not source.startswith(("/", "~")) and reading.inputs.directory:
         return {"beside": source}
-    found = _on_node(reading, path, source)
+    found = _node_path(reading, path, source)
     return None if found is None else {"type": "bind", "source": found}
 
 
-def _stored(
+def _secret_or_config_mount(
     reading: Reading, path: str, kind: str, item: object, names: dict[str, str]
 ) -> dict[str, object] | None:
-    """The file of a secret or a config."""
+    """Return the file mount for a secret or a config."""
     tree = {"source": item} if isinstance(item, str) else item
     inner = ComposeSection(reading, path, f"service {kind}", tree)
     if not isinstance(tree, dict):
@@ -192,7 +209,7 @@ def _stored(
     source = inner.text("source")
     if source is None or source not in names:
         where = path if isinstance(item, str) else inner.at("source")
-        near = close_word(source or "", list(names))
+        near = spelling_hint(source or "", list(names))
         problem = f"there is no {shown(source or '')} under {kind} at the top level"
         reading.errors.add(where, problem, near)
         return None
@@ -203,13 +220,13 @@ def _stored(
         if (number := inner.whole(key)) is not None:
             mount[key] = number
     mode = inner.raw("mode")
-    if mode is not None:  # a number is what YAML made of 0440
+    if mode is not None:  # YAML parses 0440 as an octal integer
         mount["mode"] = f"{mode:04o}" if type(mode) is int and mode >= 0 else inner.text("mode")
     return mount
 
 
-def _on_node(reading: Reading, path: str, source: str) -> str | None:
-    """An absolute path."""
+def _node_path(reading: Reading, path: str, source: str) -> str | None:
+    """Return the source as an absolute path on the node, or None after recording an error."""
     if source.startswith("/"):
         return posixpath.normpath(source)
     home = reading.inputs.home
@@ -246,7 +263,7 @@ def _tmpfs_options(section: ComposeSection, options: str, mount: dict[str, objec
 
 
 def read_devices(section: ComposeSection, group: GroupDraft) -> None:
-    """docker.devices and ulimits."""
+    """Set the group's docker.devices and ulimits."""
     devices = []
     for path, item in section.items("devices"):
         if isinstance(item, str):
@@ -271,7 +288,9 @@ def read_devices(section: ComposeSection, group: GroupDraft) -> None:
         elif isinstance(value, list) or value is None:
             section.reading.errors.add(path, f"must be a number, not {kind(value)}")
         else:
-            one = ComposeSection(section.reading, section.at("ulimits"), "ulimits", {"soft": value})
-            limits[name] = one.whole("soft")
+            limit_section = ComposeSection(
+                section.reading, section.at("ulimits"), "ulimits", {"soft": value}
+            )
+            limits[name] = limit_section.whole("soft")
     if limits:
         group.put("ulimits", limits, section.at("ulimits"))

@@ -1,7 +1,8 @@
-"""Ports, networks and names of a service.
+"""Read the ports, networks and aliases of a compose service.
 
-A published port is there on every node, unless it is for one host alone (`mode: host`, 127.0.0.1). A
-network is a word of the job file's `networks`; the file's default network is that of the job.
+A published port is open on every node, unless it is restricted to one host (`mode: host` or
+127.0.0.1). Each compose network becomes a name in the job file's `networks`, and the default
+network becomes the job's own network.
 """
 
 from __future__ import annotations
@@ -29,18 +30,22 @@ _SHORT = re.compile(
 )
 _ACCEPTED = 'write "8080", "80:8080" or "5000-5002:5000-5002/udp"'
 _ANY_ADDRESS = ("", "0.0.0.0", "[::]", "::")
-_OF_ENGINES = ("none", "host", "bridge")  # networks that every engine has
+_BUILTIN_NETWORKS = ("none", "host", "bridge")  # built into every Docker engine
 
 
 class ComposeNetwork(msgspec.Struct, frozen=True):
-    """A network of the file: a word of GroupSpec.networks; empty: `mode` is DockerOptions.network_mode."""
+    """A network declared in the compose file.
+
+    `word` is its name in GroupSpec.networks. If `word` is empty, `mode` is used as
+    DockerOptions.network_mode instead.
+    """
 
     word: str
     mode: str = ""
 
 
 class Name(msgspec.Struct, frozen=True):
-    """What a group is called by the file, at `path`."""
+    """A name that the compose file gives to a group, declared at `path`."""
 
     group: str
     text: str
@@ -48,7 +53,7 @@ class Name(msgspec.Struct, frozen=True):
 
 
 class _Port(msgspec.Struct, frozen=True):
-    """`address`: loopback, or empty. `host` 0: none was given."""
+    """A port mapping. `address` is a loopback address or empty, and `host` is 0 if unspecified."""
 
     path: str
     target: int
@@ -59,7 +64,7 @@ class _Port(msgspec.Struct, frozen=True):
     is_everywhere: bool = True
 
     def tree(self, network_mode: object) -> dict[str, object]:
-        """The port of a job file. Where the program has the host's network, its own port is the host's."""
+        """Return the port in job file format. With host networking, host and target are equal."""
         tree: dict[str, object] = {"target": self.target, "protocol": self.protocol}
         if network_mode == "host":
             return tree | {"host": self.target}
@@ -75,15 +80,15 @@ def read_ports(section: ComposeSection, group: GroupDraft) -> None:
     ports: list[_Port] = []
     for path, item in section.items(_ports_key(section)):
         if isinstance(item, dict):
-            ports += _long(section, path, item)
+            ports += _read_long_syntax(section, path, item)
         else:
-            ports += _short(section, path, as_text(item) or "")
+            ports += _read_short_syntax(section, path, as_text(item) or "")
     taken: dict[str, _Port] = {}
     mode = group.get("docker.network_mode")
-    once = {
+    unique_ports = {
         (port.target, port.host or index, port.protocol): port for index, port in enumerate(ports)
     }
-    for port in once.values():  # 0.0.0.0:80:80 and [::]:80:80 are one
+    for port in unique_ports.values():  # 0.0.0.0:80:80 and [::]:80:80 are the same port
         suffix = "" if port.protocol == "tcp" else f"-{port.protocol}"
         name = base = port.name or f"{port.target}{suffix}"
         number = 2
@@ -96,14 +101,17 @@ def read_ports(section: ComposeSection, group: GroupDraft) -> None:
 
 
 def _ports_key(section: ComposeSection) -> str:
-    """A site needs to know a port, which need not be one that others reach."""
+    """Return the key to read ports from: `expose` for a site without `ports`, else `ports`.
+
+    A site needs a port to route to, but that port need not be published.
+    """
     x_cube = section.raw("x-cube")
     has_site = isinstance(x_cube, dict) and bool(x_cube.get("ingress"))
     return "expose" if has_site and not section.raw("ports") else "ports"
 
 
-def _short(section: ComposeSection, path: str, text: str) -> list[_Port]:
-    """`[[IP:]HOST:]TARGET[/PROTOCOL]`, HOST and TARGET being ports or ranges of the same length."""
+def _read_short_syntax(section: ComposeSection, path: str, text: str) -> list[_Port]:
+    """Parse `[[IP:]HOST:]TARGET[/PROTOCOL]`, where HOST and TARGET are ports or equal ranges."""
     match = _SHORT.fullmatch(text) if len(text) < 256 else None
     if match is None:
         section.reading.errors.add(path, f"{shown(text)} is not a port", _ACCEPTED)
@@ -116,7 +124,10 @@ def _short(section: ComposeSection, path: str, text: str) -> list[_Port]:
 
 
 def _address(section: ComposeSection, path: str, host_ip: str) -> str:
-    """Empty for all addresses. One of another kind is that of one host, and a task may be on any."""
+    """Return the loopback address to bind to, or "" for all addresses.
+
+    Any other address is an error, because it belongs to one host and a task may run on any host.
+    """
     bare = host_ip.removeprefix("[").removesuffix("]")
     if host_ip in _ANY_ADDRESS:
         return ""
@@ -132,7 +143,7 @@ def _address(section: ComposeSection, path: str, host_ip: str) -> str:
     return ""
 
 
-def _long(section: ComposeSection, path: str, item: object) -> list[_Port]:
+def _read_long_syntax(section: ComposeSection, path: str, item: object) -> list[_Port]:
     inner = ComposeSection(section.reading, path, "ports", item)
     target = inner.text("target")
     if target is None:
@@ -176,8 +187,8 @@ def _ports(
         return []
     hosts = hosts or [0] * len(targets)
     return [
-        _Port(path, one, host, protocol.lower(), name)
-        for one, host in zip(targets, hosts, strict=True)
+        _Port(path, entry, host, protocol.lower(), name)
+        for entry, host in zip(targets, hosts, strict=True)
     ]
 
 
@@ -190,7 +201,7 @@ def _range(text: str) -> list[int] | None:
 
 
 def read_top_networks(root: ComposeSection, project: str) -> dict[str, ComposeNetwork]:
-    """The networks at the top level, by their names in the file."""
+    """Return the top-level networks by their names in the compose file."""
     found = {"default": ComposeNetwork(project)}
     for path, name, tree in root.named("networks"):
         inner = ComposeSection(root.reading, path, "network", tree)
@@ -201,10 +212,10 @@ def read_top_networks(root: ComposeSection, project: str) -> dict[str, ComposeNe
             )
             continue
         word = given or name
-        if word in _OF_ENGINES:
+        if word in _BUILTIN_NETWORKS:
             found[name] = ComposeNetwork(project if word == "bridge" else "", word)
             continue
-        found[name] = ComposeNetwork(_of_project(word))
+        found[name] = ComposeNetwork(_translate_default_network(word))
         root.reading.note(
             path,
             f"services of other jobs on {shown(word)} are found as SERVICE.JOB; for a network that the "
@@ -213,8 +224,8 @@ def read_top_networks(root: ComposeSection, project: str) -> dict[str, ComposeNe
     return found
 
 
-def _of_project(word: str) -> str:
-    """The default network of a project is called PROJECT_default there, and as the job here."""
+def _translate_default_network(word: str) -> str:
+    """Translate Compose's default network name, PROJECT_default, to the job's name."""
     project = word.removesuffix("_default")
     if project in (word, ""):
         return word
@@ -227,12 +238,15 @@ def read_networks(
     networks: dict[str, ComposeNetwork],
     groups: dict[str, str],
 ) -> None:
-    """The group's networks, unless it is on that of the job alone; or docker.network_mode. `groups`: by
-    service."""
+    """Set the group's networks or its docker.network_mode.
+
+    Neither is set if the group uses only the job's network. `groups` maps service names to group
+    names.
+    """
     mode = section.text("network_mode")
     if mode:
         if mode.startswith("service:"):
-            _with_service(section, group, mode.removeprefix("service:"), groups)
+            _share_service_network(section, group, mode.removeprefix("service:"), groups)
         elif mode.startswith("container:"):
             section.error(
                 "network_mode", "containers are called as their tasks, which come and go",
@@ -240,9 +254,9 @@ def read_networks(
             )  # fmt: skip
         elif mode not in ("bridge", "default"):
             group.put("docker.network_mode", mode, section.at("network_mode"))
-            if mode not in _OF_ENGINES:
-                why = "services do not find each other by name on a network of the engine"
-                section.reading.note(section.at("network_mode"), why)
+            if mode not in _BUILTIN_NETWORKS:
+                message = "services do not find each other by name on a network of the engine"
+                section.reading.note(section.at("network_mode"), message)
     names: list[str] = []
     value = section.raw("networks")
     if isinstance(value, dict):
@@ -260,20 +274,22 @@ def read_networks(
     if mode:
         return
     found = [networks[name] for name in names or ["default"] if name in networks]
-    of_engine = [one.mode for one in found if not one.word]
-    if of_engine and len(found) > 1:
-        section.error("networks", f"{of_engine[0]} conflicts with other networks", "name it alone")
-    elif of_engine:
-        group.put("docker.network_mode", of_engine[0], section.at("networks"))
-    elif [one.word for one in found] != [str(section.reading.job.get("name"))]:
-        words = list(dict.fromkeys(one.word for one in found))
-        group.put("networks", words, section.at("networks"))
+    builtin_modes = [entry.mode for entry in found if not entry.word]
+    if builtin_modes and len(found) > 1:
+        section.error(
+            "networks", f"{builtin_modes[0]} conflicts with other networks", "name it alone"
+        )
+    elif builtin_modes:
+        group.put("docker.network_mode", builtin_modes[0], section.at("networks"))
+    elif [entry.word for entry in found] != [str(section.reading.job.get("name"))]:
+        network_names = list(dict.fromkeys(entry.word for entry in found))
+        group.put("networks", network_names, section.at("networks"))
 
 
-def _with_service(
+def _share_service_network(
     section: ComposeSection, group: GroupDraft, other: str, groups: dict[str, str]
 ) -> None:
-    """The service has the network of the other one."""
+    """Make the group share the network namespace of another service."""
     if other in groups:
         mode = f"{PARTNER_MODE}:{groups[other]}"
         group.put("docker.network_mode", mode, section.at("network_mode"))
@@ -285,7 +301,7 @@ def _with_service(
 def read_names(
     section: ComposeSection, group: GroupDraft, groups: dict[str, str], service: str
 ) -> list[Name]:
-    """What the service is called beside its group, and what it calls others by `links`."""
+    """Return the service's aliases, and the aliases it gives other services through `links`."""
     found = [Name(group.name, service, section.path)]
     if container := section.text("container_name"):
         found.append(Name(group.name, container, section.at("container_name")))
@@ -301,39 +317,45 @@ def read_names(
         if other in groups and alias:
             found.append(Name(groups[other], alias, section.at("links")))
     hostname = section.text("hostname")
-    if hostname and ALIAS.fullmatch(hostname):  # others are for the program itself
+    # other hostnames are visible only inside the container
+    if hostname and ALIAS.fullmatch(hostname):
         found.append(Name(group.name, hostname, section.at("hostname")))
     return found
 
 
 def links(section: ComposeSection) -> list[tuple[str, str]]:
-    """Service and the name it is called by, empty without one."""
+    """Return a (service, alias) pair for each link. The alias is empty if none is given."""
     parts = [word.partition(":") for word in section.words("links") or []]
     return [(service, alias) for service, _, alias in parts]
 
 
 def put_names(reading: Reading, names: list[Name], groups: dict[str, str]) -> None:
-    """Each group's aliases. A name leads to one group: the first that has it, the names of services before
-    all others."""
+    """Set each group's aliases.
+
+    A name resolves to only one group, the first that claims it. Service names take precedence over
+    all other names.
+    """
     owners = {name: name for name in groups.values()}
     for service, name in groups.items():
         owners.setdefault(service.lower(), name)
     aliases: dict[str, dict[str, str]] = {}
-    for one in names:
-        mine = aliases.setdefault(one.group, {})
-        folded = one.text.lower()
-        if folded == one.group or folded in mine:
+    for entry in names:
+        group_aliases = aliases.setdefault(entry.group, {})
+        folded = entry.text.lower()
+        if folded == entry.group or folded in group_aliases:
             continue
-        if not ALIAS.fullmatch(one.text):
-            why = f"{shown(one.text)} is not a name that others find: {ALIAS_ACCEPTED}"
-            reading.note(one.path, why)
-        elif (owner := owners.setdefault(folded, one.group)) != one.group:
-            reading.note(one.path, f"{one.text} leads to {owner} already, and to it alone")
+        if not ALIAS.fullmatch(entry.text):
+            message = f"{shown(entry.text)} is not a name that others find: {ALIAS_ACCEPTED}"
+            reading.note(entry.path, message)
+        elif (owner := owners.setdefault(folded, entry.group)) != entry.group:
+            reading.note(entry.path, f"{entry.text} leads to {owner} already, and to it alone")
         else:
-            mine[folded] = one.text
+            group_aliases[folded] = entry.text
     for name, found in aliases.items():
         group = GroupDraft(reading, name)
-        is_apart = group.get("docker.network_mode") not in (None, "", "host")
-        if found and not is_apart and group.get("aliases") is None:
-            first = next(one for one in names if one.group == name and one.text.lower() in found)
+        is_isolated = group.get("docker.network_mode") not in (None, "", "host")
+        if found and not is_isolated and group.get("aliases") is None:
+            first = next(
+                entry for entry in names if entry.group == name and entry.text.lower() in found
+            )
             group.put("aliases", list(found.values()), first.path)

@@ -1,4 +1,4 @@
-"""What a compose file says and Cube does otherwise: all of it, and the few lines that people are shown."""
+"""Notes on where Cube deviates from a compose file, and the short summary shown to users."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from collections.abc import Sequence
 
 import msgspec
 
-LINES_MAX = 10  # nobody reads more before the rollout begins
+LINES_MAX = 10  # users will not read more than this before a rollout starts
 
 _IN_SERVICE = re.compile(r'(?:.*: )?services\.("(?:[^"\\]|\\.)*"|[^.\[]+)\.(.+)', re.DOTALL)
 _INDEX = re.compile(r"\[\d+\]")
 
 
 class Weight(enum.IntEnum):
-    QUIET = 0  # the application works as it is: nobody has to do anything
+    QUIET = 0  # the application works, and no action is needed
     WARNING = 1
-    DANGER = 2  # data may seem lost, or others may not reach it
+    DANGER = 2  # data may appear lost, or the service may be unreachable
 
 
 class Note(msgspec.Struct, frozen=True):
@@ -26,8 +26,8 @@ class Note(msgspec.Struct, frozen=True):
     weight: Weight = Weight.WARNING
 
 
-def in_short(notes: Sequence[Note]) -> tuple[str, ...]:
-    """A line for each kind of note that is not quiet, the most important first, LINES_MAX at most."""
+def summarize_notes(notes: Sequence[Note]) -> tuple[str, ...]:
+    """Return one line per kind of warning, most severe first, and at most LINES_MAX lines."""
     kinds: dict[tuple[int, str, str], list[Note]] = {}
     for note in notes:
         if note.weight is not Weight.QUIET:
@@ -41,7 +41,7 @@ def in_short(notes: Sequence[Note]) -> tuple[str, ...]:
 
 
 def _key(path: str) -> str:
-    """What several services may say: the path within the service."""
+    """Return the path within the service, so that notes from several services can be grouped."""
     found = _IN_SERVICE.fullmatch(path)
     return _INDEX.sub("", found[2]) if found else path
 

@@ -1,6 +1,7 @@
-"""A compose file's tree whose every value knows where it stands: which file says it, and at which path.
+"""A YAML tree in which every value records its source file and path.
 
-What several files say becomes one tree, and an error in it is told at the place of who said it.
+Several files are merged into one tree, and each error is reported where the value was originally
+written.
 """
 
 from __future__ import annotations
@@ -12,35 +13,40 @@ import msgspec
 from cube.compose.yamltext import Tagged
 from cube.model.parsing.tree_reader import Errors, join, shown
 
-PATH_CHARS_SHOWN = 200  # of a file's name
+PATH_CHARS_SHOWN = 200  # limit on a file name in an error message
 
 
 class YamlNode(msgspec.Struct):
-    """A map of Nodes, a list of Nodes, or a scalar. `at` is where the value is said; `tag` is "!reset" or
-    "!override", until what it is merged over has been seen."""
+    """A map of nodes, a list of nodes, or a scalar, with its source location in `at`.
+
+    `tag` may be "!reset" or "!override" until the node has been merged over its base.
+    """
 
     value: object
     at: str
     tag: str = ""
 
     def inner(self, key: str) -> YamlNode | None:
-        """What the map has under this key; None: it has nothing there, or this is no map."""
-        found = self.value.get(key) if isinstance(self.value, dict) else None
-        return found if isinstance(found, YamlNode) else None
+        """Return the child under `key`, or None if it is missing or this node is not a map."""
+        child = self.value.get(key) if isinstance(self.value, dict) else None
+        return child if isinstance(child, YamlNode) else None
 
 
 def beneath(at: str, key: str) -> str:
-    """The place of a key of what is at this place."""
+    """Return the location of `key` within the map at location `at`."""
     return f"{at} {key}" if at.endswith(":") else join(at, key)
 
 
 def named(path: str) -> str:
-    """A file as an error may name it: one line, bounded."""
+    """Format a file name for an error message, on one line and with limited length."""
     return shown(path, PATH_CHARS_SHOWN)[1:-1]
 
 
 def placed(tree: object, at: str) -> YamlNode:
-    """The tree of a file. `at` is "" for the file that errors need not name, else "FILE:"."""
+    """Convert a parsed file to a YamlNode tree.
+
+    `at` is "FILE:", or "" for the main file, which error messages do not name.
+    """
     tag = ""
     if isinstance(tree, Tagged):
         tag = tree.tag
@@ -58,7 +64,7 @@ def placed(tree: object, at: str) -> YamlNode:
 
 
 def plain(node: YamlNode) -> object:
-    """The tree as it was, without places and without tags."""
+    """Return the tree as plain values, without locations or tags."""
     value = node.value
     if isinstance(value, dict):
         return {key: plain(inner) for key, inner in value.items()}
@@ -66,19 +72,19 @@ def plain(node: YamlNode) -> object:
 
 
 def settled(node: YamlNode) -> YamlNode:
-    """Nothing is left to be merged over: what resets is gone, and what overrides is what it is."""
+    """Finish a merge by dropping !reset nodes and removing the remaining tags."""
     value = node.value
     if isinstance(value, dict):
         tree: dict[str, YamlNode] = value
-        kept = {key: settled(one) for key, one in tree.items() if one.tag != "!reset"}
-        return YamlNode(kept, node.at)
+        children = {key: settled(child) for key, child in tree.items() if child.tag != "!reset"}
+        return YamlNode(children, node.at)
     if isinstance(value, list):
         return YamlNode([settled(item) for item in value if item.tag != "!reset"], node.at)
     return YamlNode(value, node.at) if node.tag else node
 
 
 def size(node: YamlNode) -> int:
-    """Scalars, lists and maps; depth is bounded by yamltext."""
+    """Count the scalars, lists and maps in the tree. yamltext limits the depth."""
     value = node.value
     if isinstance(value, dict):
         return 1 + len(value) + sum(map(size, value.values()))
@@ -86,12 +92,12 @@ def size(node: YamlNode) -> int:
 
 
 def places(root: YamlNode) -> dict[str, str]:
-    """Path in the whole: where that is said, for what does not stand where its path says."""
-    found: dict[str, str] = {}
+    """Map paths in the merged tree to their source locations, where the two differ."""
+    locations: dict[str, str] = {}
 
     def walk(node: YamlNode, path: str, expected: str) -> None:
         if node.at != expected:
-            found[path] = node.at
+            locations[path] = node.at
         if isinstance(node.value, dict):
             for key, inner in node.value.items():
                 walk(inner, join(path, key), beneath(node.at, key))
@@ -100,11 +106,11 @@ def places(root: YamlNode) -> dict[str, str]:
                 walk(inner, f"{path}[{index}]", f"{node.at}[{index}]")
 
     walk(root, "", "")
-    return found
+    return locations
 
 
 def place(path: str, known: Mapping[str, str]) -> str:
-    """Where what is at this path of the whole is said."""
+    """Return the source location of a path in the merged tree."""
     for end in range(len(path), 0, -1) if known else ():
         if path[:end] in known and (end == len(path) or path[end] in ".["):
             return known[path[:end]] + path[end:]
@@ -112,8 +118,10 @@ def place(path: str, known: Mapping[str, str]) -> str:
 
 
 class PlacedErrors(Errors):
-    """Errors at paths of the whole, told at the places of who said it. What several services have from
-    one place is told once."""
+    """An error list that reports paths in the merged tree at their source locations.
+
+    An error that several services inherit from the same location is reported once.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -121,13 +129,13 @@ class PlacedErrors(Errors):
         self._told: set[tuple[str, str]] = set()
 
     def add(self, path: str, problem: str, hint: str = "") -> None:
-        told = (self.at(path), problem)
-        if told in self._told:
+        error_key = (self.at(path), problem)
+        if error_key in self._told:
             return
-        if not self.full:  # those that are only counted are not kept either
-            self._told.add(told)
-        super().add(told[0], problem, hint)
+        if not self.full:  # errors beyond the limit are only counted
+            self._told.add(error_key)
+        super().add(error_key[0], problem, hint)
 
     def at(self, path: str) -> str:
-        """Where what is at this path of the whole is said."""
+        """Return the source location of a path in the merged tree."""
         return place(path, self.places)

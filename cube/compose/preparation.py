@@ -1,4 +1,4 @@
-"""What has to be done before the job of a compose file is submitted: values to store, images to build."""
+"""The values to store and images to build before a compose file's job is submitted."""
 
 from __future__ import annotations
 
@@ -8,31 +8,34 @@ from cube.model.storage.stored_values import StoredRef
 
 
 class ValueToStore(msgspec.Struct, frozen=True):
-    """A value to be stored before the job is submitted. `said`: where it comes from, for people."""
+    """A value to store before the job is submitted. `said` describes its source for messages."""
 
     ref: StoredRef
     data: bytes
     said: str
-    is_file: bool = False  # `said` is its path from the compose file's directory
+    is_file: bool = False  # True if `said` is a path relative to the compose file
 
     def __repr__(self) -> str:
         return f"ValueToStore({self.ref}, {len(self.data)} bytes)"
 
 
 class Build(msgspec.Struct, frozen=True):
-    """One `docker build`, in the directory of the compose file. `images`: the services' own; `tags`: more
-    names for the engine. `buildkit`: paths of keys that an engine without BuildKit does not take."""
+    """One `docker build` run in the compose file's directory.
+
+    `images` are the services' image names, and `tags` are additional names in the local engine.
+    `buildkit` lists the paths of the keys that require BuildKit.
+    """
 
     services: tuple[str, ...]
     images: tuple[str, ...]
     context: str
     flags: tuple[str, ...] = ()
-    dockerfile: str = ""  # its text, if the file has it
+    dockerfile: str = ""  # contents of an inline Dockerfile, if any
     tags: tuple[str, ...] = ()
-    contexts: tuple[tuple[str, str], ...] = ()  # further ones
+    contexts: tuple[tuple[str, str], ...] = ()  # additional build contexts
     buildkit: tuple[str, ...] = ()
-    variables: tuple[tuple[str, str], ...] = ()  # that secrets of the build come from
-    is_named: bool = False  # by `image`: a registry may have it
+    variables: tuple[tuple[str, str], ...] = ()  # environment variables that supply build secrets
+    is_named: bool = False  # named by `image`, so a registry may have it
 
     def __repr__(self) -> str:
         return f"Build({' '.join(self.services)}: {' '.join(self.images)})"

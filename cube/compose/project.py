@@ -1,4 +1,4 @@
-"""A compose file as a JobSpec: its top level, and what becomes of all of it together."""
+"""Convert a compose project to a JobSpec, handling top-level and cross-service settings."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ import msgspec
 
 from cube.compose import deploy
 from cube.compose.assemble import DOTENV, Assembly, ComposeFile
-from cube.compose.builds import in_order
+from cube.compose.builds import order_builds
 from cube.compose.dotenv import read_dotenv
 from cube.compose.mounts import writable_paths
 from cube.compose.network import Name, put_names, read_top_networks
-from cube.compose.notes import Weight, in_short
+from cube.compose.notes import Weight, summarize_notes
 from cube.compose.placed import places, plain
 from cube.compose.preparation import Build, ValueToStore
-from cube.compose.section import ComposeSection, Reading, job_name, kept_name
+from cube.compose.section import ComposeSection, Reading, job_name, storage_name
 from cube.compose.service import Known, group_name, read_service
 from cube.compose.stored_values import read_values, stored_names
 from cube.compose.surroundings import Surroundings
@@ -29,46 +29,55 @@ from cube.model.parsing.tree_reader import ERRORS_MAX, join, kind, shown
 from cube.model.parsing.tree_text import FILE
 from cube.model.storage.stored_values import StoredKind
 
-FILES_MAX = 64  # that a project reads besides those that are named on the command line
-LOOKS_MAX = 256  # paths that services mount
+FILES_MAX = 64  # files that a project reads, besides those on the command line
+MOUNTED_PATHS_MAX = 256  # local paths that services mount
 PROJECT_VARIABLE = "COMPOSE_PROJECT_NAME"
 _NOT_IN_PROJECTS = re.compile(r"[^a-z0-9_-]")
 _JOB_KEYS = ("name", "type", "priority", "meta", "cron")
 
 
 class Composed(msgspec.Struct, frozen=True):
-    """A job, and what of the file it does not do, as `path: sentence`. `warnings`: what is shown of it.
-    `to_store`: what has to be stored before the job is submitted, sorted."""
+    """The job converted from a compose file, with notes on what was not converted.
+
+    Each note has the form `path: sentence`, and `warnings` is the summary shown to users.
+    `to_store` is the sorted list of values to store before the job is submitted.
+    """
 
     spec: JobSpec
     notes: tuple[str, ...]
     warnings: tuple[str, ...] = ()
     to_store: tuple[ValueToStore, ...] = ()
-    builds: tuple[Build, ...] = ()  # in the order in which they can be made
+    builds: tuple[Build, ...] = ()  # in dependency order
     former_volumes: dict[str, str] = {}  # see keep_volume_names()
 
 
 class FilesWanted(msgspec.Struct, frozen=True):
-    """What has to be read first. `paths`: as the compose file names them. `mounted`: what services mount,
-    by its path from the compose file's directory (Surroundings.mounted)."""
+    """The files that the caller must read before conversion can continue.
+
+    `paths` are spelled as in the compose file. `mounted` lists the paths that services mount,
+    relative to the compose file's directory (see Surroundings.mounted).
+    """
 
     paths: tuple[str, ...]
     mounted: tuple[str, ...] = ()
 
 
-API = Surroundings()  # that of a body: no files, no environment
+API = Surroundings()  # inputs for an API request body: no files and no environment
 
 
 def parse_compose(data: bytes, inputs: Surroundings = API) -> Composed | FilesWanted:
-    """The job that a compose file describes. Raises BadConfig with every error of the file."""
+    """Return the job that a compose file describes. Raise BadConfig with all of its errors."""
     return parse_project((ComposeFile(data),), inputs)
 
 
 def parse_project(
     files: tuple[ComposeFile, ...], inputs: Surroundings = API
 ) -> Composed | FilesWanted:
-    """The job that these files describe, each merged over those before it. Raises BadConfig with every
-    error of all files; errors in the first one have no file in their paths."""
+    """Return the job that these files describe, each merged over the previous ones.
+
+    Raise BadConfig with the errors of all files. Errors in the first file have no file name in
+    their paths.
+    """
     assert files
     if inputs.directory and DOTENV not in inputs.files:
         return FilesWanted((DOTENV,))
@@ -86,20 +95,24 @@ def parse_project(
         missing = tuple(reading.wanted)
         if len(missing) + len(inputs.files) > FILES_MAX:
             raise BadConfig([ConfigError(FILE, f"names more than {FILES_MAX} other files")])
-        if len(reading.looks) + len(inputs.mounted) > LOOKS_MAX:
-            raise BadConfig([ConfigError(FILE, f"mounts more than {LOOKS_MAX} paths beside it")])
+        if len(reading.looks) + len(inputs.mounted) > MOUNTED_PATHS_MAX:
+            raise BadConfig(
+                [ConfigError(FILE, f"mounts more than {MOUNTED_PATHS_MAX} paths beside it")]
+            )
         return FilesWanted(missing, tuple(reading.looks))
-    builds = in_order(reading, reading.builds)
+    builds = order_builds(reading, reading.builds)
     spec = _spec(reading)
     notes = tuple(f"{note.path}: {note.sentence}" for note in reading.notes)
     to_store = tuple(reading.to_store[ref] for ref in sorted(reading.to_store))
-    return Composed(spec, notes, in_short(reading.notes), to_store, builds, reading.former_volumes)
+    return Composed(
+        spec, notes, summarize_notes(reading.notes), to_store, builds, reading.former_volumes
+    )
 
 
 def _assemble(
     files: tuple[ComposeFile, ...], inputs: Surroundings
 ) -> tuple[Reading, dict[str, object]]:
-    """Merge the files into one tree. Raises BadConfig if nothing can be read."""
+    """Merge the files into one tree. Raise BadConfig if nothing can be read."""
     reading = Reading(inputs)
     assembly = Assembly(reading)
     root = assembly.whole(files)
@@ -117,7 +130,7 @@ def _texts(files: tuple[ComposeFile, ...], inputs: Surroundings) -> list[bytes]:
 
 
 def _with_dotenv(inputs: Surroundings) -> Surroundings:
-    """The variables of `.env` come under those of the environment."""
+    """Add the variables from `.env` to the inputs. The environment takes precedence."""
     data = inputs.files.get(DOTENV)
     if data is None:
         return inputs
@@ -139,40 +152,47 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> None:
     if len(services) > GROUPS_MAX:
         root.error("services", f"has {len(services)} services; at most {GROUPS_MAX} are accepted")
         return
-    on = _with_profiles(reading, services)
-    if services and not on:
+    active_services = _active_services(reading, services)
+    if services and not active_services:
         hint = "--profile NAME (or COMPOSE_PROFILES=NAME) makes one active"
         root.error("services", "each is left out by its profiles", hint)
-    type_ = _type(reading, root, {name: services[name] for name in on})
-    groups = _groups(reading, on)
+    type_ = _type(reading, root, {name: services[name] for name in active_services})
+    groups = _groups(reading, active_services)
     # Inactive services count too, so that a profile does not change the kind of storage.
     reading.writable_paths.update(*(writable_paths(inner) for _, inner in services.values()))
     known = Known(
         project=project,
         groups=groups,
-        left_out={name: _profiles_of(services[name][1]) for name in services if name not in on},
+        left_out={
+            name: _profiles_of(services[name][1])
+            for name in services
+            if name not in active_services
+        },
         volumes=_volumes(root, volume_prefix, project),
-        stored={f"{which}s": stored_names(root, which, project) for which in StoredKind},
+        stored={
+            f"{stored_kind}s": stored_names(root, stored_kind, project)
+            for stored_kind in StoredKind
+        },
         networks=read_top_networks(root, project),
         secrets={name: inner for _, name, inner in root.named("secrets")},
         is_batch=type_ in ("batch", "cron"),
     )
     reading.put(("type",), type_, "x-cube.type")
     names: list[Name] = []
-    for name in on:
+    for name in active_services:
         path, inner = services[name]
         if inner is None:
             reading.errors.add(path, "is empty", "write image: …")
             continue
         names += read_service(reading, path, name, inner, known)
         if isinstance(inner, dict):
-            _x_cube(reading, ("groups", groups[name]), inner.get("x-cube"), f"{path}.x-cube")
+            _merge_x_cube(reading, ("groups", groups[name]), inner.get("x-cube"), f"{path}.x-cube")
             if not _asks_for_restarts(inner):
                 reading.without_restart.add(groups[name])
     put_names(reading, names, groups)
     if type_ == "service":
-        _modes(reading)
-    _one_shots(reading, known)
+        _apply_modes(reading)
+    _mark_one_shots(reading, known)
     x_cube = root.raw("x-cube")
     if isinstance(x_cube, dict):
         for key in x_cube:
@@ -182,18 +202,19 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> None:
         x_cube = {key: value for key, value in x_cube.items() if key in _JOB_KEYS}
         if chosen_name:
             x_cube.pop("name", None)
-    _x_cube(reading, (), x_cube, "x-cube")
-    if type_ != "system":  # which has a task on every node, each with volumes of its own
+    _merge_x_cube(reading, (), x_cube, "x-cube")
+    if type_ != "system":  # a system job has a task on every node, each with its own volumes
         _share_volumes(reading)
-    for which in StoredKind:
-        read_values(root, which, known.stored[f"{which}s"])
+    for stored_kind in StoredKind:
+        read_values(root, stored_kind, known.stored[f"{stored_kind}s"])
 
 
 def _name(reading: Reading, root: ComposeSection, chosen: str) -> tuple[str, str]:
-    """Return the job's name, and the project's name as Docker Compose has it.
+    """Return the job's name and the project's name as Docker Compose normalizes it.
 
-    `chosen` comes from --project or COMPOSE_PROJECT_NAME. It wins over the file, which wins over the
-    directory: https://docs.docker.com/compose/how-tos/project-name/
+    `chosen` comes from --project or COMPOSE_PROJECT_NAME. It takes precedence over the name in the
+    file, which takes precedence over the directory name:
+    https://docs.docker.com/compose/how-tos/project-name/
     """
     x_cube = root.raw("x-cube")
     written = root.text("name")
@@ -217,15 +238,15 @@ def compose_name(text: str) -> str:
     return _NOT_IN_PROJECTS.sub("", text.lower()).lstrip("_-")
 
 
-def _with_profiles(reading: Reading, services: dict[str, tuple[str, object]]) -> list[str]:
-    """The services that no profile leaves out."""
-    asked = reading.inputs.profiles
-    if not asked:
+def _active_services(reading: Reading, services: dict[str, tuple[str, object]]) -> list[str]:
+    """Return the names of the services that the active profiles enable."""
+    requested = reading.inputs.profiles
+    if not requested:
         text = (reading.inputs.variables or {}).get("COMPOSE_PROFILES", "")
-        asked = tuple(word.strip() for word in text.split(","))
-    active = set(asked)
+        requested = tuple(profile.strip() for profile in text.split(","))
+    active = set(requested)
     known: dict[str, None] = {}
-    on = []
+    active_services = []
     for name, (path, tree) in services.items():
         profiles = tree.get("profiles") if isinstance(tree, dict) else None
         if profiles is not None and not isinstance(profiles, list):
@@ -233,16 +254,16 @@ def _with_profiles(reading: Reading, services: dict[str, tuple[str, object]]) ->
         elif profiles:
             known |= dict.fromkeys(map(str, profiles))
             if "*" not in active and not active.intersection(map(str, profiles)):
-                words = _profile_words(profiles)
-                problem = f"is left out: none of its profiles ({words}) is active"
+                profile_names = _format_profiles(profiles)
+                problem = f"is left out: none of its profiles ({profile_names}) is active"
                 reading.note(path, problem, Weight.QUIET)
                 continue
-        on.append(name)
-    for word in asked:
-        if word and word != "*" and word not in known:
-            there = f"there are {_profile_words(list(known))}" if known else "there are none"
-            reading.note("profiles", f"no service has the profile {shown(word)}; {there}")
-    return on
+        active_services.append(name)
+    for profile in requested:
+        if profile and profile != "*" and profile not in known:
+            available = f"there are {_format_profiles(list(known))}" if known else "there are none"
+            reading.note("profiles", f"no service has the profile {shown(profile)}; {available}")
+    return active_services
 
 
 def _profiles_of(service: object) -> tuple[str, ...]:
@@ -250,17 +271,20 @@ def _profiles_of(service: object) -> tuple[str, ...]:
     return tuple(map(str, profiles[:8])) if isinstance(profiles, list) else ()
 
 
-def _profile_words(profiles: Sequence[object]) -> str:
-    return ", ".join(str(word)[:40] for word in profiles[:8])
+def _format_profiles(profiles: Sequence[object]) -> str:
+    return ", ".join(str(profile)[:40] for profile in profiles[:8])
 
 
 def _type(
     reading: Reading, root: ComposeSection, services: dict[str, tuple[str, object]]
 ) -> object:
-    """The job's type: what x-cube says, else what deploy.mode of all services says. Where they differ it
-    is a service, and each group says for itself that it runs everywhere, or ends."""
+    """Return the job's type, from x-cube or else from the services' common deploy.mode.
+
+    If the modes differ, the type is "service", and each group specifies whether it runs on every
+    node or runs to completion.
+    """
     x_cube = root.raw("x-cube")
-    asked = x_cube.get("type") if isinstance(x_cube, dict) else None
+    requested = x_cube.get("type") if isinstance(x_cube, dict) else None
     types: dict[str, None] = {}
     for name, (path, tree) in services.items():
         inner = tree.get("deploy") if isinstance(tree, dict) else None
@@ -273,14 +297,14 @@ def _type(
             reading.modes[group_name(name)] = (mode, where)
         types[deploy.MODES.get(mode if isinstance(mode, str) else "replicated", "service")] = None
     type_ = next(iter(types)) if len(types) == 1 else "service"
-    if asked in (None, "service", type_) or (type_ == "service" and not reading.modes):
-        return asked or type_
+    if requested in (None, "service", type_) or (type_ == "service" and not reading.modes):
+        return requested or type_
     reading.errors.add("x-cube.type", f"conflicts with deploy.mode, which makes it {type_}")
-    return asked
+    return requested
 
 
 def _groups(reading: Reading, names: list[str]) -> dict[str, str]:
-    """Service to group. Two services never become one group."""
+    """Map service names to group names, and report an error if two services collide."""
     groups: dict[str, str] = {}
     owners: dict[str, str] = {}
     for name in names:
@@ -300,7 +324,7 @@ def _groups(reading: Reading, names: list[str]) -> dict[str, str]:
 
 
 def _volumes(root: ComposeSection, project: str, job: str) -> dict[str, str]:
-    """Name in the file to the volume's name, as Docker Compose makes it: PROJECT_NAME."""
+    """Map the file's volume keys to volume names, using Docker Compose's PROJECT_NAME format."""
     found = {}
     for path, name, tree in root.named("volumes"):
         inner = ComposeSection(root.reading, path, "volume", tree)
@@ -308,28 +332,28 @@ def _volumes(root: ComposeSection, project: str, job: str) -> dict[str, str]:
         if is_external:
             problem = "a node that lacks it gets a new one, which is empty"
             root.reading.note(path, problem, Weight.DANGER)
-        found[name] = given or (name if is_external else kept_name(f"{project}_{name}"))
+        found[name] = given or (name if is_external else storage_name(f"{project}_{name}"))
         if not given and not is_external and project != job:
-            root.reading.former_volumes[found[name]] = kept_name(f"{job}_{name}")
+            root.reading.former_volumes[found[name]] = storage_name(f"{job}_{name}")
     return found
 
 
 def keep_volume_names(composed: Composed, existing: Container[str]) -> Composed:
-    """Return the job with the former names of those volumes that exist only under that name.
+    """Return the job with the old name for each volume that exists only under its old name.
 
-    Releases up to 0.2.0 named volumes after the job (`my-shop_data`), and not after the project
+    Releases up to 0.2.0 named volumes after the job (`my-shop_data`) instead of the project
     (`my_shop_data`). Changing the name would give such a job a new, empty volume.
     """
-    kept = {
+    old_names = {
         name: former
         for name, former in composed.former_volumes.items()
         if former in existing and name not in existing
     }
-    if not kept:
+    if not old_names:
         return composed
 
     def renamed(mount: MountSpec) -> MountSpec:
-        source = kept.get(mount.source) if mount.type is MountType.VOLUME else None
+        source = old_names.get(mount.source) if mount.type is MountType.VOLUME else None
         return msgspec.structs.replace(mount, source=source or mount.source)
 
     groups = {
@@ -342,11 +366,11 @@ def keep_volume_names(composed: Composed, existing: Container[str]) -> Composed:
 
 
 def _share_volumes(reading: Reading) -> None:
-    """What several services mount is one volume: they are placed where it is."""
+    """Mark volumes that several services mount as shared, so that they run on the same node."""
     mounted: dict[str, list[dict[str, object]]] = {}
     for group, found in reading.mounts():
         if group.get("everywhere") is True:
-            continue  # it has a volume of its own on each node
+            continue  # a global group has its own volume on each node
         own: dict[str, list[dict[str, object]]] = {}
         for mount in found:
             if mount.get("type") == "volume" or mount.get("create"):
@@ -358,8 +382,8 @@ def _share_volumes(reading: Reading) -> None:
             mounted.setdefault(source, []).extend(mounts)
 
 
-def _x_cube(reading: Reading, path: tuple[str, ...], tree: object, origin: str) -> None:
-    """What x-cube says is merged over the rest: maps key by key, everything else as a whole."""
+def _merge_x_cube(reading: Reading, path: tuple[str, ...], tree: object, origin: str) -> None:
+    """Merge x-cube over the converted job. Maps merge by key, and other values are replaced."""
     if tree is None:
         return
     if not isinstance(tree, dict):
@@ -369,24 +393,24 @@ def _x_cube(reading: Reading, path: tuple[str, ...], tree: object, origin: str) 
     while stack:
         at, inner, where = stack.pop()
         for key, value in inner.items():
-            here, there = (*at, key), join(where, key)
-            if isinstance(value, dict) and isinstance(reading.get(here), dict | None):
-                reading.origins.setdefault(reduce(join, here, ""), there)
-                stack.append((here, value, there))
+            job_path, source_path = (*at, key), join(where, key)
+            if isinstance(value, dict) and isinstance(reading.get(job_path), dict | None):
+                reading.origins.setdefault(reduce(join, job_path, ""), source_path)
+                stack.append((job_path, value, source_path))
                 if not value:
-                    reading.put(here, {}, there)
+                    reading.put(job_path, {}, source_path)
             else:
-                reading.put(here, value, there)
+                reading.put(job_path, value, source_path)
 
 
-def _modes(reading: Reading) -> None:
-    """Of services in a job with others of another mode."""
+def _apply_modes(reading: Reading) -> None:
+    """Apply each service's deploy.mode to its group, for jobs that mix several modes."""
     for group, (mode, path) in reading.modes.items():
         if reading.get(("groups", group)) is None:
             continue
-        if mode in deploy.EVERYWHERE:
+        if mode in deploy.GLOBAL_MODES:
             reading.put(("groups", group, "everywhere"), True, path)
-        if mode in deploy.JOBS:
+        if mode in deploy.JOB_MODES:
             reading.one_shots.setdefault(group, path)
 
 
@@ -398,14 +422,15 @@ def _asks_for_restarts(service: dict[str, object]) -> bool:
     )
 
 
-def _one_shots(reading: Reading, known: Known) -> None:
-    """Services whose end others wait for end, and are done then."""
+def _mark_one_shots(reading: Reading, known: Known) -> None:
+    """Mark the services whose completion other services wait for as one-shot groups."""
     for group, path in reading.one_shots.items():
         policy = ("groups", group, "restart", "policy")
         if known.is_batch or reading.get(("groups", group)) is None:
             continue
         reading.put(("groups", group, "one_shot"), True, path)
-        is_swarm_job = reading.modes.get(group, ("", ""))[0] in deploy.JOBS  # which Swarm retries
+        # Swarm retries these
+        is_swarm_job = reading.modes.get(group, ("", ""))[0] in deploy.JOB_MODES
         if group in reading.without_restart and not is_swarm_job:
             reading.put(policy, "never", path)  # a migration that failed halfway must not run again
         elif reading.get(policy) == "always":
@@ -413,9 +438,9 @@ def _one_shots(reading: Reading, known: Known) -> None:
 
 
 def _spec(reading: Reading) -> JobSpec:
-    """The job. Raises BadConfig with what was wrong so far, and what is wrong with the job."""
-    found = list(reading.errors.found)
-    taken = [error.path for error in found]
+    """Return the JobSpec, or raise BadConfig with all conversion and validation errors."""
+    errors = list(reading.errors.found)
+    taken = [error.path for error in errors]
     spec = None
     try:
         spec = parse_tree(reading.job)
@@ -423,13 +448,13 @@ def _spec(reading: Reading) -> JobSpec:
         for error in bad.errors:
             path = reading.errors.at(reading.origin(error.path))
             if not any(_within(path, other) or _within(other, path) for other in taken):
-                found.append(ConfigError(path, error.problem, error.hint))
-    if found:
-        more = len(found) - ERRORS_MAX + reading.errors.more
-        found = found[:ERRORS_MAX]
+                errors.append(ConfigError(path, error.problem, error.hint))
+    if errors:
+        more = len(errors) - ERRORS_MAX + reading.errors.more
+        errors = errors[:ERRORS_MAX]
         if more > 0:
-            found.append(ConfigError(FILE, f"and {more} more errors"))
-        raise BadConfig(found)
+            errors.append(ConfigError(FILE, f"and {more} more errors"))
+        raise BadConfig(errors)
     assert spec is not None
     return spec
 

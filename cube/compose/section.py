@@ -1,5 +1,8 @@
-"""Reading a compose file's tree: each section checked against the table of keys, each value in the forms
-that compose allows, and where every key of the job came from."""
+"""Helpers for reading a compose file's tree.
+
+They check each section against the table of keys, accept values in all the forms that Compose
+allows, and record where each key of the job came from.
+"""
 
 from __future__ import annotations
 
@@ -14,13 +17,13 @@ from cube.compose.preparation import Build, ValueToStore
 from cube.compose.surroundings import Surroundings
 from cube.model import units
 from cube.model.parsing import tree_reader
-from cube.model.parsing.tree_reader import INTEGER_MAX, close_word, join, kind, shown
+from cube.model.parsing.tree_reader import INTEGER_MAX, join, kind, shown, spelling_hint
 from cube.model.parsing.tree_text import limited_int
 from cube.model.storage.stored_values import StoredRef
 
-ITEMS_MAX = 512  # of a list in a compose file
+ITEMS_MAX = 512  # per list in a compose file
 TEXT_CHARS_MAX = 64 * 1024
-NOTES_MAX = 200  # warnings of one file
+NOTES_MAX = 200  # per compose file
 
 _WHOLE = re.compile(r"[-+]?[0-9]+(?:_[0-9]+)*")
 _DURATION_PART = re.compile(rf"{units.NUMBER}(us|µs|ms|s|m|h|d|w)")
@@ -33,46 +36,45 @@ _SIZE = re.compile(rf"{units.NUMBER} ?([kmgtp]?)(?:i?b)?", re.IGNORECASE | re.AS
 _SIZE_SHIFT = {"": 0, "k": 10, "m": 20, "g": 30, "t": 40, "p": 50}
 _TRUE = frozenset({"true", "yes", "y", "on", "1"})
 _FALSE = frozenset({"false", "no", "n", "off", "0"})
-_NOT_IN_JOBS = re.compile(r"[^a-z0-9-]+")
-_NOT_KEPT = re.compile(r"[^A-Za-z0-9_.-]+")
+_INVALID_JOB_NAME_CHARS = re.compile(r"[^a-z0-9-]+")
+_INVALID_STORAGE_NAME_CHARS = re.compile(r"[^A-Za-z0-9_.-]+")
 
 
 class Reading:
-    """What reading one file has found so far."""
+    """The results collected so far while reading a compose file."""
 
     def __init__(self, inputs: Surroundings) -> None:
         self.inputs = inputs
         self.errors = PlacedErrors()
         self.notes: list[Note] = []
-        self.wanted: dict[str, None] = {}  # files that have to be read first
-        self.looks: dict[str, None] = {}  # paths that have to be looked at first
-        self.volumes: dict[str, str] = {}  # those that stand for a path: its name and the path
-        self.writable_paths: set[str] = (
-            set()
-        )  # beside the file, and mounted writable by some service
-        self.former_volumes: dict[str, str] = {}  # volume: the name that older releases gave it
-        self.origins: dict[str, str] = {}  # path in the job: path in the compose file
+        self.wanted: dict[str, None] = {}  # files that the caller must read first
+        self.looks: dict[str, None] = {}  # mounted paths that the caller must inspect first
+        self.volumes: dict[str, str] = {}  # local path, by the name of the volume that replaces it
+        self.writable_paths: set[str] = set()  # local paths that any service mounts writable
+        self.former_volumes: dict[str, str] = {}  # name used by older releases, by volume name
+        self.origins: dict[str, str] = {}  # path in the compose file, by path in the job
         self.job: dict[str, object] = {}
         self.modes: dict[
             str, tuple[str, str]
-        ] = {}  # group: deploy.mode but for replicated, and its path
-        self.one_shots: dict[str, str] = {}  # group: the path that waits for its end
+        ] = {}  # deploy.mode (unless replicated) and its path, by group
+        # path of the key that waits for the group to complete, by group
+        self.one_shots: dict[str, str] = {}
         self.without_restart: set[str] = set()  # groups whose service has no restart policy
         self.to_store: dict[StoredRef, ValueToStore] = {}
         self.builds: list[Build] = []
 
     @property
     def project(self) -> str:
-        """The job's name."""
+        """Return the job's name."""
         return str(self.job["name"])
 
     def note(self, path: str, sentence: str, weight: Weight = Weight.WARNING) -> None:
-        told = Note(self.errors.at(path), sentence, weight)
-        if len(self.notes) < NOTES_MAX and told not in self.notes:
-            self.notes.append(told)
+        note = Note(self.errors.at(path), sentence, weight)
+        if len(self.notes) < NOTES_MAX and note not in self.notes:
+            self.notes.append(note)
 
     def put(self, path: tuple[str, ...], value: object, origin: str) -> None:
-        """The job has this value at this path, which the compose file says at `origin`."""
+        """Set a value in the job, and record that it came from `origin` in the compose file."""
         tree = self.job
         dotted = ""
         for key in path[:-1]:
@@ -83,18 +85,18 @@ class Reading:
         self.origins[join(dotted, path[-1])] = origin
 
     def origin(self, path: str) -> str:
-        """Where the compose file says what the job has at this path."""
+        """Return the location in the compose file that a path in the job came from."""
         return place(path, self.origins)
 
     def get(self, path: tuple[str, ...]) -> object:
-        """What the job has at this path; None: nothing."""
+        """Return the job's value at this path, or None if there is none."""
         tree: object = self.job
         for key in path:
             tree = tree.get(key) if isinstance(tree, dict) else None
         return tree
 
     def mounts(self) -> Iterator[tuple[dict[str, object], list[dict[str, object]]]]:
-        """Each group with its mounts, as far as they are what they have to be."""
+        """Yield each group with its mounts, skipping malformed entries."""
         groups = self.job.get("groups")
         for group in groups.values() if isinstance(groups, dict) else ():
             if isinstance(group, dict):
@@ -103,7 +105,7 @@ class Reading:
                 yield group, [mount for mount in mounts if isinstance(mount, dict)]
 
     def file(self, path: str, named_at: str, *, required: bool = True) -> bytes | None:
-        """A file that the compose file names; None: it is not there, or has to be read first."""
+        """Return the contents of a referenced file, or None if it is missing or not read yet."""
         if not self.inputs.directory:
             self.errors.add(
                 named_at, "names a file, and the API reads none", "let `cube run` read the file"
@@ -119,14 +121,14 @@ class Reading:
 
 
 class GroupDraft:
-    """The group that a service becomes, while it is being read."""
+    """A group under construction, converted from one compose service."""
 
     def __init__(self, reading: Reading, name: str) -> None:
         self.reading = reading
         self.name = name
 
     def put(self, path: str, value: object, origin: str) -> None:
-        """`path` within the group, its keys joined by dots."""
+        """Set a value at a dotted path within the group."""
         self.reading.put(("groups", self.name, *path.split(".")), value, origin)
 
     def get(self, path: str) -> object:
@@ -134,7 +136,10 @@ class GroupDraft:
 
 
 class ComposeSection:
-    """One section of the file. What the table of keys refuses or notes is, as soon as this is made."""
+    """One section of a compose file, with typed accessors for its values.
+
+    The constructor reports the section's unknown, unsupported and ignored keys.
+    """
 
     def __init__(self, reading: Reading, path: str, name: str, tree: object) -> None:
         self.reading = reading
@@ -151,7 +156,7 @@ class ComposeSection:
             key = keys.get(name)
             if key is None:
                 if not name.startswith("x-"):
-                    hint = close_word(name, list(keys)) or "x-… for what only you read"
+                    hint = spelling_hint(name, list(keys)) or "x-… for what only you read"
                     self.reading.errors.add(self.at(name), "unknown key", hint)
                 continue
             if key.support is Support.HONOURED or _is_neutral(value, key.neutral):
@@ -168,13 +173,13 @@ class ComposeSection:
         self.reading.errors.add(self.at(key), problem, hint)
 
     def has(self, key: str) -> bool:
-        """True when the key is there and not null."""
+        """Return True if the key is present and not null."""
         return self._tree.get(key) is not None
 
     def raw(self, key: str) -> object:
         return self._tree.get(key)
 
-    # -- one value ----------------------------------------------------------------------------
+    # -- single values -----------------------------------------------------------------------------
 
     def text(self, key: str) -> str | None:
         value = self._tree.get(key)
@@ -212,7 +217,7 @@ class ComposeSection:
         return value
 
     def cores(self, key: str) -> int | None:
-        """In millicores."""
+        """Return a CPU count in millicores."""
         value = self._tree.get(key)
         if value is None:
             return None
@@ -246,16 +251,16 @@ class ComposeSection:
         return found
 
     def name(self) -> tuple[str | None, bool]:
-        """The name that is given to a volume, network, secret or config, and whether it is external."""
+        """Return the explicit name of a volume, network, secret or config, and its external flag."""
         external, name = self.raw("external"), self.text("name")
         if not isinstance(external, dict):
             return name, self.flag("external") is True
         return (external["name"] if isinstance(external.get("name"), str) else name), True
 
-    # -- several ------------------------------------------------------------------------------
+    # -- collections -------------------------------------------------------------------------------
 
     def items(self, key: str) -> list[tuple[str, object]]:
-        """The list's members, each with its path."""
+        """Return (path, item) for each item of the list under `key`."""
         value = self._tree.get(key)
         if value is None:
             return []
@@ -268,7 +273,7 @@ class ComposeSection:
         return [(f"{self.at(key)}[{index}]", item) for index, item in enumerate(value)]
 
     def words(self, key: str) -> list[str] | None:
-        """A text, or a list of texts."""
+        """Return a list of strings. A single string counts as a one-item list."""
         value = self._tree.get(key)
         if isinstance(value, str):
             return [value]
@@ -287,7 +292,7 @@ class ComposeSection:
         return found
 
     def argv(self, key: str) -> list[str] | None:
-        """A command: a list of its words, or text that is split as a shell would."""
+        """Return a command's arguments, given as a list or as a string to split like a shell."""
         value = self._tree.get(key)
         if not isinstance(value, str):
             return self.words(key)
@@ -301,7 +306,7 @@ class ComposeSection:
             return None
 
     def pairs(self, key: str, separators: str = "=") -> dict[str, str | None] | None:
-        """A map, or a list of NAME=VALUE. None for a name without a value."""
+        """Read a map or a list of NAME=VALUE strings. A name without a value maps to None."""
         value = self._tree.get(key)
         if value is None:
             return None
@@ -325,11 +330,11 @@ class ComposeSection:
         return found
 
     def section(self, key: str, name: str) -> ComposeSection:
-        """The section under this key; an empty one when it is not there."""
+        """Return the section under this key, or an empty section if it is missing."""
         return ComposeSection(self.reading, self.at(key), name, self._tree.get(key))
 
     def named(self, key: str) -> Iterator[tuple[str, str, object]]:
-        """The entries of a map whose keys are the user's names: path, name, value."""
+        """Yield (path, name, value) for each entry of a map with user-defined keys."""
         value = self._tree.get(key)
         if value is not None and not isinstance(value, dict):
             self.error(key, f"must be a map, not {kind(value)}")
@@ -341,23 +346,23 @@ class ComposeSection:
 
 
 def pair(text: str, separators: str) -> tuple[str, str | None]:
-    """NAME=VALUE, cut at the first of the separators. None: there is none."""
-    cut = min((at for one in separators if (at := text.find(one)) >= 0), default=-1)
+    """Split NAME=VALUE at the first separator. The value is None if there is no separator."""
+    cut = min((at for separator in separators if (at := text.find(separator)) >= 0), default=-1)
     return (text, None) if cut < 0 else (text[:cut], text[cut + 1 :])
 
 
 def job_name(text: str) -> str:
-    """Lower case, and - for what names of jobs and groups cannot have."""
-    return _NOT_IN_JOBS.sub("-", text.lower()).strip("-")
+    """Lowercase the text, and replace characters invalid in job and group names with "-"."""
+    return _INVALID_JOB_NAME_CHARS.sub("-", text.lower()).strip("-")
 
 
-def kept_name(text: str) -> str:
-    """- for what names of volumes, secrets and configs cannot have."""
-    return _NOT_KEPT.sub("-", text)
+def storage_name(text: str) -> str:
+    """Replace characters that are invalid in volume, secret and config names with "-"."""
+    return _INVALID_STORAGE_NAME_CHARS.sub("-", text)
 
 
 def as_text(value: object) -> str | None:
-    """A scalar as Compose makes text of it: 1.10 is a number there, and becomes 1.1."""
+    """Convert a scalar to text as Compose does, where the number 1.10 becomes "1.1"."""
     if isinstance(value, float) and value.is_integer() and abs(value) < 1e21:
         return str(int(value))
     return tree_reader.as_text(value)
@@ -395,4 +400,4 @@ def _size_bytes(value: object) -> int | None:
 def _is_neutral(value: object, neutral: tuple[object, ...]) -> bool:
     if value is None or value is False or value in ("", "false") or value in ([], {}):
         return True
-    return any(type(value) is type(one) and value == one for one in neutral)
+    return any(type(value) is type(default) and value == default for default in neutral)

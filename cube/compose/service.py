@@ -1,20 +1,22 @@
-"""One service of a compose file as a group of the job. What has a page of its own is in other modules:
-deploy and resources, mounts and devices, ports and networks."""
+"""Convert one compose service to a group of the job.
+
+Separate modules handle deploy and resources, mounts and devices, and ports and networks.
+"""
 
 from __future__ import annotations
 
 import msgspec
 
 from cube.compose import deploy, mounts, network
-from cube.compose.builds import own_image, read_build
+from cube.compose.builds import default_image_name, read_build
 from cube.compose.dotenv import read_dotenv
 from cube.compose.notes import Weight
 from cube.compose.section import ComposeSection, GroupDraft, Reading, as_text, job_name
 from cube.jobfile.group import NAME
-from cube.model.parsing.tree_reader import close_word, join, kind, shown
+from cube.model.parsing.tree_reader import join, kind, shown, spelling_hint
 
 SHELL = ("/bin/sh", "-c")
-HEALTH_INTERVAL_MS = 30_000  # of the specification, as are the two below
+HEALTH_INTERVAL_MS = 30_000  # this and the next two are the specification's defaults
 HEALTH_TIMEOUT_MS = 30_000
 HEALTH_RETRIES = 3
 
@@ -22,22 +24,22 @@ _PULL = {
     "always": "always", "never": "never", "missing": "missing", "if_not_present": "missing",
     "build": "missing", "daily": "always", "weekly": "always",
 }  # fmt: skip
-_LISTS = (  # of DockerOptions, under the same names
+_LISTS = (  # list fields of DockerOptions with the same names in Compose
     "cap_add", "cap_drop", "security_opt", "dns", "dns_opt", "dns_search", "group_add",
     "device_cgroup_rules",
 )  # fmt: skip
 
 
 class Known(msgspec.Struct, frozen=True):
-    """What a service may name: other services, those left out by their profiles, and sections."""
+    """The project-level definitions that a service may refer to."""
 
     project: str
-    groups: dict[str, str]  # service: group
-    left_out: dict[str, tuple[str, ...]]  # and their profiles
-    volumes: dict[str, str]  # name in the file: the volume's name
-    stored: dict[str, dict[str, str]]  # secrets and configs: likewise
+    groups: dict[str, str]  # group name, by service name
+    left_out: dict[str, tuple[str, ...]]  # profiles of each inactive service
+    volumes: dict[str, str]  # volume name, by key in the file
+    stored: dict[str, dict[str, str]]  # the same kind of map, for secrets and for configs
     networks: dict[str, network.ComposeNetwork]
-    secrets: dict[str, object]  # of the top level, as they are
+    secrets: dict[str, object]  # unparsed top-level secrets
     is_batch: bool
 
 
@@ -49,14 +51,16 @@ def group_name(service: str) -> str:
 def read_service(
     reading: Reading, path: str, service: str, tree: object, known: Known
 ) -> list[network.Name]:
-    """The service is a group of `reading.job`, with an error noted for everything wrong in it. Its names,
-    and those that it has for others, are returned."""
+    """Add the service to `reading.job` as a group, and record all of its errors.
+
+    Return the service's aliases and the aliases that it gives other services.
+    """
     group = GroupDraft(reading, known.groups[service])
     section = ComposeSection(reading, path, "service", tree)
     reading.put(("groups", group.name), {}, path)
     _program(section, group, service, known)
     _environment(section, group)
-    _plain(section, group)
+    _copy_simple_keys(section, group)
     _labels(section, group)
     _depends_on(section, group, known)
     _healthcheck(section, group)
@@ -74,7 +78,7 @@ def read_service(
 def _program(section: ComposeSection, group: GroupDraft, service: str, known: Known) -> None:
     image = section.text("image")
     if section.has("build"):
-        image = image or own_image(known.project, service)
+        image = image or default_image_name(known.project, service)
         section.reading.builds.append(read_build(section, service, image, known.secrets))
     if image is not None:
         group.put("image", image, section.at("image"))
@@ -118,7 +122,7 @@ def _environment(section: ComposeSection, group: GroupDraft) -> None:
 
 
 def _env_files(section: ComposeSection) -> list[tuple[str, str, bool, bool]]:
-    """(path of the key, file, whether it must be there, whether it is raw) for each env_file."""
+    """Return (key path, file name, is required, is raw) for each env_file entry."""
     value = section.raw("env_file")
     if isinstance(value, str):
         return [(section.at("env_file"), value, True, False)]
@@ -138,8 +142,8 @@ def _env_files(section: ComposeSection) -> list[tuple[str, str, bool, bool]]:
     return found
 
 
-def _plain(section: ComposeSection, group: GroupDraft) -> None:
-    """Keys that mean the same here and there."""
+def _copy_simple_keys(section: ComposeSection, group: GroupDraft) -> None:
+    """Copy the keys that mean the same in Compose and in Cube."""
     for key, target in (
         ("user", "user"),
         ("working_dir", "working_dir"),
@@ -157,13 +161,13 @@ def _plain(section: ComposeSection, group: GroupDraft) -> None:
     for key in ("init", "privileged", "read_only", "tty", "stdin_open"):
         flag = section.flag(key)
         if flag is None and key == "init" and not _is_process(section):
-            flag = False  # many images have an init of their own, which has to be process 1
+            flag = False  # many images have their own init, which must be PID 1
         if flag is not None:
             group.put(f"docker.{key}", flag, section.at(key))
     for key in _LISTS:
-        words = section.words(key)
-        if words:
-            group.put(f"docker.{key}", words, section.at(key))
+        entries = section.words(key)
+        if entries:
+            group.put(f"docker.{key}", entries, section.at(key))
     grace_ms = section.duration_ms("stop_grace_period")
     if grace_ms is not None:
         group.put("stop_timeout", f"{grace_ms}ms", section.at("stop_grace_period"))
@@ -181,8 +185,8 @@ def _plain(section: ComposeSection, group: GroupDraft) -> None:
         group.put("docker.sysctls", values, section.at("sysctls"))
     hosts = section.pairs("extra_hosts", "=:")
     if hosts:
-        words = [f"{name}:{(address or '').strip('[]')}" for name, address in hosts.items()]
-        group.put("docker.extra_hosts", words, section.at("extra_hosts"))
+        entries = [f"{name}:{(address or '').strip('[]')}" for name, address in hosts.items()]
+        group.put("docker.extra_hosts", entries, section.at("extra_hosts"))
 
 
 def _is_process(section: ComposeSection) -> bool:
@@ -207,20 +211,20 @@ def _labels(section: ComposeSection, group: GroupDraft) -> None:
 
 def _depends_on(section: ComposeSection, group: GroupDraft, known: Known) -> None:
     value = section.raw("depends_on")
-    asked: dict[str, object] = {}
+    dependencies: dict[str, object] = {}
     if isinstance(value, dict):
-        asked = dict(value)
+        dependencies = dict(value)
     else:
         for path, item in section.items("depends_on"):
             name = as_text(item)
             if name is None:
                 section.reading.errors.add(path, f"must name a service, not {kind(item)}")
             else:
-                asked[name] = None
+                dependencies[name] = None
     for name, _ in network.links(section):
-        asked.setdefault(name, None)
+        dependencies.setdefault(name, None)
     names: list[str] = []
-    for name, tree in asked.items():
+    for name, tree in dependencies.items():
         path = join(section.at("depends_on"), name)
         inner = ComposeSection(section.reading, path, "depends_on", tree)
         required = inner.flag("required") is not False
@@ -228,11 +232,11 @@ def _depends_on(section: ComposeSection, group: GroupDraft, known: Known) -> Non
         if name in known.groups:
             names.append(known.groups[name])
         elif name not in known.left_out:
-            hint = close_word(name, list(known.groups))
+            hint = spelling_hint(name, list(known.groups))
             section.reading.errors.add(path, "there is no such service", hint)
         elif required:
             profiles = known.left_out[name]
-            words = ", ".join(one[:40] for one in profiles)
+            words = ", ".join(profile[:40] for profile in profiles)
             section.reading.errors.add(
                 path, f"is left out: none of its profiles ({words}) is active",
                 f"--profile {profiles[0][:40]} (or COMPOSE_PROFILES) makes it active; required: false "
@@ -260,7 +264,7 @@ def _healthcheck(section: ComposeSection, group: GroupDraft) -> None:
     if not section.has("healthcheck"):
         return
     inner = section.section("healthcheck", "healthcheck")
-    command = _test(inner)
+    command = _check_command(inner)
     interval_ms, timeout_ms = inner.duration_ms("interval"), inner.duration_ms("timeout")
     start_ms, retries = inner.duration_ms("start_period"), inner.whole("retries")
     if inner.flag("disable") or command is None:
@@ -280,18 +284,18 @@ def _healthcheck(section: ComposeSection, group: GroupDraft) -> None:
     }
     group.put("checks", [check], origin)
     base = f"groups.{group.name}.checks[0]"
-    for key, there in (
+    for key, compose_key in (
         ("command", "test"),
         ("interval", "interval"),
         ("timeout", "timeout"),
         ("start_period", "start_period"),
         ("unhealthy_after", "retries"),
     ):
-        section.reading.origins[f"{base}.{key}"] = inner.at(there)
+        section.reading.origins[f"{base}.{key}"] = inner.at(compose_key)
 
 
 def _on_failure(healthcheck: ComposeSection) -> str:
-    """Return what a failed check does. As with Docker Compose, by default it only marks the task."""
+    """Return the action for a failed check. As in Compose, the default only marks the task."""
     x_cube = healthcheck.raw("x-cube")
     if x_cube is None:
         return "ignore"
@@ -301,8 +305,8 @@ def _on_failure(healthcheck: ComposeSection) -> str:
     return "restart" if x_cube == {"on_failure": "restart"} else "ignore"
 
 
-def _test(inner: ComposeSection) -> list[str] | None:
-    """The command of the check; None: there is none, or it is wrong."""
+def _check_command(inner: ComposeSection) -> list[str] | None:
+    """Return the health check's command, or None if it is missing or invalid."""
     value = inner.raw("test")
     if value is None:
         if not inner.flag("disable"):
@@ -313,12 +317,12 @@ def _test(inner: ComposeSection) -> list[str] | None:
         return None
     if isinstance(value, str):
         return [*SHELL, value]
-    words = inner.words("test")
-    if not words:
+    argv = inner.words("test")
+    if not argv:
         if inner.flag("disable") is not True:
             inner.error("test", "is required", 'write ["CMD", "true"] or a line for the shell')
         return None
-    first, rest = words[0], words[1:]
+    first, rest = argv[0], argv[1:]
     if first == "NONE":
         return None
     if first == "CMD" and rest:

@@ -1,6 +1,7 @@
-"""What a compose file brings along: secrets and configs whose values it has itself, or names beside it.
+"""Read the secrets and configs that a compose file defines inline or by reference.
 
-The cluster keeps them as PROJECT_NAME; whoever submits the job stores them first (Composed.to_store).
+The cluster stores them as PROJECT_NAME. The client that submits the job must store them first (see
+Composed.to_store).
 """
 
 from __future__ import annotations
@@ -8,17 +9,18 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from cube.compose.preparation import ValueToStore
-from cube.compose.section import ComposeSection, Reading, kept_name
+from cube.compose.section import ComposeSection, Reading, storage_name
 from cube.model.parsing.tree_reader import join, shown
 from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.model.units import format_size
 
-SOURCES = ("file", "environment", "content")  # of a value, in the order in which they are told
+# keys that can supply a value, in the order that errors list them
+SOURCES = ("file", "environment", "content")
 
 
 def stored_names(root: ComposeSection, kind: StoredKind, project: str) -> dict[str, str]:
-    """Name in the file to the name of the secret or config in the cluster."""
-    found = {}
+    """Map the file's secret or config keys to their names in the cluster."""
+    names = {}
     for path, name, tree in root.named(f"{kind}s"):
         inner = ComposeSection(root.reading, path, kind.value, tree)
         given, is_external = inner.name()
@@ -32,12 +34,12 @@ def stored_names(root: ComposeSection, kind: StoredKind, project: str) -> dict[s
             inner.error("external", f"has no value: {accepted} or external: true is required")
         elif len(sources) > 1:
             inner.error(sources[1], f"conflicts with {sources[0]}", "keep one of the two")
-        found[name] = given or (name if is_external else kept_name(f"{project}_{name}"))
-    return found
+        names[name] = given or (name if is_external else storage_name(f"{project}_{name}"))
+    return names
 
 
 def read_values(root: ComposeSection, kind: StoredKind, names: Mapping[str, str]) -> None:
-    """The values of those that tasks mount are in `reading.to_store`; what no task mounts is not read."""
+    """Add the values that tasks mount to `reading.to_store`. Unused values are not read."""
     reading = root.reading
     used = {
         str(mount.get("source"))
@@ -46,14 +48,16 @@ def read_values(root: ComposeSection, kind: StoredKind, names: Mapping[str, str]
         if mount.get("type") == kind.value
     }
     tree = root.raw(f"{kind}s")
-    for name, kept in names.items():
+    for name, stored_name in names.items():
         inner = tree.get(name) if isinstance(tree, dict) else None
-        if kept not in used or not isinstance(inner, dict):
+        if stored_name not in used or not isinstance(inner, dict):
             continue
         path = join(f"{kind}s", name)
         for key in SOURCES:
             if inner.get(key) is not None:
-                _read_value(reading, f"{path}.{key}", StoredRef(kind, kept), key, str(inner[key]))
+                _read_value(
+                    reading, f"{path}.{key}", StoredRef(kind, stored_name), key, str(inner[key])
+                )
                 break
 
 
@@ -66,20 +70,20 @@ def _read_value(reading: Reading, path: str, ref: StoredRef, key: str, text: str
         return
     data: bytes | None
     if key == "file":
-        data, said = reading.file(text, path), text
+        data, source = reading.file(text, path), text
     elif key == "content":
-        data, said = text.encode(), path
+        data, source = text.encode(), path
     else:
         value = (reading.inputs.variables or {}).get(text)
-        data, said = None if value is None else value.encode(), f"${text}"
+        data, source = None if value is None else value.encode(), f"${text}"
         if value is None:
             reading.errors.add(path, f"the variable {shown(text)} is not set")
     if data is not None:
-        add_value(reading, path, ValueToStore(ref, data, said, key == "file"))
+        add_value(reading, path, ValueToStore(ref, data, source, key == "file"))
 
 
 def add_value(reading: Reading, path: str, one: ValueToStore) -> bool:
-    """It is in `reading.to_store`. False: an error says why it cannot be."""
+    """Add a value to `reading.to_store`. If it is invalid, record an error and return False."""
     bytes_max = one.ref.kind.bytes_max
     if len(one.data) > bytes_max:
         reading.errors.add(

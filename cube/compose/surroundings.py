@@ -1,4 +1,4 @@
-"""What a compose file may name that is not in it: files beside it, and the environment."""
+"""The external inputs of a compose file: local files and environment variables."""
 
 from __future__ import annotations
 
@@ -8,13 +8,16 @@ import msgspec
 
 
 class LocalFile(msgspec.Struct, frozen=True):
-    data: bytes  # one byte more than a config may have says that it is larger
+    data: bytes  # truncated to one byte over the config limit, which marks it as too large
     mode: int = 0o644
 
 
 class LocalFiles(msgspec.Struct, frozen=True):
-    """What lies at a path beside the compose file: a directory's files by their paths in it, a file's own
-    bytes under the empty name. `trouble`: why they are not all here, for people."""
+    """The contents of a path relative to the compose file.
+
+    A directory's files are keyed by their relative paths, and a single file is keyed by "".
+    `trouble` is a message explaining why some files could not be read.
+    """
 
     files: Mapping[str, LocalFile]
     is_directory: bool = False
@@ -22,17 +25,18 @@ class LocalFiles(msgspec.Struct, frozen=True):
 
 
 class Surroundings(msgspec.Struct, frozen=True):
-    """What a compose file may name that is not in it. The default is that of the API: nothing.
+    """The files and environment that a compose file may refer to.
 
-    `directory` is the compose file's, absolute; empty: there are no files. `variables` None: there is no
-    environment. `files`: what was read, None for one that is not there, by the path the file names.
-    `mounted`: likewise what services mount, by its path from `directory`.
+    The defaults provide nothing, which is what the API uses. `directory` is the absolute directory
+    of the compose file, or empty if no files are available. `variables` is None if there is no
+    environment. `files` holds the contents read so far, keyed by the path in the compose file, with
+    None for a missing file. `mounted` does the same for mounted paths, relative to `directory`.
     """
 
     directory: str = ""
     home: str = ""
-    project: str = ""  # the job's name, when the file has none
+    project: str = ""  # job name to use if the file has none
     variables: Mapping[str, str] | None = None
     files: Mapping[str, bytes | None] = {}
     mounted: Mapping[str, LocalFiles | None] = {}
-    profiles: tuple[str, ...] = ()  # those that are active; none: COMPOSE_PROFILES says which
+    profiles: tuple[str, ...] = ()  # active profiles; if empty, COMPOSE_PROFILES applies

@@ -1,8 +1,8 @@
-"""YAML bytes to a tree of dicts, lists and scalars, or BadConfig; never anything else.
+"""Parse YAML into dicts, lists and scalars. The only exception raised is BadConfig.
 
-Built on the parser's events, not on its constructors: no tag makes an object here, and what an alias
-stands for is counted each time it is used, so that a short file cannot become a large tree. Scalars are
-read as Compose reads them (YAML 1.2): `no`, `on` and `22:22` are text.
+This module uses the parser's events instead of its constructors, so no tag can create an object. An
+alias's expansion is counted on every use, so a short file cannot grow into a huge tree. Scalars
+follow YAML 1.2, as in Compose, so `no`, `on` and `22:22` are strings.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from cube.model.errors import BadConfig, ConfigError
 from cube.model.parsing.tree_reader import ERRORS_MAX, join, shown
 from cube.model.parsing.tree_text import FILE, INT_DIGITS_MAX, decoded
 
-DEPTH_MAX = 48  # the deepest path of the specification has ten levels
-NODES_MAX = 20_000  # scalars, lists and maps, each alias counted as what it stands for
-CHARS_MAX = 1 << 20  # of all scalars, counted likewise
+DEPTH_MAX = 48  # the deepest path in the specification has ten levels
+NODES_MAX = 20_000  # scalars, lists and maps, with aliases expanded
+CHARS_MAX = 1 << 20  # total length of all scalars, with aliases expanded
 PROBLEM_CHARS_MAX = 200
 
 _NULL = frozenset({"", "~", "null", "Null", "NULL"})
@@ -31,7 +31,7 @@ _BOOLEANS = {
 _INTEGER = re.compile(r"[-+]?(?:0[xX][0-9a-fA-F]+|0[oO]?[0-7]+|0[bB][01]+|[1-9][0-9]*|0)")
 _FLOAT = re.compile(r"[-+]?(?:\.[0-9]+|[0-9]+(?:\.[0-9]*)?)(?:[eE][-+]?[0-9]+)?")
 _INFINITE = re.compile(r"([-+]?)\.(?:inf|Inf|INF)")
-_OLD_BREAKS = "\x85\u2028\u2029"
+_LEGACY_LINE_BREAKS = "\x85\u2028\u2029"
 _PLAIN_TAGS = {f"tag:yaml.org,2002:{word}" for word in ("int", "float", "bool", "null")}
 _TEXT_TAGS = {"tag:yaml.org,2002:str", "!"}
 _SHAPE_TAGS = {"tag:yaml.org,2002:map", "tag:yaml.org,2002:seq", "!"}
@@ -39,14 +39,14 @@ _MERGE_TAGS = ("!reset", "!override")
 
 
 class Tagged(msgspec.Struct, frozen=True):
-    """A value that stands under `!reset` or `!override`: how it is merged over what another file says."""
+    """A value tagged `!reset` or `!override`, which controls how it is merged over another file."""
 
     tag: str
     value: object
 
 
 class _Frame(msgspec.Struct):
-    """A map or a list that is being read. `nodes`, `chars`: what it has grown to."""
+    """A map or list that is being parsed. `nodes` and `chars` track its size so far."""
 
     is_map: bool
     path: str
@@ -68,36 +68,40 @@ class _Anchored(msgspec.Struct, frozen=True):
 
 
 def yaml_tree(data: bytes) -> object:
-    """The tree of one YAML document, merge keys (`<<`) applied. Raises BadConfig with line and column.
+    """Parse one YAML document and apply its merge keys (`<<`).
 
-    Shape: dicts, lists and scalars; any of them within a Tagged, but for the root.
+    The result consists of dicts, lists and scalars. Any value except the root may be wrapped in
+    Tagged. Raise BadConfig, with line and column, if the document is invalid.
     """
-    import yaml  # only where a compose file is read: 40 ms
+    import yaml  # imported lazily because it takes 40 ms
 
     loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
     text = decoded(data)
     try:
-        with_marks, marks = _without_breaks(text)
+        with_marks, marks = _mask_legacy_breaks(text)
         return _Builder(marks).build(yaml.parse(with_marks, Loader=loader))
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark
         where = "" if mark is None else f" (at line {mark.line + 1}, column {mark.column + 1})"
         problem = " ".join(str(part) for part in (error.context, error.problem) if part)
-        _refuse(f"is not YAML: {problem[:PROBLEM_CHARS_MAX]}{where}")
+        _reject(f"is not YAML: {problem[:PROBLEM_CHARS_MAX]}{where}")
     except yaml.YAMLError:
-        _refuse("is not YAML: it contains a character that YAML does not allow")
+        _reject("is not YAML: it contains a character that YAML does not allow")
     except RecursionError:
-        _refuse("is not a compose file: lists or maps are nested too deeply")
+        _reject("is not a compose file: lists or maps are nested too deeply")
 
 
-def _without_breaks(text: str) -> tuple[str, dict[int, str]]:
-    """The text with other characters, which it does not have, for those that end a line in YAML 1.1 alone,
-    as the parser has it; and what turns them back."""
-    found = [one for one in _OLD_BREAKS if one in text]
-    unused = (one for one in map(chr, range(0xE000, 0xF8FF)) if one not in text)
+def _mask_legacy_breaks(text: str) -> tuple[str, dict[int, str]]:
+    """Replace the characters that only YAML 1.1 treats as line breaks with unused characters.
+
+    The parser implements YAML 1.1. Return the new text and a translation table that restores the
+    original characters.
+    """
+    found = [char for char in _LEGACY_LINE_BREAKS if char in text]
+    unused = (char for char in map(chr, range(0xE000, 0xF8FF)) if char not in text)
     marks = dict(zip(found, unused, strict=False))
-    back = {ord(mark): one for one, mark in marks.items()}
-    return text.translate({ord(one): mark for one, mark in marks.items()}), back
+    restore_table = {ord(mark): char for char, mark in marks.items()}
+    return text.translate({ord(char): mark for char, mark in marks.items()}), restore_table
 
 
 class _Builder:
@@ -117,7 +121,7 @@ class _Builder:
                 case yaml.DocumentStartEvent():
                     self._documents += 1
                     if self._documents > 1:
-                        _refuse(f"has more than one document {_at(event)}")
+                        _reject(f"has more than one document {_at(event)}")
                 case yaml.MappingStartEvent() | yaml.SequenceStartEvent():
                     self._open(event, isinstance(event, yaml.MappingStartEvent))
                 case yaml.MappingEndEvent() | yaml.SequenceEndEvent():
@@ -126,7 +130,7 @@ class _Builder:
                     self._scalar(event)
                 case yaml.AliasEvent():
                     self._alias(event)
-                case _:  # the ends of streams and documents
+                case _:  # stream boundaries and document ends
                     pass
         if self._errors:
             raise BadConfig(self._errors[:ERRORS_MAX])
@@ -136,12 +140,12 @@ class _Builder:
         tag, anchor = getattr(event, "tag", None), getattr(event, "anchor", None)
         merge_tag = tag if tag in _MERGE_TAGS and self._frames else ""
         if tag is not None and tag not in _SHAPE_TAGS and not merge_tag:
-            self._refuse_tag(event, tag)
+            self._reject_tag(event, tag)
         if len(self._frames) >= DEPTH_MAX:
-            _refuse(f"is nested more than {DEPTH_MAX} levels deep {_at(event)}")
+            _reject(f"is nested more than {DEPTH_MAX} levels deep {_at(event)}")
         frame = self._frames[-1] if self._frames else None
         if frame is not None and frame.is_map and frame.key is None:
-            _refuse(f"has a list or a map as a key {_at(event)}")
+            _reject(f"has a list or a map as a key {_at(event)}")
         self._frames.append(_Frame(is_map, self._path(), anchor, [], {}, [], tag=merge_tag))
 
     def _close(self, event: object) -> None:
@@ -157,7 +161,7 @@ class _Builder:
         frame = self._frames[-1] if self._frames else None
         if frame is not None and frame.is_map and frame.key is None:
             if anchor is not None:
-                _refuse(f"has an anchor on a key {_at(event)}")
+                _reject(f"has an anchor on a key {_at(event)}")
             self._key(event, frame, text)
             return
         self._add(event, _Anchored(self._value(event, text), 1, len(text)), anchor)
@@ -170,18 +174,18 @@ class _Builder:
         if tag in _TEXT_TAGS or (tag is None and not is_plain):
             return text
         if tag is not None and tag not in _PLAIN_TAGS:
-            self._refuse_tag(event, tag)
+            self._reject_tag(event, tag)
         return scalar(text)
 
     def _key(self, event: object, frame: _Frame, text: str) -> None:
         if (tag := getattr(event, "tag", None)) in _MERGE_TAGS:
-            _refuse(f"has {tag} on a key: it belongs before the value {_at(event)}")
+            _reject(f"has {tag} on a key: it belongs before the value {_at(event)}")
         is_plain, _ = getattr(event, "implicit", (False, False))
         frame.is_merge = is_plain and text == "<<"
         if is_plain and text in _NULL:
-            _refuse(f"has an empty key {_at(event)}")
+            _reject(f"has an empty key {_at(event)}")
         if text in frame.tree or (frame.is_merge and frame.merges):
-            self._note(frame.path, text, f"is given more than once {_at(event)}")
+            self._add_error(frame.path, text, f"is given more than once {_at(event)}")
         frame.key = text
         self._grow(event, frame, 1, len(text))
 
@@ -189,12 +193,12 @@ class _Builder:
         name = getattr(event, "anchor", "")
         found = self._anchors.get(name)
         if found is None:
-            _refuse(
+            _reject(
                 f"names an anchor, {shown('*' + str(name))}, that is not set before {_at(event)}"
             )
         frame = self._frames[-1] if self._frames else None
         if frame is not None and frame.is_map and frame.key is None:
-            _refuse(f"has an alias as a key {_at(event)}")
+            _reject(f"has an alias as a key {_at(event)}")
         self._add(event, found, None)
 
     def _add(self, event: object, node: _Anchored, anchor: str | None) -> None:
@@ -221,13 +225,15 @@ class _Builder:
             if isinstance(part, dict):
                 frame.merges.append(part)
             else:
-                self._note(frame.path, "<<", f"merges maps, and this is not a map {_at(event)}")
+                self._add_error(
+                    frame.path, "<<", f"merges maps, and this is not a map {_at(event)}"
+                )
 
     def _grow(self, event: object, frame: _Frame, nodes: int, chars: int) -> None:
         frame.nodes += nodes
         frame.chars += chars
         if frame.nodes > NODES_MAX or frame.chars > CHARS_MAX:
-            _refuse(f"is too large once its aliases are written out {_at(event)}")
+            _reject(f"is too large once its aliases are written out {_at(event)}")
 
     def _path(self) -> str:
         if not self._frames:
@@ -237,21 +243,21 @@ class _Builder:
             return join(frame.path, frame.key or "")
         return f"{frame.path}[{len(frame.items)}]"
 
-    def _note(self, path: str, key: str, problem: str) -> None:
+    def _add_error(self, path: str, key: str, problem: str) -> None:
         if len(self._errors) < ERRORS_MAX:
             self._errors.append(ConfigError(join(path, key), problem))
 
-    def _refuse_tag(self, event: object, tag: str) -> None:
-        _refuse(f"has a tag, {shown(tag)}, that is not read {_at(event)}")
+    def _reject_tag(self, event: object, tag: str) -> None:
+        _reject(f"has a tag, {shown(tag)}, that is not read {_at(event)}")
 
 
 def scalar(text: str) -> object:
-    """What a plain scalar means."""
+    """Convert a plain YAML scalar to its Python value."""
     if text in _NULL:
         return None
     if text in _BOOLEANS:
         return _BOOLEANS[text]
-    if _INTEGER.fullmatch(text):  # a longer one is text: nobody counts with it
+    if _INTEGER.fullmatch(text):  # a very long integer stays text; it cannot be a real quantity
         return _integer(text) if len(text) <= INT_DIGITS_MAX else text
     if _FLOAT.fullmatch(text):
         return float(text)
@@ -272,7 +278,7 @@ def _integer(text: str) -> int:
 
 
 def _merged(frame: _Frame) -> dict[str, object]:
-    """Its own keys win over what is merged in, and what is merged first over what is merged later."""
+    """Apply a map's merge keys. Its own keys win, and earlier merges win over later ones."""
     if not frame.merges:
         return frame.tree
     tree: dict[str, object] = {}
@@ -286,5 +292,5 @@ def _at(event: object) -> str:
     return "" if mark is None else f"(at line {mark.line + 1}, column {mark.column + 1})"
 
 
-def _refuse(problem: str) -> NoReturn:
+def _reject(problem: str) -> NoReturn:
     raise BadConfig([ConfigError(FILE, problem)])

@@ -1,4 +1,7 @@
-"""The agent's configuration: flag > environment > file > default. Every error at once."""
+"""Load the agent's configuration, reporting all errors at once.
+
+Flags override the environment, which overrides the file, which overrides the defaults.
+"""
 
 from __future__ import annotations
 
@@ -48,19 +51,19 @@ from cube.model.security.privileges import (
     ANY_USER,
     PROCESS_ALLOW_WORDS,
     account_range,
-    asks_as_process,
+    required_process_privileges,
 )
 from cube.model.security.trust import parse_join_token
 from cube.model.units import format_duration
 
-PORT_FIRST_MIN = 1024  # dynamic ports below it would need root
-ELECTION_MS_MAX = 3_000  # a cluster without a leader for longer is not worth its name
-VOTERS_MAX = 9  # beyond it every write costs more and survives little more
+PORT_FIRST_MIN = 1024  # lower ports require root
+ELECTION_MS_MAX = 3_000  # a cluster should never be without a leader for longer
+VOTERS_MAX = 9  # more voters slow every write and add little fault tolerance
 BOOTSTRAP_MAX = 9
 WRITE_TIMEOUT_MS_MIN = 100
-MTU_MIN, MTU_MAX = 576, 9_000  # what every host takes (RFC 791); jumbo frames
-BACKUP_MS_MIN = 60_000  # below it the cluster would hardly do anything else
-GRACE_MS_MIN = 1_000  # below it a pause of the interpreter counts as death
+MTU_MIN, MTU_MAX = 576, 9_000  # the minimum that every host accepts (RFC 791); jumbo frames
+BACKUP_MS_MIN = 60_000  # more frequent backups would leave little time for other work
+GRACE_MS_MIN = 1_000  # with less, an interpreter pause would look like a dead node
 
 
 SECTIONS: dict[str, type[msgspec.Struct]] = {
@@ -126,7 +129,7 @@ _ENV_NAMES = {
 _HOST = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,251}[A-Za-z0-9])?")
 _NODE_NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9.-]{0,61}[A-Za-z0-9])?")
 _USER = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}\$?(:[A-Za-z0-9_][A-Za-z0-9_.-]{0,62})?")
-# A node's number and a letter or two follow: the kernel takes 15 bytes.
+# The kernel allows 15 bytes, and the node's number and one or two letters are appended.
 _INTERFACE = re.compile(r"[a-z][a-z0-9]{0,7}")
 _RANGE = re.compile(r"([0-9]{1,5})-([0-9]{1,5})")
 
@@ -134,10 +137,10 @@ Layers = dict[str, dict[str, Given]]
 
 
 def load(path: str | Path | None, env: Mapping[str, str], flags: Mapping[str, object]) -> Config:
-    """The configuration of this agent. Raises BadConfig with every error of file, env and flags.
+    """Load the configuration. Raise BadConfig with all errors from the file, env and flags.
 
-    `flags` has the names of _FLAGS and `insecure`; None and an empty list mean: not given.
-    Afterwards data_dir is never empty.
+    `flags` holds the names in _FLAGS plus `insecure`. None or an empty list means that a flag was
+    not given. In the result, data_dir is never empty.
     """
     tree: dict[str, object] = {}
     if path is not None:
@@ -162,12 +165,12 @@ def load(path: str | Path | None, env: Mapping[str, str], flags: Mapping[str, ob
 
 
 def build(tree: object, env: Mapping[str, str], flags: Mapping[str, object]) -> Config:
-    """load() of a file that is already a tree. Pure: an empty data_dir stays empty."""
+    """Build the configuration from a parsed file without I/O, leaving an empty data_dir empty."""
     errors = Errors()
     layers: Layers = {path: {} for path in SECTIONS}
     _add_environment(layers, env, errors)
     _add_flags(layers, flags)
-    root = Table(errors, "", _without_empty(tree))
+    root = Table(errors, "", _without_empty_sections(tree))
     drivers = root.table("drivers")
 
     def section(path: str) -> SectionReader:
@@ -175,7 +178,8 @@ def build(tree: object, env: Mapping[str, str], flags: Mapping[str, object]) -> 
         inner = drivers if parent == "drivers" else root
         return SectionReader(errors, path, inner.raw(key), layers[path])
 
-    labels = layers["node"].pop("labels", None)  # they do not replace the file's
+    # merged with the file's labels instead of replacing them
+    labels = layers["node"].pop("labels", None)
     insecure = bool(flags.get("insecure"))
     docker = _docker(section("drivers.docker"))
     process = _process(section("drivers.process"))
@@ -190,12 +194,12 @@ def build(tree: object, env: Mapping[str, str], flags: Mapping[str, object]) -> 
         auth=_auth(section("auth")),
         drivers=DriversSection(docker=docker, process=process),
         scheduler=_scheduler(section("scheduler")),
-        logs=_plain(section("logs"), LogSection),
+        logs=_read_section(section("logs"), LogSection),
         gc=_gc(section("gc")),
         network=_network(section("network")),
-        images=_plain(section("images"), ImagesSection),
+        images=_read_section(section("images"), ImagesSection),
         backup=_backup(section("backup")),
-        telemetry=_plain(section("telemetry"), TelemetrySection),
+        telemetry=_read_section(section("telemetry"), TelemetrySection),
         insecure=insecure,
         finds_address=finds_address,
     )
@@ -217,7 +221,7 @@ def _env_names() -> dict[str, tuple[str, str]]:
 
 
 def keys_of(path: str) -> list[str]:
-    """The keys of a section, as the file writes them."""
+    """Return a section's keys as they are spelled in the file."""
     keys = [key for key in fields_of(SECTIONS[path]) if key not in ("port_first", "port_last")]
     if path == "bind":
         keys.append("port_range")
@@ -226,9 +230,9 @@ def keys_of(path: str) -> list[str]:
 
 def _type_of(path: str, key: str) -> object:
     if key == "labels":
-        return tuple[str, ...]  # of KEY=VALUE
+        return tuple[str, ...]  # a list of KEY=VALUE strings
     field = fields_of(SECTIONS[path]).get(key)
-    if field is None or field.name != key:  # a quantity: its reader takes text
+    if field is None or field.name != key:  # a quantity with a unit, which is parsed from text
         return str
     return field.type
 
@@ -237,9 +241,9 @@ def _add_environment(layers: Layers, env: Mapping[str, str], errors: Errors) -> 
     names = _env_names()
     prefixes = tuple({f"CUBE_{path.partition('.')[0].upper()}_" for path in SECTIONS})
     for name in sorted(env):
-        if name in names and env[name]:  # set but empty is how a unit file says: not set
+        if name in names and env[name]:  # systemd units use an empty value to mean unset
             path, key = names[name]
-            # A short name that is also there as a section's key: the section's name wins.
+            # If both a short alias and the full variable name are set, the full name wins.
             if name not in _ENV_NAMES or key not in layers[path]:
                 layers[path][key] = Given(name, from_text(_type_of(path, key), env[name]))
         elif name.startswith(prefixes) and name not in names:
@@ -257,13 +261,16 @@ def _add_flags(layers: Layers, flags: Mapping[str, object]) -> None:
         layers[path][key] = Given(f"--{name.replace('_', '-')}", given)
 
 
-def _without_empty(tree: object) -> object:
-    """`cube agent install` writes all sections, and a newer release has more of them: who goes back to this
-    one may keep those that are empty."""
+def _without_empty_sections(tree: object) -> object:
+    """Remove empty sections from the tree.
+
+    `cube agent install` writes every section, and a newer release may have more of them. Ignoring
+    the empty ones lets users downgrade without editing the file.
+    """
     if not isinstance(tree, dict):
         return tree
-    kept = {key: _without_empty(value) for key, value in tree.items()}
-    return {key: value for key, value in kept.items() if value != {}}
+    pruned = {key: _without_empty_sections(value) for key, value in tree.items()}
+    return {key: value for key, value in pruned.items() if value != {}}
 
 
 def _at_file(path: str, error: ConfigError) -> ConfigError:
@@ -273,7 +280,7 @@ def _at_file(path: str, error: ConfigError) -> ConfigError:
 # -- sections ---------------------------------------------------------------------------------
 
 
-def _plain(section: SectionReader, type_: type[Any]) -> Any:
+def _read_section(section: SectionReader, type_: type[Any]) -> Any:
     values = section.read(type_, _BOUNDS)
     section.close()
     return type_(**values)
@@ -285,7 +292,7 @@ def _node(section: SectionReader, reserved: dict[str, Given], labels: Given | No
         hint = "accepted: letters, digits, - and ., at most 63"
         section.error("name", f"{shown(values['name'])} is not a name for a node", hint)
     inner = SectionReader(section.errors, "node.reserved", section.raw("reserved"), reserved)
-    values["reserved"] = _plain(inner, Resources)
+    values["reserved"] = _read_section(inner, Resources)
     values["labels"] = section.labels("labels", labels)
     for field in ("cpu_milli", "memory_bytes", "disk_bytes"):
         if 0 < values[field] <= getattr(values["reserved"], field):
@@ -312,7 +319,7 @@ def _bind(section: SectionReader, insecure: bool) -> BindSection:
         advertise = values["advertise"]
         if not section.raw(
             "address"
-        ):  # it listens where it is reached; the agent looks where a name is
+        ):  # listen on the advertised address; the agent resolves host names later
             is_local = not advertise or (insecure and not is_loopback(advertise))
             values["address"] = LOOPBACK if is_local or advertise == "localhost" else advertise
             if _ip(values["address"]) is None:
@@ -387,7 +394,7 @@ def _raft(section: SectionReader) -> RaftSection:
 
 
 def _gossip(section: SectionReader) -> GossipSettings:
-    settings: GossipSettings = _plain(section, GossipSettings)
+    settings: GossipSettings = _read_section(section, GossipSettings)
     try:
         return settings.check()
     except BadConfig as bad:
@@ -399,7 +406,7 @@ def _gossip(section: SectionReader) -> GossipSettings:
 
 
 def _auth(section: SectionReader) -> AuthSection:
-    settings: AuthSection = _plain(section, AuthSection)
+    settings: AuthSection = _read_section(section, AuthSection)
     if settings.join_token and section.ok("join_token"):
         try:
             parse_join_token(settings.join_token)
@@ -412,30 +419,30 @@ def _auth(section: SectionReader) -> AuthSection:
 
 def _docker(section: SectionReader) -> DockerSection:
     values = section.read(DockerSection, _BOUNDS)
-    for word in values["allow"]:
-        if word not in ALLOW_WORDS:
-            section.error("allow", f"{shown(word)} is not accepted", ", ".join(ALLOW_WORDS))
+    for permission in values["allow"]:
+        if permission not in ALLOW_WORDS:
+            section.error("allow", f"{shown(permission)} is not accepted", ", ".join(ALLOW_WORDS))
     section.close({"socket": "host"})
     return DockerSection(**values)
 
 
 def _process(section: SectionReader) -> ProcessSection:
     values = section.read(ProcessSection, _BOUNDS)
-    words = ", ".join(PROCESS_ALLOW_WORDS)
-    for word in values["allow"]:
-        if word not in PROCESS_ALLOW_WORDS:
-            section.error("allow", f"{shown(word)} is not accepted", words)
+    accepted = ", ".join(PROCESS_ALLOW_WORDS)
+    for permission in values["allow"]:
+        if permission not in PROCESS_ALLOW_WORDS:
+            section.error("allow", f"{shown(permission)} is not accepted", accepted)
     for user in values["users"]:
         if user != ANY_USER and not _USER.fullmatch(user):
             hint = f'names or ids, or user:group; "{ANY_USER}" is anybody but root'
             section.error("users", f"{shown(user)} is not a user", hint)
-        elif asks_as_process(user) == PROCESS_ALLOW_WORDS:
+        elif required_process_privileges(user) == PROCESS_ALLOW_WORDS:
             section.error("users", f"{shown(user)} is root", 'allow = ["root"] lets tasks be root')
     if values["user"] and not _USER.fullmatch(values["user"]):
         section.error(
             "user", f"{shown(values['user'])} is not a user", "a name or id, or user:group"
         )
-    elif asks_as_process(values["user"]) == PROCESS_ALLOW_WORDS:
+    elif required_process_privileges(values["user"]) == PROCESS_ALLOW_WORDS:
         hint = 'a job that needs it says user = "root", and allow = ["root"] lets it'
         section.error("user", "tasks are not root unless they ask for it", hint)
     try:
@@ -491,7 +498,7 @@ def _scheduler(section: SectionReader) -> SchedulerSection:
 
 
 def parse_address(text: str, port: int = HTTP_PORT) -> str:
-    """HOST:PORT of HOST, HOST:PORT, IPv6 or [IPv6]:PORT; "" when it is none of these."""
+    """Normalize HOST, HOST:PORT, IPv6 or [IPv6]:PORT to HOST:PORT. Return "" if invalid."""
     host, number = text.strip(), str(port)
     if match := re.fullmatch(r"\[([0-9A-Fa-f:.]+)\](?::([0-9]{1,5}))?", host):
         host, number = match[1], match[2] or number
@@ -505,7 +512,7 @@ def parse_address(text: str, port: int = HTTP_PORT) -> str:
 
 
 def _is_host(host: str) -> bool:
-    """An IP address or a host's name; a bare number is a port that lost its host."""
+    """Return True for an IP address or host name. A bare number is a port, not a host."""
     return _ip(host) is not None or (_HOST.fullmatch(host) is not None and not host.isdigit())
 
 

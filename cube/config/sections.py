@@ -1,5 +1,7 @@
-"""One section of the configuration from its layers: what the file says, under what the environment
-and the flags say of single keys. An error names the place that the value came from."""
+"""Read one configuration section from the file, with overrides from environment and flags.
+
+Each error names the source of the invalid value.
+"""
 
 from __future__ import annotations
 
@@ -27,14 +29,17 @@ _TRUE, _FALSE = ("true", "1", "yes", "on"), ("false", "0", "no", "off")
 
 
 class Given(msgspec.Struct, frozen=True):
-    """A value from outside the file. `place` is what the user wrote: CUBE_BIND_HTTP, --http."""
+    """An override from outside the file. `place` names its source: CUBE_BIND_HTTP or --http."""
 
     place: str
     value: object
 
 
 def key_of(field: str) -> str:
-    """`node_grace` for the field node_grace_ms: the file says the unit in the value."""
+    """Return a field's key in the file, such as `node_grace` for node_grace_ms.
+
+    The key has no unit suffix, because in the file the unit is part of the value.
+    """
     for unit in _UNITS:
         field = field.removesuffix(unit)
     return field
@@ -42,12 +47,12 @@ def key_of(field: str) -> str:
 
 @functools.cache
 def fields_of(kind_: type[msgspec.Struct]) -> dict[str, msgspec.structs.FieldInfo]:
-    """The fields of a section by their keys in the file."""
+    """Return a section's fields by their keys in the file."""
     return {key_of(field.name): field for field in msgspec.structs.fields(kind_)}
 
 
 def from_text(type_: object, text: str) -> object:
-    """The text of an environment variable or flag as a value of that type; itself if it is none."""
+    """Convert an environment or flag value to `type_`, or return it unchanged if that fails."""
     if type_ is bool and text.lower() in (*_TRUE, *_FALSE):
         return text.lower() in _TRUE
     if type_ is int and re.fullmatch(r"[+-]?[0-9]{1,18}", text):
@@ -60,7 +65,7 @@ def from_text(type_: object, text: str) -> object:
 
 
 class SectionReader(Table):
-    """A Table whose keys may be given from outside the file."""
+    """A Table whose keys may be overridden by environment variables and flags."""
 
     def __init__(self, errors: Errors, path: str, tree: object, given: Mapping[str, Given]) -> None:
         super().__init__(errors, path, {} if tree is None else tree)
@@ -72,7 +77,7 @@ class SectionReader(Table):
         return self._places.get(key) or join(self.path, key)
 
     def read(self, type_: type[S], bounds: Mapping[str, tuple[int, int]]) -> dict[str, Any]:
-        """A value for each field of the struct that has a scalar or list type."""
+        """Return a value for each field of the struct that has a scalar or list type."""
         return {
             field.name: self._field(key, field, bounds.get(f"{self.path}.{key}", (0, INTEGER_MAX)))
             for key, field in fields_of(type_).items()
@@ -102,8 +107,8 @@ class SectionReader(Table):
 
     def _choice(self, key: str, type_: type[enum.StrEnum], default: enum.StrEnum) -> enum.StrEnum:
         value = self.raw(key)
-        words = {word.value for word in type_}
-        if {"on", "off"} <= words:  # a switch: TOML's own true and false are meant so too
+        choices = {choice.value for choice in type_}
+        if {"on", "off"} <= choices:  # a switch also accepts TOML's true and false
             if isinstance(value, bool):
                 return type_("on" if value else "off")
             if isinstance(value, str) and value.lower() in (*_TRUE, *_FALSE):
@@ -123,21 +128,21 @@ class SectionReader(Table):
         return default
 
     def labels(self, key: str, more: Given | None) -> dict[str, str]:
-        """The file's labels, under those that were given by flag or environment."""
-        found: dict[str, str] = {}
+        """Return the file's labels, overridden by those from flags or the environment."""
+        labels: dict[str, str] = {}
         table = self.table(key)
         for name, value in table.entries(LABELS_MAX, "labels"):
-            self._label(found, table.at(name), name, value)
+            self._label(labels, table.at(name), name, value)
         if more is not None and isinstance(more.value, list):
             for pair in more.value:
                 name, equals, text = str(pair).partition("=")
                 if not equals:
                     self.errors.add(more.place, f"{shown(str(pair))} is not KEY=VALUE")
                 else:
-                    self._label(found, more.place, name, text)
-        return found
+                    self._label(labels, more.place, name, text)
+        return labels
 
-    def _label(self, found: dict[str, str], place: str, name: str, value: object) -> None:
+    def _label(self, labels: dict[str, str], place: str, name: str, value: object) -> None:
         text = as_text(value)
         if not _LABEL.fullmatch(name):
             hint = "accepted: letters, digits and . _ / -"
@@ -147,4 +152,4 @@ class SectionReader(Table):
         elif problem := text_problem(text, chars_max=TEXT_CHARS_MAX):
             self.errors.add(place, problem)
         else:
-            found[name] = text
+            labels[name] = text

@@ -1,7 +1,7 @@
-"""The agent's configuration as values: one struct per section of the file, every default in place.
+"""The agent's configuration types, with one struct per file section and all defaults.
 
-A field's name is the file's key and its unit: `node_grace_ms` is `[cluster] node_grace = "5s"`.
-cluster.example.toml shows every key with a comment; a test holds the two together.
+A field's name is the file's key plus its unit, so `node_grace_ms` is `[cluster] node_grace = "5s"`.
+cluster.example.toml documents every key, and a test keeps it in sync with this module.
 """
 
 from __future__ import annotations
@@ -16,11 +16,15 @@ from cube.model.resources import NOTHING, Resources
 from cube.model.security.privileges import ACCOUNTS_DEFAULT, USERS_DEFAULT
 
 LOOPBACK = "127.0.0.1"
-HTTP_PORT = 7700  # also of an address in `join` that names none
+HTTP_PORT = 7700  # also the default port for addresses in `join`
 
 
 class Switch(enum.StrEnum):
-    """`auto`: on when it can work here (docker, network), with --insecure (process)."""
+    """An on, off or auto setting.
+
+    `auto` enables Docker and the network if they work on this host, and enables the process driver
+    only with --insecure.
+    """
 
     AUTO = "auto"
     ON = "on"
@@ -40,7 +44,11 @@ class LogFormat(enum.StrEnum):
 
 
 class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
-    """Empty name: the host's. After load() data_dir is never empty. Zero quantities: as detected."""
+    """The [node] section.
+
+    An empty name means the host name, and zero quantities are detected automatically. After load(),
+    data_dir is never empty.
+    """
 
     name: str = ""
     data_dir: str = ""
@@ -48,12 +56,15 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     cpu_milli: int = 0
     memory_bytes: int = 0
     disk_bytes: int = 0
-    reserved: Resources = NOTHING  # kept from tasks, for the host itself
+    reserved: Resources = NOTHING  # reserved for the host and unavailable to tasks
 
 
 class BindSection(msgspec.Struct, frozen=True, kw_only=True):
-    """After load() one of the two addresses is empty where the agent has to look which it is (see
-    cube.agent.addresses). port_first..port_last (inclusive) is `port_range`."""
+    """The [bind] section.
+
+    After load(), an empty address means that the agent must determine it (see
+    cube.agent.addresses). port_first and port_last are the inclusive bounds of `port_range`.
+    """
 
     address: str = LOOPBACK
     advertise: str = ""
@@ -65,7 +76,7 @@ class BindSection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ClusterSection(msgspec.Struct, frozen=True, kw_only=True):
-    """After load() each address in `join` is HOST:PORT."""
+    """The [cluster] section. After load(), each address in `join` has the form HOST:PORT."""
 
     name: str = "cube"
     join: tuple[str, ...] = ()
@@ -78,7 +89,10 @@ class ClusterSection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RaftSection(msgspec.Struct, frozen=True, kw_only=True):
-    """Invariant: 3 × heartbeat_ms < election_min_ms < election_max_ms ≤ ELECTION_MS_MAX."""
+    """The [raft] section.
+
+    Invariant: 3 × heartbeat_ms < election_min_ms < election_max_ms ≤ ELECTION_MS_MAX.
+    """
 
     voters: int = 5
     heartbeat_ms: int = 150
@@ -88,7 +102,7 @@ class RaftSection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AuthSection(msgspec.Struct, frozen=True, kw_only=True):
-    """At most one of them: the join token, or a file that has it, which is read when it is needed."""
+    """The [auth] section, with either a join token or a token file that is read on demand."""
 
     join_token: str = ""
     join_token_file: str = ""
@@ -98,7 +112,7 @@ class AuthSection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DockerSection(msgspec.Struct, frozen=True, kw_only=True):
-    """Empty host: DOCKER_HOST, else the default socket."""
+    """The [drivers.docker] section. An empty host means DOCKER_HOST or the default socket."""
 
     enabled: Switch = Switch.AUTO
     host: str = ""
@@ -106,8 +120,12 @@ class DockerSection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ProcessSection(msgspec.Struct, frozen=True, kw_only=True):
-    """All but `enabled` is for an agent that is root. `users`: whom tasks may name. Empty user: one that
-    names nobody has an account of its own, of those in `accounts`, FIRST-LAST."""
+    """The [drivers.process] section.
+
+    All keys except `enabled` apply only if the agent runs as root. `users` lists the users that
+    tasks may run as. If `user` is empty, a task that specifies no user gets its own account from
+    the FIRST-LAST range in `accounts`.
+    """
 
     enabled: Switch = Switch.AUTO
     allow: tuple[str, ...] = ()
@@ -122,8 +140,11 @@ class DriversSection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SchedulerSection(msgspec.Struct, frozen=True, kw_only=True):
-    """They take effect when the cluster is made; afterwards they are the cluster's own, which
-    `cube cluster settings` changes."""
+    """The [scheduler] section.
+
+    These settings apply when the cluster is created. After that, they are part of the cluster's
+    state and are changed with `cube cluster settings`.
+    """
 
     policy: PlacementPolicy = PlacementPolicy.EPVM
     preemption: bool = False
@@ -131,7 +152,11 @@ class SchedulerSection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LogSection(msgspec.Struct, frozen=True, kw_only=True):
-    """`level` and `format` are of the agent's own log; the others bound the output kept of each task."""
+    """The [logs] section.
+
+    `level` and `format` apply to the agent's own log. The other keys limit the output kept for each
+    task.
+    """
 
     level: LogLevel = LogLevel.INFO
     format: LogFormat = LogFormat.TEXT
@@ -140,9 +165,13 @@ class LogSection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class GcSection(msgspec.Struct, frozen=True, kw_only=True):
-    """`disk_free_min_bytes`: with less than that free the node takes no new tasks; 0: it always does.
-    `image_disk_percent`: how full the engine's disk is when unused images go; 100: they never do.
-    The `finished` ones take effect when the cluster is made, as those of SchedulerSection do."""
+    """The [gc] section.
+
+    The node accepts no new tasks while less than `disk_free_min_bytes` is free (0 disables the
+    check). Unused images are removed when the engine's disk usage reaches `image_disk_percent` (100
+    means never). Like those of SchedulerSection, the `finished` settings apply when the cluster is
+    created.
+    """
 
     disk_free_min_bytes: int = 1 << 30
     image_disk_percent: int = 80
@@ -153,9 +182,12 @@ class GcSection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NetworkSection(msgspec.Struct, frozen=True, kw_only=True):
-    """This node's part in the network between tasks. `port`: WireGuard's, UDP. Empty `dns`: whom the host
-    asks. `mtu` 0: as the way to other nodes allows. `interface`: what names of interfaces and of the
-    firewall's table begin with."""
+    """The [network] section, which configures this node's part of the task network.
+
+    `port` is WireGuard's UDP port. An empty `dns` means the host's resolvers. An `mtu` of 0 means
+    that it is derived from the route to other nodes. `interface` is the prefix for the names of
+    interfaces and of the firewall table.
+    """
 
     enabled: Switch = Switch.AUTO
     port: int = 7703
@@ -165,9 +197,13 @@ class NetworkSection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ImagesSection(msgspec.Struct, frozen=True, kw_only=True):
-    """Images that the cluster has itself. `port`: where this host's engine asks for them, on loopback; 0:
-    nowhere. `disk_percent`: on a fuller disk the node takes no more of them. `keep_versions`: of each
-    repository, beside what jobs need. `share`: images of public registries, too."""
+    """The [images] section, for images stored in the cluster.
+
+    `port` is the loopback port from which this host's engine pulls them (0 disables it). The node
+    accepts no more images once disk usage exceeds `disk_percent`. `keep_versions` is the number of
+    versions kept per repository, in addition to those that jobs need. `share` also stores images
+    from public registries.
+    """
 
     port: int = 7705
     disk_percent: int = 80
@@ -176,8 +212,11 @@ class ImagesSection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BackupSection(msgspec.Struct, frozen=True, kw_only=True):
-    """Snapshots of the cluster's state. Empty `directory`: none. `keep`: of this cluster in the directory,
-    whichever node wrote them."""
+    """The [backup] section, for snapshots of the cluster's state.
+
+    An empty `directory` disables backups. `keep` counts this cluster's snapshots in the directory,
+    regardless of which node wrote them.
+    """
 
     directory: str = ""
     every_ms: int = 86_400_000
@@ -185,12 +224,16 @@ class BackupSection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TelemetrySection(msgspec.Struct, frozen=True, kw_only=True):
-    """No keys yet."""
+    """The [telemetry] section, which has no keys yet."""
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True):
-    """`insecure` has no key in the file: it is a flag, so that nobody leaves it in a file. Nor has
-    `finds_address`: nobody has said where this node listens or is reached, so the agent finds out."""
+    """The agent's complete configuration.
+
+    Two fields have no key in the file. `insecure` is only a flag, so that it cannot be left in a
+    file by accident. `finds_address` is True if no bind or advertise address was given, in which
+    case the agent detects one.
+    """
 
     node: NodeSection = NodeSection()
     bind: BindSection = BindSection()

@@ -1,4 +1,4 @@
-"""The end of a task's output, as drivers that have it in chunks find it."""
+"""Find the last lines of a task's output, for drivers that store it in chunks."""
 
 from __future__ import annotations
 
@@ -10,8 +10,11 @@ from cube.model.launch import LogChunk
 
 
 def last_lines(chunks: Sequence[LogChunk], count: int) -> list[LogChunk]:
-    """The last `count` lines of them together, oldest first. A line is counted where it ends: at its
-    newline, or at the end of its stream. Only a newline ends one: a progress bar is one line."""
+    """Return the last `count` lines of the chunks, oldest first.
+
+    A line is counted where it ends, at a newline or at the end of its stream. Carriage returns do
+    not end a line, so a progress bar counts as one line.
+    """
     kept: list[LogChunk] = []
     ended: set[str] = set()
     for chunk in reversed(chunks):
@@ -20,12 +23,12 @@ def last_lines(chunks: Sequence[LogChunk], count: int) -> list[LogChunk]:
             count -= not chunk.data.endswith(b"\n")
         if count < 0:
             break
-        ends = chunk.data.count(b"\n")
-        if ends > count:
-            rest = chunk.data.split(b"\n", ends - count)[-1]
+        newlines = chunk.data.count(b"\n")
+        if newlines > count:
+            rest = chunk.data.split(b"\n", newlines - count)[-1]
             if rest:
                 kept.append(msgspec.structs.replace(chunk, data=rest))
             break
-        count -= ends
+        count -= newlines
         kept.append(chunk)
     return kept[::-1]

@@ -1,11 +1,12 @@
-"""The files of secrets and configs: in a file system that is memory, gone with the task.
+"""Store a task's secrets and configs on an in-memory file system until the task is removed.
 
-<root>/cube-<uid>/<node id>/<driver>/<task id>/<attempt>/secrets/<name>     and configs/ beside it
+    <root>/cube-<uid>/<node id>/<driver>/<task id>/<attempt>/{secrets,configs}/<name>
 
-Only the agent's user can write there. The directory of an attempt lets pass who has to: the group of a
-process; of containers nobody, for their engine is root, or everybody, where its root is not the host's.
-Then the file's own mode says who reads it. Nothing of it survives the host: a task does not either. Memory
-can be swapped out like all memory of the host.
+Only the agent's user can write there. For a process, the attempt's directory can be traversed by
+the process's group. For a container it is private, because the engine runs as root, or open to all
+users if the engine's root is not the host's. Each file's own mode then controls who can read it.
+
+Like tasks, the files do not survive a reboot. They can be swapped out like any other memory.
 """
 
 from __future__ import annotations
@@ -23,47 +24,52 @@ from cube.model.ids import NodeId, TaskId
 from cube.model.launch import Launch, LaunchFile
 from cube.model.storage.stored_values import StoredKind
 
-MEMORY = frozenset({"tmpfs", "ramfs"})
-ROOTS = ("/run", "/dev/shm")  # the first is root's alone; which is one where it cannot be written
+MEMORY_FILESYSTEMS = frozenset({"tmpfs", "ramfs"})
+ROOTS = ("/run", "/dev/shm")  # only root can write to /run; /dev/shm is the fallback
 FOLDER = {StoredKind.SECRET: "secrets", StoredKind.CONFIG: "configs"}
 _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,127}")
 _NAME = re.compile(r"(?!\.{1,2}$)[A-Za-z0-9._-]{1,128}")
 
-# Held while a directory is made or removed that several tasks, and both drivers, have things in.
-_PRUNING = threading.Lock()
+# Held while creating or removing a directory that is shared between tasks or drivers.
+_SHARED_DIRS_LOCK = threading.Lock()
 
 Owner = tuple[int, int]
-# Modes of directories: who gets to what is in them, if he knows its name.
-PASSED_BY_ALL, PASSED_BY_GROUP, PASSED_BY_US = 0o711, 0o710, 0o700
+# Directory modes that let all users, the group, or only the owner traverse the directory.
+TRAVERSE_ALL, TRAVERSE_GROUP, TRAVERSE_OWNER = 0o711, 0o710, 0o700
 
 
 class TaskFiles:
-    """Those of one driver of one node. Blocks for the time of a few small writes to memory."""
+    """The secret and config files of one driver on one node.
+
+    Methods block, but only for a few small writes to memory.
+    """
 
     def __init__(self, node_id: NodeId, driver: str, roots: Sequence[str] = ROOTS) -> None:
         assert _ID.fullmatch(node_id), node_id
         self._roots = roots
-        # The first is shared by the nodes of a host; another user's agents have another one.
-        self._below = (f"cube-{os.geteuid()}", node_id, driver)
+        # The first component is shared by all nodes on the host that run as the same user.
+        self._path_parts = (f"cube-{os.geteuid()}", node_id, driver)
 
     def write(
-        self, launch: Launch, owner: Owner | None, *, mode: int = PASSED_BY_ALL, group: int = -1
+        self, launch: Launch, owner: Owner | None, *, mode: int = TRAVERSE_ALL, group: int = -1
     ) -> list[tuple[LaunchFile, Path]]:
-        """Every file of the attempt is there, whole, with its mode; those of other attempts of the
-        task are gone. `owner`: whom a file belongs to that names nobody; None: the agent's user.
-        `mode`, `group`: of their directory: who gets to them at all, whatever their own modes. Raises
-        DriverFailed."""
+        """Write the attempt's files, and remove those of the task's other attempts.
+
+        `owner` applies to files that do not specify one; None means the agent's user. `mode` and
+        `group` apply to the attempt's directory, so they restrict access regardless of the files'
+        own modes. Raise DriverFailed on failure.
+        """
         if not launch.files:
             self.remove(launch.task_id)
             return []
         try:
-            with _PRUNING:
+            with _SHARED_DIRS_LOCK:
                 home = self._home()
                 shutil.rmtree(home / launch.task_id, ignore_errors=True)
                 attempt = home / launch.task_id / str(launch.attempt)
-                _make(attempt.parent)
+                _make_directory(attempt.parent)
             for directory in (attempt, *(attempt / folder for folder in FOLDER.values())):
-                _make(directory)
+                _make_directory(directory)
             os.chown(attempt, -1, group)
             attempt.chmod(mode)
             paths = [
@@ -74,14 +80,14 @@ class TaskFiles:
                 _write(file, path, owner)
         except OSError as error:
             self.remove(launch.task_id)
-            raise _failed(error) from None
+            raise _write_error(error) from None
         except DriverFailed:
             self.remove(launch.task_id)
             raise
         return list(zip(launch.files, paths, strict=True))
 
     def folders(self, launch: Launch) -> dict[StoredKind, Path]:
-        """Where the attempt's files are, by kind, of those kinds that it has."""
+        """Return the attempt's directory for each kind of file that it uses."""
         kinds = {file.value.ref.kind for file in launch.files}
         if not kinds:
             return {}
@@ -89,30 +95,34 @@ class TaskFiles:
         return {kind: attempt / folder for kind, folder in FOLDER.items() if kind in kinds}
 
     def remove(self, task_id: TaskId) -> None:
-        """Nothing of the task is left. Never raises: memory that cannot be freed is the host's."""
+        """Remove all of the task's files, ignoring errors."""
         for root in self._roots:
-            if self._is_ours_below(root):
-                home = Path(root, *self._below)
+            if self._owns_path_below(root):
+                home = Path(root, *self._path_parts)
                 shutil.rmtree(home / task_id, ignore_errors=True)
                 self._prune(home)
 
     def _prune(self, home: Path) -> None:
-        """A node that has no such task has no directory. The user's own stays: other nodes have theirs
-        there, in processes of their own."""
-        with _PRUNING:
+        """Remove the driver's and the node's directories if they are empty.
+
+        The per-user directory stays, because other nodes use it from other processes.
+        """
+        with _SHARED_DIRS_LOCK:
             for directory in (home, home.parent):
                 try:
                     os.rmdir(directory)
-                except OSError:  # something is in it, or it is not there
+                except OSError:  # not empty, or already removed
                     return
 
     def sweep(self, is_known: Callable[[TaskId], bool]) -> None:
-        """Nothing is left of tasks that are not known: an agent died while it started or removed one.
-        Raises DriverFailed where that cannot be seen now."""
+        """Remove the files of unknown tasks, left by an agent that died while starting or removing them.
+
+        Raise DriverFailed if the directory cannot be listed.
+        """
         for root in self._roots:
-            if not self._is_ours_below(root):
+            if not self._owns_path_below(root):
                 continue
-            home = Path(root, *self._below)
+            home = Path(root, *self._path_parts)
             try:
                 entries = sorted(os.listdir(home))
             except OSError as error:
@@ -124,20 +134,27 @@ class TaskFiles:
             self._prune(home)
 
     def reap(self, removed: Set[NodeId]) -> None:
-        """Nothing is left of these nodes, where an agent of the same user wrote it."""
+        """Delete the files of removed nodes whose agents ran as the same user."""
         for node_id in sorted(removed):
             if _ID.fullmatch(node_id):
-                TaskFiles(node_id, self._below[-1], self._roots).sweep(lambda _: False)
+                TaskFiles(node_id, self._path_parts[-1], self._roots).sweep(lambda _: False)
 
-    def _is_ours_below(self, root: str) -> bool:
-        """All of the way to the node's files is ours: what somebody else made of it, in a directory that
-        is everybody's, may lead to anything of ours that is called as they are."""
+    def _owns_path_below(self, root: str) -> bool:
+        """Return True if the agent's user owns every directory from `root` down to the node's files.
+
+        In a world-writable directory, another user could plant a symlink to other files of the
+        agent.
+        """
         return all(
-            _is_ours(Path(root, *self._below[:depth])) for depth in range(1, len(self._below) + 1)
+            _is_ours(Path(root, *self._path_parts[:depth]))
+            for depth in range(1, len(self._path_parts) + 1)
         )
 
     def _home(self) -> Path:
-        """Made where there is memory that we may write to. Raises DriverFailed, OSError."""
+        """Create and return the driver's directory on a writable in-memory file system.
+
+        May raise DriverFailed or OSError.
+        """
         root = next((root for root in self._roots if _is_memory(root) and _may_write(root)), None)
         if root is None:
             raise DriverFailed(
@@ -147,10 +164,10 @@ class TaskFiles:
                 transient=False,
             )
         home = Path(root)
-        for part in self._below:
+        for part in self._path_parts:
             home = home / part
             try:
-                _make(home)
+                _make_directory(home)
             except FileExistsError:
                 if not _is_ours(home):
                     raise DriverFailed(
@@ -159,23 +176,24 @@ class TaskFiles:
         return home
 
 
-def _make(directory: Path) -> None:
-    directory.mkdir(mode=PASSED_BY_ALL)
-    directory.chmod(PASSED_BY_ALL)  # whatever the umask
+def _make_directory(directory: Path) -> None:
+    directory.mkdir(mode=TRAVERSE_ALL)
+    directory.chmod(TRAVERSE_ALL)  # override the umask
 
 
 def _name(number: int, file: LaunchFile) -> str:
-    """A process finds it by this name; a container by where it is mounted."""
+    """Return the file's name: its target for a process, or its index if a container mounts it."""
     return str(number) if file.target.startswith("/") else file.target
 
 
 def _write(file: LaunchFile, path: Path, owner: Owner | None) -> None:
     assert _NAME.fullmatch(path.name), path.name
-    uid, gid = me = (os.geteuid(), os.getegid())
-    if me[0] == 0 or not file.mode & 0o004:  # else all may read it, whosever it is
-        uid, gid = owner or me
+    uid, gid = agent_ids = (os.geteuid(), os.getegid())
+    # A non-root agent can keep a world-readable file, since its owner does not matter.
+    if agent_ids[0] == 0 or not file.mode & 0o004:
+        uid, gid = owner or agent_ids
     uid, gid = uid if file.uid is None else file.uid, gid if file.gid is None else file.gid
-    if me[0] != 0 and (uid, gid) != me:
+    if agent_ids[0] != 0 and (uid, gid) != agent_ids:
         raise DriverFailed(
             "owner_not_allowed",
             f"{file.value.ref}: to set its owner {uid}:{gid}, the agent must run as root; leave out "
@@ -187,15 +205,15 @@ def _write(file: LaunchFile, path: Path, owner: Owner | None) -> None:
         data = memoryview(file.data)
         while data:
             data = data[os.write(fd, data) :]
-        if (uid, gid) != me:
+        if (uid, gid) != agent_ids:
             os.fchown(fd, uid, gid)
         os.fchmod(fd, file.mode)
     finally:
         os.close(fd)
 
 
-def _failed(error: OSError) -> DriverFailed:
-    # Memory may be free again soon; what else is wrong here is not for the task to wait for.
+def _write_error(error: OSError) -> DriverFailed:
+    # Treat the error as transient, because memory may be freed soon.
     return DriverFailed(
         "files_not_written",
         f"secrets and configs could not be written to memory: {error.strerror}",
@@ -204,7 +222,10 @@ def _failed(error: OSError) -> DriverFailed:
 
 
 def _is_ours(directory: Path) -> bool:
-    """A directory of this agent's user that nobody else can write to: /dev/shm is everybody's."""
+    """Return True if the agent's user owns the directory and no other user can write to it.
+
+    The check is needed because /dev/shm is world-writable.
+    """
     try:
         found = os.lstat(directory)
     except OSError:
@@ -219,17 +240,20 @@ def _may_write(root: str) -> bool:
 
 
 def _is_memory(root: str) -> bool:
-    """By the mount that the directory is in: the longest one that it begins with, the last of those."""
+    """Return True if `root` is on an in-memory file system.
+
+    The longest matching mount point decides, and the last one wins a tie.
+    """
     real = os.path.realpath(root)
     found, kind = "", ""
     try:
         with open("/proc/self/mounts", encoding="utf-8", errors="surrogateescape") as mounts:
             for line in mounts:
-                words = line.split(" ")
-                point = words[1].replace("\\040", " ")
+                fields = line.split(" ")
+                point = fields[1].replace("\\040", " ")
                 inside = real == point or real.startswith(point.rstrip("/") + "/")
                 if inside and len(point) >= len(found):
-                    found, kind = point, words[2]
+                    found, kind = point, fields[2]
     except (OSError, IndexError):
         return False
-    return kind in MEMORY
+    return kind in MEMORY_FILESYSTEMS

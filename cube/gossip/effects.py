@@ -1,4 +1,7 @@
-"""What the machine asks of its shell. To be carried out in order, each once, none of them fatal."""
+"""The effects that the gossip state machine asks its I/O loop to perform.
+
+Each effect is performed once, in order. A failed effect is never fatal.
+"""
 
 from __future__ import annotations
 
@@ -9,14 +12,14 @@ from cube.gossip.packets import Packet
 
 
 class Send(msgspec.Struct, frozen=True):
-    """One datagram, best effort. Its encoding is at most PACKET_BYTES_MAX."""
+    """A best-effort datagram whose encoded size is at most PACKET_BYTES_MAX."""
 
     address: str
     packet: Packet
 
 
 class Exchange(msgspec.Struct, frozen=True):
-    """A reliable request: its answer comes back as on_answer(), its failure not at all."""
+    """A request over a reliable transport. The response goes to on_answer(); failures are ignored."""
 
     address: str
     packet: Packet
@@ -24,9 +27,10 @@ class Exchange(msgspec.Struct, frozen=True):
 
 
 class MemberChanged(msgspec.Struct, frozen=True):
-    """What is believed of a member is now `after`. `before` None: it is new. `after` None: forgotten.
+    """A notification that the local view of a member has changed.
 
-    Not sent when only statistics changed: those are read, not waited for.
+    `before` is None for a new member, and `after` is None for a forgotten one. Changes to
+    statistics alone are not reported, because consumers poll for them.
     """
 
     before: Member | None

@@ -1,9 +1,9 @@
-"""Finds out who does not answer: one member per period, directly, then through others.
+"""Detect unresponsive members by probing one per period, first directly and then via helpers.
 
-Source: SWIM §3.1; for the order of §4.3 see DESIGN.md; Lifeguard §III-A (nack).
+Sources: SWIM §3.1 and Lifeguard §III-A (nack). See DESIGN.md for the probe order of SWIM §4.3.
 
-A suspect is probed next by about four of those who hear of it: agreement comes in one period instead of
-many.
+About four of the nodes that hear of a suspect probe it next, so the suspicion is confirmed in one
+period instead of many.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from cube.gossip.roster import Roster
 from cube.gossip.settings import GossipSettings
 from cube.model.ids import NodeId
 
-RELAYS_MAX = 256  # pings under way for others; one more is not made, and its asker asks others too
-SEQUENCE_BITS = 63  # random: whoever did not get the ping cannot guess the ack
-WITNESSES_WANTED = 4  # on average, of those who hear of a suspect: confirmations, and some to spare
-NACK_AFTER = 0.8  # of the probe timeout: the nack must be back within the asker's period
+RELAYS_MAX = 256  # limit on concurrent relayed pings; requesters also ask other helpers
+SEQUENCE_BITS = 63  # sequence numbers are random, so an ack cannot be forged by guessing
+WITNESSES_WANTED = 4  # average number of nodes that probe a new suspect, including spares
+NACK_AFTER = 0.8  # fraction of the probe timeout, so the nack arrives within the requester's period
 
 
 class _Probe:
-    """One period's question."""
+    """The state of the current period's probe."""
 
     __slots__ = ("asked", "ends_ms", "indirect_ms", "is_answered", "nacks", "sequence", "target")
 
@@ -33,12 +33,12 @@ class _Probe:
         self.indirect_ms = indirect_ms
         self.ends_ms = ends_ms
         self.is_answered = False
-        self.asked: set[NodeId] | None = None  # None: no helper was asked yet
+        self.asked: set[NodeId] | None = None  # None until helpers have been asked
         self.nacks: set[NodeId] = set()
 
 
 class _Relay:
-    """A ping on behalf of another."""
+    """A ping sent on behalf of another node."""
 
     __slots__ = ("address", "asker", "ends_ms", "is_nacked", "nack_ms", "sequence")
 
@@ -54,7 +54,7 @@ class _Relay:
 
 
 class FailureDetector:
-    """Invariant: at most one probe is under way, and it ends with its period."""
+    """The SWIM failure detector. At most one probe is in flight, and it ends with its period."""
 
     def __init__(
         self,
@@ -68,20 +68,22 @@ class FailureDetector:
         self._roster = roster
         self._outbox = outbox
         self._health = health
-        self._dice = dice
+        self._rng = dice
         self._probe: _Probe | None = None
         self._relays: dict[int, _Relay] = {}
         self._heard_ms: dict[NodeId, int] = {}
         self._next_ms = 0
 
     def restart(self, now_ms: int) -> None:
-        """The probe under way is dropped without a verdict; the next one comes within a period, at a
-        random time, so that nodes started together do not probe together."""
+        """Abandon the current probe and schedule the next at a random time within one period.
+
+        The random delay keeps nodes that start together from probing in lockstep.
+        """
         self._probe = None
-        self._next_ms = now_ms + self._dice.randrange(self._settings.probe_ms)
+        self._next_ms = now_ms + self._rng.randrange(self._settings.probe_ms)
 
     def next_tick_ms(self) -> int | None:
-        """When on_tick() has something to do."""
+        """Return the next time at which on_tick() has work to do."""
         times = [relay.nack_ms for relay in self._relays.values() if not relay.is_nacked]
         probe = self._probe
         if probe is not None and not probe.is_answered and probe.asked is None:
@@ -91,23 +93,23 @@ class FailureDetector:
         return min(times, default=None)
 
     def on_tick(self, now_ms: int) -> None:
-        self._tend_relays(now_ms)
+        self._check_relay_timeouts(now_ms)
         probe = self._probe
         if probe is not None:
             if not probe.is_answered and probe.asked is None and now_ms >= probe.indirect_ms:
-                self._ask_others(now_ms, probe)
+                self._probe_indirectly(now_ms, probe)
             if now_ms >= probe.ends_ms:
                 self._conclude(now_ms, probe)
         if self._probe is None and now_ms >= self._next_ms:
-            self._begin(now_ms)
+            self._start_probe(now_ms)
 
     def on_heard(self, now_ms: int, source: NodeId) -> None:
-        """Something came from the member itself: it was alive a moment ago."""
+        """Record that a packet arrived directly from `source`, which shows that it is alive."""
         if source in self._heard_ms:
             self._heard_ms[source] = now_ms
 
     def on_ping(self, sender: str, ping: Ping) -> None:
-        # After a restart another node may have the address: it must not vouch for the old one.
+        # Answer only pings meant for this node, which may have taken over another node's address.
         if ping.target == self._roster.self_id:
             ack = Ack(self._roster.self_id, ping.sequence)
             self._outbox.send(sender, ack, ping.source)
@@ -132,7 +134,7 @@ class FailureDetector:
             return
         known = self._roster.members.get(request.target)
         address = request.address if known is None else known.address
-        sequence = self._dice.getrandbits(SEQUENCE_BITS)
+        sequence = self._rng.getrandbits(SEQUENCE_BITS)
         self._relays[sequence] = _Relay(
             request.source,
             sender,
@@ -143,43 +145,43 @@ class FailureDetector:
         ping = Ping(self._roster.self_id, request.target, sequence)
         self._outbox.send(address, ping, request.target)
 
-    def _begin(self, now_ms: int) -> None:
+    def _start_probe(self, now_ms: int) -> None:
         target = self._next_target(now_ms)
         if target is None:
             return
-        sequence = self._dice.getrandbits(SEQUENCE_BITS)
+        sequence = self._rng.getrandbits(SEQUENCE_BITS)
         indirect_ms = now_ms + self._health.stretch(self._settings.probe_timeout_ms)
         self._next_ms = now_ms + self._health.stretch(self._settings.probe_ms)
         self._probe = _Probe(target, sequence, indirect_ms, self._next_ms)
         ping = Ping(self._roster.self_id, target, sequence)
         self._outbox.send(self._roster.members[target].address, ping, target)
 
-    def _ask_others(self, now_ms: int, probe: _Probe) -> None:
-        me = self._roster.self_id
+    def _probe_indirectly(self, now_ms: int, probe: _Probe) -> None:
+        self_id = self._roster.self_id
         others = [m for m in self._roster.live_others() if m.node_id != probe.target]
         count = min(self._settings.indirect_probes, len(others))
-        helpers = self._dice.sample(others, count)
+        helpers = self._rng.sample(others, count)
         probe.asked = {helper.node_id for helper in helpers}
         target = self._roster.members.get(probe.target)
         if target is None:
             return
         for helper in helpers:
-            request = PingRequest(me, probe.target, target.address, probe.sequence)
+            request = PingRequest(self_id, probe.target, target.address, probe.sequence)
             self._outbox.send(helper.address, request, helper.node_id)
-        # Where UDP is lost or blocked, TCP may get through: such a node is alive.
-        ping = Ping(me, probe.target, probe.sequence)
+        # Also try TCP, which may reach a live node when UDP is dropped or blocked.
+        ping = Ping(self_id, probe.target, probe.sequence)
         self._outbox.exchange(target.address, ping, max(1, probe.ends_ms - now_ms))
 
     def _conclude(self, now_ms: int, probe: _Probe) -> None:
         self._probe = None
         if probe.is_answered:
             return
-        # Helpers that said nothing either: perhaps it is us who hear nothing.
+        # If the helpers did not respond either, the fault may be with this node.
         asked = probe.asked or set()
         self._health.worsen(len(asked - probe.nacks) if asked else 1)
         self._roster.suspect(now_ms, probe.target)
 
-    def _tend_relays(self, now_ms: int) -> None:
+    def _check_relay_timeouts(self, now_ms: int) -> None:
         for sequence, relay in list(self._relays.items()):
             if now_ms >= relay.nack_ms and not relay.is_nacked:
                 relay.is_nacked = True
@@ -189,23 +191,24 @@ class FailureDetector:
                 del self._relays[sequence]
 
     def _next_target(self, now_ms: int) -> NodeId | None:
-        """The live member from whom nothing was heard, and who was not asked, for the longest time.
+        """Return the live member that has gone longest without being heard from or probed.
 
-        So each is asked at least once in as many periods as there are members; and in a small
-        cluster, where all hear from all, whoever falls silent is asked next by everyone.
+        With N members, each is probed at least once every N periods. In a small cluster, where all
+        nodes hear from each other, every node probes a silent member next.
         """
         others = self._roster.live_others()
-        # A newcomer starts anywhere in the round, or all would ask it in the same period.
+        # Place a new member randomly in the round, so that not all nodes probe it in the same
+        # period.
         round_ms = len(others) * self._settings.probe_ms
         self._heard_ms = {
             member.node_id: self._heard_ms[member.node_id]
             if member.node_id in self._heard_ms
-            else now_ms - self._dice.randrange(round_ms)
+            else now_ms - self._rng.randrange(round_ms)
             for member in others
         }
-        witnesses = len(others) - 1  # of an accusation: without the suspect and its accuser
+        witnesses = len(others) - 1  # excludes the suspect and its accuser
         for node_id in self._roster.accused:
-            is_witness = self._dice.random() * witnesses < WITNESSES_WANTED
+            is_witness = self._rng.random() * witnesses < WITNESSES_WANTED
             if node_id in self._heard_ms and is_witness:
                 self._heard_ms[node_id] = now_ms - round_ms
         self._roster.accused.clear()

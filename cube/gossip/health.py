@@ -1,13 +1,13 @@
-"""How far this node trusts its own senses.
+"""A node's estimate of its own health, used to avoid false suspicions.
 
-Source: Lifeguard §III-A (local health multiplier, LHM); memberlist awareness.go.
+Sources: Lifeguard §III-A (local health multiplier, LHM) and memberlist's awareness.go.
 """
 
 from __future__ import annotations
 
 
 class LocalHealth:
-    """0 is well. Each point stretches the node's own probe period and timeout by one more."""
+    """A health score, where 0 is healthy. Probe periods and timeouts are multiplied by score + 1."""
 
     def __init__(self, score_max: int) -> None:
         self._score_max = score_max

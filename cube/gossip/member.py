@@ -1,8 +1,8 @@
-"""Who is in the cluster, as far as one node knows, and which of two reports about a node wins.
+"""Membership records, and the rules for merging conflicting reports about a node.
 
-Source: SWIM §4.2 for incarnations; the order of states as in apple/swift-cluster-membership
-SWIM.swift, with one change: alive(N + 1) beats dead(N) too, so that a node that was declared dead by
-a partition comes back without a new identity.
+Incarnations follow SWIM §4.2. States are ordered as in SWIM.swift of
+apple/swift-cluster-membership, except that alive(N + 1) also overrides dead(N). This lets a node
+that was declared dead during a partition return with the same identity.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ import msgspec
 
 from cube.model.ids import NodeId
 
-META_BYTES_MAX = 512  # a rumour of a member fits one datagram with room for its envelope
-STATS_BYTES_MAX = 256  # several members' statistics fit one datagram
-NODE_ID_CHARS_MAX = 64  # a UUID has 36
-ADDRESS_CHARS_MAX = 260  # the longest DNS name, and a port
-VERSION_MAX = (1 << 63) - 1  # what msgpack and every language's int64 can carry
+META_BYTES_MAX = 512  # small enough for a member's rumour and its envelope to fit in a datagram
+STATS_BYTES_MAX = 256  # small enough for several members' statistics to fit in a datagram
+NODE_ID_CHARS_MAX = 64  # a UUID has 36 characters
+ADDRESS_CHARS_MAX = 260  # the longest DNS name plus a port
+VERSION_MAX = (1 << 63) - 1  # the largest value that fits in msgpack and in a signed 64-bit integer
 
-# Printable ASCII: a character is a byte, so that what fits by characters fits a datagram.
+# Only printable ASCII is allowed, so the character limits are also byte limits.
 Name = Annotated[
     NodeId, msgspec.Meta(min_length=1, max_length=NODE_ID_CHARS_MAX, pattern=r"^[!-~]*\Z")
 ]
@@ -30,24 +30,25 @@ Version = Annotated[int, msgspec.Meta(ge=0, le=VERSION_MAX)]
 
 
 class MemberState(enum.IntEnum):
-    """The number is the rank within one incarnation: the higher one wins."""
+    """A member's liveness state. Within one incarnation, the higher value takes precedence."""
 
     ALIVE = 0
-    SUSPECT = 1  # did not answer; has until the end of its suspicion to say that it lives
-    DEAD = 2  # did not say so
-    LEFT = 3  # said goodbye
+    SUSPECT = 1  # missed a probe and must refute the suspicion before it times out
+    DEAD = 2  # did not refute the suspicion in time
+    LEFT = 3  # left gracefully
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
-    """Three reports about one node, each with a version of its own: its life, its meta, its stats.
+    """A node's liveness, metadata and statistics, each with its own version.
 
-    Life is (incarnation, state, address). Only the node itself raises its incarnation; others only
-    raise the state within one. `meta` and `stats` are opaque here and written by the node alone. A
-    version of 0 means: this part is not known, which loses against anything.
+    Liveness is (incarnation, state, address). Only the node itself increments its incarnation;
+    other nodes can only advance the state within an incarnation. `meta` and `stats` are opaque and
+    written only by the node itself. Version 0 means that a part is unknown, and any other version
+    overrides it.
     """
 
     node_id: Name
-    address: Address = ""  # host:port of gossip
+    address: Address = ""  # the member's gossip address, as host:port
     incarnation: Version = 0
     state: MemberState = MemberState.ALIVE
     meta_version: Version = 0
@@ -57,19 +58,19 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_live(self) -> bool:
-        """It takes part: probed, asked, told. A suspect does, until proven dead."""
+        """Return True if the member is alive or suspect, and so still takes part in gossip."""
         return self.state <= MemberState.SUSPECT
 
 
 def merge(a: Member, b: Member) -> Member:
-    """What is known from both reports: for each part the one with the higher precedence.
+    """Merge two reports about a member, keeping the higher-precedence version of each part.
 
-    Commutative, associative and idempotent, so the order, number and path of reports do not matter:
-    nodes that have heard the same reports believe the same. The bytes themselves take part in the
-    comparison only to keep it so against a peer that gives one version to two contents.
+    Merging is commutative, associative and idempotent, so nodes that received the same reports
+    agree, regardless of order or duplicates. The contents break ties, in case a peer reuses a
+    version for different contents.
     """
     assert a.node_id == b.node_id
-    life = a if _life(a) >= _life(b) else b
+    life = a if _liveness_key(a) >= _liveness_key(b) else b
     meta = a if (a.meta_version, a.meta) >= (b.meta_version, b.meta) else b
     stats = a if (a.stats_version, a.stats) >= (b.stats_version, b.stats) else b
     return Member(
@@ -84,13 +85,13 @@ def merge(a: Member, b: Member) -> Member:
     )
 
 
-def life_of(member: Member) -> Member:
-    """Only where and whether it lives."""
+def liveness_of(member: Member) -> Member:
+    """Return a copy of the member with only its address and liveness."""
     return Member(member.node_id, member.address, member.incarnation, member.state)
 
 
 def without_stats(member: Member) -> Member:
-    """What changes seldom."""
+    """Return a copy of the member without its frequently changing statistics."""
     return Member(
         member.node_id,
         member.address,
@@ -102,9 +103,9 @@ def without_stats(member: Member) -> Member:
 
 
 def stats_of(member: Member) -> Member:
-    """Only its statistics."""
+    """Return a copy of the member with only its statistics."""
     return Member(member.node_id, stats_version=member.stats_version, stats=member.stats)
 
 
-def _life(member: Member) -> tuple[int, int, str]:
+def _liveness_key(member: Member) -> tuple[int, int, str]:
     return (member.incarnation, member.state, member.address)

@@ -1,11 +1,11 @@
-"""Everything that is said goes through here, so that everything that is said carries news."""
+"""Queue outgoing gossip packets and piggyback rumours on them."""
 
 from __future__ import annotations
 
 import msgspec
 
 from cube.gossip.effects import Effect, Exchange, Send
-from cube.gossip.member import MemberState, life_of
+from cube.gossip.member import MemberState, liveness_of
 from cube.gossip.packets import (
     NOBODY,
     PACKET_BYTES_MAX,
@@ -20,11 +20,11 @@ from cube.gossip.roster import Roster
 from cube.gossip.rumours import RumourQueue
 from cube.model.ids import NodeId
 
-_ARRAY_HEADER_GROWTH_BYTES = 2  # msgpack's, from an empty array to one of 16 or more
+_ARRAY_HEADER_GROWTH_BYTES = 2  # growth of a msgpack array header from 0 to 16 or more items
 
 
 class Outbox:
-    """Collects effects until drain()."""
+    """A queue that collects the gossip machine's effects until drain() is called."""
 
     def __init__(self, roster: Roster, rumours: RumourQueue) -> None:
         self._roster = roster
@@ -32,12 +32,12 @@ class Outbox:
         self._effects: list[Effect] = []
 
     def send(self, address: str, packet: Carrier, recipient: NodeId) -> None:
-        """The packet is sent, filled up with the most urgent rumours."""
-        self._effects.append(Send(address, self._loaded(packet, recipient)))
+        """Queue a packet, filling its spare space with the most urgent rumours."""
+        self._effects.append(Send(address, self._with_rumours(packet, recipient)))
 
     def send_news(self, address: str, recipient: NodeId) -> None:
-        """The most urgent rumours are sent, if there are any."""
-        packet = self._loaded(Gossip(self._roster.self_id), recipient)
+        """Queue a packet with the most urgent rumours, if there are any."""
+        packet = self._with_rumours(Gossip(self._roster.self_id), recipient)
         if packet.rumours:
             self._effects.append(Send(address, packet))
 
@@ -45,20 +45,21 @@ class Outbox:
         self._effects.append(Exchange(address, packet, timeout_ms))
 
     def drain(self) -> list[Effect]:
-        """All effects since the last call, and the changes of the roster."""
+        """Return and clear the pending effects, including membership changes."""
         effects = self._effects + self._roster.changes
         self._effects = []
         self._roster.changes.clear()
         return effects
 
-    def _loaded(self, packet: Carrier, recipient: NodeId) -> Carrier:
-        room_bytes = PACKET_BYTES_MAX - len(encode(packet)) - _ARRAY_HEADER_GROWTH_BYTES
+    def _with_rumours(self, packet: Carrier, recipient: NodeId) -> Carrier:
+        free_bytes = PACKET_BYTES_MAX - len(encode(packet)) - _ARRAY_HEADER_GROWTH_BYTES
         rumours: tuple[Rumour, ...] = ()
         known = self._roster.members.get(recipient)
         if known is not None and known.state in (MemberState.SUSPECT, MemberState.DEAD):
-            # Lifeguard's buddy system: whoever is accused hears it first, to refute it soonest.
-            accusation = Rumour(life_of(known), NOBODY)
-            room_bytes -= rumour_bytes(accusation)
+            # Lifeguard's buddy system: notify an accused member first, so that it can refute
+            # quickly.
+            accusation = Rumour(liveness_of(known), NOBODY)
+            free_bytes -= rumour_bytes(accusation)
             rumours = (accusation,)
-        rumours += self._rumours.take(room_bytes, self._roster.live_count(), recipient)
+        rumours += self._rumours.take(free_bytes, self._roster.live_count(), recipient)
         return msgspec.structs.replace(packet, rumours=rumours)

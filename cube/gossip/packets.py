@@ -1,7 +1,8 @@
-"""What nodes say to each other, and its bytes: a version byte, then msgpack.
+"""Gossip packets and their encoding, which is a version byte followed by msgpack.
 
-Any bytes are a packet or BadPacket. Sizes: every packet but Sync fits PACKET_BYTES_MAX with what it
-carries of rumours; Sync travels by exchange. The envelope around these bytes is seal.py's.
+Decoding arbitrary bytes either returns a packet or raises BadPacket. Every packet except Sync fits
+in PACKET_BYTES_MAX, including its rumours; Sync uses the reliable transport. seal.py defines the
+envelope around the encoded packet.
 """
 
 from __future__ import annotations
@@ -15,9 +16,9 @@ from cube.model.errors import BadPacket
 from cube.model.ids import NodeId
 
 WIRE_VERSION = 1
-PACKET_BYTES_MAX = 1_300  # a datagram of 1,400 bytes less SEAL_BYTES_MAX
-MEMBERS_MAX = 4_096  # of one cluster, the dead included: bounds memory; Cube is for a few hundred
-RUMOURS_MAX = 64  # in one packet: more of the smallest do not fit
+PACKET_BYTES_MAX = 1_300  # a 1,400-byte datagram minus SEAL_BYTES_MAX
+MEMBERS_MAX = 4_096  # bounds memory and includes dead members; Cube targets a few hundred nodes
+RUMOURS_MAX = 64  # per packet; more would not fit even at the minimum size
 
 Sequence = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
@@ -26,7 +27,7 @@ NOBODY = NodeId("")
 
 
 class Rumour(msgspec.Struct, frozen=True, array_like=True):
-    """A part of what is known of a member. `accuser` is who saw a suspect fail, else empty."""
+    """A partial update about a member. For a suspect, `accuser` is the node whose probe failed."""
 
     member: Member
     accuser: NameOrNone = NOBODY
@@ -36,7 +37,7 @@ Rumours = Annotated[tuple[Rumour, ...], msgspec.Meta(max_length=RUMOURS_MAX)]
 
 
 class Ping(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Are you `target`, and alive? Only `target` itself answers, with Ack of the same sequence."""
+    """A liveness probe. Only `target` responds, with an Ack that has the same sequence number."""
 
     source: Name
     target: Name
@@ -45,7 +46,7 @@ class Ping(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The answer to a Ping, or, from a helper, the word that the target answered it."""
+    """The response to a Ping, sent by the target or relayed by a helper."""
 
     source: Name
     sequence: Sequence
@@ -53,7 +54,7 @@ class Ack(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class PingRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Please ping `target` for me. Answered by Ack if it answers, by Nack if it has not yet."""
+    """A request to ping `target` indirectly. The reply is Ack if it responds in time, else Nack."""
 
     source: Name
     target: Name
@@ -63,7 +64,7 @@ class PingRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class Nack(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """The target has not answered me, but you and I can talk: so it is not you who is deaf."""
+    """A helper's reply that the target has not responded. It shows that the requester is reachable."""
 
     source: Name
     sequence: Sequence
@@ -71,14 +72,14 @@ class Nack(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
 
 class Gossip(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """News, no answer wanted."""
+    """A packet that carries only rumours and needs no response."""
 
     source: Name
     rumours: Rumours = ()
 
 
 class Sync(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """All that the source knows. By exchange only; the answer is the other's Sync."""
+    """The sender's full member list. It is sent reliably, and the peer replies with its own Sync."""
 
     source: Name
     members: Annotated[tuple[Member, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
@@ -93,12 +94,12 @@ _VERSION = bytes([WIRE_VERSION])
 
 
 def encode(packet: Packet) -> bytes:
-    """The packet's bytes."""
+    """Encode a packet as a version byte followed by msgpack."""
     return _VERSION + _encoder.encode(packet)
 
 
 def decode(data: bytes) -> Packet:
-    """The packet. Raises BadPacket for anything that encode() cannot have written."""
+    """Decode a packet. Raise BadPacket for any input that encode() could not have produced."""
     if data[:1] != _VERSION:
         raise BadPacket("gossip packet of another wire version")
     try:
@@ -108,5 +109,5 @@ def decode(data: bytes) -> Packet:
 
 
 def rumour_bytes(rumour: Rumour) -> int:
-    """What it adds to a packet that carries it."""
+    """Return the number of bytes that the rumour adds to a packet."""
     return len(_encoder.encode(rumour))

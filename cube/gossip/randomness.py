@@ -1,4 +1,4 @@
-"""The only randomness that the machine has: handed in, so that a seed tells the whole story."""
+"""The gossip machine's only source of randomness, injected so that a seed reproduces a run."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ T = TypeVar("T")
 
 
 class Dice(Protocol):
-    """What random.Random and random.SystemRandom can do."""
+    """The subset of the random.Random and random.SystemRandom interface that gossip uses."""
 
     def random(self) -> float: ...
 

@@ -1,10 +1,12 @@
-"""Which packets were here before: a window per sender, and a bound that outlives a restart.
+"""Reject replayed packets, using a sliding window per sender and a bound that survives restarts.
 
-A sender numbers its packets; the epoch counts its own starts. Of one epoch, each number is taken
-once; of older epochs, none. `bounds()` is what the shell keeps on disk: it promises never to take
-again what is at or below it. It lies RESERVE ahead of what was taken, so that it is written seldom;
-after a restart the numbers in between are refused, fresh or not. A sender that hears of its peer's
-new epoch therefore jumps RESERVE ahead (see Numbering), and is understood at once.
+Each sender numbers its packets and increments its epoch on every start. A number is accepted once
+per epoch, and packets from older epochs are rejected.
+
+The I/O loop persists `bounds()`. After a restart, all numbers up to the saved bound are rejected,
+even fresh ones. The bound is RESERVE ahead of the highest accepted number, so it rarely needs
+saving. A sender that sees a peer's new epoch skips RESERVE numbers (see Numbering), so its next
+packet is accepted.
 """
 
 from __future__ import annotations
@@ -14,21 +16,24 @@ from collections.abc import Mapping
 
 from cube.model.errors import BadPacket
 
-WINDOW = 1_024  # packets of one sender that may overtake each other
-RESERVE = 4_096  # at three packets a second a bound lasts twenty minutes
-SENDERS_MAX = 4_096  # as cube.gossip.packets.MEMBERS_MAX; the longest silent one is forgotten
+WINDOW = 1_024  # how far one sender's packets may be reordered
+RESERVE = 4_096  # at three packets per second, a saved bound lasts twenty minutes
+SENDERS_MAX = 4_096  # same as cube.gossip.packets.MEMBERS_MAX; the least recent sender is evicted
 NUMBER_MAX = (1 << 64) - 1
-_ALL = (1 << WINDOW) - 1
+_WINDOW_MASK = (1 << WINDOW) - 1
 
-Bound = tuple[int, int]  # epoch, highest number that may have been taken in it
+Bound = tuple[int, int]  # (epoch, highest packet number that may have been accepted in it)
 
 
 class StalePacket(BadPacket):
-    """Genuine, but maybe not fresh: its sender should hear from us, and will be understood then."""
+    """An authentic packet that may be a replay.
+
+    Once its sender receives a packet from this node, the sender's packets are accepted again.
+    """
 
 
 class _Window:
-    """`seen`: bit i says that `top - i` was taken."""
+    """One sender's sliding window. Bit i of `seen` is set if packet `top - i` was accepted."""
 
     __slots__ = ("bound", "epoch", "seen", "top")
 
@@ -39,10 +44,10 @@ class _Window:
         self.bound = bound
 
     def take(self, number: int) -> None:
-        """Raises StalePacket for what was taken, or may have been."""
+        """Accept a packet number. Raise StalePacket if it may have been accepted before."""
         ahead = number - self.top
         if ahead > 0:
-            self.seen = ((self.seen << ahead) & _ALL) | 1 if ahead < WINDOW else 1
+            self.seen = ((self.seen << ahead) & _WINDOW_MASK) | 1 if ahead < WINDOW else 1
             self.top = number
             return
         bit = 1 << -ahead if -ahead < WINDOW else 0
@@ -52,23 +57,25 @@ class _Window:
 
 
 class ReplayFilter:
-    """Memory: at most SENDERS_MAX windows of some 300 bytes."""
+    """A filter for replayed packets, with at most SENDERS_MAX windows of about 300 bytes each."""
 
     def __init__(self, bounds: Mapping[str, Bound]) -> None:
-        """`bounds`: what the last run kept."""
+        """Initialise the filter with the bounds that the previous run saved."""
         self._windows: OrderedDict[str, _Window] = OrderedDict(
-            (sender, _Window(epoch, number, _ALL, number))
+            (sender, _Window(epoch, number, _WINDOW_MASK, number))
             for sender, (epoch, number) in list(bounds.items())[:SENDERS_MAX]
         )
 
     def take(self, sender: str, epoch: int, number: int) -> bool:
-        """The packet is taken, never again. True when the sender has begun a new epoch. Raises
-        StalePacket. Ask must_save next."""
+        """Accept a packet once, and return True if its sender has started a new epoch.
+
+        Raise StalePacket if it may be a replay. The caller must check `must_save` afterwards.
+        """
         window = self._windows.get(sender)
         if window is None or epoch > window.epoch:
             if window is None and len(self._windows) >= SENDERS_MAX:
                 self._windows.popitem(last=False)
-            # A bound below the number: not kept yet.
+            # A bound of -1 means that no bound has been saved yet.
             self._windows[sender] = _Window(epoch, number, 1, -1)
             self._windows.move_to_end(sender)
             return True
@@ -79,12 +86,12 @@ class ReplayFilter:
         return False
 
     def must_save(self, sender: str) -> bool:
-        """What was just taken is above what the disk knows."""
+        """Return True if the sender's highest accepted number exceeds its saved bound."""
         window = self._windows[sender]
         return window.top > window.bound
 
     def bounds(self) -> dict[str, Bound]:
-        """To be kept before the packet is acted on: the next bounds, which hold from now on."""
+        """Advance and return the bounds. The caller must save them before handling the packet."""
         for window in self._windows.values():
             window.bound = min(window.top + RESERVE, NUMBER_MAX)
         return {sender: (w.epoch, w.bound) for sender, w in self._windows.items()}
@@ -94,7 +101,7 @@ class ReplayFilter:
 
 
 class Numbering:
-    """The numbers of this node's own packets, in this epoch."""
+    """The counter that numbers this node's outgoing packets in the current epoch."""
 
     def __init__(self, epoch: int) -> None:
         self.epoch = epoch
@@ -105,5 +112,5 @@ class Numbering:
         return self._next
 
     def jump(self) -> None:
-        """Beyond what a peer that has just started may have kept as its bound for us."""
+        """Skip past any bound that a restarted peer may have saved for this node."""
         self._next += RESERVE

@@ -1,7 +1,7 @@
-"""What one node believes of all, and what makes it believe otherwise.
+"""One node's view of the cluster membership, and the rules for updating it.
 
-Knows nothing of sockets, probes or when to speak: it takes claims, and leaves rumours in the queue
-and changes in `changes`.
+The roster knows nothing about sockets, probes or scheduling. It takes claims about members, adds
+rumours to the queue and appends events to `changes`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from cube.gossip.member import (
     VERSION_MAX,
     Member,
     MemberState,
-    life_of,
+    liveness_of,
     merge,
     without_stats,
 )
@@ -28,8 +28,11 @@ from cube.model.ids import NodeId
 
 
 class Roster:
-    """Invariants: `members` has this node itself, and at most MEMBERS_MAX; exactly the suspects have
-    a suspicion; exactly the dead and the departed have a time at which they went."""
+    """The gossip membership table.
+
+    `members` includes this node and has at most MEMBERS_MAX entries. A member has a suspicion timer
+    if and only if it is suspect, and a departure time if and only if it is dead or has left.
+    """
 
     def __init__(
         self, settings: GossipSettings, me: Member, rumours: RumourQueue, health: LocalHealth
@@ -41,19 +44,20 @@ class Roster:
         self._gone_ms: dict[NodeId, int] = {}
         self.self_id = me.node_id
         self.members: dict[NodeId, Member] = {me.node_id: me}
-        self.changes: list[MemberChanged] = []  # since the outbox took them
-        self.accused: list[NodeId] = []  # by others, since the prober took them
+        self.changes: list[MemberChanged] = []  # drained by the outbox
+        # members newly suspected by other nodes; drained by the prober
+        self.accused: list[NodeId] = []
 
     @property
     def me(self) -> Member:
         return self.members[self.self_id]
 
     def live_others(self) -> list[Member]:
-        """Everyone who takes part but this node."""
+        """Return all live members except this node."""
         return [m for m in self.members.values() if m.is_live and m.node_id != self.self_id]
 
     def dead(self) -> list[Member]:
-        """Those who may come back by themselves."""
+        """Return the members that were declared dead and may still recover."""
         return [
             self.members[node_id]
             for node_id in self._gone_ms
@@ -61,7 +65,7 @@ class Roster:
         ]
 
     def newly_dead(self, now_ms: int) -> list[Member]:
-        """Those who may not be dead, and should hear that they are said to be."""
+        """Return the recently dead members, which still get gossip in case they are actually alive."""
         since_ms = now_ms - self._settings.dead_gossip_ms
         return [m for m in self.dead() if self._gone_ms[m.node_id] > since_ms]
 
@@ -69,33 +73,36 @@ class Roster:
         return len(self.members) - len(self._gone_ms)
 
     def hear(self, now_ms: int, rumours: Iterable[Rumour]) -> None:
-        """The rumours are believed as far as they are news."""
+        """Apply any new information in the rumours."""
         for rumour in rumours:
             self._learn(now_ms, rumour.member, rumour.accuser)
 
     def compare(self, now_ms: int, source: NodeId, theirs: Iterable[Member]) -> None:
-        """Another's whole table is believed as far as it is news; but whom it says to be dead and we
-        know alive is only suspected: after a partition each side has the other's dead wrong."""
+        """Merge another node's full member list into this one.
+
+        A member that is live here but dead there is only marked as suspect, because after a
+        partition each side wrongly considers the other dead.
+        """
         for claim in theirs:
             accuser = NOBODY
             known = self.members.get(claim.node_id)
-            is_ours_alive = known is not None and known.is_live and known is not self.me
-            if claim.state is MemberState.DEAD and is_ours_alive:
+            is_live_locally = known is not None and known.is_live and known is not self.me
+            if claim.state is MemberState.DEAD and is_live_locally:
                 claim = msgspec.structs.replace(claim, state=MemberState.SUSPECT)
                 accuser = source
             self._learn(now_ms, claim, accuser)
 
     def suspect(self, now_ms: int, node_id: NodeId) -> None:
-        """This node itself found that the member does not answer."""
+        """Mark a member as suspect because it failed this node's own probe."""
         known = self.members.get(node_id)
         if known is not None and known.is_live:
-            claim = msgspec.structs.replace(life_of(known), state=MemberState.SUSPECT)
+            claim = msgspec.structs.replace(liveness_of(known), state=MemberState.SUSPECT)
             self._learn(now_ms, claim, self.self_id)
 
     def expire(self, now_ms: int) -> None:
-        """Suspects whose time is over are dead; the long gone are forgotten."""
-        over = [i for i, s in self._suspicions.items() if s.deadline_ms <= now_ms]
-        for node_id in over:
+        """Declare timed-out suspects dead, and forget members that departed long ago."""
+        expired = [i for i, s in self._suspicions.items() if s.deadline_ms <= now_ms]
+        for node_id in expired:
             dead = msgspec.structs.replace(self.members[node_id], state=MemberState.DEAD)
             self._settle(now_ms, self.members[node_id], dead, NOBODY)
         until_ms = now_ms - self._settings.reap_ms
@@ -103,46 +110,46 @@ class Roster:
             self._forget(node_id)
 
     def next_expiry_ms(self) -> int | None:
-        """When expire() has something to do."""
+        """Return the next time at which expire() has work to do."""
         times = [suspicion.deadline_ms for suspicion in self._suspicions.values()]
         if self._gone_ms:
             times.append(min(self._gone_ms.values()) + self._settings.reap_ms)
         return min(times, default=None)
 
     def postpone(self, by_ms: int) -> None:
-        """All suspects get the time during which this node stood still."""
+        """Extend all suspicion deadlines by the time for which this node was paused."""
         for suspicion in self._suspicions.values():
             suspicion.postpone(by_ms)
 
-    def rewrite_me(
+    def update_self(
         self,
         *,
         state: MemberState | None = None,
         meta: bytes | None = None,
         stats: bytes | None = None,
     ) -> None:
-        """This node says something new of itself."""
+        """Update this node's own record and announce the change."""
         before = self.me
         after = before
         if state is not None:
             after = msgspec.structs.replace(after, state=state)
         if meta is not None and meta != before.meta:
-            version = _above(before.meta_version)
+            version = _next_version(before.meta_version)
             after = msgspec.structs.replace(after, meta=meta, meta_version=version)
         if stats is not None and stats != before.stats:
-            version = _above(before.stats_version)
+            version = _next_version(before.stats_version)
             after = msgspec.structs.replace(after, stats=stats, stats_version=version)
         self._announce(before, after)
 
     def _learn(self, now_ms: int, claim: Member, accuser: NodeId) -> None:
         if claim.node_id == self.self_id:
-            self._hear_of_self(claim)
+            self._refute(claim)
             return
         known = self.members.get(claim.node_id)
         if known is None:
-            # Not told by itself or others that it lives: nothing to know it by. And the dead whom we
-            # do not know were forgotten; learnt again, they would go round for ever.
-            if claim.incarnation > 0 and claim.is_live and self._has_room():
+            # Add an unknown member only on evidence that it is alive. An unknown dead member has
+            # already been forgotten, and adding it again would keep its rumour circulating forever.
+            if claim.incarnation > 0 and claim.is_live and self._make_space():
                 self._settle(now_ms, None, claim, accuser)
             return
         after = merge(known, claim)
@@ -153,22 +160,24 @@ class Roster:
         if suspicion is not None and is_accused and accuser and suspicion.confirm(accuser):
             self._rumours.add_accuser(after, accuser)
 
-    def _hear_of_self(self, claim: Member) -> None:
-        """Only this node writes its own record: what others have beyond it is outbid."""
+    def _refute(self, claim: Member) -> None:
+        """Refute a claim about this node by announcing a higher version."""
         before = self.me
         merged = merge(before, claim)
         after = before
-        if life_of(merged) != life_of(before):
-            # Of an earlier life it is just old news; of this one it says that we were not heard.
+        if liveness_of(merged) != liveness_of(before):
+            # An accusation against an earlier incarnation is merely stale. One against the current
+            # incarnation means that this node's packets are not getting through.
             if claim.incarnation == before.incarnation and claim.state in _FAILED:
                 self._health.worsen()
-            after = msgspec.structs.replace(after, incarnation=_above(claim.incarnation))
+            after = msgspec.structs.replace(after, incarnation=_next_version(claim.incarnation))
         elif claim.incarnation < before.incarnation and claim.state is not MemberState.ALIVE:
-            self._rumours.add_life(before, with_meta=True)  # someone missed that we live
+            # the sender missed this node's refutation
+            self._rumours.add_life(before, with_meta=True)
         if merged.meta_version != before.meta_version or merged.meta != before.meta:
-            after = msgspec.structs.replace(after, meta_version=_above(claim.meta_version))
+            after = msgspec.structs.replace(after, meta_version=_next_version(claim.meta_version))
         if merged.stats_version != before.stats_version or merged.stats != before.stats:
-            after = msgspec.structs.replace(after, stats_version=_above(claim.stats_version))
+            after = msgspec.structs.replace(after, stats_version=_next_version(claim.stats_version))
         self._announce(before, after)
 
     def _announce(self, before: Member, after: Member) -> None:
@@ -182,7 +191,7 @@ class Roster:
     def _settle(self, now_ms: int, before: Member | None, after: Member, accuser: NodeId) -> None:
         node_id = after.node_id
         self.members[node_id] = after
-        has_new_life = before is None or life_of(before) != life_of(after)
+        has_new_life = before is None or liveness_of(before) != liveness_of(after)
         has_new_meta = before is None or before.meta_version != after.meta_version
         has_new_stats = before is None or before.stats_version != after.stats_version
         if has_new_life:
@@ -199,15 +208,15 @@ class Roster:
                     self.accused.append(node_id)
         if has_new_life or has_new_meta:
             with_meta = has_new_meta or after.state is MemberState.ALIVE
-            told_by = accuser if after.state is MemberState.SUSPECT else NOBODY
-            self._rumours.add_life(after, told_by, with_meta=with_meta)
+            reporter = accuser if after.state is MemberState.SUSPECT else NOBODY
+            self._rumours.add_life(after, reporter, with_meta=with_meta)
         if has_new_stats and after.stats_version > 0:
             self._rumours.add_stats(after)
         if before is None or without_stats(before) != without_stats(after):
             self.changes.append(MemberChanged(before, after))
 
-    def _has_room(self) -> bool:
-        """Whether one more can be known; the longest gone make room for the living."""
+    def _make_space(self) -> bool:
+        """Return True if another member fits, evicting the longest-departed one if necessary."""
         if len(self.members) >= MEMBERS_MAX and self._gone_ms:
             self._forget(min(self._gone_ms, key=lambda node_id: self._gone_ms[node_id]))
         return len(self.members) < MEMBERS_MAX
@@ -222,5 +231,5 @@ class Roster:
 _FAILED = (MemberState.SUSPECT, MemberState.DEAD)
 
 
-def _above(version: int) -> int:
+def _next_version(version: int) -> int:
     return min(version + 1, VERSION_MAX)

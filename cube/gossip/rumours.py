@@ -1,6 +1,6 @@
-"""News waiting to be passed on, each a bounded number of times.
+"""The queue of rumours to spread, each of which is sent a limited number of times.
 
-Source: SWIM §4.1; memberlist queue.go:TransmitLimitedQueue.
+Sources: SWIM §4.1 and memberlist's queue.go:TransmitLimitedQueue.
 """
 
 from __future__ import annotations
@@ -8,14 +8,14 @@ from __future__ import annotations
 import enum
 import math
 
-from cube.gossip.member import Member, life_of, stats_of, without_stats
+from cube.gossip.member import Member, liveness_of, stats_of, without_stats
 from cube.gossip.packets import NOBODY, RUMOURS_MAX, Rumour, rumour_bytes
 from cube.gossip.settings import GossipSettings
 from cube.model.ids import NodeId
 
 
 class Topic(enum.IntEnum):
-    """In order of urgency."""
+    """The subject of a rumour, in decreasing order of urgency."""
 
     LIFE = 0
     STATS = 1
@@ -32,13 +32,16 @@ class _Entry:
         self.order = order
 
     def urgency(self) -> tuple[int, int, int]:
-        # Least told first, so that new news overtakes old; then the newest.
+        # Prefer the least-sent rumours, so that new ones overtake old ones. Break ties by recency.
         return (self.topic, self.sent, -self.order)
 
 
 class RumourQueue:
-    """Bounded by itself: per member one rumour of its life (or one per accuser, of which there are
-    at most confirmations + 1) and one of its statistics; a newer one replaces the older."""
+    """A queue of rumours in which a newer rumour about a member replaces the older one.
+
+    The size is bounded: each member has one statistics rumour and one liveness rumour (or one per
+    accuser, up to confirmations + 1).
+    """
 
     def __init__(self, settings: GossipSettings) -> None:
         self._settings = settings
@@ -49,21 +52,21 @@ class RumourQueue:
         return len(self._entries)
 
     def add_life(self, member: Member, accuser: NodeId = NOBODY, *, with_meta: bool) -> None:
-        """Where and whether it lives is to be passed on, in place of what was said before."""
+        """Queue a rumour about the member's address and liveness, replacing earlier ones."""
         self._drop(Topic.LIFE, member.node_id)
-        told = without_stats(member) if with_meta else life_of(member)
-        self._put(Topic.LIFE, Rumour(told, accuser))
+        update = without_stats(member) if with_meta else liveness_of(member)
+        self._put(Topic.LIFE, Rumour(update, accuser))
 
     def add_accuser(self, suspect: Member, accuser: NodeId) -> None:
-        """One more accuser is to be passed on, beside those before."""
-        self._put(Topic.LIFE, Rumour(life_of(suspect), accuser))
+        """Queue a rumour with another accuser of the suspect, keeping the earlier ones."""
+        self._put(Topic.LIFE, Rumour(liveness_of(suspect), accuser))
 
     def add_stats(self, member: Member) -> None:
-        """Its statistics are to be passed on."""
+        """Queue a rumour with the member's statistics."""
         self._put(Topic.STATS, Rumour(stats_of(member)))
 
     def forget(self, node_id: NodeId) -> None:
-        """Nothing more is said of it."""
+        """Drop all rumours about a member."""
         self._drop(Topic.LIFE, node_id)
         self._drop(Topic.STATS, node_id)
 
@@ -71,16 +74,18 @@ class RumourQueue:
         self._entries.clear()
 
     def take(self, room_bytes: int, live_count: int, recipient: NodeId) -> tuple[Rumour, ...]:
-        """The most urgent rumours that fit, counted as told once more; a recipient is not told of
-        itself. Shape: at most RUMOURS_MAX."""
+        """Return the most urgent rumours that fit, and increment their send counts.
+
+        Rumours about the recipient itself are skipped. At most RUMOURS_MAX are returned.
+        """
         taken: list[Rumour] = []
         for entry in sorted(self._entries.values(), key=_Entry.urgency):
             if (
                 len(taken) == RUMOURS_MAX - 1
-            ):  # one place is kept for the recipient's own accusation
+            ):  # reserve a place for an accusation against the recipient
                 break
             if entry.rumour.member.node_id == recipient:
-                entry.sent += 1  # else, with two members, it would wait for ever
+                entry.sent += 1  # otherwise it would never expire in a two-node cluster
                 continue
             if entry.size_bytes > room_bytes:
                 continue

@@ -1,19 +1,19 @@
-"""The envelope around every packet and exchange. The machine never sees it; the shell applies it."""
+"""The envelope around gossip packets, applied by the I/O loop outside the state machine."""
 
 from __future__ import annotations
 
 from typing import Protocol
 
-SEAL_BYTES_MAX = 100  # what any seal may add: key id, sender, epoch, counter, nonce and tag fit
+SEAL_BYTES_MAX = 100  # maximum overhead: key id, sender, epoch, counter, nonce and tag
 
 
 class Seal(Protocol):
-    """Keeps out what was not sealed by a member of this cluster, as far as it can tell."""
+    """An envelope that rejects packets which it can identify as coming from outside the cluster."""
 
     def seal(self, data: bytes) -> bytes:
-        """`data` in its envelope, at most SEAL_BYTES_MAX longer."""
+        """Wrap `data` in an envelope, adding at most SEAL_BYTES_MAX bytes."""
         ...
 
     def open(self, data: bytes) -> bytes:
-        """What was sealed. Raises BadPacket for anything else, whatever the bytes."""
+        """Return the payload of a sealed packet. Raise BadPacket for any other input."""
         ...

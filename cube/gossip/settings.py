@@ -1,7 +1,7 @@
-"""What an operator may tune about gossip, with the defaults that Cube is tested with.
+"""Tunable gossip settings, with the defaults that Cube is tested with.
 
-Source: SWIM (Das, Gupta, Motivala 2002); Lifeguard (Dadgar, Phillips, Currey 2017); the names of
-hashicorp/memberlist's config where it has one.
+Sources: SWIM (Das, Gupta, Motivala 2002) and Lifeguard (Dadgar, Phillips, Currey 2017). Names
+follow hashicorp/memberlist's configuration where possible.
 """
 
 from __future__ import annotations
@@ -14,29 +14,29 @@ from cube.model.errors import BadConfig, ConfigError
 
 
 class GossipSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Times for a local network. Invariant after check(): every relation in RELATIONS holds."""
+    """Gossip timing settings, tuned for a LAN. check() verifies the constraints in RELATIONS."""
 
     probe_ms: int = 1_000  # one member is probed per period
-    probe_timeout_ms: int = 500  # then others are asked to probe it too
-    indirect_probes: int = 3  # how many are asked
-    suspicion_mult: float = 1.5  # shortest suspicion: this × max(1, log10 n) × probe_ms
-    suspicion_max_mult: float = 6.0  # longest (nobody else agrees): this × the shortest
-    confirmations: int = 2  # further accusers that bring the longest down to the shortest
-    health_max: int = 8  # a sick node probes at most this + 1 times slower
-    gossip_ms: int = 200  # while there is news, it is sent this often
-    gossip_fanout: int = 3  # to this many members
-    retransmit_mult: int = 3  # each member passes news on ceil(this × ln(n + 1)) times
-    stats_retransmit_mult: int = 2  # statistics are soon out of date, so they cost less
-    sync_ms: int = 30_000  # whole tables are compared with one random member
-    reconnect_ms: int = 5_000  # one dead member or unanswered seed is tried
-    exchange_timeout_ms: int = 3_000  # for one comparison of tables
-    dead_gossip_ms: int = 30_000  # the newly dead still get news: they may not be dead
-    reap_ms: int = 24 * 3_600_000  # the dead and the departed are forgotten
-    pause_ms: int = 1_000  # a tick this late means that we stood still, not the others
-    tick_ms: int = 100  # timers are not looked at more often
+    probe_timeout_ms: int = 500  # wait before falling back to indirect probes
+    indirect_probes: int = 3  # number of helpers asked to probe indirectly
+    suspicion_mult: float = 1.5  # minimum suspicion timeout is this × max(1, log10 n) × probe_ms
+    suspicion_max_mult: float = 6.0  # an unconfirmed suspicion lasts this × the minimum timeout
+    confirmations: int = 2  # additional accusers needed to reach the minimum timeout
+    health_max: int = 8  # an unhealthy node slows its probes by up to this + 1 times
+    gossip_ms: int = 200  # interval between gossip rounds while rumours are pending
+    gossip_fanout: int = 3  # number of recipients per gossip round
+    retransmit_mult: int = 3  # each member forwards a rumour ceil(this × ln(n + 1)) times
+    stats_retransmit_mult: int = 2  # lower for statistics, which quickly become stale
+    sync_ms: int = 30_000  # interval between full state syncs with a random member
+    reconnect_ms: int = 5_000  # interval between attempts to reach a dead member or a seed
+    exchange_timeout_ms: int = 3_000  # timeout for one full state sync
+    dead_gossip_ms: int = 30_000  # how long dead members still get gossip, in case they are alive
+    reap_ms: int = 24 * 3_600_000  # time until dead and departed members are forgotten
+    pause_ms: int = 1_000  # a tick this late means that this node itself was paused
+    tick_ms: int = 100  # minimum interval between timer checks
 
     def check(self) -> GossipSettings:
-        """Itself. Raises BadConfig with every relation that does not hold."""
+        """Validate the settings and return them. Raise BadConfig listing all violated constraints."""
         errors = [
             ConfigError(f"gossip.{key}", problem)
             for key, problem, holds in RELATIONS
@@ -55,13 +55,13 @@ RELATIONS: tuple[tuple[str, str, Callable[[GossipSettings], bool]], ...] = (
         lambda s: s.probe_timeout_ms >= s.tick_ms,
     ),
     (
-        # The second half of a period is for the indirect answers.
+        # The rest of the period is reserved for indirect probes.
         "probe_timeout_ms",
         "must be at most two thirds of probe_ms",
         lambda s: s.probe_timeout_ms * 3 <= s.probe_ms * 2,
     ),
     (
-        # Less, and a suspect has no time to hear of it and to answer.
+        # A suspect needs time to learn of the suspicion and refute it.
         "suspicion_mult",
         "must leave a suspect at least five gossip_ms",
         lambda s: s.suspicion_mult * s.probe_ms >= 5 * s.gossip_ms,
@@ -79,7 +79,7 @@ RELATIONS: tuple[tuple[str, str, Callable[[GossipSettings], bool]], ...] = (
     ("exchange_timeout_ms", "must be positive", lambda s: s.exchange_timeout_ms > 0),
     ("dead_gossip_ms", "must not be negative", lambda s: s.dead_gossip_ms >= 0),
     (
-        # Forgotten sooner, a late rumour of its life would be believed again.
+        # Otherwise a delayed "alive" rumour could revive a forgotten member.
         "reap_ms",
         "must be above dead_gossip_ms and ten times sync_ms",
         lambda s: s.reap_ms > max(s.dead_gossip_ms, 10 * s.sync_ms),

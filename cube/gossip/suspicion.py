@@ -1,6 +1,7 @@
-"""How long a suspect has to say that it lives.
+"""The timeout within which a suspect must prove that it is alive.
 
-Source: Lifeguard §III-B (LHA-Suspicion); memberlist suspicion.go, util.go:suspicionTimeout.
+Sources: Lifeguard §III-B (LHA-Suspicion) and memberlist's suspicion.go and
+util.go:suspicionTimeout.
 """
 
 from __future__ import annotations
@@ -12,8 +13,11 @@ from cube.model.ids import NodeId
 
 
 class Suspicion:
-    """One suspect's time. Starts long and shrinks with each further member that accuses it too:
-    one accuser may itself be the sick one, several are not. Relayed accusations do not count."""
+    """A suspect's timer, which starts long and shrinks with each independent accuser.
+
+    A single accuser may be faulty itself, but several are unlikely to be. Relaying an accusation
+    does not count as making one.
+    """
 
     def __init__(
         self, settings: GossipSettings, now_ms: int, live_count: int, accuser: NodeId
@@ -21,7 +25,7 @@ class Suspicion:
         scale = max(1.0, math.log10(max(1, live_count)))
         self._min_ms = round(settings.suspicion_mult * scale * settings.probe_ms)
         self._max_ms = round(settings.suspicion_max_mult * self._min_ms)
-        others = live_count - 2  # those who could agree: not the suspect, not the first accuser
+        others = live_count - 2  # possible confirmers, excluding the suspect and the first accuser
         self._wanted = settings.confirmations if others >= settings.confirmations else 0
         self._started_ms = now_ms
         self._accusers = {accuser}
@@ -35,12 +39,12 @@ class Suspicion:
         return self._started_ms + max(self._min_ms, span_ms)
 
     def confirm(self, accuser: NodeId) -> bool:
-        """Whether it is one more accuser that counts, and so worth telling others."""
+        """Record an accuser, and return True if it is a new confirmation worth spreading."""
         if accuser in self._accusers or len(self._accusers) > self._wanted:
             return False
         self._accusers.add(accuser)
         return True
 
     def postpone(self, by_ms: int) -> None:
-        """We stood still ourselves for so long: that is not the suspect's fault."""
+        """Extend the deadline, so that a pause of this node does not count against the suspect."""
         self._started_ms += by_ms

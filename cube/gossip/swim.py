@@ -1,9 +1,10 @@
-"""Who is alive: the gossip machine. Inputs are methods, outputs are effects, time is an argument.
+"""The gossip state machine, which tracks which members are alive.
 
-Does not know sockets, clocks, keys, or what the bytes of meta and stats mean. Not thread-safe: one
-owner calls it. See DESIGN.md for how it differs from the papers.
+Inputs are method calls, outputs are effects, and the time is passed as an argument. The machine
+knows nothing about sockets, clocks, keys or the contents of meta and stats. It is not thread-safe.
+See DESIGN.md for the differences from the papers.
 
-Source: SWIM (Das et al. 2002); Lifeguard (Dadgar et al. 2017); memberlist state.go:pushPull.
+Sources: SWIM (Das et al. 2002), Lifeguard (Dadgar et al. 2017) and memberlist's state.go:pushPull.
 """
 
 from __future__ import annotations
@@ -30,17 +31,18 @@ from cube.gossip.rumours import RumourQueue
 from cube.gossip.settings import GossipSettings
 from cube.model.ids import NodeId
 
-SEEDS_MAX = 64  # addresses to try until they answer once; more are not remembered
-LEAVE_FANOUT = 10  # members who hear a goodbye from the leaver itself; they pass it on
-SYNC_SCALE_FROM = 32  # members; every doubling beyond makes whole-table comparisons rarer
-IDLE_MS = 60_000  # a machine with nothing to do is looked at this often
+SEEDS_MAX = 64  # seed addresses to retry until they respond; further ones are dropped
+LEAVE_FANOUT = 10  # members that a leaving node notifies directly
+SYNC_SCALE_FROM = 32  # each doubling of the cluster above this size makes full syncs rarer
+IDLE_MS = 60_000  # tick interval while the machine is idle
 
 
 class Swim:
     """One node's view of the cluster.
 
-    `boot_incarnation` must be above 0 and above that of earlier lives of the node id (wall-clock ms
-    at boot do); if it is not, the node corrects it as soon as it hears of its earlier life.
+    `boot_incarnation` must be positive and higher than in earlier runs of the same node; the
+    wall-clock time in ms works. If it is too low, the node raises it on hearing of its earlier
+    incarnation.
     """
 
     def __init__(
@@ -65,7 +67,7 @@ class Swim:
             stats_version=boot_incarnation,
         )
         self.settings = settings
-        self._dice = dice
+        self._rng = dice
         self._health = LocalHealth(settings.health_max)
         self._rumours = RumourQueue(settings)
         self._roster = Roster(settings, me, self._rumours, self._health)
@@ -77,12 +79,14 @@ class Swim:
         self._gossip_ms = 0
         self._sync_ms = 0
         self._reconnect_ms = 0
-        self._stranger_ms = 0
+        self._unknown_sender_sync_ms = 0
 
     @property
     def next_tick_ms(self) -> int:
-        """When on_tick() has something to do; at once before the first call. Calling it earlier or
-        more often is harmless. Moves with every input."""
+        """Return the next time at which on_tick() has work to do, or 0 before the first tick.
+
+        Any input can change this time. Ticking early or more often is harmless.
+        """
         if self._last_tick_ms is None:
             return 0
         times = [self._last_tick_ms + IDLE_MS]
@@ -103,12 +107,12 @@ class Swim:
 
     @property
     def has_news(self) -> bool:
-        """Something is still to be passed on: a leaver stays a little longer."""
+        """Return True if rumours are pending, in which case a leaving node should linger."""
         return bool(self._rumours)
 
     @property
     def health_score(self) -> int:
-        """0 is well; up to settings.health_max when this node doubts its own senses."""
+        """Return the local health score, from 0 (healthy) to settings.health_max."""
         return self._health.score
 
     @property
@@ -116,19 +120,20 @@ class Swim:
         return self._roster.me
 
     def members(self) -> tuple[Member, ...]:
-        """Everyone known, this node too, the dead and departed until they are forgotten; by id."""
+        """Return all known members sorted by id, including this node and dead or departed ones."""
         return tuple(sorted(self._roster.members.values(), key=lambda member: member.node_id))
 
     def member(self, node_id: NodeId) -> Member | None:
         return self._roster.members.get(node_id)
 
     def on_tick(self, now_ms: int) -> list[Effect]:
-        """Everything whose time has come is done."""
+        """Run all timers that are due."""
         late_ms = now_ms - self.next_tick_ms
         if self._last_tick_ms is None:
             self._start_timers(now_ms)
         elif late_ms >= self.settings.pause_ms:
-            # We stood still (a stopped process, a sleeping laptop): silence proves nothing.
+            # This node was paused (e.g. by SIGSTOP or suspend), so its peers' silence means
+            # nothing.
             self._roster.postpone(late_ms)
             self._prober.restart(now_ms)
             self._health.worsen()
@@ -142,7 +147,7 @@ class Swim:
         return self._outbox.drain()
 
     def on_packet(self, now_ms: int, sender: str, packet: Packet) -> list[Effect]:
-        """A datagram came from the socket address `sender`."""
+        """Handle a datagram from the socket address `sender`."""
         self._prober.on_heard(now_ms, packet.source)
         if not isinstance(packet, Sync):
             self._roster.hear(now_ms, packet.rumours)
@@ -156,14 +161,14 @@ class Swim:
             case Nack():
                 self._prober.on_nack(packet)
             case Gossip() | Sync():
-                pass  # news was heard above; a table does not come by datagram
-        self._meet(now_ms, sender, packet.source)
+                pass  # rumours were handled above, and Sync is not valid in a datagram
+        self._sync_with_unknown_sender(now_ms, sender, packet.source)
         return self._outbox.drain()
 
     def on_exchange(
         self, now_ms: int, sender: str, request: Packet
     ) -> tuple[Packet | None, list[Effect]]:
-        """A peer's reliable request, and its answer; None: it is not one that is answered."""
+        """Handle a peer's reliable request. Return the response (None if there is none) and effects."""
         answer: Packet | None = None
         match request:
             case Sync():
@@ -178,11 +183,12 @@ class Swim:
         return answer, self._outbox.drain()
 
     def on_answer(self, now_ms: int, address: str, answer: Packet) -> list[Effect]:
-        """The answer to an Exchange. That none came needs no input: the timers go on."""
+        """Handle the response to an Exchange. A missing response is covered by the timers."""
         match answer:
             case Sync():
                 if address in self._seeds:
-                    self._seeds.remove(address)  # from now on it is a member, or this node itself
+                    # it is now known as a member, or is this node itself
+                    self._seeds.remove(address)
                 self._attempts = 0
                 self._roster.compare(now_ms, answer.source, answer.members)
             case Ack():
@@ -193,42 +199,42 @@ class Swim:
         return self._outbox.drain()
 
     def on_join(self, now_ms: int, seeds: Iterable[str]) -> list[Effect]:
-        """Each seed is asked for its table now, and again from time to time until it answered."""
+        """Request each seed's member list, retrying periodically until the seed responds."""
         for seed in seeds:
             is_wanted = seed not in self._seeds and seed != self._roster.me.address
             if is_wanted and len(self._seeds) < SEEDS_MAX:
                 self._seeds.append(seed)
-                self._ask_for_table(seed)
+                self._request_sync(seed)
         self._attempts = 0
         self._reconnect_ms = now_ms + self.settings.probe_ms
         return self._outbox.drain()
 
     def set_meta(self, now_ms: int, meta: bytes) -> list[Effect]:
-        """All will know the new meta."""
+        """Update this node's metadata and spread it to all members."""
         assert len(meta) <= META_BYTES_MAX
-        self._roster.rewrite_me(meta=meta)
+        self._roster.update_self(meta=meta)
         return self._outbox.drain()
 
     def set_stats(self, now_ms: int, stats: bytes) -> list[Effect]:
-        """Most will soon know the new statistics; whoever missed them gets the next ones."""
+        """Spread new statistics on a best-effort basis; a missed update is replaced by the next."""
         assert len(stats) <= STATS_BYTES_MAX
-        self._roster.rewrite_me(stats=stats)
+        self._roster.update_self(stats=stats)
         return self._outbox.drain()
 
     def leave(self, now_ms: int) -> list[Effect]:
-        """This node has said goodbye. It still answers and passes on news, but watches nobody."""
+        """Announce that this node is leaving. It stops probing but still responds and gossips."""
         if self.has_left:
             return []
-        self._roster.rewrite_me(state=MemberState.LEFT)
+        self._roster.update_self(state=MemberState.LEFT)
         others = self._roster.live_others()
-        for member in self._dice.sample(others, min(LEAVE_FANOUT, len(others))):
+        for member in self._rng.sample(others, min(LEAVE_FANOUT, len(others))):
             self._outbox.send_news(member.address, member.node_id)
         return self._outbox.drain()
 
     def _start_timers(self, now_ms: int) -> None:
         self._prober.restart(now_ms)
         self._gossip_ms = now_ms
-        self._sync_ms = now_ms + self._dice.randrange(self.settings.sync_ms)
+        self._sync_ms = now_ms + self._rng.randrange(self.settings.sync_ms)
         self._reconnect_ms = max(self._reconnect_ms, now_ms)
 
     def _gossip_if_due(self, now_ms: int) -> None:
@@ -237,10 +243,10 @@ class Swim:
         self._gossip_ms = now_ms + self.settings.gossip_ms
         audience = self._roster.live_others() + self._roster.newly_dead(now_ms)
         if not audience:
-            self._rumours.clear()  # whoever comes gets the whole table
+            self._rumours.clear()  # new members get the full member list anyway
             return
         count = min(self.settings.gossip_fanout, len(audience))
-        for member in self._dice.sample(audience, count):
+        for member in self._rng.sample(audience, count):
             self._outbox.send_news(member.address, member.node_id)
 
     def _sync_if_due(self, now_ms: int) -> None:
@@ -250,24 +256,24 @@ class Swim:
         doublings = math.ceil(math.log2(max(1.0, (len(others) + 1) / SYNC_SCALE_FROM)))
         self._sync_ms = now_ms + self.settings.sync_ms * (1 + doublings)
         if others:
-            self._ask_for_table(self._dice.sample(others, 1)[0].address)
+            self._request_sync(self._rng.sample(others, 1)[0].address)
 
     def _reconnect_if_due(self, now_ms: int) -> None:
-        """One of those who should be members but are not is tried: so partitions heal."""
+        """Try to contact one dead member or unreached seed, so that partitions heal."""
         if now_ms < self._reconnect_ms:
             return
         period_ms = self.settings.reconnect_ms
         if self._roster.live_count() == 1:
-            # Alone, most likely just started: in more of a hurry at first.
+            # A node without peers has probably just started, so retry faster at first.
             period_ms = min(period_ms, self.settings.probe_ms << min(self._attempts, 16))
         self._reconnect_ms = now_ms + period_ms
         unreached = self._unreached()
         if unreached:
             self._attempts += 1
-            self._ask_for_table(self._dice.sample(unreached, 1)[0])
+            self._request_sync(self._rng.sample(unreached, 1)[0])
 
     def _unreached(self) -> list[str]:
-        """Addresses of the dead, and seeds that never answered and are not known to be live."""
+        """Return the addresses of dead members and unreached seeds that no live member uses."""
         missing = [member.address for member in self._roster.dead()] + self._seeds
         if not missing:
             return missing
@@ -275,14 +281,14 @@ class Swim:
         reached.add(self._roster.me.address)
         return [address for address in missing if address not in reached]
 
-    def _meet(self, now_ms: int, sender: str, source: NodeId) -> None:
-        """Whoever talks to us and is unknown knows us from before our start: we ask what else."""
-        if source in self._roster.members or now_ms < self._stranger_ms or self.has_left:
+    def _sync_with_unknown_sender(self, now_ms: int, sender: str, source: NodeId) -> None:
+        """Sync with an unknown sender, which must know this node from before it restarted."""
+        if source in self._roster.members or now_ms < self._unknown_sender_sync_ms or self.has_left:
             return
-        self._stranger_ms = now_ms + self.settings.probe_ms
-        self._ask_for_table(sender)
+        self._unknown_sender_sync_ms = now_ms + self.settings.probe_ms
+        self._request_sync(sender)
 
-    def _ask_for_table(self, address: str) -> None:
+    def _request_sync(self, address: str) -> None:
         self._outbox.exchange(address, self._table(), self.settings.exchange_timeout_ms)
 
     def _table(self) -> Sync:

@@ -1,7 +1,7 @@
-"""How many files this process may open, and those of them that are not for strangers.
+"""Manage this process's file descriptor limit and keep a reserve for internal use.
 
-Sockets are files: without a reserve, connections that anybody can make take what disk, log, gossip and
-drivers need next.
+Sockets use descriptors too. Without a reserve, unauthenticated connections could exhaust the
+descriptors that storage, logging, gossip and the drivers need.
 """
 
 from __future__ import annotations
@@ -10,25 +10,30 @@ import contextlib
 import errno
 import resource
 
-# Kept for this node itself: its log and snapshots, calls to other nodes, engines, pipes of tasks that
-# start. Of a small limit a quarter: an agent that rests has some fifteen files open.
+# Descriptors reserved for the node's log, snapshots, calls to other nodes and engines, and the
+# pipes of starting tasks. With a small limit, a quarter is reserved; an idle agent uses about
+# fifteen.
 RESERVE_MAX = 256
-_LACK = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EAGAIN})
+_EXHAUSTION_ERRNOS = frozenset(
+    {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EAGAIN}
+)
 
 
 def raise_limit() -> int:
-    """This process may open as many files as its hard limit lets it. The limit it had: what it starts
-    should have that again, for some programs close every number up to it, and select() knows 1,024."""
+    """Raise the soft limit on open files to the hard limit, and return the old soft limit.
+
+    Child processes should get the old limit back, because some programs close every descriptor up
+    to the limit, and select() supports only 1,024.
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with contextlib.suppress(OSError, ValueError):  # a sandbox may refuse: then it stays as it was
+    with contextlib.suppress(OSError, ValueError):  # a sandbox may forbid this
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     return soft
 
 
-def is_lack(error: OSError) -> bool:
-    """This process or host had no descriptor, memory or process left. It says nothing about what was
-    asked for, and passes."""
-    return error.errno in _LACK
+def is_resource_exhaustion(error: OSError) -> bool:
+    """Return True for a transient error caused by running out of descriptors, memory or pids."""
+    return error.errno in _EXHAUSTION_ERRNOS
 
 
 def limit() -> int:
@@ -36,7 +41,9 @@ def limit() -> int:
 
 
 def is_reserved(descriptor: int) -> bool:
-    """A file that was just opened has this number, so only the reserve is left: the kernel always gives
-    the lowest that is free."""
+    """Return True if a newly opened descriptor falls within the reserve.
+
+    The kernel always assigns the lowest free number, so this means that only the reserve is left.
+    """
     allowed = limit()
     return descriptor >= allowed - min(RESERVE_MAX, allowed // 4)

@@ -1,4 +1,4 @@
-"""The only source of randomness that ends up in the state."""
+"""The source of all random values that are stored in the cluster state."""
 
 from __future__ import annotations
 
@@ -8,20 +8,20 @@ import uuid
 
 
 def new_id() -> str:
-    """A random UUID as text: nodes, clusters."""
+    """Return a random UUID string, for use as a node or cluster id."""
     return str(uuid.uuid4())
 
 
 def short_id() -> str:
-    """16 random hex digits: jobs, commands, plan seeds."""
+    """Return 16 random hex digits, for use as a job id, command id or plan seed."""
     return secrets.token_hex(8)
 
 
-def dice() -> random.Random:
-    """A generator of its own for timing and choice of peers; seeded by the system."""
+def new_rng() -> random.Random:
+    """Return a new, system-seeded random generator for timing jitter and peer selection."""
     return random.Random(secrets.randbits(64))
 
 
 def secret(length: int) -> bytes:
-    """Random bytes that nobody can guess: keys, tokens."""
+    """Return cryptographically secure random bytes for keys and tokens."""
     return secrets.token_bytes(length)

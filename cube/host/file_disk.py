@@ -1,4 +1,4 @@
-"""Small files that survive a kill and a power failure: written beside, synced, renamed."""
+"""Crash-safe storage for small files, using write, fsync and rename."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from pathlib import Path
 from cube.model.errors import Unavailable
 from cube.model.paths import LOCK_FILE
 
-FILE_BYTES_MAX = 16 << 20  # small files only; a larger one is damage, not ours
+FILE_BYTES_MAX = 16 << 20  # a larger file is assumed to be corrupt
 
 
 def sync_path(path: Path) -> None:
-    """What was done to this file, or in this directory, survives a power failure. Raises OSError."""
+    """Flush a file or directory to disk, so it survives a power failure. May raise OSError."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         os.fsync(fd)
@@ -23,12 +23,12 @@ def sync_path(path: Path) -> None:
 
 
 def write_atomically(path: Path, data: bytes, mode: int = 0o600) -> None:
-    """Replace `path` durably: a kill leaves the old content or the new. Raises OSError.
+    """Replace `path` durably, so that a crash leaves either the old or the new content.
 
-    No other account may be able to write to its directory.
+    Other accounts must not have write access to the directory. May raise OSError.
     """
     new = path.with_name(path.name + ".new")
-    new.unlink(missing_ok=True)  # left by a crash, or a link
+    new.unlink(missing_ok=True)  # may be left over from a crash, or be a symlink
     fd = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     with open(fd, "wb") as file:
         os.fchmod(fd, mode)
@@ -40,13 +40,13 @@ def write_atomically(path: Path, data: bytes, mode: int = 0o600) -> None:
 
 
 class FileDisk:
-    """ports.disk.Disk in one directory (mode 0700), held by one process at a time."""
+    """A ports.disk.Disk backed by a directory (mode 0700) that one process locks at a time."""
 
     def __init__(self, directory: Path) -> None:
-        """The directory exists and is ours. Raises Unavailable when another agent holds it."""
+        """Create and lock the directory. Raise Unavailable if another agent holds the lock."""
         self._directory = directory
         try:
-            self._make(directory)
+            self._make_directory(directory)
             self._lock = os.open(
                 directory / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600
             )
@@ -83,7 +83,7 @@ class FileDisk:
         if len(data) > FILE_BYTES_MAX:
             raise Unavailable(f"{len(data)} bytes for {path} are larger than {FILE_BYTES_MAX}")
         try:
-            self._make(path.parent)
+            self._make_directory(path.parent)
             write_atomically(path, data)
         except OSError as error:
             raise Unavailable(f"cannot write {path}: {error.strerror}") from error
@@ -98,10 +98,11 @@ class FileDisk:
         except OSError as error:
             raise Unavailable(f"cannot delete {path}: {error.strerror}") from error
 
-    def _make(self, directory: Path, mode: int = 0o700) -> None:
-        """The directory and those above it are there, and durable."""
+    def _make_directory(self, directory: Path, mode: int = 0o700) -> None:
+        """Create a directory and its parents durably."""
         if not directory.is_dir():
-            self._make(directory.parent, 0o777)
+            self._make_directory(directory.parent, 0o777)
             directory.mkdir(mode=mode, exist_ok=True)
-            with contextlib.suppress(PermissionError):  # may be written to, and not be opened
+            # the parent may be writable but not readable
+            with contextlib.suppress(PermissionError):
                 sync_path(directory.parent)

@@ -1,4 +1,4 @@
-"""What this machine has and how busy it is (psutil)."""
+"""Measure this machine's resources and load with psutil."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
 def capacity(data_dir: Path) -> Resources:
-    """All cores, all memory, and what is free on the data directory's file system now."""
+    """Return the total CPU and memory, and the free space on the data directory's file system."""
     return Resources(
         cpu_milli=(psutil.cpu_count() or 1) * 1000,
         memory_bytes=psutil.virtual_memory().total,
@@ -28,15 +28,15 @@ def capacity(data_dir: Path) -> Resources:
 
 
 def disk_free_bytes(path: str) -> int | None:
-    """Free for users on the file system of this path; None: it is not on this machine, or does not say."""
+    """Return the disk space available to users at `path`, or None if it cannot be determined."""
     try:
         return psutil.disk_usage(path).free
     except OSError:
         return None
 
 
-def disk_room(path: str) -> DiskRoom | None:
-    """Of the file system of this path, as users may fill it; None as above."""
+def disk_space(path: str) -> DiskRoom | None:
+    """Return the total and free disk space available to users at `path`, or None on error."""
     try:
         usage = psutil.disk_usage(path)
     except OSError:
@@ -45,8 +45,10 @@ def disk_room(path: str) -> DiskRoom | None:
 
 
 def attributes() -> dict[str, str]:
-    """NodeFacts.attributes, by the names that constraints use. Architectures are called what
-    container images call them."""
+    """Return NodeFacts.attributes, keyed by the names that constraints use.
+
+    Architectures are named as in container images.
+    """
     machine = platform.machine()
     return {
         "node.os": platform.system().lower(),
@@ -57,17 +59,20 @@ def attributes() -> dict[str, str]:
 
 
 def own_addresses() -> list[str]:
-    """IPv4 addresses that other hosts may reach, without those of bridges that are made for containers."""
+    """Return this host's IPv4 addresses, excluding loopback and container bridges."""
     found = []
-    for name, places in sorted(psutil.net_if_addrs().items()):
+    for name, addresses in sorted(psutil.net_if_addrs().items()):
         if name.startswith(("docker", "br-", "veth", "virbr", "cube")):
             continue
-        found += [place.address for place in places if place.family == socket.AF_INET]
+        found += [entry.address for entry in addresses if entry.family == socket.AF_INET]
     return [address for address in found if not is_loopback(address)]
 
 
 def stats(data_dir: Path) -> MemberStats:
-    """Use of the whole host since the last call. Does not block. Raises Unavailable."""
+    """Return the host's resource usage since the last call, without blocking.
+
+    Raise Unavailable if it cannot be measured.
+    """
     try:
         memory = psutil.virtual_memory()
         disk = psutil.disk_usage(str(data_dir))
@@ -80,5 +85,5 @@ def stats(data_dir: Path) -> MemberStats:
             disk_total_bytes=disk.total,
             disk_used_bytes=disk.used,
         )
-    except OSError as error:  # no descriptor left, most likely: all of it is read from files
+    except OSError as error:  # probably out of descriptors, since psutil reads files
         raise Unavailable(f"cannot measure this host: {error}") from error

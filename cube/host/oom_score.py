@@ -1,29 +1,29 @@
-"""Whom the kernel ends first when a host's memory runs out.
+"""Control which process the kernel kills first when the host runs out of memory.
 
-A task has no memory limit unless its job sets one, so something else must protect the host. The kernel
-ends the process with the most memory, after adding `oom_score_adj` thousandths of the host's memory. With
-the figure below that sum is largest for the task that is furthest above what it has reserved, and larger
-than that of any program that is no task. Source: the kubelet's GetContainerOOMScoreAdjust.
+A task has no memory limit unless its job sets one, so the host needs other protection. The kernel
+kills the process that uses the most memory, after adding `oom_score_adj` thousandths of the host's
+memory. With the scores below, that is the task that most exceeds its reservation, and tasks are
+killed before other programs. Source: the kubelet's GetContainerOOMScoreAdjust.
 """
 
 from __future__ import annotations
 
 import os
 
-WHOLE = 1000  # the kernel's own scale
-OF_AGENT = -900  # an agent that is root goes last: nobody else would restart what was ended
+SCORE_MAX = 1000  # the kernel's maximum oom_score_adj
+AGENT_SCORE = -900  # a root agent is killed last, because it restarts the killed tasks
 
 
-def of_task(reserved_bytes: int) -> int:
-    """Anybody may ask for this: it is more than usual."""
+def task_score(reserved_bytes: int) -> int:
+    """Return a task's oom_score_adj. It is positive, so setting it needs no privileges."""
     host_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    return min(max(WHOLE - WHOLE * reserved_bytes // max(host_bytes, 1), 1), WHOLE - 1)
+    return min(max(SCORE_MAX - SCORE_MAX * reserved_bytes // max(host_bytes, 1), 1), SCORE_MAX - 1)
 
 
 def protect_agent() -> None:
-    """Best effort: only root may ask for less than usual."""
+    """Try to lower the agent's OOM score, which only root may do."""
     try:
         with open("/proc/self/oom_score_adj", "w") as file:
-            file.write(str(OF_AGENT))
+            file.write(str(AGENT_SCORE))
     except OSError:
         pass

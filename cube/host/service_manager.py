@@ -1,4 +1,4 @@
-"""The program that started this one as a service: systemd, or another that speaks sd_notify(3)."""
+"""Send notifications to systemd or another service manager that supports sd_notify(3)."""
 
 from __future__ import annotations
 
@@ -8,35 +8,40 @@ import socket
 import time
 from collections.abc import MutableMapping
 
-SEND_S = 1.0  # it reads at once; a manager that hangs must not hang this process, too
+SEND_TIMEOUT_S = 1.0  # keeps a hung service manager from blocking this process
 _VARIABLES = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID")
 
 
 class ServiceManager:
-    """`watchdog_s`: it ends this process when it hears no WATCHDOG=1 for so long; 0: it never does."""
+    """A client for the service manager's notification socket.
+
+    The manager kills this process if it receives no WATCHDOG=1 for `watchdog_s` seconds. A value of
+    0 means that the watchdog is disabled.
+    """
 
     def __init__(self, env: MutableMapping[str, str]) -> None:
-        """What says where it listens is taken out of `env`: it is not for what this process starts."""
+        """Read the notification variables and remove them from `env`, so children do not inherit them."""
         address, usec, pid = (env.pop(name, "") for name in _VARIABLES)
-        # "@": of the abstract namespace. Anything else that is not a path is no socket of this host.
+        # "@" denotes the abstract namespace. Any other address that is not a path is not a local
+        # socket.
         self._address = "\0" + address[1:] if address.startswith("@") else address
         if not self._address.startswith(("/", "\0")):
             self._address = ""
-        is_ours = pid in ("", str(os.getpid()))
-        self.watchdog_s = int(usec) / 1e6 if usec.isdigit() and is_ours else 0.0
+        is_for_this_process = pid in ("", str(os.getpid()))
+        self.watchdog_s = int(usec) / 1e6 if usec.isdigit() and is_for_this_process else 0.0
 
-    def tell(self, **words: str) -> None:
-        """READY="1", STATUS="…", STOPPING="1", WATCHDOG="1". Nothing where nobody listens."""
+    def tell(self, **variables: str) -> None:
+        """Send variables such as READY="1" or STATUS="…". Do nothing if there is no service manager."""
         if not self._address:
             return
-        lines = [f"{name}={' '.join(value.split())}" for name, value in words.items()]
+        lines = [f"{name}={' '.join(value.split())}" for name, value in variables.items()]
         with (
             socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as out,
             contextlib.suppress(OSError),
         ):
-            out.settimeout(SEND_S)
+            out.settimeout(SEND_TIMEOUT_S)
             out.sendto("\n".join(lines).encode(), self._address)
 
-    def tell_reloading(self) -> None:
-        """The next READY=1 ends it."""
+    def notify_reloading(self) -> None:
+        """Report that a reload has started. The next READY=1 marks it as complete."""
         self.tell(RELOADING="1", MONOTONIC_USEC=str(time.monotonic_ns() // 1000))

@@ -1,4 +1,4 @@
-"""Whether this host is being shut down or rebooted."""
+"""Detect whether this host is shutting down or rebooting."""
 
 from __future__ import annotations
 
@@ -8,17 +8,19 @@ import os
 import signal
 from pathlib import Path
 
-from cube.model.paths import BOOTED
+from cube.model.paths import SYSTEMD_BOOTED_DIR
 
-ANSWER_S = 1.0  # systemd answers in milliseconds
+ANSWER_S = 1.0  # systemd normally responds within milliseconds
 
 
-async def is_host_ending(program: str = "systemctl", booted: Path = Path(BOOTED)) -> bool:
-    """False as well where there is no systemd, or where it does not answer."""
+async def is_host_shutting_down(
+    program: str = "systemctl", booted: Path = Path(SYSTEMD_BOOTED_DIR)
+) -> bool:
+    """Return True if systemd reports a shutdown, and False if it is absent or unresponsive."""
     if not booted.is_dir():
         return False
     try:
-        asked = await asyncio.create_subprocess_exec(
+        process = await asyncio.create_subprocess_exec(
             program, "is-system-running",
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
@@ -29,10 +31,11 @@ async def is_host_ending(program: str = "systemctl", booted: Path = Path(BOOTED)
         return False
     try:
         async with asyncio.timeout(ANSWER_S):
-            answer, _ = await asked.communicate()
+            answer, _ = await process.communicate()
     except TimeoutError:
         with contextlib.suppress(ProcessLookupError):
-            os.killpg(asked.pid, signal.SIGKILL)  # what it has started keeps its output open, too
-        await asked.wait()
+            # Kill the whole group, because child processes also hold the output pipe open.
+            os.killpg(process.pid, signal.SIGKILL)
+        await process.wait()
         return False
     return answer.strip() == b"stopping"

@@ -4,7 +4,7 @@ import time
 
 
 class SystemClock:
-    """ports.clock.Clock on the operating system's clocks."""
+    """A ports.clock.Clock that uses the operating system's clocks."""
 
     def now_ms(self) -> int:
         return time.time_ns() // 1_000_000

@@ -1,8 +1,8 @@
-"""Trees of files that somebody else may be changing: what a privileged agent removes, measures or gives
-away of a task's own.
+"""Safely remove, walk and chown directory trees that a task may be modifying concurrently.
 
-Every step goes by a descriptor and one name below it, and follows no link, so that who swaps things
-meanwhile leads it nowhere but to things that he has put there himself.
+The agent may be privileged, so every step uses a directory descriptor plus a single name and never
+follows symlinks. An attacker who swaps entries can only redirect it to files that the attacker put
+there.
 """
 
 from __future__ import annotations
@@ -16,49 +16,57 @@ from pathlib import Path
 
 DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 PINNED = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
-DEPTH_MAX = 200  # of directories in walk(); each costs an open descriptor
-LEVELS_MAX = 100_000  # of one removal: who still makes directories keeps no thread for ever
-FAILED_ROUNDS_MAX = 20  # in a row, of removing what will not go
-_GONE = ".gone"
+DEPTH_MAX = 200  # maximum depth of walk(); each level holds an open descriptor
+LEVELS_MAX = 100_000  # stops a process that keeps creating directories from stalling a removal
+FAILED_ROUNDS_MAX = 20  # consecutive failed passes before a removal gives up
+_REMOVAL_SUFFIX = ".gone"
 
 
 def remove_tree(path: Path) -> None:
-    """Nothing is left of it, however deep it is. Raises OSError while that cannot be had, and goes on from
-    there when it is called again. The directory that it is in must be the agent's own."""
-    hold = path.with_name(f".{path.name}{_GONE}")
+    """Remove a directory tree of any depth. Its parent directory must belong to the agent.
+
+    Raise OSError on failure. Calling it again resumes the removal.
+    """
+    staging = path.with_name(f".{path.name}{_REMOVAL_SUFFIX}")
     for _ in range(FAILED_ROUNDS_MAX):
-        if not (os.path.lexists(path) or os.path.lexists(hold)):
+        if not (os.path.lexists(path) or os.path.lexists(staging)):
             return
-        with contextlib.suppress(FileNotFoundError):  # another agent is at it, too
-            _remove(path, hold)
+        with contextlib.suppress(FileNotFoundError):  # another agent is removing the same tree
+            _remove(path, staging)
     raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), str(path))
 
 
-def _remove(path: Path, hold: Path) -> None:
+def _remove(path: Path, staging: Path) -> None:
     with contextlib.suppress(FileExistsError):
-        hold.mkdir(mode=0o700)
-    top = os.open(hold, DIRECTORY)
+        staging.mkdir(mode=0o700)
+    top = os.open(staging, DIRECTORY)
     try:
-        # Out of everybody's reach at once, but for who stands in it.
+        # Move the tree away first, so that only processes already inside can still reach it.
         with contextlib.suppress(FileNotFoundError):
-            _open_up(None, str(path))
+            _make_accessible(None, str(path))
             os.rename(path, str(os.lstat(path).st_ino), dst_dir_fd=top)
         _empty(top)
     finally:
         os.close(top)
-    with contextlib.suppress(OSError):  # there is something in it again
-        hold.rmdir()
+    with contextlib.suppress(OSError):  # new entries have appeared
+        staging.rmdir()
 
 
-def unfinished_in(directory: Path) -> list[str]:
-    """Names of what remove_tree() was removing there when its process died."""
+def unfinished_removals(directory: Path) -> list[str]:
+    """Return the names of the trees in `directory` whose removal was interrupted by a crash."""
     names = os.listdir(directory) if directory.is_dir() else []
-    return [name[1 : -len(_GONE)] for name in names if name[0] == "." and name.endswith(_GONE)]
+    return [
+        name[1 : -len(_REMOVAL_SUFFIX)]
+        for name in names
+        if name[0] == "." and name.endswith(_REMOVAL_SUFFIX)
+    ]
 
 
 def _empty(top: int) -> None:
-    """Directories are taken out of each other into `top`, and end as empty ones: no depth costs anything.
-    There each is called by its inode's number, which no other one has."""
+    """Empty `top` by repeatedly moving nested directories up into it and deleting them.
+
+    Flattening avoids recursion. Moved directories are named by inode number, which is unique.
+    """
     failed = 0
     for _ in range(LEVELS_MAX):
         names = os.listdir(top)
@@ -67,8 +75,8 @@ def _empty(top: int) -> None:
         failure = None
         for name in names:
             try:
-                _take_apart(top, name)
-            except OSError as error:  # somebody has just put something there, or it never goes
+                _flatten_entry(top, name)
+            except OSError as error:  # an entry was just added, or cannot be removed
                 failure = error
         failed = failed + 1 if failure else 0
         if failure and failed == FAILED_ROUNDS_MAX:
@@ -76,9 +84,9 @@ def _empty(top: int) -> None:
     raise OSError(f"directories are nested more than {LEVELS_MAX} deep")
 
 
-def _take_apart(top: int, name: str) -> None:
-    """It is gone from `top`, where the directories that were in it are now."""
-    _open_up(top, name)
+def _flatten_entry(top: int, name: str) -> None:
+    """Remove `name` from `top`, first moving its subdirectories up into `top`."""
+    _make_accessible(top, name)
     try:
         directory = os.open(name, DIRECTORY, dir_fd=top)
     except OSError as error:
@@ -90,7 +98,7 @@ def _take_apart(top: int, name: str) -> None:
         with os.scandir(directory) as entries:
             for entry in entries:
                 if entry.is_dir(follow_symlinks=False):
-                    _open_up(directory, entry.name)
+                    _make_accessible(directory, entry.name)
                     os.rename(entry.name, str(entry.inode()), src_dir_fd=directory, dst_dir_fd=top)
                 else:
                     os.unlink(entry.name, dir_fd=directory)
@@ -99,8 +107,8 @@ def _take_apart(top: int, name: str) -> None:
     os.rmdir(name, dir_fd=top)
 
 
-def _open_up(parent: int | None, name: str) -> None:
-    """If it is a directory, its owner may do in it what removing needs. Root may as it is."""
+def _make_accessible(parent: int | None, name: str) -> None:
+    """Give the owner full access to `name` if it is a directory. Root does not need this."""
     if os.geteuid() == 0:
         return
     pinned = os.open(name, PINNED, dir_fd=parent)
@@ -111,34 +119,39 @@ def _open_up(parent: int | None, name: str) -> None:
         os.close(pinned)
 
 
-def give_tree(path: Path, uid: int, gid: int) -> None:
-    """All of it that belongs to whom `path` belongs to is `uid`'s now. What has names elsewhere too, and
-    what is deeper than DEPTH_MAX, stays as it is."""
+def chown_tree(path: Path, uid: int, gid: int) -> None:
+    """Transfer all entries that have the same owner as `path` to `uid` and `gid`.
+
+    Files with several hard links and entries deeper than DEPTH_MAX are skipped.
+    """
     top = os.open(path, DIRECTORY)
     try:
         former = os.fstat(top).st_uid
         for parent, entry in walk(os.dup(top)):
             with contextlib.suppress(FileNotFoundError):
-                _give(parent, entry.name, former, uid, gid)
-        os.fchown(top, uid, gid)  # last: who is stopped before begins again
+                _chown_entry(parent, entry.name, former, uid, gid)
+        os.fchown(top, uid, gid)  # last, so that an interrupted transfer is retried
     finally:
         os.close(top)
 
 
-def _give(parent: int, name: str, former: int, uid: int, gid: int) -> None:
+def _chown_entry(parent: int, name: str, former: int, uid: int, gid: int) -> None:
     pinned = os.open(name, PINNED, dir_fd=parent)
     try:
         found = os.fstat(pinned)
-        is_its_own = stat.S_ISDIR(found.st_mode) or found.st_nlink == 1
-        if found.st_uid == former and is_its_own and not stat.S_ISLNK(found.st_mode):
+        has_no_other_links = stat.S_ISDIR(found.st_mode) or found.st_nlink == 1
+        if found.st_uid == former and has_no_other_links and not stat.S_ISLNK(found.st_mode):
             os.chown(f"/proc/self/fd/{pinned}", uid, gid)
     finally:
         os.close(pinned)
 
 
 def walk(top: int) -> Generator[tuple[int, os.DirEntry[str]], None, None]:
-    """Everything below, each with its directory's descriptor, which is open until the next one is asked
-    for; nothing of other file systems. Closes `top`. What cannot be read is left out."""
+    """Yield (parent descriptor, entry) for everything below `top`, then close `top`.
+
+    Each descriptor is valid only until the next item is requested. Other file systems and
+    unreadable directories are skipped.
+    """
     device = os.fstat(top).st_dev
     levels: list[tuple[int, list[str]]] = [(top, [])]
     try:
@@ -148,7 +161,7 @@ def walk(top: int) -> Generator[tuple[int, os.DirEntry[str]], None, None]:
             if not names:
                 os.close(levels.pop()[0])
                 continue
-            below = _enter_same(parent, names.pop(), device)
+            below = _open_on_same_device(parent, names.pop(), device)
             if below is not None:
                 levels.append((below, []))
                 yield from _read(*levels[-1])
@@ -160,7 +173,7 @@ def walk(top: int) -> Generator[tuple[int, os.DirEntry[str]], None, None]:
 
 
 def _read(directory: int, below: list[str]) -> Iterator[tuple[int, os.DirEntry[str]]]:
-    """The level is read to its end before its directories are entered."""
+    """Yield a directory's entries, collecting its subdirectories in `below` for later."""
     with contextlib.suppress(OSError), os.scandir(directory) as entries:
         for entry in entries:
             yield directory, entry
@@ -168,7 +181,7 @@ def _read(directory: int, below: list[str]) -> Iterator[tuple[int, os.DirEntry[s
                 below.append(entry.name)
 
 
-def _enter_same(parent: int, name: str, device: int) -> int | None:
+def _open_on_same_device(parent: int, name: str, device: int) -> int | None:
     try:
         below = os.open(name, DIRECTORY, dir_fd=parent)
     except OSError:

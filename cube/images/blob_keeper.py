@@ -1,6 +1,8 @@
-"""The cluster's blobs, as this node has them or gets them: ports.blobs.ClusterBlobs, and what other nodes
-ask of it about them (ports.blob_parts.BlobServer). Where they lie is decided in
-cube.images.core.blob_placement."""
+"""Serve the cluster's blobs from this node, fetching them from peers when necessary.
+
+This implements ports.blobs.ClusterBlobs and, for requests from other nodes,
+ports.blob_parts.BlobServer. cube.images.core.blob_placement decides where blobs are stored.
+"""
 
 from __future__ import annotations
 
@@ -30,14 +32,15 @@ from cube.ports.blob_parts import (
 from cube.ports.blobs import PIECE_BYTES, FoundBlob, Secured
 from cube.ports.clock import Clock
 
-UPLOADS_MAX = 256  # a push sends five at a time
-UPLOAD_SILENCE_MS = 3_600_000
-# Likewise on a full disk: after a broken connection engines begin anew, and leave what had come.
-UPLOAD_SILENCE_SHORT_MS = 300_000
-HOLD_WAIT_S = 5.0  # of one answer to hold()
-SIZE_WAIT_S = 5.0  # until who sends it to us has said how large it is
+UPLOADS_MAX = 256  # one push uploads five layers at a time
+UPLOAD_IDLE_MS = 3_600_000
+# A shorter idle timeout for a full disk. After a broken connection, engines start a new upload and
+# abandon the partial one.
+UPLOAD_IDLE_DISK_FULL_MS = 300_000
+HOLD_WAIT_S = 5.0  # maximum wait before hold() responds
+SIZE_WAIT_S = 5.0  # maximum wait for the sending node to report the blob's size
 SPREADS_MAX = 1_000
-SPREAD_MS = 600_000  # after the last question: those who took part still have the blob
+SPREAD_MS = 600_000  # how long a distribution plan is kept after its last request
 
 
 class _Upload:
@@ -48,7 +51,11 @@ class _Upload:
 
 
 class BlobKeeper:
-    """`full`: why this node takes no more images; empty: it does. Writer: BlobUpkeep."""
+    """This node's access point for uploading, reading and replicating blobs.
+
+    `full` is the reason why this node rejects new images, or empty if it accepts them. BlobUpkeep
+    sets it.
+    """
 
     def __init__(
         self,
@@ -67,43 +74,49 @@ class BlobKeeper:
         self._clock = clock
         self._new_id = new_id
         self._started_at_ms = clock.monotonic_ms()
-        self._used_at_ms: dict[str, int] = {}  # of blobs that are here
+        self._used_at_ms: dict[str, int] = {}  # time of last use, by digest of a local blob
         self._uploads: dict[str, _Upload] = {}
-        self._spreads: dict[str, tuple[Spread, int]] = {}  # and when it was last asked
+        # distribution plan and time of last request, by digest
+        self._spreads: dict[str, tuple[Spread, int]] = {}
 
     def idle_ms(self) -> dict[str, int]:
-        """Since the last use of each blob that is here; one of before the agent's start was used then."""
+        """Return the idle time of each local blob, counting from the agent's start if it is unused."""
         now_ms, here = self._clock.monotonic_ms(), self.store.sizes
-        self._used_at_ms = {one: at for one, at in self._used_at_ms.items() if one in here}
-        return {one: now_ms - self._used_at_ms.get(one, self._started_at_ms) for one in here}
+        self._used_at_ms = {digest: at for digest, at in self._used_at_ms.items() if digest in here}
+        return {
+            digest: now_ms - self._used_at_ms.get(digest, self._started_at_ms) for digest in here
+        }
 
     async def drop(self, digest: str, idle_ms: int) -> None:
-        """It goes, unless somebody has used it since it was idle for so long."""
+        """Remove a blob if it is still idle for at least `idle_ms`."""
         used_at_ms = self._used_at_ms.get(digest, self._started_at_ms)
         if self._clock.monotonic_ms() - used_at_ms >= idle_ms:
             await self.store.remove(digest)
 
-    def _use(self, digest: str) -> None:
+    def _mark_used(self, digest: str) -> None:
         self._used_at_ms[digest] = self._clock.monotonic_ms()
 
     async def close(self) -> None:
         await self.copies.close()
         await self.transfers.close()
 
-    async def _here(self, digest: str) -> FoundBlob | None:
-        """On this disk, and used. One of before the agent's start is not hashed: that takes a minute for
-        10 GB, and whoever asks has given up by then."""
+    async def _find_local(self, digest: str) -> FoundBlob | None:
+        """Return the local copy of a blob, if any, and mark it as used.
+
+        Files from before the agent started are not hashed, because 10 GB takes a minute and the
+        client would time out.
+        """
         reader = await self.store.reader(digest)
         if reader is None:
             return None
         reader.close()
-        self._use(digest)
+        self._mark_used(digest)
         return FoundBlob(reader.size_bytes, reader.path)
 
-    # ports.blobs.ClusterBlobs
+    # Implementation of ports.blobs.ClusterBlobs
 
     async def find(self, digest: str) -> FoundBlob | None:
-        here = await self._here(digest)
+        here = await self._find_local(digest)
         if here is not None:
             return here
 
@@ -118,10 +131,10 @@ class BlobKeeper:
     async def read(
         self, digest: str, first: int = 0, last: int | None = None
     ) -> AsyncIterator[bytes]:
-        # Only what is read from its start is hashed on the way.
+        # Only reads from offset 0 are verified while streaming, so verify the others up front.
         is_here = digest in self.store.sizes and (first == 0 or await self.store.check(digest))
         reader = await self.store.reader(digest) if is_here else None
-        self._use(digest)
+        self._mark_used(digest)
         if reader is not None:
             source = _read(reader, first, last)
         else:
@@ -130,7 +143,7 @@ class BlobKeeper:
         async with contextlib.aclosing(source):
             async for piece in source:
                 yield piece
-        self._use(digest)
+        self._mark_used(digest)
 
     async def begin(self) -> str:
         if self.full:
@@ -151,7 +164,7 @@ class BlobKeeper:
         return None if found is None else found.arriving.size_bytes
 
     async def append(self, upload: str, pieces: AsyncIterator[bytes]) -> int:
-        found = self._take(upload)
+        found = self._claim_upload(upload)
         try:
             await write_all(found.arriving, pieces)
         except DiskFailed:
@@ -163,8 +176,8 @@ class BlobKeeper:
             found.used_at_ms = self._clock.monotonic_ms()
         return found.arriving.size_bytes
 
-    def _take(self, upload: str) -> _Upload:
-        """It is the caller's until it is not busy any more. Raises Unavailable."""
+    def _claim_upload(self, upload: str) -> _Upload:
+        """Mark the upload as busy and return it. Raise Unavailable if it is unknown or already busy."""
         found = self._uploads.get(upload)
         if found is None:
             raise Unavailable(
@@ -176,17 +189,17 @@ class BlobKeeper:
         return found
 
     async def finish(self, upload: str, digest: str) -> bool:
-        found = self._take(upload)
+        found = self._claim_upload(upload)
         size_bytes = found.arriving.size_bytes
         del self._uploads[upload]
-        self._use(digest)  # a former copy may be about to go, and must not take this one with it
+        self._mark_used(digest)  # keeps the cleanup of an older copy from deleting this one
         if not await found.arriving.finish(digest):
             return False
         self._arrived(Blob(digest, size_bytes))
         return True
 
     def _arrived(self, blob: Blob) -> None:
-        self._use(blob.digest)
+        self._mark_used(blob.digest)
         self.copies.begin(blob)
 
     async def cancel(self, upload: str) -> None:
@@ -209,16 +222,16 @@ class BlobKeeper:
         return digest
 
     async def secure(self, blobs: Sequence[Blob]) -> Secured:
-        for blob in blobs:  # no image needs it yet
-            self._use(blob.digest)
+        for blob in blobs:  # no image references these blobs yet, so protect them from cleanup
+            self._mark_used(blob.digest)
         return await self.copies.secure(blobs)
 
-    async def forget_silent(self) -> None:
-        """Uploads that nobody continues are gone, and who took which blob from whom is forgotten."""
+    async def expire_idle(self) -> None:
+        """Cancel idle uploads and discard expired distribution plans."""
         now_ms = self._clock.monotonic_ms()
-        patience_ms = UPLOAD_SILENCE_SHORT_MS if self.full else UPLOAD_SILENCE_MS
+        timeout_ms = UPLOAD_IDLE_DISK_FULL_MS if self.full else UPLOAD_IDLE_MS
         for upload, found in tuple(self._uploads.items()):
-            if now_ms - found.used_at_ms >= patience_ms:
+            if now_ms - found.used_at_ms >= timeout_ms:
                 await self.cancel(upload)
         self._spreads = {
             digest: (spread, asked_at_ms)
@@ -226,26 +239,27 @@ class BlobKeeper:
             if now_ms - asked_at_ms < SPREAD_MS
         }
 
-    # ports.blob_parts.BlobServer
+    # Implementation of ports.blob_parts.BlobServer
 
     async def size(self, digest: str) -> int | None:
-        here = await self._here(digest)
+        here = await self._find_local(digest)
         if here is not None:
             return here.size_bytes
         transfer = self.transfers.under_way(digest)
         return None if transfer is None else transfer.size_bytes
 
     def source(self, digest: str, request: SourceRequest) -> NodeId | None:
-        have = []
+        sources = []
         transfer = self.transfers.under_way(digest)
-        # Two nodes that look for it must not wait for each other: only one that has bytes gets it for sure.
+        # Offer this node as a source only once it has received some bytes. Otherwise two nodes that
+        # both want the blob could wait for each other.
         if digest in self.store.sizes or (transfer is not None and transfer.arrived_bytes):
-            have.append(self._members.me)
+            sources.append(self._members.me)
         elif transfer is not None and transfer.hint is not None:
-            have.append(transfer.hint)
+            sources.append(transfer.hint)
         if digest in self._members.wanted():
-            have += self._members.holders(digest)
-        if not have:
+            sources += self._members.holders(digest)
+        if not sources:
             return None
         now_ms = self._clock.monotonic_ms()
         spread, _ = self._spreads.pop(digest, (Spread(), 0))
@@ -254,16 +268,16 @@ class BlobKeeper:
             del self._spreads[next(iter(self._spreads))]
         nodes = self._members.state().nodes.values()
         down = {one.id for one in nodes if one.status is NodeStatus.DOWN}
-        return spread.choose(request.asker, have, down.union(request.avoid))
+        return spread.choose(request.asker, sources, down.union(request.avoid))
 
     async def hold(self, digest: str, request: HoldRequest) -> Holding:
-        if await self._here(digest) is not None:
+        if await self._find_local(digest) is not None:
             return Holding(True)
         if self.full:
             return Holding(False, refusal=self.full)
         transfer = self.transfers.begin(digest, request.source)
         await transfer.wait(lambda: False, HOLD_WAIT_S)
-        self._use(digest)
+        self._mark_used(digest)
         if isinstance(transfer.failure, DiskFailed):
             return Holding(False, refusal=str(transfer.failure))
         if transfer.failure is not None:
@@ -273,7 +287,7 @@ class BlobKeeper:
     async def send(self, digest: str, first: int) -> Sending | None:
         reader = await self.store.reader(digest)
         if reader is not None:
-            self._use(digest)
+            self._mark_used(digest)
             return Sending(reader.size_bytes, _read(reader, first, None))
         transfer = self.transfers.under_way(digest)
         if transfer is None:
@@ -286,7 +300,7 @@ class BlobKeeper:
 
 
 async def _read(reader: BlobReader, first: int, last: int | None) -> AsyncGenerator[bytes, None]:
-    """Closes the reader."""
+    """Yield the bytes from `first` to `last`, then close the reader."""
     end = reader.size_bytes if last is None else min(last + 1, reader.size_bytes)
     try:
         while first < end:

@@ -1,4 +1,4 @@
-"""Whom this node asks about blobs: the state's nodes, in the order that a digest gives them."""
+"""Choose which nodes to ask for a blob, in an order determined by its digest."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from cube.model.derived import Derived
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 
-ASKED_AT_ONCE = 8  # once the holders have said no
+QUERY_BATCH_SIZE = 8  # batch size for asking the remaining nodes after the holders
 T = TypeVar("T")
 
 
 class BlobMembers:
-    """`me`: this node."""
+    """The cluster's nodes as candidates for storing blobs. `me` is this node's id."""
 
     def __init__(self, me: NodeId, state: Callable[[], ClusterState]) -> None:
         self.me = me
@@ -25,7 +25,7 @@ class BlobMembers:
         self._needed = Derived(needed)
 
     def wanted(self) -> Mapping[str, int]:
-        """See needed()."""
+        """Return the sizes of the blobs that the cluster's images use, by digest."""
         return self._needed.of(self.state().repositories)
 
     def places(self) -> tuple[NodeId, ...]:
@@ -39,42 +39,49 @@ class BlobMembers:
         return node if found is None else found.name
 
     def address(self, node: NodeId) -> str:
-        """Raises Unavailable."""
+        """Return a node's HTTP address. Raise Unavailable if it is not a cluster member."""
         found = self.state().nodes.get(node)
         if found is None:
             raise Unavailable(f"node {node} is not a member of this cluster")
         return found.facts.http_address
 
     def to_ask(self, digest: str) -> list[list[NodeId]]:
-        """Who may know where the blob is, in batches: its holders one by one, so that all ask the same;
-        then the others, of whom only a blob of the cluster's images is worth asking."""
-        there = {one.id for one in responding(self.state())} - {self.me}
-        order = [one for one in ranked(digest, self.places()) if one in there]
+        """Return batches of nodes that may know where the blob is stored.
+
+        The holders come first, one per batch, so that all nodes ask the same holder. The whole
+        cluster is asked only if an image references the blob.
+        """
+        reachable = {node.id for node in responding(self.state())} - {self.me}
+        order = [node for node in ranked(digest, self.places()) if node in reachable]
         if digest in self.wanted():
-            order += sorted(there.difference(order))
+            order += sorted(reachable.difference(order))
         else:
-            order = order[: COPIES + 1]  # of a push that is under way
-        return [[one] for one in order[:COPIES]] + in_batches(order[COPIES:])
+            order = order[: COPIES + 1]  # the blob may belong to a push in progress
+        return [[node] for node in order[:COPIES]] + in_batches(order[COPIES:])
 
 
 def in_batches(nodes: Sequence[NodeId]) -> list[list[NodeId]]:
-    return [list(nodes[at : at + ASKED_AT_ONCE]) for at in range(0, len(nodes), ASKED_AT_ONCE)]
+    return [
+        list(nodes[at : at + QUERY_BATCH_SIZE]) for at in range(0, len(nodes), QUERY_BATCH_SIZE)
+    ]
 
 
 async def first_answer(
     batches: Iterable[Sequence[NodeId]], ask: Callable[[NodeId], Awaitable[T | None]]
 ) -> T:
-    """Of the first batch in which somebody has one. Raises KeyError when all say None, Unavailable when
-    some say nothing."""
-    silent: Unavailable | None = None
+    """Query the batches in order and return the first response that is not None.
+
+    If there is none, raise Unavailable if any node was unreachable, and KeyError otherwise.
+    """
+    last_error: Unavailable | None = None
     for batch in batches:
         for answer in await asyncio.gather(*map(ask, batch), return_exceptions=True):
             if isinstance(answer, Unavailable):
-                silent = answer
+                last_error = answer
             elif isinstance(answer, BaseException):
                 raise answer
             elif answer is not None:
                 return answer
-    if silent is not None:
-        raise silent
+    if last_error is not None:
+        raise last_error
     raise KeyError("no node has it")

@@ -1,4 +1,4 @@
-"""Copies on other nodes: so that a push is only acknowledged once the death of any machine is survived."""
+"""Replicate blobs to other nodes, so that an acknowledged push survives the loss of any machine."""
 
 from __future__ import annotations
 
@@ -15,32 +15,33 @@ from cube.model.lifecycle import NodeStatus
 from cube.ports.blob_parts import BlobPeers, BlobStore, Holding, HoldRequest
 from cube.ports.blobs import Secured
 
-SENT_AT_ONCE = 4  # blobs; one fills most networks, and small ones wait for answers
-TRIED_MAX = 8  # nodes for one blob: each may cost seconds of silence
-STALLED_MAX = 3  # answers of a node, each after some seconds, in which nothing has arrived
+# one large blob saturates most networks, but small ones are limited by latency
+CONCURRENT_COPIES_MAX = 4
+TARGETS_MAX = 8  # nodes to try per blob; each may take seconds to time out
+STALLED_MAX = 3  # consecutive responses without progress, each taking a few seconds
 
 
 class BlobCopies:
-    """Of the blobs that this node knows of."""
+    """A replicator that copies blobs to their holders."""
 
     def __init__(self, store: BlobStore, peers: BlobPeers, members: BlobMembers) -> None:
         self._store = store
         self._peers = peers
         self._members = members
-        self._turns = asyncio.Semaphore(SENT_AT_ONCE)
+        self._semaphore = asyncio.Semaphore(CONCURRENT_COPIES_MAX)
         self._work: SingleFlight[str, Secured] = SingleFlight()
 
     def begin(self, blob: Blob) -> None:
-        """It is being copied, so that less is left to do when it is asked for."""
+        """Start replicating a blob in the background, so that secure() has less to wait for."""
         _ = self._task(blob)
 
     def _task(self, blob: Blob) -> asyncio.Task[Secured]:
         return self._work.begin(blob.digest, lambda: self._secure(blob))
 
     async def secure(self, blobs: Sequence[Blob]) -> Secured:
-        """See ClusterBlobs."""
+        """Replicate the blobs and return the result with the fewest copies. See ClusterBlobs."""
         tasks = [self._task(blob) for blob in {blob.digest: blob for blob in blobs}.values()]
-        # Who asks may go; who asks for the same blob may not.
+        # Shield the tasks, because other callers may be waiting for the same blobs.
         found = await asyncio.gather(*map(asyncio.shield, tasks))
         return min(found, key=lambda one: one.copies, default=Secured(COPIES))
 
@@ -48,7 +49,7 @@ class BlobCopies:
         await self._work.close()
 
     async def _secure(self, blob: Blob) -> Secured:
-        async with self._turns:
+        async with self._semaphore:
             return await self._copy(blob)
 
     async def _copy(self, blob: Blob) -> Secured:
@@ -61,20 +62,22 @@ class BlobCopies:
         ]
         wanted = COPIES if others else 1
         copies = int(is_here)
-        there = {one.id for one in responding(state)}
+        reachable = {one.id for one in responding(state)}
         if is_here:
-            there.discard(me)  # else this node can take a copy, too
+            reachable.discard(me)  # without a local copy, this node is a valid target too
         order = ranked(blob.digest, self._members.places())
-        targets = [one for one in order if one in there][:TRIED_MAX]
+        targets = [one for one in order if one in reachable][:TARGETS_MAX]
         reasons = [
             f"node {one.name}: {one.facts.images_full}" for one in others if one.facts.images_full
         ]
         reasons += [f"node {one.name} is down" for one in others if one.status is NodeStatus.DOWN]
         while copies < wanted and targets:
-            now, targets = targets[: wanted - copies], targets[wanted - copies :]
-            for why in await asyncio.gather(*(self._hand(blob, one, is_here) for one in now)):
-                if why:
-                    reasons.append(why)
+            batch, targets = targets[: wanted - copies], targets[wanted - copies :]
+            for reason in await asyncio.gather(
+                *(self._copy_to(blob, one, is_here) for one in batch)
+            ):
+                if reason:
+                    reasons.append(reason)
                 else:
                     copies += 1
         if not copies:
@@ -83,10 +86,10 @@ class BlobCopies:
             return Secured(copies)
         if not others:
             return Secured(copies, "the cluster has one node")
-        return Secured(copies, "; ".join(reasons[:TRIED_MAX]))
+        return Secured(copies, "; ".join(reasons[:TARGETS_MAX]))
 
-    async def _hand(self, blob: Blob, node: NodeId, is_here: bool) -> str:
-        """The node has the blob. Or why not."""
+    async def _copy_to(self, blob: Blob, node: NodeId, is_here: bool) -> str:
+        """Copy the blob to a node. Return "" on success, or the reason for the failure."""
         try:
             held = await self.hold(blob, node, is_here=is_here)
         except Unavailable as error:
@@ -94,7 +97,10 @@ class BlobCopies:
         return f"node {self._members.name(node)}: {held.refusal}" if held.refusal else ""
 
     async def hold(self, blob: Blob, node: NodeId, *, is_here: bool) -> Holding:
-        """The node has it, or refuses. Raises Unavailable."""
+        """Ask a node to store the blob, and wait until it has done so or rejected it.
+
+        Raise Unavailable if the node is unreachable or the transfer stalls.
+        """
         source = self._members.me if is_here else None
         request = HoldRequest(blob.size_bytes, source)
         arrived_bytes, stalled = 0, 0

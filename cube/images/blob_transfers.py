@@ -1,4 +1,4 @@
-"""Blobs on their way from other nodes to this one's disk: one transfer of each, read by any number."""
+"""Download blobs from other nodes. Each blob has one transfer, which any number of readers share."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from cube.ports.blob_parts import (
 )
 from cube.ports.blobs import PIECE_BYTES
 
-TRANSFERS_MAX = 64  # at once; each has some MiB in memory
-ROUNDS_MAX = 3  # through all nodes that may have the blob
+TRANSFERS_MAX = 64  # concurrent transfers; each buffers a few MiB
+ROUNDS_MAX = 3  # passes over all nodes that may have the blob
 ROUND_PAUSE_S = 1.0
-DAMAGED_MAX = 3  # times that all of it comes and is wrong
+DAMAGED_MAX = 3  # complete downloads that may fail the digest check
 
 _log = logging.getLogger(__name__)
 
@@ -30,7 +30,10 @@ _log = logging.getLogger(__name__)
 async def write_all(
     arriving: Arriving, pieces: AsyncIterator[bytes], on_written: Callable[[], None] = lambda: None
 ) -> None:
-    """One piece is written while the next one comes. What has come stays when `pieces` breaks off."""
+    """Write a stream to disk, overlapping each write with the next read.
+
+    Data that was already received is kept if the stream fails.
+    """
     buffer: bytes | bytearray = b""
     writing: asyncio.Task[None] | None = None
 
@@ -41,7 +44,7 @@ async def write_all(
     try:
         async for piece in pieces:
             if len(piece) >= PIECE_BYTES and not buffer:
-                buffer = piece  # no need to copy it
+                buffer = piece  # avoid a copy
             else:
                 buffer = buffer or bytearray()
                 buffer += piece
@@ -58,7 +61,7 @@ async def write_all(
 
 
 class _Tail:
-    """The open file of one try, closed when its last reader has gone."""
+    """A reference-counted reader for the file of one download attempt."""
 
     def __init__(self, reader: BlobReader) -> None:
         self.reader = reader
@@ -75,11 +78,14 @@ class _Tail:
 
 
 class Transfer:
-    """`size_bytes` None: nobody has said it yet. `failure`: why it ended without the blob."""
+    """The progress of one blob download.
+
+    `size_bytes` is None until a source reports it. `failure` is set if the download failed.
+    """
 
     def __init__(self, digest: str, hint: NodeId | None) -> None:
         self.digest = digest
-        self.hint = hint  # who is said to have it
+        self.hint = hint  # a node that is believed to have the blob
         self.size_bytes: int | None = None
         self.arrived_bytes = 0
         self.is_done = False
@@ -88,7 +94,7 @@ class Transfer:
         self._changed = asyncio.Event()
 
     def note(self) -> None:
-        """Something of it has changed."""
+        """Wake everything that is waiting for this transfer to change."""
         event, self._changed = self._changed, asyncio.Event()
         event.set()
 
@@ -96,7 +102,7 @@ class Transfer:
         await self._changed.wait()
 
     async def wait(self, is_so: Callable[[], bool], timeout_s: float) -> None:
-        """Until it is so, the transfer has ended, or the time is over."""
+        """Wait until `is_so()` is true, the transfer ends or the timeout expires."""
         try:
             async with asyncio.timeout(timeout_s):
                 while not (is_so() or self.is_done or self.failure):
@@ -106,7 +112,7 @@ class Transfer:
 
 
 class BlobTransfers:
-    """Those of one node."""
+    """The blob downloads in progress on this node."""
 
     def __init__(self, store: BlobStore, peers: BlobPeers, members: BlobMembers) -> None:
         self._store = store
@@ -119,7 +125,10 @@ class BlobTransfers:
         return self._transfers.get(digest)
 
     def begin(self, digest: str, hint: NodeId | None = None) -> Transfer:
-        """The blob is coming. `hint`: who has it. Raises Unavailable when too many are."""
+        """Start downloading a blob, or return the transfer that is already running.
+
+        `hint` is a node that has the blob. Raise Unavailable if too many transfers are running.
+        """
         transfer = self._transfers.get(digest)
         if transfer is None:
             if len(self._transfers) >= TRANSFERS_MAX:
@@ -131,7 +140,7 @@ class BlobTransfers:
         return transfer
 
     async def fetch(self, digest: str, hint: NodeId | None = None) -> None:
-        """The blob is here. Raises Unavailable, KeyError."""
+        """Download a blob and wait until it is stored. May raise Unavailable or KeyError."""
         transfer = self.begin(digest, hint)
         while not transfer.is_done:
             if transfer.failure is not None:
@@ -144,7 +153,7 @@ class BlobTransfers:
         if self._tasks:
             await asyncio.wait(self._tasks)
 
-    # From whom
+    # Downloading
 
     async def _run(self, transfer: Transfer) -> None:
         try:
@@ -155,7 +164,7 @@ class BlobTransfers:
         except asyncio.CancelledError:
             transfer.failure = Unavailable("this node is stopping")
             raise
-        except Exception as bug:  # its readers raise it, too
+        except Exception as bug:  # pass the error on to the transfer's readers as well
             transfer.failure = bug
             raise
         finally:
@@ -167,9 +176,9 @@ class BlobTransfers:
     async def _fetch(self, transfer: Transfer) -> None:
         for _ in range(DAMAGED_MAX):
             arriving = await self._store.begin()
-            former, transfer.tail = transfer.tail, _Tail(arriving.reader())
-            if former is not None:
-                former.leave()
+            previous, transfer.tail = transfer.tail, _Tail(arriving.reader())
+            if previous is not None:
+                previous.leave()
             transfer.arrived_bytes = 0
             transfer.note()
             try:
@@ -182,24 +191,27 @@ class BlobTransfers:
         raise Unavailable(f"{transfer.digest} arrived damaged {DAMAGED_MAX} times")
 
     async def _fill(self, transfer: Transfer, arriving: Arriving) -> None:
-        """All of it has come, whoever sent it. Raises Unavailable, KeyError."""
+        """Download the rest of the blob, switching sources as needed.
+
+        May raise Unavailable or KeyError.
+        """
         avoid: list[NodeId] = []
         rounds = 0
         last: Exception | None = None
         while transfer.size_bytes is None or arriving.size_bytes < transfer.size_bytes:
             try:
-                source = await self._source(transfer, avoid)
-            except (Unavailable, KeyError) as nobody:
+                source = await self._find_source(transfer, avoid)
+            except (Unavailable, KeyError) as no_source:
                 rounds += 1
                 if rounds == ROUNDS_MAX or not avoid:
                     if transfer.size_bytes is not None and last is None:
                         raise Unavailable(f"no node has the rest of {transfer.digest}") from None
-                    raise last or nobody from None
+                    raise last or no_source from None
                 avoid.clear()
                 await asyncio.sleep(ROUND_PAUSE_S)
                 continue
             try:
-                await self._take(transfer, arriving, source)
+                await self._download_from(transfer, arriving, source)
             except DiskFailed:
                 raise
             except Unavailable as error:
@@ -209,8 +221,8 @@ class BlobTransfers:
                 )
             avoid.append(source)
 
-    async def _take(self, transfer: Transfer, arriving: Arriving, source: NodeId) -> None:
-        """What this node sends has come; it may end early."""
+    async def _download_from(self, transfer: Transfer, arriving: Arriving, source: NodeId) -> None:
+        """Append the bytes that `source` sends. The stream may end before the blob is complete."""
 
         def on_written() -> None:
             transfer.arrived_bytes = arriving.size_bytes
@@ -226,8 +238,11 @@ class BlobTransfers:
             transfer.note()
             await write_all(arriving, sending.pieces, on_written)
 
-    async def _source(self, transfer: Transfer, avoid: list[NodeId]) -> NodeId:
-        """Raises KeyError when all say that they know of nobody, Unavailable when some say nothing."""
+    async def _find_source(self, transfer: Transfer, avoid: list[NodeId]) -> NodeId:
+        """Return a node to download the blob from.
+
+        If none is found, raise Unavailable if any peer was unreachable, and KeyError otherwise.
+        """
         if transfer.hint is not None and transfer.hint not in avoid:
             return transfer.hint
         request = SourceRequest(self._members.me, tuple(avoid))
@@ -242,16 +257,19 @@ class BlobTransfers:
     async def follow(
         self, transfer: Transfer, first: int, last: int | None, *, is_last_sure: bool
     ) -> AsyncGenerator[bytes, None]:
-        """Bytes `first` to `last` as they come. `is_last_sure`: the last piece only when all of it has
-        shown to be right. Raises Unavailable, KeyError."""
-        at = first
+        """Yield bytes `first` to `last` as they arrive.
+
+        With `is_last_sure`, the final chunk is withheld until the digest has been verified. May
+        raise Unavailable or KeyError.
+        """
+        offset = first
         tail: _Tail | None = None
         try:
             while True:
                 if transfer.failure is not None:
                     raise transfer.failure
                 if tail is not transfer.tail and transfer.tail is not None and not transfer.is_done:
-                    if at > first:
+                    if offset > first:
                         raise Unavailable(f"{transfer.digest} arrived damaged; try again")
                     if tail is not None:
                         tail.leave()
@@ -261,15 +279,17 @@ class BlobTransfers:
                 size_bytes = transfer.size_bytes
                 if size_bytes is not None and tail is not None:
                     end = size_bytes if last is None else min(last + 1, size_bytes)
-                    sure = transfer.arrived_bytes
+                    readable_bytes = transfer.arrived_bytes
                     if is_last_sure and not transfer.is_done:
-                        sure = min(sure, max(0, size_bytes - 1) // PIECE_BYTES * PIECE_BYTES)
-                    if at >= end and (transfer.is_done or not is_last_sure or end < size_bytes):
+                        readable_bytes = min(
+                            readable_bytes, max(0, size_bytes - 1) // PIECE_BYTES * PIECE_BYTES
+                        )
+                    if offset >= end and (transfer.is_done or not is_last_sure or end < size_bytes):
                         return
-                    if min(end, sure) > at:
-                        count = min(end, sure, at + PIECE_BYTES) - at
-                        piece = await tail.reader.read(at, count)
-                        at += len(piece)
+                    if min(end, readable_bytes) > offset:
+                        count = min(end, readable_bytes, offset + PIECE_BYTES) - offset
+                        piece = await tail.reader.read(offset, count)
+                        offset += len(piece)
                         yield piece
                         continue
                 await transfer.changed()

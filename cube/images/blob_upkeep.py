@@ -1,5 +1,7 @@
-"""Keeps this node's share of the cluster's blobs on its disk: copies come back after a node was removed,
-came back or filled up; what nobody needs goes."""
+"""Keep this node's share of the cluster's blobs on its disk.
+
+Copies are restored after nodes are removed, return or fill up, and unneeded blobs are deleted.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,7 @@ from cube.images.blob_keeper import BlobKeeper
 from cube.images.blob_members import BlobMembers
 from cube.images.core.blob_placement import (
     COPIES,
-    RoomGauge,
+    DiskSpaceGauge,
     Upkeep,
     lacking_bytes,
     share_of,
@@ -23,23 +25,27 @@ from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.model.images.repository import Blob
 
-LOOK_S = 10.0
-FETCHED_AT_ONCE = 2  # what users wait for comes first
-FETCHING_MS = 60_000  # then what goes has its turn: room may be short, and other blobs be needed
-LEFT_PER_LOOK_MAX = 100  # each asks two nodes
-SCRUB_MS = 7 * 86_400_000  # a bit that flips by itself changes nothing else that could be seen
+POLL_INTERVAL_S = 10.0
+CONCURRENT_FETCHES_MAX = 2  # kept low, so that users' downloads take priority
+# time limit for fetching per pass, so that cleanup and replanning also get to run
+FETCH_BUDGET_MS = 60_000
+HANDOVERS_PER_PASS_MAX = 100  # each handover sends requests to two nodes
+SCRUB_MS = 7 * 86_400_000  # only rehashing can detect silent bit rot
 
 _log = logging.getLogger(__name__)
 
 
 class BlobUpkeep:
-    """`on_full`: the keeper's `full` has changed."""
+    """A loop that fetches, verifies and removes this node's blobs.
+
+    `on_full` is called whenever the keeper's `full` changes.
+    """
 
     def __init__(
         self,
         keeper: BlobKeeper,
         members: BlobMembers,
-        gauge: RoomGauge,
+        gauge: DiskSpaceGauge,
         room: Callable[[], DiskRoom | None],
         is_caught_up: Callable[[], bool],
         monotonic_ms: Callable[[], int],
@@ -49,15 +55,16 @@ class BlobUpkeep:
         self._keeper = keeper
         self._members = members
         self._gauge = gauge
-        self._room = room
+        self._disk_space = room
         self._is_caught_up = is_caught_up
         self._monotonic_ms = monotonic_ms
         self._share: tuple[Mapping[str, int], tuple[NodeId, ...], frozenset[str]] | None = None
-        self._missing: dict[str, int] = {}  # told already, and when they were last asked for
-        self._read_at_ms: dict[str, int] = {}  # when all of it was last read to be sure of it
+        # time of the last failed fetch, by digest; already logged
+        self._missing: dict[str, int] = {}
+        self._verified_at_ms: dict[str, int] = {}  # time of the last full verification, by digest
 
     async def run(self) -> None:
-        """For ever."""
+        """Open the blob store and run the maintenance loops until cancelled."""
         await self._open()
         async with asyncio.TaskGroup() as group:
             group.create_task(self._watch())
@@ -65,7 +72,7 @@ class BlobUpkeep:
             while True:
                 if self._is_caught_up():
                     await self.look()
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _open(self) -> None:
         while True:
@@ -73,49 +80,49 @@ class BlobUpkeep:
                 return await self._keeper.store.open()
             except Unavailable as error:
                 _log.error("images_unusable cause=%s", error)
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _watch(self) -> None:
         while True:
             self.measure()
             try:
-                await self._keeper.forget_silent()
+                await self._keeper.expire_idle()
             except Unavailable as error:
                 _log.warning("uploads_not_removed cause=%s", error)
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     def measure(self) -> None:
-        """`full` is true now."""
+        """Measure the free disk space and update the keeper's `full`."""
         wanted, others = self._members.wanted(), set(self._members.places()) - {self._members.me}
         coming_bytes = lacking_bytes(wanted, self._keeper.store.sizes, len(others))
-        full = self._gauge.step(self._room(), coming_bytes)
+        full = self._gauge.step(self._disk_space(), coming_bytes)
         if full != self._keeper.full:
             _log.warning("images_room is_full=%s %s", bool(full), full)
             self._keeper.full = full
             self.on_full()
 
     async def look(self) -> None:
-        """What can be done now for this node's share has been done."""
+        """Run one maintenance pass, removing surplus blobs and fetching missing ones."""
         idle_ms = self._keeper.idle_ms()
-        found = await self._plan(idle_ms)
+        plan = await self._plan(idle_ms)
         try:
-            for digest in found.drop:
+            for digest in plan.drop:
                 await self._keeper.drop(digest, idle_ms[digest])
-            for digest in found.leave[:LEFT_PER_LOOK_MAX]:
-                await self._leave(digest, idle_ms[digest])
+            for digest in plan.leave[:HANDOVERS_PER_PASS_MAX]:
+                await self._hand_over(digest, idle_ms[digest])
         except Unavailable as error:
             _log.warning("images_not_removed cause=%s", error)
-        wanted = {blob.digest for blob in found.fetch}
+        wanted = {blob.digest for blob in plan.fetch}
         self._missing = {one: at for one, at in self._missing.items() if one in wanted}
-        until_ms = self._monotonic_ms() + FETCHING_MS
-        # What nobody has costs seconds: whatever may be had comes first.
-        rest = deque(sorted(found.fetch, key=lambda one: self._missing.get(one.digest, -1)))
+        until_ms = self._monotonic_ms() + FETCH_BUDGET_MS
+        # Try blobs that failed before last, because each failure takes seconds.
+        rest = deque(sorted(plan.fetch, key=lambda one: self._missing.get(one.digest, -1)))
 
         async def fetch() -> None:
             while rest and self._monotonic_ms() < until_ms:
                 await self._fetch(rest.popleft())
 
-        await asyncio.gather(*(fetch() for _ in range(FETCHED_AT_ONCE)))
+        await asyncio.gather(*(fetch() for _ in range(CONCURRENT_FETCHES_MAX)))
 
     async def _plan(self, idle_ms: Mapping[str, int]) -> Upkeep:
         wanted, nodes = self._members.wanted(), self._members.places()
@@ -125,12 +132,12 @@ class BlobUpkeep:
         is_short = bool(self._keeper.full)
         return upkeep(wanted, self._share[2], idle_ms, is_short=is_short)
 
-    async def _leave(self, digest: str, idle_ms: int) -> None:
-        """The copy goes if all its holders have theirs: they are asked, as the state does not know."""
+    async def _hand_over(self, digest: str, idle_ms: int) -> None:
+        """Remove the local copy if all holders confirm theirs. The state does not track copies."""
         blob = Blob(digest, self._members.wanted().get(digest, 0))
         holders = self._members.holders(digest)
         if self._members.me in holders or len(holders) < COPIES:
-            return  # too many nodes are full: this may be the second copy
+            return  # too many nodes are full, so this may be the only spare copy
         try:
             for node in holders:
                 if not (await self._keeper.copies.hold(blob, node, is_here=True)).is_whole:
@@ -150,15 +157,19 @@ class BlobUpkeep:
             _log.info("blob_copied digest=%s bytes=%d", blob.digest, blob.size_bytes)
 
     async def _scrub(self) -> None:
-        """For ever: each blob is read once after the agent's start, and then each SCRUB_MS."""
+        """Verify each blob once after the agent starts and then every SCRUB_MS, until cancelled."""
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
             here, now_ms = self._keeper.store.sizes, self._monotonic_ms()
-            self._read_at_ms = {one: at for one, at in self._read_at_ms.items() if one in here}
-            due = (one for one in here if now_ms - self._read_at_ms.get(one, -SCRUB_MS) >= SCRUB_MS)
+            self._verified_at_ms = {
+                one: at for one, at in self._verified_at_ms.items() if one in here
+            }
+            due = (
+                one for one in here if now_ms - self._verified_at_ms.get(one, -SCRUB_MS) >= SCRUB_MS
+            )
             digest = next(due, None)
             if digest is not None:
-                self._read_at_ms[digest] = now_ms
+                self._verified_at_ms[digest] = now_ms
                 try:
                     await self._keeper.store.check(digest, again=True)
                 except Unavailable as error:

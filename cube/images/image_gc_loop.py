@@ -1,5 +1,7 @@
-"""The images that Cube pulled on this node: what is known of them is on its disk, and those that nothing
-has used for long go while the engine's disk is too full. What decides is cube.images.core.image_gc."""
+"""Track the images that Cube pulled on this node, and remove unused ones when the disk fills up.
+
+The records are stored on the node's disk. cube.images.core.image_gc makes the decisions.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,7 @@ from cube.images.core.image_gc import (
     ImageMemory,
     ImageRecord,
     ImageSettings,
-    room_wanted_bytes,
+    free_space_target_bytes,
 )
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.node_gc import DiskRoom, ImageVerdict
@@ -28,16 +30,16 @@ from cube.ports.driver import Driver
 from cube.ports.images import ImageStore
 
 FILE = "images.json"
-LOOK_S = 60.0  # a use that begins and ends within it is not seen; a day is the measure
-TRIED_PER_LOOK_MAX = 20  # removals: then others have a turn at the engine
-REFUSED_PAUSE_MS = 3_600_000  # an image that the engine would not remove is left alone for so long
-NOT_NOW = ("image_in_use", "image_renamed")
+POLL_INTERVAL_S = 60.0  # shorter uses may be missed, which is acceptable with a retention of a day
+REMOVALS_PER_PASS_MAX = 20  # limits removals per pass, so the engine stays available for other work
+REFUSED_PAUSE_MS = 3_600_000  # delay before retrying an image that the engine declined to remove
+RETRY_LATER_CODES = ("image_in_use", "image_renamed")
 
 _log = logging.getLogger(__name__)
 
 
 class ImageGc:
-    """To be made before the drivers are opened, which tell it of their pulls from then on."""
+    """The image garbage collector. Create it before opening the drivers, so it sees every pull."""
 
     def __init__(
         self,
@@ -51,7 +53,10 @@ class ImageGc:
         room_at: Callable[[str], DiskRoom | None],
         settings: ImageSettings,
     ) -> None:
-        """`path_of`: where this driver's engine has its images, empty until it has said so."""
+        """Load the saved records and subscribe to the drivers' pulls.
+
+        `path_of` returns a driver's image directory, or "" until its engine has reported it.
+        """
         self._node_id = node_id
         self._disk = disk
         self._clock = clock
@@ -65,8 +70,9 @@ class ImageGc:
         self._changed = asyncio.Event()
         self._saved = b""
         self._is_failing = False
-        self._refused: dict[str, int] = {}  # until when (monotonic), by image
-        self._failures: dict[str, str] = {}  # code of the last look, by driver
+        # monotonic time of the next removal attempt, by image id
+        self._retry_at_ms: dict[str, int] = {}
+        self._failures: dict[str, str] = {}  # error code of the last pass, by driver name
         self._removing = asyncio.Lock()
         known = self._read()
         for name in sorted(drivers):
@@ -74,16 +80,19 @@ class ImageGc:
             if isinstance(driver, ImageStore):
                 memory = ImageMemory(known.get(name, ()), settings.unused_for_ms)
                 self._memories[name] = memory
-                driver.tell_pulls(partial(self._on_pulled, memory))
+                driver.report_pulls(partial(self._on_pulled, memory))
 
     def set(self, settings: ImageSettings) -> None:
-        """From the next look on."""
+        """Replace the settings, starting with the next pass."""
         self._settings = settings
         for memory in self._memories.values():
             memory.unused_for_ms = settings.unused_for_ms
 
     def _read(self) -> dict[str, list[ImageRecord]]:
-        """A file that cannot be read costs disk: what it had is nobody's, and never removed."""
+        """Load the saved image records.
+
+        If the file is unreadable, its images become untracked and are never removed.
+        """
         try:
             data = self._disk.read(FILE)
             if data is None:
@@ -98,7 +107,7 @@ class ImageGc:
         self._changed.set()
 
     async def run(self) -> None:
-        """For ever."""
+        """Run garbage collection and save changed records until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self.watch())
             while True:
@@ -106,15 +115,18 @@ class ImageGc:
                 await self.save()
 
     async def watch(self) -> None:
-        """For ever: a look each LOOK_S."""
+        """Run a collection pass every `POLL_INTERVAL_S` seconds until cancelled."""
         while True:
             if self._is_caught_up():
                 await self.look()
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     async def save(self) -> None:
-        """What is known is on the disk, if that can be written; one call at a time. In a thread: a disk
-        that hangs must not hold up the loop, nor a task that has just got its image."""
+        """Try to save the records if they have changed. Calls must not overlap.
+
+        The write runs in a thread, so a hung disk blocks neither the event loop nor a task that has
+        just pulled its image.
+        """
         self._changed.clear()
         memories = sorted(self._memories.items())
         data = msgspec.json.encode({name: list(memory.records) for name, memory in memories})
@@ -130,50 +142,54 @@ class ImageGc:
             self._is_failing = False
             self._saved = data
 
-    # What there is
+    # Inspection
 
     def wanted(self) -> frozenset[str]:
-        """The names and digests that tasks of this host go by: of every node that has its address, for
-        they may share an engine."""
+        """Return the image names and digests that tasks on this host refer to.
+
+        This covers all nodes with the same address, because they may share an engine.
+        """
         return wanted_images(self._state(), self._node_id)
 
     async def verdicts(self, driver: str) -> list[ImageVerdict]:
-        """All images of this driver's engine, those that may go first. Raises DriverFailed."""
+        """Return verdicts for the driver's images, removable ones first. May raise DriverFailed."""
         store = self._drivers[driver]
         assert isinstance(store, ImageStore)
         asked_at_ms = self._clock.now_ms()
-        seen = await store.images()
-        found = self._memories[driver].look(seen, self.wanted(), asked_at_ms, self._clock.now_ms())
+        images = await store.images()
+        found = self._memories[driver].look(
+            images, self.wanted(), asked_at_ms, self._clock.now_ms()
+        )
         self._changed.set()
         return found
 
     @property
     def drivers(self) -> list[str]:
-        """Those that have images."""
+        """Return the names of the drivers that store images."""
         return sorted(self._memories)
 
     def is_known(self, driver: str) -> bool:
-        """Its engine is, or was, there. Drivers are tried where they might work."""
+        """Return True if the driver's engine is or once was present on this host."""
         return bool(self._memories[driver].records or self._path_of(driver))
 
     def room(self, driver: str) -> tuple[str, DiskRoom | None, int]:
-        """Where the driver's images are, what room is there, and how much of it is to be free."""
+        """Return the driver's image directory, its disk space and the target for free bytes."""
         path = self._path_of(driver)
         room = self._room_at(path) if path else None
-        return path, room, 0 if room is None else room_wanted_bytes(room, self._settings)
+        return path, room, 0 if room is None else free_space_target_bytes(room, self._settings)
 
-    def _is_short(self, driver: str) -> bool:
+    def _is_low_on_space(self, driver: str) -> bool:
         _, room, wanted_bytes = self.room(driver)
         return room is not None and room.free_bytes < wanted_bytes
 
-    # What goes
+    # Removal
 
     async def look(self) -> int:
-        """Uses are noted; where the disk is too full, unused images went. How many."""
+        """Record image usage, remove unused images from full disks and return the number removed."""
         count = 0
         for name in self.drivers:
             if not self._memories[name].records:
-                continue  # nothing of ours is there, so the engine need not be asked
+                continue  # no tracked images, so there is no need to query the engine
             try:
                 count += await self._look(name)
             except DriverFailed as failed:
@@ -186,32 +202,34 @@ class ImageGc:
 
     async def _look(self, driver: str) -> int:
         now_ms = self._clock.monotonic_ms()
-        self._refused = {key: until for key, until in self._refused.items() if until > now_ms}
+        self._retry_at_ms = {
+            key: until for key, until in self._retry_at_ms.items() if until > now_ms
+        }
         count = tried = 0
         for verdict in await self.verdicts(driver):
-            if verdict.keep or tried == TRIED_PER_LOOK_MAX or not self._is_short(driver):
+            if verdict.keep or tried == REMOVALS_PER_PASS_MAX or not self._is_low_on_space(driver):
                 break
-            if verdict.id in self._refused:
+            if verdict.id in self._retry_at_ms:
                 continue
             tried += 1
             count += await self.remove(driver, verdict)
         return count
 
     async def remove(self, driver: str, verdict: ImageVerdict) -> bool:
-        """It went. False: something has come that uses it, or it was gone. Raises DriverFailed."""
+        """Remove an image. Return False if it is now in use or already gone. May raise DriverFailed."""
         store, memory = self._drivers[driver], self._memories[driver]
         assert isinstance(store, ImageStore)
         async with self._removing:
             if not self._is_caught_up():
                 return False
-            if not memory.may_go(verdict, self.wanted(), self._clock.now_ms()):
+            if not memory.may_remove(verdict, self.wanted(), self._clock.now_ms()):
                 return False
             try:
                 is_gone = await store.remove_image(verdict.id, verdict.names)
             except DriverFailed as failed:
-                if failed.code not in NOT_NOW:
+                if failed.code not in RETRY_LATER_CODES:
                     raise
-                self._refused[verdict.id] = self._clock.monotonic_ms() + REFUSED_PAUSE_MS
+                self._retry_at_ms[verdict.id] = self._clock.monotonic_ms() + REFUSED_PAUSE_MS
                 _log.info("image_kept id=%s code=%s %s", verdict.id, failed.code, failed.message)
                 return False
             memory.removed(verdict.id)
@@ -228,16 +246,18 @@ class ImageGc:
 
 
 def wanted_images(state: ClusterState, node_id: NodeId) -> frozenset[str]:
-    """See ImageGc.wanted. Of tasks that have ended, too, while they are remembered."""
-    mine = state.nodes.get(node_id)
-    here = {node_id}
-    if mine is not None:
-        here |= {
-            node.id for node in state.nodes.values() if node.facts.advertise == mine.facts.advertise
+    """Return the image names and digests used by this host's tasks, including finished ones."""
+    own_node = state.nodes.get(node_id)
+    local_nodes = {node_id}
+    if own_node is not None:
+        local_nodes |= {
+            node.id
+            for node in state.nodes.values()
+            if node.facts.advertise == own_node.facts.advertise
         }
     names: set[str] = set()
-    for one in here:
-        for task in state.tasks_of_node(one):
+    for local_node in local_nodes:
+        for task in state.tasks_of_node(local_node):
             group = state.group_of(task)
             if group is None or not group.image:
                 continue

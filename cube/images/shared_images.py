@@ -1,7 +1,7 @@
-"""Images of public registries that nodes take from each other: `[images] share`.
+"""Share images from public registries between nodes (`[images] share`).
 
-One node of the cluster fetches each blob, which then is among the cluster's for as long as it is used.
-Whatever fails here costs nothing but time: the engine pulls from the registry itself.
+One node fetches each blob, which then stays in the cluster for as long as it is used. A failure
+here only costs time, because the engine falls back to pulling from the registry.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from cube.asyncutil.single_flight import SingleFlight
-from cube.images.core.sharing import fetchers, is_public, public_name, ranked_by
+from cube.images.core.sharing import fetchers, is_public, public_name, ranking_key
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.model.images.manifests import MANIFEST_BYTES_MAX, OCI_IMAGE, OCI_INDEX
@@ -25,19 +25,21 @@ from cube.ports.blobs import ClusterBlobs
 from cube.ports.clock import Clock
 from cube.ports.sharing import PublicRegistries, SharingPeers
 
-# What a tag means: a hundred nodes that start a job ask once, and who runs it after a push has the new one.
-TAG_MS = 5_000
+# How long a tag's digest is cached. A hundred nodes that start a job share one lookup, yet a job
+# run after a push gets the new image.
+TAG_CACHE_MS = 5_000
 TAGS_MAX = 1_000
-FETCHES_MAX = 100  # at once, most of them waiting
-RUNNING_MAX = 6  # as many layers as two engines pull at once
-ANSWER_S = 2.0  # a node that is asked to fetch answers after so long, whether it has or not
-WAIT_S = 100.0  # for one blob: the engine says nothing meanwhile, and the driver waits 120 s for it
+FETCHES_MAX = 100  # concurrent fetch requests, most of them queued
+RUNNING_MAX = 6  # as many layers as two engines pull concurrently
+ANSWER_S = 2.0  # a fetch request is answered within this time, even if it is unfinished
+# per blob; the engine is silent meanwhile, and the driver times out after 120 s
+FETCH_TIMEOUT_S = 100.0
 
 log = logging.getLogger(__name__)
 
 
 class SharedImages:
-    """Of one node, on one event loop."""
+    """One node's pull-through cache for public registries, bound to one event loop."""
 
     def __init__(
         self,
@@ -49,8 +51,11 @@ class SharedImages:
         address: Callable[[NodeId], str],
         clock: Clock,
     ) -> None:
-        """`rank`: the nodes that can hold a blob, by its digest, the first of whom do; the same on every
-        node. `address`: a node's HTTP address; raises Unavailable."""
+        """Initialise the cache.
+
+        `rank` orders the candidate holders of a digest, identically on every node. `address`
+        returns a node's HTTP address or raises Unavailable.
+        """
         self._me = me
         self._blobs = blobs
         self._registries = registries
@@ -60,16 +65,20 @@ class SharedImages:
         self._clock = clock
         self._work: SingleFlight[FetchRequest, str] = SingleFlight()
         self._running = asyncio.Semaphore(RUNNING_MAX)
-        self._tags: dict[FetchRequest, tuple[str, int]] = {}  # and when it was asked
+        # digest and lookup time, by tag request
+        self._tags: dict[FetchRequest, tuple[str, int]] = {}
 
     async def close(self) -> None:
         await self._work.close()
 
-    # For the driver
+    # Used by the driver
 
     async def locate(self, image: str, digest: str) -> tuple[str, str] | None:
-        """Repository and digest by which this node's registry gives the image. None: the engine has to ask
-        the image's own. `digest`: empty where only a tag is known."""
+        """Return the repository and digest under which this node's registry serves the image.
+
+        Return None if the engine must pull from the original registry. `digest` is empty if only a
+        tag is known.
+        """
         name = public_name(image)
         if name is None:
             return None
@@ -82,10 +91,10 @@ class SharedImages:
             log.info("image_not_shared image=%s cause=%s", image, failure)
             return None
 
-    # For this node's registry, when the cluster has no such repository
+    # Used by this node's registry for repositories that are not in the cluster
 
     async def manifest(self, repository: str, reference: str) -> tuple[str, str, bytes] | None:
-        """Digest, media type and bytes. None: not to be had."""
+        """Return a manifest's digest, media type and content, or None if it is unavailable."""
         if not is_public(repository):
             return None
         try:
@@ -105,7 +114,7 @@ class SharedImages:
         return digest, _media_type(data), data
 
     async def blob(self, repository: str, digest: str) -> bool:
-        """It is among the cluster's blobs. False: not to be had."""
+        """Fetch a blob into the cluster if necessary. Return False if it is unavailable."""
         if not is_public(repository):
             return False
         try:
@@ -116,40 +125,43 @@ class SharedImages:
             return False
         return True
 
-    # Between nodes
+    # Coordination between nodes
 
     async def _get(self, request: FetchRequest) -> str:
-        """The digest, once the node whose turn it is has fetched it. Raises Unavailable."""
+        """Have the responsible node fetch an item, and return its digest. May raise Unavailable."""
         try:
-            async with asyncio.timeout(WAIT_S):
-                for node in fetchers(self._rank(ranked_by(request)), self._me):
-                    with contextlib.suppress(Unavailable):  # it is down: the next one's turn
+            async with asyncio.timeout(FETCH_TIMEOUT_S):
+                for node in fetchers(self._rank(ranking_key(request)), self._me):
+                    with contextlib.suppress(Unavailable):  # the node is down, so try the next
                         return await self._fetched_by(node, request)
         except TimeoutError:
-            raise Unavailable(f"not fetched within {WAIT_S:g}s") from None
-        except _Refused as refused:
+            raise Unavailable(f"not fetched within {FETCH_TIMEOUT_S:g}s") from None
+        except _RegistryFailed as refused:
             raise Unavailable(str(refused)) from None
         raise AssertionError("this node is the last, and always answers")
 
     async def _fetched_by(self, node: NodeId, request: FetchRequest) -> str:
-        """Raises Unavailable when the node is not responding, _Refused when the registry is not."""
+        """Poll a node until it has fetched the item, and return the digest.
+
+        Raise Unavailable if the node does not respond, or `_RegistryFailed` if the registry request fails.
+        """
         while True:
             if node == self._me:
                 found = await self.fetch(request)
             else:
                 found = await self._peers.fetch(self._address(node), request)
             if found.failure:
-                raise _Refused(found.failure)
+                raise _RegistryFailed(found.failure)
             if found.digest:
                 return found.digest
 
     async def fetch(self, request: FetchRequest) -> Fetched:
-        """What a node asks of the one whose turn it is. All who ask for the same wait for one fetch."""
+        """Handle a node's fetch request. Concurrent requests for the same item share one fetch."""
         if not is_public(request.repository):
             return Fetched(failure=f"{request.repository} is not in a public registry")
         if request not in self._work and len(self._work) >= FETCHES_MAX:
             return Fetched(failure=f"this node already fetches {FETCHES_MAX} blobs")
-        task = self._work.begin(request, lambda: self._take(request))
+        task = self._work.begin(request, lambda: self._download(request))
         done, _ = await asyncio.wait({task}, timeout=ANSWER_S)
         if not done:
             return Fetched()
@@ -158,8 +170,8 @@ class SharedImages:
         except Unavailable as failure:
             return Fetched(failure=str(failure))
 
-    async def _take(self, request: FetchRequest) -> str:
-        """From the registry into the cluster's blobs. Raises Unavailable."""
+    async def _download(self, request: FetchRequest) -> str:
+        """Fetch an item from the registry into the cluster's blobs. May raise Unavailable."""
         repository, reference = request.repository, request.reference
         if request.part is Part.TAG:
             return await self._digest_of(request)
@@ -186,7 +198,7 @@ class SharedImages:
     async def _digest_of(self, request: FetchRequest) -> str:
         now_ms = self._clock.monotonic_ms()
         digest, asked_ms = self._tags.pop(request, ("", 0))
-        if not digest or now_ms - asked_ms >= TAG_MS:
+        if not digest or now_ms - asked_ms >= TAG_CACHE_MS:
             digest = await self._registries.digest_of(request.repository, request.reference)
             asked_ms = now_ms
         if len(self._tags) >= TAGS_MAX:
@@ -195,15 +207,15 @@ class SharedImages:
         return digest
 
 
-class _Refused(Exception):
-    """The registry did not give it, so another node need not ask."""
+class _RegistryFailed(Exception):
+    """The registry did not provide the item, so there is no point in asking another node."""
 
 
 def _media_type(data: bytes) -> str:
-    """OCI's manifests need not say what they are, but then they are OCI's."""
+    """Return a manifest's media type, defaulting to OCI, the only format that may omit it."""
     with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        written: Any = msgspec.json.decode(data)
-        if isinstance(written, dict):
-            kind = OCI_INDEX if "manifests" in written else OCI_IMAGE
-            return str(written.get("mediaType") or kind)
+        manifest: Any = msgspec.json.decode(data)
+        if isinstance(manifest, dict):
+            kind = OCI_INDEX if "manifests" in manifest else OCI_IMAGE
+            return str(manifest.get("mediaType") or kind)
     return "application/octet-stream"

@@ -1,1 +1,1 @@
-"""Job files: read, compared, changed, written, and explained to people. read.py is where to begin."""
+"""Read, compare, edit, write and explain job files. Start with read.py."""

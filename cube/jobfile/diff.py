@@ -1,4 +1,4 @@
-"""What differs between two specs, by path, in the words and units of the job file's tree."""
+"""Compare two job specs, reporting the differences with the job file's keys and units."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ import msgspec
 from cube.jobfile.render import Tree, diff, render
 from cube.model.job import GroupSpec, JobSpec
 
-_ALWAYS_TOLD = frozenset({"name", "type", "count", "driver", "image", "command"})
+_ALWAYS_SHOWN = frozenset({"name", "type", "count", "driver", "image", "command"})
 
 
 class SpecChange(msgspec.Struct, frozen=True):
-    """None: it is not there."""
+    """A change to one field of a job spec. `old` or `new` is None if the field is absent."""
 
     path: str
     old: object
@@ -21,28 +21,32 @@ class SpecChange(msgspec.Struct, frozen=True):
 
 
 def spec_changes(old: JobSpec | None, new: JobSpec) -> tuple[SpecChange, ...]:
-    """By path. Of a job or group that is new, or gone, what it is and what differs from the
-    defaults: a list of all defaults would hide that."""
+    """Return the differences between two specs, sorted by path.
+
+    For an added or removed job or group, only identifying fields and non-default values are listed,
+    so that defaults do not bury them.
+    """
     if old is None:
-        return tuple(sorted(_added(_told_of_job(new)), key=_path))
+        return tuple(sorted(_added(_job_summary(new)), key=_path))
     before, after = render(old), render(new)
     groups_before, groups_after = before.pop("groups"), after.pop("groups")
     assert isinstance(groups_before, dict)
     assert isinstance(groups_after, dict)
-    found = _leaves(diff(before, after))
+    changes = _leaves(diff(before, after))
     for name in sorted({**groups_before, **groups_after}):
         path = f"groups.{name}"
         if name not in groups_before:
-            found.extend(_added(_told_of_group(new, name), path))
+            changes.extend(_added(_group_summary(new, name), path))
         elif name not in groups_after:
-            gone = _added(_told_of_group(old, name), path)
-            found.extend(SpecChange(one.path, one.new, None) for one in gone)
+            gone = _added(_group_summary(old, name), path)
+            changes.extend(SpecChange(change.path, change.new, None) for change in gone)
         else:
             differing = diff(groups_before[name], groups_after[name])
-            found.extend(
-                SpecChange(f"{path}.{one.path}", one.old, one.new) for one in _leaves(differing)
+            changes.extend(
+                SpecChange(f"{path}.{change.path}", change.old, change.new)
+                for change in _leaves(differing)
             )
-    return tuple(sorted(found, key=_path))
+    return tuple(sorted(changes, key=_path))
 
 
 def _path(change: SpecChange) -> str:
@@ -50,16 +54,18 @@ def _path(change: SpecChange) -> str:
 
 
 def _leaves(differing: list[tuple[str, object, object]]) -> list[SpecChange]:
-    """What is a table on one side only is told field by field, too."""
-    found: list[SpecChange] = []
+    """Convert differences to changes, expanding added or removed tables into their fields."""
+    changes: list[SpecChange] = []
     for path, old, new in differing:
         if isinstance(new, dict) and new and old is None:
-            found.extend(_added(new, path))
+            changes.extend(_added(new, path))
         elif isinstance(old, dict) and old and new is None:
-            found.extend(SpecChange(one.path, one.new, None) for one in _added(old, path))
+            changes.extend(
+                SpecChange(change.path, change.new, None) for change in _added(old, path)
+            )
         else:
-            found.append(SpecChange(path, old, new))
-    return found
+            changes.append(SpecChange(path, old, new))
+    return changes
 
 
 def _added(tree: Tree, path: str = "") -> Iterator[SpecChange]:
@@ -71,13 +77,13 @@ def _added(tree: Tree, path: str = "") -> Iterator[SpecChange]:
             yield SpecChange(inner, None, value)
 
 
-def _told_of_job(spec: JobSpec) -> Tree:
-    groups: Tree = {name: _told_of_group(spec, name) for name in spec.groups}
+def _job_summary(spec: JobSpec) -> Tree:
+    groups: Tree = {name: _group_summary(spec, name) for name in spec.groups}
     plain = render(JobSpec(name=spec.name, type=spec.type, groups={}))
-    return {**_beyond(render(spec), plain), "groups": groups}
+    return {**_without_defaults(render(spec), plain), "groups": groups}
 
 
-def _told_of_group(spec: JobSpec, name: str) -> Tree:
+def _group_summary(spec: JobSpec, name: str) -> Tree:
     group = spec.groups[name]
     own, default = (
         render(JobSpec(name=spec.name, type=spec.type, groups={name: one}))["groups"]
@@ -85,18 +91,18 @@ def _told_of_group(spec: JobSpec, name: str) -> Tree:
     )
     assert isinstance(own, dict)
     assert isinstance(default, dict)
-    return _beyond(own[name], default[name])
+    return _without_defaults(own[name], default[name])
 
 
-def _beyond(tree: Tree, default: Tree) -> Tree:
-    """Of `tree`, what is not as in `default`."""
+def _without_defaults(tree: Tree, default: Tree) -> Tree:
+    """Return the entries of `tree` that differ from `default`, plus the identifying fields."""
     found: Tree = {}
     for key, value in tree.items():
         other = default.get(key)
         if isinstance(value, dict) and isinstance(other, dict):
-            inner = _beyond(value, other)
+            inner = _without_defaults(value, other)
             if inner:
                 found[key] = inner
-        elif value != other or key in _ALWAYS_TOLD:
+        elif value != other or key in _ALWAYS_SHOWN:
             found[key] = value
     return found

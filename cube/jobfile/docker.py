@@ -1,4 +1,4 @@
-"""What only the docker driver understands, and the patterns of the names that it takes."""
+"""Parse and validate the job file options that are specific to the docker driver."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import re
 
 from cube.jobfile.ulimits import read_ulimits
 from cube.model.job import DockerOptions, DriverName
-from cube.model.parsing.tree_reader import Table, as_text, kind, near_name, shown, text_problem
+from cube.model.parsing.tree_reader import Table, as_text, closest_name, kind, shown, text_problem
 from cube.model.security import privileges
 from cube.model.storage.stored_values import NAME
 
@@ -19,7 +19,7 @@ _CAPABILITY = re.compile(r"(CAP_)?[A-Za-z_]{2,40}")
 _DEVICE = re.compile(r"/[^:\s]*(:/[^:\s]*)?(:[rwm]{1,3})?")
 _EXTRA_HOST = re.compile(r"([^:=\s]{1,253})[:=]([^\s]{1,64})")
 _EXTRA_HOST_ACCEPTED = 'write ["name:10.0.0.1"]'
-_HOST_GATEWAY = "host-gateway"  # the engine's word for the address of its host
+_HOST_GATEWAY = "host-gateway"  # the engine's alias for the host's address
 _HOSTNAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,251}[A-Za-z0-9])?")
 HOSTNAME_CHARS_MAX = 64  # the kernel's HOST_NAME_MAX
 _HOSTNAME_ACCEPTED = "letters, digits, -, _ and ."
@@ -29,15 +29,17 @@ _DOMAIN = re.compile(r"\.|[A-Za-z0-9_]([A-Za-z0-9._-]{0,251}[A-Za-z0-9.])?")
 _SYSCTL = re.compile(r"[a-z0-9_]+([./][A-Za-z0-9_-]+)+")
 _DEVICE_RULE = re.compile(r"[abc] ([0-9]{1,9}|\*):([0-9]{1,9}|\*) [rwm]{1,3}")
 _NETWORK = re.compile(r"((container|group):)?[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
-# Docker's command line makes something else of more words before it asks the engine, which knows these.
+# Accept only options that the engine itself understands. The Docker CLI accepts more, but
+# translates them first.
 _SECURITY = re.compile(
     r"no-new-privileges([:=](true|false))?|disable|(label|apparmor|writable-cgroups)[:=].+"
     r"|seccomp[:=](unconfined|builtin|\{.*)", re.DOTALL
 )  # fmt: skip
 _SECURITY_ACCEPTED = 'write ["no-new-privileges"], ["apparmor=NAME"] or ["seccomp=unconfined"]'
-ENGINE_ID_MAX = (1 << 31) - 1  # of a user or group in a container
+ENGINE_ID_MAX = (1 << 31) - 1  # highest uid or gid in a container
 ID_TOO_HIGH = f"must be at most {ENGINE_ID_MAX}, the highest id that Docker Engine accepts"
-_RESERVED_LABELS = ("cube.", "io.cube.")  # how the docker driver knows its own containers
+# the docker driver identifies its containers by these labels
+_RESERVED_LABELS = ("cube.", "io.cube.")
 
 
 def read_docker(table: Table) -> DockerOptions:
@@ -47,13 +49,13 @@ def read_docker(table: Table) -> DockerOptions:
         network_mode=table.text("network_mode", pattern=_NETWORK, accepted="bridge, host, none, …"),
         cap_add=_capabilities(table, "cap_add", 'write ["NET_ADMIN"]'),
         cap_drop=_capabilities(table, "cap_drop", 'write ["ALL"]'),
-        devices=_words(table, "devices", _DEVICE, 'write ["/dev/ttyUSB0:/dev/ttyUSB0:rw"]'),
+        devices=_read_strings(table, "devices", _DEVICE, 'write ["/dev/ttyUSB0:/dev/ttyUSB0:rw"]'),
         gpus=_gpus(table),
         ulimits=read_ulimits(table.table("ulimits"), DriverName.DOCKER),
         shm_size_bytes=table.size_bytes("shm_size", 0),
         memory_swap_bytes=table.size_bytes("memory_swap", 0),
         read_only=table.boolean("read_only", False),
-        security_opt=_words(table, "security_opt", _SECURITY, _SECURITY_ACCEPTED),
+        security_opt=_read_strings(table, "security_opt", _SECURITY, _SECURITY_ACCEPTED),
         dns=_dns(table),
         extra_hosts=_extra_hosts(table),
         hostname=table.text(
@@ -69,10 +71,10 @@ def read_docker(table: Table) -> DockerOptions:
         stdin_open=table.boolean("stdin_open", False),
         sysctls=_sysctls(table.table("sysctls")),
         group_add=_group_add(table),
-        dns_opt=_words(table, "dns_opt", _DNS_OPTION, 'write ["ndots:1"]'),
-        dns_search=_words(table, "dns_search", _DOMAIN, 'write ["example.com"]'),
+        dns_opt=_read_strings(table, "dns_opt", _DNS_OPTION, 'write ["ndots:1"]'),
+        dns_search=_read_strings(table, "dns_search", _DOMAIN, 'write ["example.com"]'),
         domainname=table.text("domainname", pattern=_HOSTNAME, accepted=_HOSTNAME_ACCEPTED),
-        device_cgroup_rules=_words(
+        device_cgroup_rules=_read_strings(
             table, "device_cgroup_rules", _DEVICE_RULE, 'write ["c 189:* rmw"]'
         ),
         pid=_namespace(table, "pid"),
@@ -90,35 +92,35 @@ def read_docker(table: Table) -> DockerOptions:
     return options
 
 
-def _words(
+def _read_strings(
     table: Table, key: str, pattern: re.Pattern[str] | None, accepted: str
 ) -> tuple[str, ...]:
     return table.texts(key, DOCKER_LIST_MAX, pattern=pattern, accepted=accepted)
 
 
 def _capabilities(table: Table, key: str, accepted: str) -> tuple[str, ...]:
-    words = _words(table, key, _CAPABILITY, accepted)
-    for position, word in enumerate(words):
-        name = privileges.capability(word)
+    entries = _read_strings(table, key, _CAPABILITY, accepted)
+    for position, entry in enumerate(entries):
+        name = privileges.capability(entry)
         if name != privileges.ALL and name not in privileges.ALL_CAPABILITIES:
-            near = near_name(name, privileges.ALL_CAPABILITIES)
+            near = closest_name(name, privileges.ALL_CAPABILITIES)
             hint = f"did you mean `{near}`?" if near else accepted
-            _refuse(table, key, position, f"{shown(word)} is not a capability", hint)
-    return words
+            _reject_item(table, key, position, f"{shown(entry)} is not a capability", hint)
+    return entries
 
 
 def _extra_hosts(table: Table) -> tuple[str, ...]:
-    """As the engine takes them: `name:address`, an IPv6 address without brackets."""
+    """Read `extra_hosts` in the engine's format, `name:address`, with no brackets around IPv6."""
     found = []
-    for position, word in enumerate(
-        _words(table, "extra_hosts", _EXTRA_HOST, _EXTRA_HOST_ACCEPTED)
+    for position, entry in enumerate(
+        _read_strings(table, "extra_hosts", _EXTRA_HOST, _EXTRA_HOST_ACCEPTED)
     ):
-        match = _EXTRA_HOST.fullmatch(word)
+        match = _EXTRA_HOST.fullmatch(entry)
         assert match is not None
         name, address = match[1], match[2].removeprefix("[").removesuffix("]")
         if address != _HOST_GATEWAY and not _is_address(address):
             problem = f"{shown(match[2])} is not an IP address"
-            _refuse(table, "extra_hosts", position, problem, _EXTRA_HOST_ACCEPTED)
+            _reject_item(table, "extra_hosts", position, problem, _EXTRA_HOST_ACCEPTED)
         found.append(f"{name}:{address}")
     return tuple(found)
 
@@ -128,23 +130,23 @@ def _is_address(text: str) -> bool:
         ipaddress.ip_address(text)
     except ValueError:
         return False
-    return "%" not in text  # the engine takes no zone here
+    return "%" not in text  # the engine does not accept an IPv6 zone here
 
 
 def _group_add(table: Table) -> tuple[str, ...]:
-    groups = _words(table, "group_add", _GROUP, 'write ["video"] or ["44"]')
+    groups = _read_strings(table, "group_add", _GROUP, 'write ["video"] or ["44"]')
     for position, group in enumerate(groups):
         if is_id_too_high(group):
-            _refuse(table, "group_add", position, ID_TOO_HIGH, "")
+            _reject_item(table, "group_add", position, ID_TOO_HIGH, "")
     return groups
 
 
 def is_id_too_high(text: str) -> bool:
-    """Of a user or group, where `text` is no name."""
+    """Return True if `text` is a numeric uid or gid above the engine's limit."""
     return text.isdecimal() and int(text) > ENGINE_ID_MAX
 
 
-def _refuse(table: Table, key: str, position: int, problem: str, hint: str) -> None:
+def _reject_item(table: Table, key: str, position: int, problem: str, hint: str) -> None:
     table.errors.add(f"{table.at(key)}[{position}]", problem, hint)
 
 
@@ -156,7 +158,7 @@ def _gpus(table: Table) -> str:
 
 
 def _dns(table: Table) -> tuple[str, ...]:
-    servers = _words(table, "dns", None, 'write ["10.0.0.1"]')
+    servers = _read_strings(table, "dns", None, 'write ["10.0.0.1"]')
     for server in servers:
         try:
             ipaddress.ip_address(server)
@@ -198,7 +200,10 @@ def _sysctls(table: Table) -> dict[str, str]:
 
 
 def _namespace(table: Table, key: str, *more: str) -> str:
-    """Empty: the engine's default. Another container's is refused: tasks come and go."""
+    """Read a namespace mode, returning "" for the engine's default.
+
+    Joining another container's namespace is rejected, because tasks are short-lived.
+    """
     accepted = ("host", *more)
     text = table.text(key)
     if text and text not in accepted:

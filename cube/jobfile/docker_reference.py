@@ -1,4 +1,4 @@
-"""What each key of [groups.X.docker] does, and what an entry of the reference is: see reference.py."""
+"""Reference entries for the keys of [groups.X.docker], and their types. See reference.py."""
 
 from __future__ import annotations
 
@@ -6,9 +6,13 @@ from typing import NamedTuple
 
 
 class Key(NamedTuple):
-    """`example`: a value in TOML, for keys without a default. `process`: the text for processes, or with
-    a + what is added to it; None: only containers have the key. `needs`: what has to stand beside it.
-    `more`: where a page tells more. `default`: in words, where it depends on other keys."""
+    """The reference entry for one key of a job file.
+
+    `example` is a TOML value, for keys without a default. `process` is the text for the process
+    driver; a leading + appends it to `text`, and None marks a container-only key. `needs` gives the
+    keys that must accompany this one. `more` links to further documentation. `default` describes a
+    default that depends on other keys.
+    """
 
     text: str
     example: str = ""
@@ -19,7 +23,7 @@ class Key(NamedTuple):
 
 
 class Section(NamedTuple):
-    """A table of the file."""
+    """The reference entry for one table of a job file."""
 
     text: str
     keys: dict[str, Key]

@@ -1,5 +1,7 @@
-"""The default of each key of a job file. The reader of job files is asked, with files that do not have the
-key: so the reference cannot say anything else than Cube does."""
+"""Find the default of each job file key by parsing sample jobs that omit the key.
+
+This keeps the reference documentation consistent with the parser.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ REQUIRED = "required"
 
 
 def default_of(section: str, key: str) -> str:
-    """In TOML; "": there is none, or it is empty."""
+    """Return a key's default as TOML, or "" if the default is missing or empty."""
     for tree in jobs_with(section):
         table_at(tree, section).pop(key, None)
         try:
@@ -32,7 +34,7 @@ def default_of(section: str, key: str) -> str:
 
 
 def jobs_with(section: str) -> list[Tree]:
-    """Jobs that have the table, one for each kind of it: some keys are of one kind."""
+    """Return sample jobs that contain the table, one per variant, since keys differ by variant."""
     group: Tree = {"image": "nginx", "ports": {"http": {"target": 80}}}
     job: Tree = {"name": "shop", "type": "service", "groups": {"web": group}}
     if section == "cron":
@@ -48,20 +50,20 @@ def jobs_with(section: str) -> list[Tree]:
         ]
         return [job | {"groups": {"web": group | {"mounts": [kind]}}} for kind in kinds]
     if section == "groups.X.placement.affinities[]":
-        wish = {"attribute": "node.name", "value": "n1"}
-        return [job | {"groups": {"web": group | {"placement": {"affinities": [wish]}}}}]
+        affinity = {"attribute": "node.name", "value": "n1"}
+        return [job | {"groups": {"web": group | {"placement": {"affinities": [affinity]}}}}]
     return [job]
 
 
-def named(section: str) -> str:
-    """The path in a job whose group is called web and its port http."""
+def sample_path(section: str) -> str:
+    """Return the section's path in a sample job with a group "web" and a port "http"."""
     return section.replace("groups.X", "groups.web").replace("ports.X", "ports.http")
 
 
 def table_at(tree: Tree, section: str) -> Tree:
-    """The table of that path, made where it is missing."""
+    """Return the table at the section's path, creating it if it is missing."""
     table: Any = tree
-    for part in named(section).split(".") if section else ():
+    for part in sample_path(section).split(".") if section else ():
         table = table.setdefault(part.removesuffix("[]"), {})
         table = table[0] if part.endswith("[]") else table
     assert isinstance(table, dict)

@@ -1,7 +1,8 @@
-"""One group of a job tree as a GroupSpec. The relations between groups are jobfile's.
+"""Parse one group of a job file into a GroupSpec.
 
-Every default is the one of cube.model.job; those that depend on the job's type, the driver or
-another key are made here. Sections that need more than a screen are in parts.py.
+Relations between groups are checked in read.py, and the longer sections are parsed in parts.py.
+Defaults come from cube.model.job, except those that depend on the job type, the driver or another
+key.
 """
 
 from __future__ import annotations
@@ -12,14 +13,14 @@ from cube.jobfile.docker import ID_TOO_HIGH, is_id_too_high, read_docker
 from cube.jobfile.network import (
     NAME,
     NAME_ACCEPTED,
-    network_relations,
+    check_network_conflicts,
     read_aliases,
     read_ingress,
     read_networks,
     read_ports,
 )
 from cube.jobfile.parts import absolute, read_checks, read_mounts, read_placement
-from cube.jobfile.stored import not_kernels
+from cube.jobfile.stored import reject_kernel_path
 from cube.jobfile.ulimits import read_ulimits
 from cube.model.images.references import REFERENCE, REFERENCE_CHARS_MAX
 from cube.model.job import (
@@ -52,13 +53,13 @@ from cube.model.storage.stored_values import NAME as SECRET_NAME
 from cube.model.storage.stored_values import NAME_ACCEPTED as SECRET_NAME_ACCEPTED
 from cube.model.units import DURATION_MS_MAX, format_duration
 
-DOCKER_MEMORY_MIN = 6 << 20  # the engine refuses a limit below 6 MiB
-PIDS_MAX = 4_194_304  # the kernel's own PID_MAX_LIMIT
-SHUTDOWN_DELAY_MS = 2_000  # for groups with ports: time for clients to forget the address
+DOCKER_MEMORY_MIN = 6 << 20  # the engine rejects a limit below 6 MiB
+PIDS_MAX = 4_194_304  # the kernel's PID_MAX_LIMIT
+SHUTDOWN_DELAY_MS = 2_000  # for groups with ports; gives clients time to drop the address
 ATTEMPTS_MAX = 1_000_000
 ENV_NAME_CHARS_MAX = 256
 
-# What other orchestrators and people in a hurry call our keys.
+# Names that other orchestrators use, and common mistakes, mapped to Cube's keys.
 SYNONYMS = {
     "replicas": "count", "instances": "count", "scale": "count", "environment": "env",
     "cmd": "command", "args": "command", "volumes": "mounts", "volume": "mounts",
@@ -82,8 +83,8 @@ __all__ = ["NAME", "NAME_ACCEPTED", "SYNONYMS", "read_group"]
 _USER = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}\$?(:[A-Za-z0-9_][A-Za-z0-9_.-]{0,62})?")
 _DEPENDENCY = re.compile(rf"({NAME.pattern}/)?{NAME.pattern}")
 _ENV_NAME = re.compile(r"[^\s=\x00-\x1f\x7f]+")
-# What Cube itself sets (cube/worker/core/launch.py): a group that could override these would lie
-# to its tasks.
+# Variables that Cube sets (see cube/worker/core/launch.py). Overriding them would give tasks false
+# information.
 _ENV_RESERVED = re.compile(
     r"CUBE_(JOB|GROUP|TASK_ID|TASK_NAME|SLOT|JOB_VERSION|NODE|FENCE|(SECRETS|CONFIGS)_DIR|(PORT|HOST_PORT|ADDR|SERVICE)_.*)"
 )
@@ -91,7 +92,7 @@ _DEFAULT = GroupSpec()
 
 
 def read_group(table: Table, job_type: JobType) -> GroupSpec:
-    """The group, with an error noted for everything that is wrong in it."""
+    """Parse a group, recording every error in `table`."""
     count = table.integer("count", 1, 0, COUNT_MAX)
     driver = table.choice("driver", DriverName, _DEFAULT.driver, but=DriverName.FAKE.value)
     image, command, entrypoint = _program(table, driver)
@@ -139,7 +140,7 @@ def read_group(table: Table, job_type: JobType) -> GroupSpec:
         one_shot=one_shot,
         everywhere=everywhere,
     )
-    _relations(table, group, job_type)
+    _check_conflicts(table, group, job_type)
     table.close(SYNONYMS)
     return group
 
@@ -154,11 +155,11 @@ def _user(table: Table, driver: DriverName) -> str:
 def _working_dir(table: Table, driver: DriverName) -> str:
     path = absolute(table, "working_dir")
     if driver is DriverName.PROCESS:
-        return path  # which the task's own account enters
-    return not_kernels(table, "working_dir", path)
+        return path  # the task's own account changes to this directory, so any path is safe
+    return reject_kernel_path(table, "working_dir", path)
 
 
-def _relations(table: Table, group: GroupSpec, job_type: JobType) -> None:
+def _check_conflicts(table: Table, group: GroupSpec, job_type: JobType) -> None:
     for limit in group.ulimits:
         if limit.name in {other.name for other in group.docker.ulimits}:
             path = f"{table.at('docker')}.ulimits.{limit.name}"
@@ -184,8 +185,8 @@ def _relations(table: Table, group: GroupSpec, job_type: JobType) -> None:
     elif group.one_shot and group.restart.policy is RestartCondition.ALWAYS:
         table.error("one_shot", 'conflicts with restart.policy = "always"', "on-failure or never")
     if group.docker != DockerOptions():
-        _docker_relations(table.table("docker"), group)
-    network_relations(table, group)
+        _check_docker_conflicts(table.table("docker"), group)
+    check_network_conflicts(table, group)
     if not group.at_most_one or not table.ok("at_most_one"):
         return
     if group.on_partition is OnPartition.KEEP and table.ok("on_partition"):
@@ -205,7 +206,7 @@ def _relations(table: Table, group: GroupSpec, job_type: JobType) -> None:
         )
 
 
-def _docker_relations(table: Table, group: GroupSpec) -> None:
+def _check_docker_conflicts(table: Table, group: GroupSpec) -> None:
     mode = group.docker.network_mode
     if group.ports and not group.partner and (mode == "none" or mode.startswith("container:")):
         table.error(
@@ -261,7 +262,7 @@ def _program(table: Table, driver: DriverName) -> tuple[str, tuple[str, ...], tu
 
 
 def _env(table: Table) -> tuple[dict[str, str | SecretRef], dict[str, str]]:
-    """Values and secrets; and the variables that are addresses of services."""
+    """Return the plain and secret variables, and separately those that hold service addresses."""
     env: dict[str, str | SecretRef] = {}
     services: dict[str, str] = {}
     total = 0
@@ -299,7 +300,7 @@ def _env(table: Table) -> tuple[dict[str, str | SecretRef], dict[str, str]]:
 
 
 def _signal(table: Table, driver: DriverName) -> str:
-    """Empty: the one that the image names."""
+    """Read the stop signal. An empty result means that the image's stop signal is used."""
     value = table.raw("stop_signal")
     is_number = isinstance(value, int) and not isinstance(value, bool)
     text = shown(value) if is_number else table.text("stop_signal")
@@ -324,7 +325,7 @@ def _depends_on(table: Table) -> tuple[str, ...]:
 def _resources(table: Table, driver: DriverName) -> tuple[Resources, int, int, int]:
     cpu_max = table.cpu_milli("cpu_max", 0)
     memory_max = table.size_bytes("memory_max", 0)
-    # Where only a limit is given, no more than that is reserved.
+    # A default reservation must not exceed an explicit limit.
     cpu, memory = _DEFAULT.resources.cpu_milli, _DEFAULT.resources.memory_bytes
     resources = Resources(
         cpu_milli=table.cpu_milli("cpu", min(cpu, cpu_max or cpu)),
@@ -352,8 +353,10 @@ def _resources(table: Table, driver: DriverName) -> tuple[Resources, int, int, i
 
 
 def _restart(table: Table, job_type: JobType) -> RestartPolicy:
-    ends = job_type in (JobType.BATCH, JobType.CRON)
-    default = RestartPolicy(policy=RestartCondition.ON_FAILURE if ends else RestartCondition.ALWAYS)
+    runs_to_completion = job_type in (JobType.BATCH, JobType.CRON)
+    default = RestartPolicy(
+        policy=RestartCondition.ON_FAILURE if runs_to_completion else RestartCondition.ALWAYS
+    )
     delay = table.duration_ms("delay", default.delay_ms)
     spec = RestartPolicy(
         policy=table.choice("policy", RestartCondition, default.policy),
@@ -362,35 +365,35 @@ def _restart(table: Table, job_type: JobType) -> RestartPolicy:
         delay_ms=delay,
         max_delay_ms=table.duration_ms("max_delay", max(delay, default.max_delay_ms)),
     )
-    _delays(table, spec.delay_ms, spec.max_delay_ms)
+    _check_delays(table, spec.delay_ms, spec.max_delay_ms)
     table.close({"mode": "policy", "condition": "policy", "max_attempts": "attempts"})
     return spec
 
 
 def _reschedule(table: Table, job_type: JobType) -> ReschedulePolicy:
-    ends = job_type in (JobType.BATCH, JobType.CRON)
-    default = ReschedulePolicy(attempts=1 if ends else 0)
+    runs_to_completion = job_type in (JobType.BATCH, JobType.CRON)
+    default = ReschedulePolicy(attempts=1 if runs_to_completion else 0)
     delay = table.duration_ms("delay", default.delay_ms)
     spec = ReschedulePolicy(
         attempts=table.integer("attempts", default.attempts, 0, ATTEMPTS_MAX),
         delay_ms=delay,
         max_delay_ms=table.duration_ms("max_delay", max(delay, default.max_delay_ms)),
     )
-    _delays(table, spec.delay_ms, spec.max_delay_ms)
+    _check_delays(table, spec.delay_ms, spec.max_delay_ms)
     table.close()
     return spec
 
 
-def _delays(table: Table, delay_ms: int, max_delay_ms: int) -> None:
+def _check_delays(table: Table, delay_ms: int, max_delay_ms: int) -> None:
     if max_delay_ms < delay_ms and table.ok("delay", "max_delay"):
         table.error("max_delay", "is less than delay", "delay doubles up to max_delay")
 
 
 def _update(group: Table, count: int | None, checks: tuple[CheckSpec, ...]) -> UpdatePolicy:
-    """`count` None: as many as there are nodes."""
+    """Read the update policy. `count` is None if the group runs on every node."""
     table, default = group.table("update"), _DEFAULT.update
     min_healthy_ms = table.duration_ms("min_healthy", default.min_healthy_ms)
-    # A start that the checks allow is no failure: the default leaves it twice the time.
+    # The default deadline allows twice the slowest start that the health checks permit.
     slowest_ms = max([min_healthy_ms, *(check.start_period_ms for check in checks)])
     deadline_ms = min(max(default.deadline_ms, 2 * slowest_ms), DURATION_MS_MAX)
     spec = UpdatePolicy(

@@ -1,4 +1,4 @@
-"""Which keys of a job file are sizes and which are durations, for those who write them out."""
+"""The job file keys that hold sizes or durations, for code that formats their values."""
 
 from __future__ import annotations
 

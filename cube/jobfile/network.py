@@ -1,4 +1,4 @@
-"""How the tasks of a group are reached: its ports, its names, the networks it is in, its sites."""
+"""Parse a group's network settings: ports, aliases, networks and sites."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from cube.model.parsing.tree_reader import Table, join, shown
 
 NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 NAME_ACCEPTED = "accepted: a-z, 0-9 and -, 1 to 63 characters, no - at either end"
-# No name, brackets or IPv6 zone: the text goes into the node's packet filter and to the engine.
+# Host names, brackets and IPv6 zones are rejected, because the text is passed to the node's packet
+# filter and to the engine.
 BARE_ADDRESS = re.compile(r"[0-9a-fA-F.:]+")
-# One label of a host name, as services of compose files are called: my_db, Redis.
+# A single host name label, lenient enough for Compose service names such as my_db or Redis.
 ALIAS = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?")
 ALIAS_ACCEPTED = "accepted: letters, digits, - and _, 1 to 63 characters, no dots"
 NETWORK = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
@@ -60,7 +61,10 @@ def _network_mode(group: Table) -> str:
 
 
 def _address(port: Table, *, is_on_host: bool) -> str:
-    """Empty, or a loopback address: of others nobody knows which node has them."""
+    """Read a port's bind address, which must be empty or a loopback address.
+
+    Other addresses are rejected because it is not known which node has them.
+    """
     address = port.text("address")
     if address and not (BARE_ADDRESS.fullmatch(address) and is_loopback(address)):
         port.error("address", f"{shown(address)} is not accepted", "accepted: 127.0.0.1, ::1")
@@ -73,41 +77,44 @@ def _address(port: Table, *, is_on_host: bool) -> str:
 
 def read_aliases(table: Table) -> tuple[str, ...]:
     names = table.texts("aliases", ALIASES_MAX, pattern=ALIAS, accepted=ALIAS_ACCEPTED)
-    return _once(table, "aliases", names)
+    return _check_unique(table, "aliases", names)
 
 
 def read_networks(table: Table) -> tuple[str, ...]:
     accepted = "letters, digits, -, _ and ."
     names = table.texts("networks", NETWORKS_MAX, pattern=NETWORK, accepted=accepted)
-    return _once(table, "networks", names)
+    return _check_unique(table, "networks", names)
 
 
 def read_ingress(table: Table) -> tuple[str, ...]:
-    """Sites as `host` or `host/path`: the host in lower case, no slash at the end. One may be text."""
+    """Read one site or a list of sites, as `host` or `host/path`.
+
+    The host is converted to lower case, and a trailing slash is removed.
+    """
     accepted = 'write "shop.example.com" or "example.com/shop"'
     if isinstance(table.raw("ingress"), str):
         site = table.text("ingress", pattern=_SITE, accepted=accepted)
         return (_site(site),) if site else ()
     sites = table.texts("ingress", INGRESS_MAX, pattern=_SITE, accepted=accepted)
-    return _once(table, "ingress", tuple(map(_site, sites)))
+    return _check_unique(table, "ingress", tuple(map(_site, sites)))
 
 
 def _site(text: str) -> str:
     return str(site_name(text))
 
 
-def _once(table: Table, key: str, names: tuple[str, ...]) -> tuple[str, ...]:
-    """The names; an error for each that is there more than once. Names of hosts have no case."""
+def _check_unique(table: Table, key: str, names: tuple[str, ...]) -> tuple[str, ...]:
+    """Return `names`, recording an error for each duplicate. Aliases are case-insensitive."""
     folded = [name.lower() if key == "aliases" else name for name in names]
     for name in sorted({name for name in folded if folded.count(name) > 1}):
         table.error(key, f"names {name} more than once")
     return names
 
 
-def _partners_own(table: Table, group: GroupSpec) -> None:
-    """What belongs to a network stands with the group that has it."""
+def _check_shared_network(table: Table, group: GroupSpec) -> None:
+    """Reject network settings in a group that shares another group's network."""
     docker = group.docker
-    why = f"belongs to {group.partner}, whose network the group has"
+    problem = f"belongs to {group.partner}, whose network the group has"
     for key, value in (
         ("aliases", group.aliases), ("networks", group.networks), ("ingress", group.ingress),
         ("ports", group.ports), ("docker.hostname", docker.hostname), ("docker.dns", docker.dns),
@@ -115,30 +122,30 @@ def _partners_own(table: Table, group: GroupSpec) -> None:
         ("docker.domainname", docker.domainname), ("docker.extra_hosts", docker.extra_hosts),
     ):  # fmt: skip
         if value:
-            table.errors.add(join(table.path, key), why, "write it there")
+            table.errors.add(join(table.path, key), problem, "write it there")
 
 
-def network_relations(table: Table, group: GroupSpec) -> None:
-    """What only the cluster's network can do conflicts with a network of the group's own."""
+def check_network_conflicts(table: Table, group: GroupSpec) -> None:
+    """Reject settings that need the cluster network if the group uses another network mode."""
     mode = group.docker.network_mode
     if group.partner:
-        _partners_own(table, group)
+        _check_shared_network(table, group)
     elif mode not in ("", "host"):
-        why = (
+        problem = (
             f"conflicts with docker.network_mode: on {shown(mode)} no other node reaches the group"
         )
         for key, value in (("aliases", group.aliases), ("networks", group.networks)):
             if value:
-                table.error(key, why, "leave one of them out")
+                table.error(key, problem, "leave one of them out")
         for variable in group.env_services:
             path = join(join(table.at("env"), variable), "service")
-            why_not = (
+            service_problem = (
                 f"conflicts with docker.network_mode: from {shown(mode)} no service is reached"
             )
-            table.errors.add(path, why_not, "leave one of them out")
+            table.errors.add(path, service_problem, "leave one of them out")
         for name, port in group.ports.items():
             if port.publish and mode != "none" and not mode.startswith("container:"):
                 path = f"{table.at('ports')}.{name}.publish"
-                table.errors.add(path, why, "write host instead of publish")
+                table.errors.add(path, problem, "write host instead of publish")
     if group.ingress and table.ok("ports") and not site_port(group):
         table.error("ingress", "requires a tcp port that is called http, or the only one")

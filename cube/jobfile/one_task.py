@@ -1,7 +1,8 @@
-"""One-task jobs: from the arguments of `cube run --image`, and from the book's own task JSON.
+"""Build single-task jobs from `cube run --image` arguments or from the book's task JSON.
 
-Both build a tree and let jobfile judge it, so that there is one set of rules. The errors of a book
-task name the book's keys.
+"The book" is Build an Orchestrator in Go, whose task API Cube supports. Both paths build a tree and
+pass it to the job file parser, so the same rules apply. Errors in a book task refer to the book's
+keys.
 """
 
 from __future__ import annotations
@@ -16,8 +17,8 @@ from cube.model.job import NAME_CHARS_MAX, DriverName, JobSpec
 from cube.model.parsing.tree_reader import Errors, Table, as_text, shown
 from cube.model.parsing.tree_text import json_tree
 
-GROUP = "main"  # the one group of a one-task job
-BOOK_ID = "book.task.id"  # meta key: the id by which the book's client knows the task
+GROUP = "main"  # name of the only group in a single-task job
+BOOK_ID = "book.task.id"  # meta key for the task id that the book API's client uses
 BOOK_ID_CHARS_MAX = 64
 BOOK_PORTS_MAX = 64
 
@@ -35,7 +36,8 @@ BOOK_STATES = {
     "lost": FAILED,
 }
 
-# The book's restart policies are Docker's. What is not always restarted may end: a batch job.
+# The book API uses Docker's restart policies. A task that is not always restarted can finish, so it
+# becomes a batch job.
 _POLICIES = {
     "always": ("service", "always"),
     "unless-stopped": ("service", "always"),
@@ -43,7 +45,7 @@ _POLICIES = {
     "no": ("batch", "never"),
     "": ("batch", "never"),
 }
-# What the book's client may send and only its own worker ever sets. Accepted, and of no effect.
+# Fields that the book's client may send but only its worker sets. They are accepted and ignored.
 _IGNORED = (
     "State", "ContainerID", "HostPorts", "StartTime", "FinishTime", "RestartCount", "Timestamp",
 )  # fmt: skip
@@ -62,12 +64,13 @@ def simple_job(
     env: Sequence[str] = (),
     resources: Mapping[str, str | None] = {},
 ) -> JobSpec:
-    """The service that `cube run [--image I] [--name N --count C -p P -e K=V] [-- CMD]` means.
+    """Build the service for `cube run [--image I] [--name N --count C -p P -e K=V] [-- CMD]`.
 
-    Without an image it is a process. `publish` is HOST:TARGET, or TARGET alone (a container: on a
-    host port that the scheduler picks; a process: the port it listens on), with /udp if need be; a
-    word instead is the name of a port that the scheduler picks. `resources`: keys of a job file; None is
-    as if it were not there. Raises BadConfig.
+    Without an image, the task is a process. Each `publish` entry is HOST:TARGET or TARGET,
+    optionally followed by /udp. A bare TARGET gets a scheduler-assigned host port for a container,
+    and is the listening port for a process. A name instead of a number requests a
+    scheduler-assigned port. `resources` uses job file keys; None values are ignored. Raise
+    BadConfig for invalid arguments.
     """
     errors = Errors()
     driver = DriverName.DOCKER if image else DriverName.PROCESS
@@ -91,9 +94,10 @@ def simple_job(
 
 
 def book_task(data: object) -> JobSpec:
-    """The one-task job that the book's `POST /tasks` asks for: an event with its Task, or a Task.
+    """Convert the body of the book API's `POST /tasks`, a Task or a task event, to a job.
 
-    The job is named after Name, else after ID; meta[BOOK_ID] keeps the ID. Raises BadConfig.
+    The job is named after Name, or ID if there is no name. meta[BOOK_ID] stores the ID. Raise
+    BadConfig for invalid input.
     """
     tree = json_tree(data) if isinstance(data, bytes) else data
     errors = Errors()
@@ -111,22 +115,22 @@ def book_task(data: object) -> JobSpec:
     try:
         return parse_tree(job)
     except BadConfig as error:
-        raise BadConfig([_in_book_words(problem) for problem in error.errors]) from None
+        raise BadConfig([_with_book_keys(problem) for problem in error.errors]) from None
 
 
 def book_state(state: str) -> int:
-    """The book's number for one of our task states."""
+    """Convert a Cube task state to the book API's state number."""
     return BOOK_STATES[state]
 
 
 def safe_name(text: str) -> str:
-    """The text as a job's name as far as that is possible: `Test Chapter-9.1` is test-chapter-9-1."""
+    """Convert text to a job name. For example, `Test Chapter-9.1` becomes test-chapter-9-1."""
     name = re.sub(r"[^a-z0-9]+", "-", text[: 4 * NAME_CHARS_MAX].lower()).strip("-")
     return name[:NAME_CHARS_MAX].strip("-")
 
 
 def _last_part(reference: str) -> str:
-    """nginx of docker.io/library/nginx:1.27@sha256:…, python3 of /usr/bin/python3."""
+    """Return the base name: nginx for docker.io/library/nginx:1.27, python3 for /usr/bin/python3."""
     return re.split(r"[:@]", reference.rstrip("/").rpartition("/")[2])[0]
 
 
@@ -193,16 +197,16 @@ def _book_job(task: Table) -> dict[str, object]:
 
 
 def _book_resources(task: Table) -> dict[str, object]:
-    """Cpu in cores, Memory and Disk in bytes. The book's zero means: not said."""
+    """Read Cpu (in cores), and Memory and Disk (in bytes). Zero means unspecified."""
     resources: dict[str, object] = {}
-    for key, ours in (("Cpu", "cpu"), ("Memory", "memory"), ("Disk", "disk")):
+    for key, cube_key in (("Cpu", "cpu"), ("Memory", "memory"), ("Disk", "disk")):
         value = task.raw(key)
         if isinstance(value, bool) or not isinstance(value, int | float | None):
             task.error(key, "must be a number")
         elif value:
-            resources[ours] = value
+            resources[cube_key] = value
     if "memory" in resources:
-        resources["memory_max"] = resources["memory"]  # the book's worker limits by it
+        resources["memory_max"] = resources["memory"]  # the book's worker treats Memory as a limit
     return resources
 
 
@@ -235,7 +239,7 @@ def _first_tcp(task: Table, ports: object) -> str:
     return ""
 
 
-_BOOK_WORDS = {
+_BOOK_KEYS = {
     f"groups.{GROUP}.image": "Image",
     f"groups.{GROUP}.resources.cpu": "Cpu",
     f"groups.{GROUP}.resources.memory": "Memory",
@@ -246,8 +250,8 @@ _BOOK_WORDS = {
 }
 
 
-def _in_book_words(error: ConfigError) -> ConfigError:
-    path = _BOOK_WORDS.get(error.path, error.path)
+def _with_book_keys(error: ConfigError) -> ConfigError:
+    path = _BOOK_KEYS.get(error.path, error.path)
     if path.startswith(f"groups.{GROUP}.ports."):
         path = "PortBindings" if path.endswith(".host") else "ExposedPorts"
     return ConfigError(path, error.problem, error.hint)

@@ -1,4 +1,4 @@
-"""The sections of a group that are lists: checks, mounts, and placement with its conditions."""
+"""Parse the list-valued sections of a group: checks, mounts and placement conditions."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import re
 
 import msgspec
 
-from cube.jobfile.stored import MODE, not_kernels, read_stored_mount
+from cube.jobfile.stored import MODE, read_stored_mount, reject_kernel_path
 from cube.model.job import (
     ARGV_BYTES_MAX,
     ARGV_MAX,
@@ -34,11 +34,11 @@ from cube.model.parsing.tree_reader import Table, as_text, kind, shown, text_pro
 from cube.model.storage.copies import FILE_VOLUME_SUFFIX, is_file_volume, volume_at
 from cube.model.storage.volumes import plain_path
 
-INTERVAL_MS_MIN = 100  # of checks: a task must not keep its agent busy
+INTERVAL_MS_MIN = 100  # keeps a task's health checks from overloading the agent
 TIMEOUT_MS_MIN = 10
-STREAK_MAX = 1_000  # healthy_after, unhealthy_after
+STREAK_MAX = 1_000  # upper limit for healthy_after and unhealthy_after
 CONSTRAINTS_MAX = 64
-VALUES_MAX = 256  # of one `in`
+VALUES_MAX = 256  # values in one `in` condition
 
 _PATH = re.compile(r"/[^\s]*")
 _VOLUME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{1,127}")
@@ -50,23 +50,23 @@ _NODE_FACTS = ("id", "name", "os", "arch")
 _NODE_ATTRIBUTE = re.compile(r"node\.(?:labels\.[^\s]{1,128}|(?!labels$)[a-z_]{1,40})")
 _DRIVER_ATTRIBUTE = re.compile(r"driver\.[a-z]{1,20}(\.[A-Za-z0-9_.-]{1,64})?")
 _ATTRIBUTES = "accepted: node.id, node.name, node.os, node.arch, node.labels.X, driver.docker.X"
-_CHECK = CheckSpec("", CheckType.HTTP)
+_DEFAULT_CHECK = CheckSpec("", CheckType.HTTP)
 
 
 # -- checks -----------------------------------------------------------------------------------
 
 
 def read_checks(group: Table, ports: dict[str, PortSpec]) -> tuple[CheckSpec, ...]:
-    """The checks, each with a name of its own: one without takes its type's, numbered from 2."""
+    """Read the group's checks. Unnamed checks are named after their type: http, http-2 and so on."""
     tables = group.tables("checks", CHECKS_MAX)
-    given = {name for table in tables if isinstance(name := table.raw("name"), str)}
+    explicit_names = {name for table in tables if isinstance(name := table.raw("name"), str)}
     taken: set[str] = set()
     checks = []
     for table in tables:
         check = _check(table, ports, group)
         if not check.name:
             name, number = check.type.value, 2
-            while name in taken or name in given:
+            while name in taken or name in explicit_names:
                 name, number = f"{check.type.value}-{number}", number + 1
             check = msgspec.structs.replace(check, name=name)
         elif check.name in taken:
@@ -78,38 +78,40 @@ def read_checks(group: Table, ports: dict[str, PortSpec]) -> tuple[CheckSpec, ..
 
 def _check(table: Table, ports: dict[str, PortSpec], group: Table) -> CheckSpec:
     type_ = table.choice("type", CheckType, CheckType.TCP, required=True)
-    # A timeout may exceed the interval: probes of one check never overlap, the next one waits.
+    # The timeout may exceed the interval, because each probe waits for the previous one to finish.
     check = CheckSpec(
         name=table.text("name", chars_max=NAME_CHARS_MAX),
         type=type_,
         port=table.text("port") or _only_port(type_, ports),
         path=table.text(
-            "path", _CHECK.path, pattern=_PATH, accepted="write a path such as /health"
+            "path", _DEFAULT_CHECK.path, pattern=_PATH, accepted="write a path such as /health"
         ),
         command=table.texts("command", ARGV_MAX, lines=True, bytes_max=ARGV_BYTES_MAX),
-        interval_ms=table.duration_ms("interval", _CHECK.interval_ms, INTERVAL_MS_MIN),
-        timeout_ms=table.duration_ms("timeout", _CHECK.timeout_ms, TIMEOUT_MS_MIN),
-        start_period_ms=table.duration_ms("start_period", _CHECK.start_period_ms),
-        healthy_after=table.integer("healthy_after", _CHECK.healthy_after, 1, STREAK_MAX),
-        unhealthy_after=table.integer("unhealthy_after", _CHECK.unhealthy_after, 1, STREAK_MAX),
-        on_failure=table.choice("on_failure", OnCheckFailure, _CHECK.on_failure),
+        interval_ms=table.duration_ms("interval", _DEFAULT_CHECK.interval_ms, INTERVAL_MS_MIN),
+        timeout_ms=table.duration_ms("timeout", _DEFAULT_CHECK.timeout_ms, TIMEOUT_MS_MIN),
+        start_period_ms=table.duration_ms("start_period", _DEFAULT_CHECK.start_period_ms),
+        healthy_after=table.integer("healthy_after", _DEFAULT_CHECK.healthy_after, 1, STREAK_MAX),
+        unhealthy_after=table.integer(
+            "unhealthy_after", _DEFAULT_CHECK.unhealthy_after, 1, STREAK_MAX
+        ),
+        on_failure=table.choice("on_failure", OnCheckFailure, _DEFAULT_CHECK.on_failure),
     )
     if table.ok("type") and table.has("type"):
         if type_ is CheckType.EXEC:
-            _exec_relations(table, check)
+            _validate_exec_check(table, check)
         else:
-            _port_relations(table, check, ports, group)
+            _validate_port_check(table, check, ports, group)
     table.close({"retries": "unhealthy_after", "test": "command", "start_delay": "start_period"})
     return check
 
 
 def _only_port(type_: CheckType, ports: dict[str, PortSpec]) -> str:
-    """The port that a check means which names none: that of a group with one tcp port."""
+    """Return the default port of a check, which is the group's only TCP port, or ""."""
     names = [name for name, port in ports.items() if port.protocol is Protocol.TCP]
     return names[0] if len(names) == 1 and type_ is not CheckType.EXEC else ""
 
 
-def _exec_relations(table: Table, check: CheckSpec) -> None:
+def _validate_exec_check(table: Table, check: CheckSpec) -> None:
     if table.ok("command") and not (check.command and check.command[0]):
         table.error("command", "is required by an exec check", 'write ["pg_isready", "-q"]')
     for key in ("port", "path"):
@@ -117,7 +119,7 @@ def _exec_relations(table: Table, check: CheckSpec) -> None:
             table.error(key, "an exec check runs a command and has none")
 
 
-def _port_relations(
+def _validate_port_check(
     table: Table, check: CheckSpec, ports: dict[str, PortSpec], group: Table
 ) -> None:
     names = f"ports of the group: {', '.join(ports)}" if ports else "the group has no ports"
@@ -153,7 +155,7 @@ def read_mounts(group: Table, driver: DriverName) -> tuple[MountSpec, ...]:
 
 
 def _is_same_place(mount: MountSpec, other: MountSpec) -> bool:
-    # A path, or with a process a name in the directory of its kind.
+    # The target is a path or, for a process, a file name in the secrets or configs directory.
     is_name = not mount.target.startswith("/")
     is_same = (
         plain_path(mount.target) == plain_path(other.target) and mount.copy_to == other.copy_to
@@ -162,7 +164,7 @@ def _is_same_place(mount: MountSpec, other: MountSpec) -> bool:
 
 
 def _check_copy(table: Table, mount: MountSpec, mounts: list[MountSpec]) -> None:
-    """Check that each copy has a volume, and that each volume for a single file has its copy."""
+    """Check that each copied file has a volume, and that each single-file volume has a copy."""
     if mount.copy_to:
         volume, target = volume_at(mount.copy_to, mounts), plain_path(mount.target)
         if volume is None or not f"{target}/".startswith(f"{plain_path(volume.target)}/"):
@@ -178,7 +180,7 @@ def _check_copy(table: Table, mount: MountSpec, mounts: list[MountSpec]) -> None
 
 
 def absolute(table: Table, key: str, *, required: bool = False) -> str:
-    """A path that begins with / and climbs nowhere."""
+    """Read an absolute path that has no ".." components."""
     path = table.text(
         key, required=required, pattern=_ABSOLUTE, accepted="write an absolute path such as /data"
     )
@@ -205,7 +207,7 @@ def _mount(table: Table, driver: DriverName) -> MountSpec:
             table.error(key, "only the files of secrets and configs have one")
     mount = MountSpec(
         type=type_,
-        target=not_kernels(table, "target", absolute(table, "target", required=True)),
+        target=reject_kernel_path(table, "target", absolute(table, "target", required=True)),
         source=table.text("source"),
         read_only=table.boolean("read_only", False),
         size_bytes=table.size_bytes("size", 0),
@@ -218,14 +220,15 @@ def _mount(table: Table, driver: DriverName) -> MountSpec:
     if plain_path(mount.target) == "/":
         table.error("target", "would hide the whole image")
     if table.ok("type", "source") and table.has("type"):
-        _source_relations(table, mount)
+        _validate_mount_source(table, mount)
     if mount.size_bytes and type_ is not MountType.TMPFS and table.ok("type"):
         table.error("size", "only tmpfs mounts have one")
     if mount.exec and type_ is not MountType.TMPFS and table.ok("type"):
         table.error("exec", "is for tmpfs mounts only")
     if mount.create and type_ is not MountType.BIND and table.ok("type"):
         table.error("create", "only bind mounts have it: volumes are always made")
-    if mount.create and ":" in mount.source + mount.target:  # the engine has this as SOURCE:TARGET
+    # the engine receives this as SOURCE:TARGET
+    if mount.create and ":" in mount.source + mount.target:
         table.error("create", "is not possible with a : in a path")
     if mount.shared and not mount.is_sticky and table.ok("type"):
         table.error("shared", "only volumes are, and bind mounts with create = true")
@@ -233,7 +236,7 @@ def _mount(table: Table, driver: DriverName) -> MountSpec:
     return mount
 
 
-def _source_relations(table: Table, mount: MountSpec) -> None:
+def _validate_mount_source(table: Table, mount: MountSpec) -> None:
     if mount.type is MountType.TMPFS:
         if mount.source:
             table.error("source", "a tmpfs mount has none")
@@ -316,7 +319,7 @@ def _condition(table: Table) -> tuple[str, Operator, str | tuple[str, ...]]:
         table.error("value", f"must be text or a number, not {kind(value)}", hint)
     elif problem := text_problem(text):
         table.error("value", problem)
-    elif operator is Operator.MATCHES and (problem := patterns.refusal(text)):
+    elif operator is Operator.MATCHES and (problem := patterns.pattern_error(text)):
         table.error("value", f"{shown(text)} {problem}")
     else:
         return attribute, operator, text

@@ -1,4 +1,4 @@
-"""Job files: bytes and trees to JobSpec. Any input is a JobSpec, or BadConfig with every error."""
+"""Parse job files into a JobSpec. Any invalid input raises BadConfig listing all of its errors."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from cube.model.parsing.tree_text import json_tree, toml_tree
 
 META_MAX = 64
 META_KEY_CHARS_MAX = 128
-# Seconds, which cronsim would take as a sixth, are finer than the scheduler promises.
+# cronsim accepts seconds as a sixth field, but the scheduler is not that precise.
 CRON_FIELDS = ("minute", "hour", "day of the month", "month", "day of the week")
 SCHEDULE_ACCEPTED = "write minute hour day month weekday: 0 3 * * MON is every Monday at 3:00"
 CRON_CHARS_MAX = 256
@@ -44,17 +44,17 @@ _SYNONYMS = {"group": "groups", "kind": "type", "id": "name", "tasks": "groups",
 
 
 def parse_toml(data: bytes) -> JobSpec:
-    """The job that a TOML file describes. Raises BadConfig with every error of the file."""
+    """Parse a TOML job file. Raise BadConfig listing all errors."""
     return parse_tree(toml_tree(data))
 
 
 def parse_json(data: bytes) -> JobSpec:
-    """The job that a JSON document describes. Raises BadConfig with every error of it."""
+    """Parse a JSON job document. Raise BadConfig listing all errors."""
     return parse_tree(json_tree(data))
 
 
 def parse_tree(tree: object) -> JobSpec:
-    """The job that a tree of dicts, lists and scalars describes. Raises BadConfig likewise."""
+    """Parse a job from a tree of dicts, lists and scalars. Raise BadConfig listing all errors."""
     errors = Errors()
     spec = read_job(Table(errors, "", tree))
     errors.raise_if_any()
@@ -68,7 +68,7 @@ def parse_tree(tree: object) -> JobSpec:
 
 
 def read_job(root: Table) -> JobSpec:
-    """The job, with an error noted for everything that is wrong in it."""
+    """Parse a job, recording every error in `root`."""
     name = root.text("name", required=True, pattern=NAME, accepted=NAME_ACCEPTED)
     type_ = root.choice("type", JobType, JobType.SERVICE, required=True)
     priority = root.integer("priority", PRIORITY_DEFAULT, 1, 100)
@@ -101,14 +101,14 @@ def _meta(table: Table) -> dict[str, str]:
 
 
 def _cron(root: Table, type_: JobType) -> CronSpec | None:
-    there = root.has("cron")
+    has_cron = root.has("cron")
     if not root.ok("type"):
         return None
     if type_ is not JobType.CRON:
-        if there:
+        if has_cron:
             root.error("cron", f'only jobs of type = "cron" have one, not {type_.value}')
         return None
-    if not there:
+    if not has_cron:
         root.error(
             "cron", 'is required by type = "cron"', 'write schedule = "*/5 * * * *" in [cron]'
         )
@@ -130,7 +130,7 @@ def _cron(root: Table, type_: JobType) -> CronSpec | None:
 
 
 def _schedule_problem(schedule: str) -> str:
-    from cronsim import CronSim, CronSimError  # only where a schedule is read
+    from cronsim import CronSim, CronSimError  # imported lazily, as most jobs have no schedule
 
     fields = schedule.split()
     if len(fields) != len(CRON_FIELDS):
@@ -147,7 +147,7 @@ def _schedule_problem(schedule: str) -> str:
         next(CronSim(schedule, start))
     except (CronSimError, StopIteration):
         return f"{shown(schedule)} never comes: no month has such a day"
-    except (AssertionError, TypeError, ValueError):  # cronsim 2.8 on 1L,2 or 5L/2
+    except (AssertionError, TypeError, ValueError):  # raised by cronsim 2.8 for 1L,2 or 5L/2
         return f"{shown(schedule)} is not a schedule"
     return ""
 
@@ -166,11 +166,12 @@ def _near_timezone(name: str) -> str:
 def _is_timezone(name: str) -> bool:
     import zoneinfo
 
-    if name == "UTC":  # also where no time zone database is installed
+    if name == "UTC":  # valid even without a time zone database
         return True
     try:
         zoneinfo.ZoneInfo(name)
-    except (KeyError, ValueError, OSError):  # unknown; climbing; a directory, on some systems
+    # unknown zone, path traversal, or (on some systems) a directory
+    except (KeyError, ValueError, OSError):
         return False
     return True
 
@@ -187,17 +188,17 @@ def _groups(root: Table, type_: JobType, job: str) -> dict[str, GroupSpec]:
         groups[name] = read_group(tables[name], type_)
     if not root.has("groups") or (root.ok("groups") and not groups and table.is_empty):
         root.error("groups", "at least one is required", "write [groups.NAME]")
-    _bounds(groups, table)
-    _numbered_ports(groups, table)
-    _names(groups, tables)
-    _dependencies(groups, tables, job)
-    _services(groups, tables, job)
-    _partners(groups, tables)
+    _check_limits(groups, table)
+    _check_fixed_ports(groups, table)
+    _check_unique_names(groups, tables)
+    _check_dependencies(groups, tables, job)
+    _check_service_references(groups, tables, job)
+    _check_shared_networks(groups, tables)
     return groups
 
 
-def _bounds(groups: dict[str, GroupSpec], table: Table) -> None:
-    """What a leader has to look at for the job is bounded as a whole."""
+def _check_limits(groups: dict[str, GroupSpec], table: Table) -> None:
+    """Check the job-wide limits that bound the leader's scheduling work."""
     count = sum(group.count for group in groups.values())
     if count > COUNT_MAX:
         table.errors.add(table.path, f"have {count} tasks in all; at most {COUNT_MAX} are accepted")
@@ -209,15 +210,17 @@ def _bounds(groups: dict[str, GroupSpec], table: Table) -> None:
             table.path,
             f"have {len(found)} constraints and affinities in all; at most {CONDITIONS_MAX} are accepted",
         )
-    matched = {str(wish.value) for wish in found if wish.operator is Operator.MATCHES}
+    matched = {
+        str(condition.value) for condition in found if condition.operator is Operator.MATCHES
+    }
     if sum(map(patterns.steps_of, sorted(matched))) > patterns.STEPS_MAX:
         table.errors.add(
             table.path, "have patterns that are too large together", "repeat less, or use =="
         )
 
 
-def _numbered_ports(groups: dict[str, GroupSpec], table: Table) -> None:
-    """A port of hosts that is asked for by number is asked for once in a job."""
+def _check_fixed_ports(groups: dict[str, GroupSpec], table: Table) -> None:
+    """Check that no fixed host port is requested twice in the job."""
     owners: dict[tuple[int, Protocol], str] = {}
     for group_name, group in groups.items():
         for port_name, port in group.ports.items():
@@ -238,8 +241,8 @@ def _numbered_ports(groups: dict[str, GroupSpec], table: Table) -> None:
                     owners[number, port.protocol] = name
 
 
-def _names(groups: dict[str, GroupSpec], tables: dict[str, Table]) -> None:
-    """A name, or a site, leads to one group. Names of hosts have no case."""
+def _check_unique_names(groups: dict[str, GroupSpec], tables: dict[str, Table]) -> None:
+    """Check that each alias and site refers to only one group. Host names are case-insensitive."""
     names = {name: name for name in groups}
     sites: dict[str, str] = {}
     for name, group in groups.items():
@@ -247,22 +250,22 @@ def _names(groups: dict[str, GroupSpec], tables: dict[str, Table]) -> None:
             ("aliases", [alias.lower() for alias in group.aliases], names),
             ("ingress", group.ingress, sites),
         ):
-            for one in wanted:
-                owner = owners.setdefault(one, name)
+            for value in wanted:
+                owner = owners.setdefault(value, name)
                 if owner != name:
-                    tables[name].error(key, f"{one} leads to group {owner} already")
-                elif one == name and key == "aliases":
-                    tables[name].error(key, f"{one} is the group's own name", "leave it out")
+                    tables[name].error(key, f"{value} leads to group {owner} already")
+                elif value == name and key == "aliases":
+                    tables[name].error(key, f"{value} is the group's own name", "leave it out")
 
 
-def _dependencies(groups: dict[str, GroupSpec], tables: dict[str, Table], job: str) -> None:
+def _check_dependencies(groups: dict[str, GroupSpec], tables: dict[str, Table], job: str) -> None:
     edges: dict[str, list[str]] = {}
     for name, group in groups.items():
         edges[name] = []
         for dependency in group.depends_on:
             other_job, _, target = dependency.rpartition("/")
             if other_job and other_job != job:
-                continue  # another job: whether it exists is a question to the cluster
+                continue  # only the cluster can check that another job exists
             if target == name:
                 tables[name].error("depends_on", "names the group itself")
             elif target not in groups:
@@ -271,12 +274,17 @@ def _dependencies(groups: dict[str, GroupSpec], tables: dict[str, Table], job: s
                 tables[name].error("depends_on", f"the job has no group called {target}", hint)
             else:
                 edges[name].append(target)
-    if cycle := _cycle(edges):
+    if cycle := _find_cycle(edges):
         tables[cycle[0]].error("depends_on", f"is a cycle: {' → '.join(cycle)}")
 
 
-def _services(groups: dict[str, GroupSpec], tables: dict[str, Table], job: str) -> None:
-    """Services of this job that `env` names are in it. Whether others are is a question to the cluster."""
+def _check_service_references(
+    groups: dict[str, GroupSpec], tables: dict[str, Table], job: str
+) -> None:
+    """Check that references in `env` to this job's services are valid.
+
+    References to other jobs can only be checked by the cluster.
+    """
     spec = JobSpec(name=job, type=JobType.SERVICE, groups=groups)
     for name, group in groups.items():
         for variable, text in group.env_services.items():
@@ -291,8 +299,11 @@ def _services(groups: dict[str, GroupSpec], tables: dict[str, Table], job: str) 
                 tables[name].errors.add(join(path, "service"), found.text, hint)
 
 
-def _partners(groups: dict[str, GroupSpec], tables: dict[str, Table]) -> None:
-    """A group that has another one's network: that one has one of its own, and a task for each."""
+def _check_shared_networks(groups: dict[str, GroupSpec], tables: dict[str, Table]) -> None:
+    """Validate groups that share another group's network.
+
+    The other group must have its own network, and a matching task for each task of this group.
+    """
     for name, group in groups.items():
         if not group.partner:
             continue
@@ -320,8 +331,8 @@ def _partners(groups: dict[str, GroupSpec], tables: dict[str, Table]) -> None:
             tables[name].errors.add(path, problem, hint)
 
 
-def _cycle(edges: dict[str, list[str]]) -> list[str]:
-    """Some cycle as [a, b, a], or []. Depth is bounded by GROUPS_MAX."""
+def _find_cycle(edges: dict[str, list[str]]) -> list[str]:
+    """Return a dependency cycle as [a, b, a], or []. GROUPS_MAX limits the recursion depth."""
     done: set[str] = set()
     path: list[str] = []
 

@@ -1,7 +1,8 @@
-"""What each key of a job file does, in a sentence. docs/job-file.md and `cube job init --all` come from
-here; type, limits and default of a key are the model's own. A test holds that no key is missing.
+"""A short description of each job file key.
 
-Texts are Markdown for the page; in a job file they are comments.
+docs/job-file.md and `cube job init --all` are generated from this module; types, limits and
+defaults come from the model. A test checks that no key is missing. The texts are Markdown, and
+become comments in a generated job file.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from cube.jobfile.docker_reference import DOCKER, ONLY_CONTAINERS, Key, Section
 
 __all__ = ["SECTIONS", "Key", "Section"]
 
-# By the table's path, X being a name that the user chooses.
+# Keyed by table path, where X stands for a user-chosen name.
 SECTIONS: dict[str, Section] = {
     "": Section(
         "The first lines of the file.",

@@ -1,7 +1,8 @@
-"""A JobSpec as the tree of a job file, and what differs between two such trees.
+"""Render a JobSpec as a job file tree, and compare two such trees.
 
-parse_tree(render(spec)) == spec for every spec that parse_tree made. Durations are seconds, sizes
-bytes, cpu cores. What is not set is null; what the driver or the type has no use for is left out.
+parse_tree(render(spec)) == spec for every spec that parse_tree returns. Durations are in seconds,
+sizes in bytes and CPU in cores. Unset values are null, and keys that do not apply to the driver or
+type are omitted.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ Tree = dict[str, object]
 
 
 def render(spec: JobSpec) -> Tree:
-    """The whole job, every default written out."""
+    """Return the job as a tree, with all defaults written out."""
     tree: Tree = {
         "name": spec.name,
         "type": spec.type.value,
@@ -44,9 +45,9 @@ def render(spec: JobSpec) -> Tree:
 
 
 def diff(old: Tree, new: Tree) -> list[tuple[str, object, object]]:
-    """(path, old, new) for each value that differs, None where there is none; sorted by path.
+    """Return (path, old, new) for each difference, sorted by path. Missing values are None.
 
-    Lists are compared as a whole: a member's index is no identity.
+    Lists are compared as a whole, because an index does not identify an item.
     """
     changes: list[tuple[str, object, object]] = []
     stack: list[tuple[str, object, object]] = [("", old, new)]
@@ -149,7 +150,7 @@ def _mount(mount: MountSpec) -> Tree:
     tree: Tree = {"type": mount.type.value, "target": mount.target, "read_only": mount.read_only}
     if mount.type in (MountType.SECRET, MountType.CONFIG):
         owner = {"uid": mount.uid, "gid": mount.gid}
-        copy = {"copy_to": mount.copy_to} if mount.copy_to else {}  # an older agent refuses the key
+        copy = {"copy_to": mount.copy_to} if mount.copy_to else {}  # older agents reject this key
         return tree | {"source": mount.source, "mode": f"{mount.mode:04o}"} | owner | copy
     if mount.type is MountType.TMPFS:
         return tree | {"size": mount.size_bytes, "exec": mount.exec}

@@ -1,5 +1,7 @@
-"""The JSON schema of a job. The reader writes it: what `read_job` asks of its tables is noted, so nobody
-keeps a second list of keys, types, bounds and defaults."""
+"""Generate the JSON schema of a job by recording what `read_job` reads from sample jobs.
+
+This avoids maintaining a second list of keys, types, bounds and defaults.
+"""
 
 from __future__ import annotations
 
@@ -18,8 +20,8 @@ Schema = dict[str, Any]
 E = TypeVar("E", bound=enum.StrEnum)
 
 _LINK = re.compile(r" ?\(?\[([^\]]+)\]\([^)]*\)\)?")
-_SPACES = " *"  # around a duration or a size
-# The pattern is for text, the bounds are for numbers: a schema's words apply to the types that they know.
+_SPACES = " *"  # whitespace allowed around a duration or size
+# JSON Schema applies the pattern only to strings and the bounds only to numbers.
 DURATION: Schema = {
     "type": ["string", "number"],
     "pattern": rf"^{_SPACES}({units.NUMBER}(ms|s|m|h|d))+{_SPACES}$",
@@ -40,14 +42,14 @@ _TYPES: dict[type, str] = {
     bool: "boolean", int: "integer", float: "number", str: "string", list: "array", dict: "object",
 }  # fmt: skip
 
-# Whatever has a table of its own is in one of them, and whatever may be of several types is so.
+# The samples below must cover every nested table, and every type that each key accepts.
 _CONDITIONS = [
     {"attribute": "node.os", "value": "x"},
     {"attribute": "node.os", "value": 1.5},
     {"attribute": "node.os", "value": True},
     {"attribute": "node.os", "operator": "in", "value": ["x", 1.5, True]},
 ]
-_WORDS = {"a": "x", "b": 1.5, "c": True}
+_SAMPLE_VALUES = {"a": "x", "b": 1.5, "c": True}
 _LIMITS = {"nofile": 1, "core": {"soft": 1}, "data": {"soft": 2}}
 _DOCKER = {
     "image": "x",
@@ -59,15 +61,15 @@ _DOCKER = {
     "checks": [{"type": "tcp"}],
     "ulimits": _LIMITS,
     "docker": {
-        "gpus": 1, "labels": _WORDS, "sysctls": {"a.b": "x", "c.d": 1.5, "e.f": True},
+        "gpus": 1, "labels": _SAMPLE_VALUES, "sysctls": {"a.b": "x", "c.d": 1.5, "e.f": True},
         "ulimits": _LIMITS,
     },
     "placement": {"policy": "spread", "constraints": _CONDITIONS, "affinities": _CONDITIONS},
 }  # fmt: skip
-_JOBS: tuple[Schema, ...] = (
+_SAMPLE_JOBS: tuple[Schema, ...] = (
     {
         "type": "service",
-        "meta": _WORDS,
+        "meta": _SAMPLE_VALUES,
         "groups": {"x": _DOCKER, "y": {"docker": {"gpus": "x"}}},
     },
     {"type": "cron", "cron": {}, "groups": {"x": {"driver": "process", "ingress": ["x"]}}},
@@ -75,50 +77,53 @@ _JOBS: tuple[Schema, ...] = (
 
 
 def job_schema() -> Schema:
-    """Whatever is a job is valid. What is valid may still not be a job: keys have relations, which a schema
-    cannot tell."""
+    """Return the JSON schema of a job.
+
+    Every valid job matches the schema, but not vice versa, because a schema cannot express the
+    constraints between keys.
+    """
     whole = _Shape()
     whole.note("object")
-    for tree in _JOBS:
-        root = _Noting(Errors(), "", tree)
+    for tree in _SAMPLE_JOBS:
+        root = _RecordingTable(Errors(), "", tree)
         root.shape = whole
         read_job(root)
     schema = whole.schema()
     schema["required"] = sorted({*schema["required"], "groups"})
     schema["properties"]["groups"] |= {"type": "object", "minProperties": 1}
-    _explain(schema, "")
+    _add_descriptions(schema, "")
     return schema
 
 
-def _explain(schema: Schema, table: str) -> None:
-    """Adds the sentences of the reference. `table`: as its sections are called."""
+def _add_descriptions(schema: Schema, table: str) -> None:
+    """Add descriptions from the reference to the schema. `table` is a key of SECTIONS."""
     section = SECTIONS.get(table)
-    for key, told in schema.get("properties", {}).items():
+    for key, key_schema in schema.get("properties", {}).items():
         if section is not None and key in section.keys:
-            told["description"] = _LINK.sub("", section.keys[key].text)
+            key_schema["description"] = _LINK.sub("", section.keys[key].text)
         place = f"{table}.{key}".removeprefix(".")
-        _explain(told, place)
+        _add_descriptions(key_schema, place)
         for below, more in (("items", "[]"), ("additionalProperties", ".X")):
-            if isinstance(told.get(below), dict):
-                _explain(told[below], place + more)
+            if isinstance(key_schema.get(below), dict):
+                _add_descriptions(key_schema[below], place + more)
 
 
 class _Shape:
-    """What may stand in one place: facts by type, and the places below."""
+    """The values allowed at one path of a job: constraints by type, plus nested shapes."""
 
     def __init__(self) -> None:
         self.types: dict[str, Schema] = {}
-        self.seen: set[str] = set()  # types of values that the examples have there
+        self.seen: set[str] = set()  # JSON types that the samples use at this path
         self.defaults: list[object] = []
-        self.required: frozenset[str] | None = None  # None: no table of this place has been read
+        self.required: frozenset[str] | None = None  # None until a table at this path has been read
         self.keys: dict[str, _Shape] = {}
-        self.any_key: _Shape | None = None  # of a table whose keys are the user's own names
+        self.any_key: _Shape | None = None  # shape of the values in a table with user-chosen keys
         self.item: _Shape | None = None
 
-    def note(self, kind: str, **facts: object) -> None:
-        """What another reader of the same place has not asked for, or otherwise, is no condition."""
-        known = self.types.setdefault(kind, facts)
-        for name in [name for name, value in known.items() if facts.get(name) != value]:
+    def note(self, kind: str, **constraints: object) -> None:
+        """Record constraints for a type, keeping only those that all reads of this path agree on."""
+        known = self.types.setdefault(kind, constraints)
+        for name in [name for name, value in known.items() if constraints.get(name) != value]:
             del known[name]
 
     def see(self, value: object) -> None:
@@ -133,18 +138,18 @@ class _Shape:
 
     def schema(self, *, may_be_null: bool = False) -> Schema:
         kinds: dict[str, Schema] = {kind: {} for kind in sorted(self.seen)}
-        kinds |= {kind: dict(facts) for kind, facts in self.types.items()}
+        kinds |= {kind: dict(constraints) for kind, constraints in self.types.items()}
         if not kinds:
             return {}
-        if "number" in kinds:  # which integers are
+        if "number" in kinds:  # JSON numbers include integers
             kinds.pop("integer", None)
         if "array" in kinds and self.item is not None:
             kinds["array"]["items"] = self.item.schema()
         if "object" in kinds:
             kinds["object"] |= self._members()
         found: Schema = {"type": sorted(kinds)}
-        for facts in kinds.values():
-            found |= facts
+        for constraints in kinds.values():
+            found |= constraints
         if may_be_null:
             found["type"].append("null")
             if "enum" in found:
@@ -173,8 +178,8 @@ class _Shape:
         return found | ({"required": sorted(required)} if required else {})
 
 
-class _Noting(Table):
-    """Notes what is asked of it."""
+class _RecordingTable(Table):
+    """A Table that records the keys, types and constraints that the parser requests."""
 
     def __init__(self, errors: Errors, path: str, tree: object) -> None:
         super().__init__(errors, path, tree)
@@ -184,8 +189,8 @@ class _Noting(Table):
     def _of(self, key: str) -> _Shape:
         return self.shape.any_key or self.shape.keys.setdefault(key, _Shape())
 
-    def _stands_for(self, key: str, default: object) -> None:
-        """The value of a key that is not there."""
+    def _record_default(self, key: str, default: object) -> None:
+        """Record the default of a key if the sample omits it."""
         if super().raw(key) is None:
             self._of(key).defaults.append(default)
 
@@ -210,27 +215,27 @@ class _Noting(Table):
         accepted: str = "",
         chars_max: int = LINE_CHARS_MAX,
     ) -> str:
-        facts: Schema = {} if pattern is None else {"pattern": f"^({pattern.pattern})$"}
+        constraints: Schema = {} if pattern is None else {"pattern": f"^({pattern.pattern})$"}
         if required:
             self._required.add(key)
-            facts["minLength"] = 1
+            constraints["minLength"] = 1
         shape = self._of(key)
         if chars_max != LINE_CHARS_MAX:
-            facts["maxLength"] = chars_max
-        shape.note("string", **facts)
-        self._stands_for(key, default)
+            constraints["maxLength"] = chars_max
+        shape.note("string", **constraints)
+        self._record_default(key, default)
         return super().text(
             key, default, required=required, pattern=pattern, accepted=accepted, chars_max=chars_max
         )
 
     def boolean(self, key: str, default: bool) -> bool:
         self._of(key).note("boolean")
-        self._stands_for(key, default)
+        self._record_default(key, default)
         return super().boolean(key, default)
 
     def integer(self, key: str, default: int, lowest: int, highest: int) -> int:
         self._of(key).note("integer", minimum=lowest, maximum=highest)
-        self._stands_for(key, default)
+        self._record_default(key, default)
         return super().integer(key, default, lowest, highest)
 
     def choice(
@@ -240,27 +245,27 @@ class _Noting(Table):
         if required:
             self._required.add(key)
         else:
-            self._stands_for(key, default.value)
+            self._record_default(key, default.value)
         return super().choice(key, values, default, required=required, but=but)
 
     def duration_ms(self, key: str, default_ms: int, lowest_ms: int = 0) -> int:
-        self._quantity_is(
+        self._record_quantity(
             key, DURATION | {"minimum": lowest_ms / 1000}, units.exact_duration(default_ms)
         )
         return super().duration_ms(key, default_ms, lowest_ms)
 
     def size_bytes(self, key: str, default_bytes: int) -> int:
-        self._quantity_is(key, _SIZE, default_bytes and units.exact_size(default_bytes))
+        self._record_quantity(key, _SIZE, default_bytes and units.exact_size(default_bytes))
         return super().size_bytes(key, default_bytes)
 
     def cpu_milli(self, key: str, default_milli: int) -> int:
-        self._quantity_is(key, _CORES, default_milli / 1000)
+        self._record_quantity(key, _CORES, default_milli / 1000)
         return super().cpu_milli(key, default_milli)
 
-    def _quantity_is(self, key: str, facts: Schema, default: object) -> None:
-        self._of(key).note("string", pattern=facts["pattern"])
-        self._of(key).note("number", minimum=facts["minimum"], maximum=facts["maximum"])
-        self._stands_for(key, default)
+    def _record_quantity(self, key: str, constraints: Schema, default: object) -> None:
+        self._of(key).note("string", pattern=constraints["pattern"])
+        self._of(key).note("number", minimum=constraints["minimum"], maximum=constraints["maximum"])
+        self._record_default(key, default)
 
     def items(self, key: str, items_max: int) -> list[tuple[str, object]]:
         self._of(key).note("array", maxItems=items_max)
@@ -276,8 +281,8 @@ class _Noting(Table):
         pattern: re.Pattern[str] | None = None,
         accepted: str = "",
     ) -> tuple[str, ...]:
-        facts = {} if pattern is None else {"pattern": f"^({pattern.pattern})$"}
-        self._of(key).items().note("string", **facts)
+        constraints = {} if pattern is None else {"pattern": f"^({pattern.pattern})$"}
+        self._of(key).items().note("string", **constraints)
         return super().texts(
             key, items_max, lines=lines, bytes_max=bytes_max, pattern=pattern, accepted=accepted
         )
@@ -290,7 +295,7 @@ class _Noting(Table):
         return [self._below(path, tree, item) for path, tree in self.items(key, items_max)]
 
     def _below(self, path: str, tree: object, shape: _Shape) -> Table:
-        found = _Noting(self.errors, path, tree)
+        found = _RecordingTable(self.errors, path, tree)
         found.shape = shape
         shape.note("object")
         return found

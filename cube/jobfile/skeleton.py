@@ -1,6 +1,8 @@
-"""A job file with every key, for `cube job init --all`. `#key = value` is a default, or an example where
-there is none; lines that begin with `# ` explain it. Which keys a driver has is asked of the reader of
-job files."""
+"""Generate a job file that lists every key, for `cube job init --all`.
+
+A `#key = value` line shows a default, or an example if there is none. Lines that start with `# `
+are explanations. The job file parser determines which keys each driver supports.
+"""
 
 from __future__ import annotations
 
@@ -10,19 +12,19 @@ import textwrap
 import tomllib
 from collections.abc import Iterator
 
-from cube.jobfile.facts import REQUIRED, Tree, default_of, named, table_at
+from cube.jobfile.facts import REQUIRED, Tree, default_of, sample_path, table_at
 from cube.jobfile.read import parse_tree
 from cube.jobfile.reference import SECTIONS, Key
 from cube.model.errors import BadConfig
 from cube.model.job import CheckType, DriverName, MountType
 
 WIDTH = 96
-CONDITIONS = "groups.X.placement.affinities[]"  # its keys stand in the values of [placement]
+CONDITIONS = "groups.X.placement.affinities[]"  # shown inline in the values of [placement]
 INTRO = """\
 # A job file with every key. To use one, remove the # in front of it, and in front of its [heading].
 # The values are the defaults, or examples where there is none. `cube job validate FILE` checks them."""
-# Without a #, by table: what runs, and where it answers.
-_GIVEN = {
+# The uncommented lines, by table. They define the program to run and its port.
+_UNCOMMENTED = {
     DriverName.DOCKER: {
         "groups.X": 'image = "nginx:1.27"',
         "groups.X.ports.X": "target = 80",
@@ -34,7 +36,7 @@ command = ["sh", "-c", "exec python3 -m http.server $CUBE_PORT_HTTP"]""",
         "groups.X.ports.X": "",
     },
 }
-# Tables that a job has only if it needs them, some of several kinds: what is required there.
+# The required keys of each optional table, with one entry per variant.
 _OPTIONAL = {
     "cron": ['schedule = "30 6 * * *"'],
     "groups.X.mounts[]": [
@@ -53,8 +55,8 @@ _OPTIONAL = {
 
 
 def skeleton(name: str, driver: DriverName) -> str:
-    """The file. It is valid as it is, and with each of its keys."""
-    given = {"": f'name = "{name}"\ntype = "service"', **_GIVEN[driver]}
+    """Return a template job file that is valid as is, and with any key uncommented."""
+    given = {"": f'name = "{name}"\ntype = "service"', **_UNCOMMENTED[driver]}
     job: Tree = {}
     for path, text in given.items():
         table_at(job, path).update(tomllib.loads(text))
@@ -62,11 +64,11 @@ def skeleton(name: str, driver: DriverName) -> str:
     for path, section in SECTIONS.items():
         if path == CONDITIONS:
             continue
-        heading = f"[{named(path)}]"
-        told: set[str] = set()
+        heading = f"[{sample_path(path)}]"
+        explained: set[str] = set()
         if path not in _OPTIONAL:
             text = given.get(path, "")
-            if keys := list(_keys(job, path, text, told)):
+            if keys := list(_keys(job, path, text, explained)):
                 above = [*_comment(section.text), heading] if path else []
                 lines += ["", *above, *text.splitlines(), *keys]
             continue
@@ -74,9 +76,9 @@ def skeleton(name: str, driver: DriverName) -> str:
             tree = _with_table(job, path, tomllib.loads(text))
             if _is_valid(tree):
                 title = f"[{heading.replace('[]', '')}]" if path.endswith("[]") else heading
-                lines += ["", *(() if told else _comment(section.text))]
+                lines += ["", *(() if explained else _comment(section.text))]
                 lines += [f"#{line}" for line in (title, *text.splitlines())]
-                lines += _keys(tree, path, text, told)
+                lines += _keys(tree, path, text, explained)
     return "\n".join(lines) + "\n"
 
 
@@ -89,33 +91,35 @@ def _with_table(job: Tree, path: str, table: Tree) -> Tree:
     return tree
 
 
-def _keys(job: Tree, path: str, given: str, told: set[str]) -> Iterator[str]:
-    """The table's other keys, as comments; each explained once."""
+def _keys(job: Tree, path: str, given: str, explained: set[str]) -> Iterator[str]:
+    """Yield the table's remaining keys as comments, explaining each key only once."""
     for name, key in SECTIONS[path].keys.items():
         default = default_of(path, name)
         value = (
             key.example if key.example and (key.default or default in ("", REQUIRED)) else default
         )
-        if name in tomllib.loads(given) or not _has(job, path, f"{key.needs}\n{name} = {value}"):
+        if name in tomllib.loads(given) or not _accepts(
+            job, path, f"{key.needs}\n{name} = {value}"
+        ):
             continue
-        # Another value than the default shows whether this kind of table has the key.
+        # Try a non-default value to find out whether this variant of the table supports the key.
         other = "true" if value == "false" else key.example or value
-        if not _has(job, path, f"{key.needs}\n{name} = {other}"):
+        if not _accepts(job, path, f"{key.needs}\n{name} = {other}"):
             continue
-        if name not in told:
-            told.add(name)
-            yield from _comment(_told(key, job["groups"]["web"].get("driver")))
+        if name not in explained:
+            explained.add(name)
+            yield from _comment(_description(key, job["groups"]["web"].get("driver")))
         yield f"#{name} = {value}"
 
 
-def _told(key: Key, driver: str | None) -> str:
+def _description(key: Key, driver: str | None) -> str:
     text = key.text
     if driver == DriverName.PROCESS and key.process:
         text = f"{text} {key.process[1:]}" if key.process.startswith("+") else key.process
     return f"{text} Requires `{key.needs}`." if key.needs else text
 
 
-def _has(job: Tree, path: str, text: str) -> bool:
+def _accepts(job: Tree, path: str, text: str) -> bool:
     tree = copy.deepcopy(job)
     table_at(tree, path).update(tomllib.loads(text))
     return _is_valid(tree)

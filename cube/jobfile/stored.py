@@ -1,8 +1,8 @@
-"""Mounts of secrets and configs: one file each, read-only, in memory.
+"""Parse mounts of secrets and configs, each of which is one read-only file in memory.
 
-In a container `target` is a path, by default below /run/secrets or /run/configs; a plain name goes
-there too. A process sees the node's own files: it finds the file by its name in $CUBE_SECRETS_DIR or
-$CUBE_CONFIGS_DIR, which containers have as well.
+In a container, `target` is a path; a plain name or the default is placed under /run/secrets or
+/run/configs. A process shares the node's file system, and finds the file by name in
+$CUBE_SECRETS_DIR or $CUBE_CONFIGS_DIR. Containers have these variables too.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import re
 
 from cube.model.job import ID_MAX, DriverName, MountSpec, MountType
 from cube.model.parsing.tree_reader import Table, kind, shown
-from cube.model.security.privileges import is_kernels
+from cube.model.security.privileges import is_proc_path
 from cube.model.storage.stored_values import KIND_OF_MOUNT, NAME, NAME_ACCEPTED
 
 DIRECTORY = {MountType.SECRET: "/run/secrets", MountType.CONFIG: "/run/configs"}
@@ -24,7 +24,7 @@ _PATH = re.compile(r"(/[^/\x00]+)+")
 
 
 def read_stored_mount(table: Table, type_: MountType, driver: DriverName) -> MountSpec:
-    """The mount, whose type is one of MODE. The table is not closed."""
+    """Read a secret or config mount. The caller must close the table."""
     source = table.text("source", pattern=NAME, accepted=NAME_ACCEPTED)
     if not table.has("source"):
         table.error("source", f"is required: the name of a {KIND_OF_MOUNT[type_].value}")
@@ -62,12 +62,12 @@ def _target(table: Table, type_: MountType, driver: DriverName, source: str) -> 
         return f"{DIRECTORY[type_]}/{target}"
     if not _PATH.fullmatch(target) or not {".", ".."}.isdisjoint(target.split("/")):
         table.error("target", "must be the path of a file, from / and without .. in it")
-    return not_kernels(table, "target", target)
+    return reject_kernel_path(table, "target", target)
 
 
-def not_kernels(table: Table, key: str, path: str) -> str:
-    """The path in a container, unless it is the kernel's."""
-    if is_kernels(path):
+def reject_kernel_path(table: Table, key: str, path: str) -> str:
+    """Return a container path, or record an error if it is in a kernel file system."""
+    if is_proc_path(path):
         table.error(key, f"{shown(path)} is the kernel's, not the container's")
         return ""
     return path

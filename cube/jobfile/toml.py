@@ -1,4 +1,4 @@
-"""A JobSpec as the text of a job file, for people: what is a default is left out, units are written."""
+"""Format a JobSpec as a readable job file, with units and without default values."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from cube.jobfile.render import Tree, render
 from cube.model.job import JobSpec
 from cube.model.units import exact_duration, exact_size
 
-LINE_CHARS_MAX = 88  # of a list on one line
+LINE_CHARS_MAX = 88  # longer lists are written with one item per line
 
-# Tables whose keys are the user's own: values are text, whatever the key is called.
-_OWN_NAMES = frozenset({"env", "labels", "meta", "sysctls"})
-# What says of itself what it is, even where it is a default.
-_ALWAYS = frozenset(
+# Tables with user-chosen keys. Their values are never formatted as sizes or durations.
+_FREEFORM_TABLES = frozenset({"env", "labels", "meta", "sysctls"})
+# Identifying keys, which are written even if they have the default value.
+_ALWAYS_WRITTEN = frozenset(
     {"name", "type", "image", "command", "ports", "cron", "driver", "at_most_one", "one_shot"}
 )
 _ITEM_DEFAULTS: dict[str, Tree] = {
@@ -32,16 +32,16 @@ _BARE = re.compile(r"[A-Za-z0-9_-]+")
 
 
 def job_toml(spec: JobSpec) -> str:
-    """The job file. parse_toml(job_toml(spec).encode()) == spec for every spec of parse_tree."""
+    """Return the job as TOML that parse_toml converts back to an equal spec."""
     whole = _table(_without_null(render(spec)))
-    short = _short(whole)
-    if parse_tree(short) != spec:  # a default that depends on what was left out
+    short = _without_defaults(whole)
+    if parse_tree(short) != spec:  # a default depended on an omitted key
         short = whole
     return "\n".join(_job_lines(short)).strip() + "\n"
 
 
-def _short(whole: Tree) -> Tree:
-    """The tree without what parse_tree would fill in."""
+def _without_defaults(whole: Tree) -> Tree:
+    """Return the tree without the defaults that parse_tree would fill in."""
     groups = _table(whole["groups"])
     skeleton: Tree = {key: whole[key] for key in ("name", "type", "cron") if key in whole}
     skeleton["groups"] = {
@@ -62,7 +62,7 @@ def _pruned(tree: Tree, defaults: Tree, path: str) -> Tree:
     for key, value in tree.items():
         inner = f"{path}.{key}" if path else key
         default = defaults.get(key)
-        section = ".".join(inner.split(".")[2:])  # within a group
+        section = ".".join(inner.split(".")[2:])  # path relative to the group
         if (key == "driver" and value == "docker") or value == [] == default:
             continue
         if (
@@ -81,7 +81,9 @@ def _pruned(tree: Tree, defaults: Tree, path: str) -> Tree:
         elif isinstance(value, list) and section in _ITEM_DEFAULTS:
             if value:
                 found[key] = [_without(_table(item), _ITEM_DEFAULTS[section]) for item in value]
-        elif value != default or (key in _ALWAYS and path.count(".") < 2 and value is not False):
+        elif value != default or (
+            key in _ALWAYS_WRITTEN and path.count(".") < 2 and value is not False
+        ):
             found[key] = _pruned(value, {}, inner) if isinstance(value, dict) else value
     return found
 
@@ -94,8 +96,8 @@ def _without(item: Tree, defaults: Tree) -> Tree:
 
 def _without_null(value: object) -> object:
     if isinstance(value, dict):
-        return {key: _without_null(one) for key, one in value.items() if one is not None}
-    return [_without_null(one) for one in value] if isinstance(value, list) else value
+        return {key: _without_null(item) for key, item in value.items() if item is not None}
+    return [_without_null(item) for item in value] if isinstance(value, list) else value
 
 
 def _table(value: object) -> Tree:
@@ -103,7 +105,7 @@ def _table(value: object) -> Tree:
     return value
 
 
-# -- text -------------------------------------------------------------------------------------
+# -- formatting ------------------------------------------------------------------------------------
 
 
 def _job_lines(tree: Tree) -> list[str]:
@@ -115,12 +117,12 @@ def _job_lines(tree: Tree) -> list[str]:
 
 
 def _lines(path: str, tree: Tree, *, always: bool = False) -> list[str]:
-    """The table at `path`: its values first, then the tables in it."""
+    """Return the TOML lines of a table, with its values first and then its subtables."""
     plain = {key: value for key, value in tree.items() if not _is_section(key, value)}
     lines = [f"[{path}]"] if path and (plain or always) else []
     last = path.rpartition(".")[2]
     for key, value in plain.items():
-        unit = "" if last in _OWN_NAMES else key
+        unit = "" if last in _FREEFORM_TABLES else key
         lines.append(f"{_key(key)} = {toml_value(unit, value)}")
     for key, value in tree.items():
         inner = f"{path}.{_key(key)}" if path else _key(key)
@@ -147,7 +149,7 @@ def _is_section(key: str, value: object) -> bool:
 
 
 def toml_value(key: str, value: object) -> str:
-    """As a job file has it behind `key =`, with the unit of that key."""
+    """Format a value as TOML, using the unit that belongs to `key`."""
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, int | float):
@@ -169,7 +171,7 @@ def toml_value(key: str, value: object) -> str:
     return _text(value)
 
 
-# Control characters that json leaves as they are; it writes those below 32 so.
+# json.dumps escapes control characters below 32, but not these.
 _ESCAPES = {code: f"\\u{code:04x}" for code in range(0x7F, 0xA0)}
 
 

@@ -1,4 +1,4 @@
-"""Limits of single processes (setrlimit): `ulimits` of a group, whatever its driver."""
+"""Parse a group's `ulimits`, the per-process limits (setrlimit) of either driver."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from cube.model.job import DriverName, Ulimit
 from cube.model.parsing.tree_reader import Table
 
 ULIMIT_MAX = (1 << 63) - 1
-# What both the engine and the kernel know; each has one more that the other lacks.
-_BOTH = frozenset(
+# Limits that both drivers support. Each driver also has one of its own.
+_COMMON_NAMES = frozenset(
     {"core", "cpu", "data", "fsize", "memlock", "msgqueue", "nice", "nofile", "nproc", "rss",
      "rtprio", "rttime", "sigpending", "stack"}
 )  # fmt: skip
 ULIMIT_NAMES = {
-    DriverName.DOCKER: _BOTH | {"locks"},
-    DriverName.PROCESS: _BOTH | {"as"},
+    DriverName.DOCKER: _COMMON_NAMES | {"locks"},
+    DriverName.PROCESS: _COMMON_NAMES | {"as"},
 }
 
 
 def read_ulimits(table: Table, driver: DriverName) -> tuple[Ulimit, ...]:
-    """Sorted by name: their order means nothing, so two files that differ in it are equal."""
+    """Read the limits, sorted by name so that their order in the file does not affect equality."""
     names = ULIMIT_NAMES[driver]
     limits = []
     for name, value in table.entries(len(names), "limits"):

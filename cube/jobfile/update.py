@@ -1,5 +1,8 @@
-"""A change of one group of a job, as `cube update` makes it: from the job's tree to another one.
-What it does not name stays: secrets, mounts, checks and the words of the compose file."""
+"""Apply a `cube update` change to one group in a job's tree.
+
+Everything that the update does not mention is preserved, including secrets, mounts, checks and
+settings from a Compose file.
+"""
 
 from __future__ import annotations
 
@@ -13,64 +16,67 @@ from cube.jobfile.keys import SIZE_KEYS
 from cube.model.job import JobSpec
 from cube.model.units import exact_size
 
-EDITS_MAX = 32  # paths that a version remembers: more than anybody changes by single commands
-EDIT_CHARS_MAX = 200  # of such a path; those of longer variables are not remembered
+EDITS_MAX = 32  # edited paths that a job version records; ample for manual updates
+EDIT_CHARS_MAX = 200  # longer paths, such as those of very long variable names, are not recorded
 
 
 class GroupUpdate(msgspec.Struct, frozen=True, kw_only=True):
-    """None, or empty: as it is. Sizes and cores as a job file has them."""
+    """The changes to apply to a group.
+
+    Fields that are None or empty change nothing. Sizes and CPU use job file syntax.
+    """
 
     image: str | None = None
     command: Sequence[str] = ()
     env: Mapping[str, str] = {}
     env_rm: Sequence[str] = ()
     count: int | None = None
-    resources: Mapping[str, str | float] = {}  # by key: cpu, cpu_max, memory, memory_max
+    resources: Mapping[str, str | float] = {}  # keys are cpu, cpu_max, memory and memory_max
 
     def __bool__(self) -> bool:
         return self != GroupUpdate()
 
 
 def updated(tree: Mapping[str, object], group: str, update: GroupUpdate) -> dict[str, object]:
-    """The job's tree (render.render) with the update; the old one stays as it was. The group exists."""
+    """Return a copy of a rendered job tree with the update applied. The group must exist."""
     changed = copy.deepcopy(dict(tree))
     groups = changed["groups"]
     assert isinstance(groups, dict)
-    its = groups[group]
+    group_tree = groups[group]
     if update.image is not None:
-        its["image"] = update.image
+        group_tree["image"] = update.image
     if update.command:
-        its["command"] = list(update.command)
+        group_tree["command"] = list(update.command)
     if update.count is not None:
-        its["count"] = update.count
-    its["env"] = {
-        **{name: value for name, value in its["env"].items() if name not in update.env_rm},
+        group_tree["count"] = update.count
+    group_tree["env"] = {
+        **{name: value for name, value in group_tree["env"].items() if name not in update.env_rm},
         **update.env,
     }
-    its["resources"] = {**its["resources"], **update.resources}
+    group_tree["resources"] = {**group_tree["resources"], **update.resources}
     return changed
 
 
 def edits_of(known: Sequence[str], old: JobSpec, new: JobSpec) -> tuple[str, ...]:
-    """The paths by which a job differs from the file that it was written in, after this change of it."""
+    """Return the paths at which a job differs from its original file after this update."""
     paths = [change.path for change in spec_changes(old, new)]
     short = [path for path in paths if len(path) <= EDIT_CHARS_MAX]
     return tuple(sorted({*known, *short})[:EDITS_MAX])
 
 
-def taken_back(edits: Sequence[str], old: JobSpec, new: JobSpec) -> list[str]:
-    """`path: sentence` for each change by `cube update` that the new spec does not have."""
+def reverted_edits(edits: Sequence[str], old: JobSpec, new: JobSpec) -> list[str]:
+    """Return a `path: message` line for each `cube update` edit that the new spec reverts."""
     if not edits:
         return []
     return [
-        f"{change.path}: {_taken_back(change)}"
+        f"{change.path}: {_describe_revert(change)}"
         for change in spec_changes(old, new)
         if change.path in edits
     ]
 
 
-def _taken_back(change: SpecChange) -> str:
-    """Variables may be anything, and long: their names are enough."""
+def _describe_revert(change: SpecChange) -> str:
+    """Describe a reverted edit, omitting variable values because they may be long or sensitive."""
     if change.old is None:
         return "was removed by cube update; this version has it again"
     if change.new is None:

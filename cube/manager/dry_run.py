@@ -1,5 +1,7 @@
-"""What would come of a command: it is given to a fork of the state, and what the fork comes to is
-compared with the state, slot by slot. Pure, on any node; nothing is changed."""
+"""Predict a command's effects by running it on a fork of the state and comparing slot by slot.
+
+This module is pure: it changes nothing and can run on any node.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +21,14 @@ from cube.model.task import Task
 from cube.scheduler.restart import completed_by_itself
 from cube.scheduler.why.explain import explain, explain_job
 
-NEW_JOB = JobId("dry-run")  # an id that no job has: they are UUIDs
+NEW_JOB = JobId("dry-run")  # cannot collide with a real job id, since those are random
 
 Foreseeable = c.SubmitJob | c.SetDrain | c.SetNodeStatus
 Slots = dict[tuple[str, int], list[Task]]
 
 
 def dry_run(state: ClusterState, now_ms: int, body: Foreseeable) -> DryRun:
-    """What the command would come to, once everything that follows from it is at rest."""
+    """Return the predicted result of a command once all of its consequences have settled."""
     refused = usable(state, body)
     if isinstance(refused, str):
         return DryRun(Rejected(RejectReason.REFUSED, refused), state.index)
@@ -51,30 +53,30 @@ def dry_run(state: ClusterState, now_ms: int, body: Foreseeable) -> DryRun:
 def effects(
     before: ClusterState, fork: Simulation, about: Iterable[JobId]
 ) -> tuple[JobEffect, ...]:
-    """Of the jobs that it is about, and of others in which something changed, by name."""
-    asked = set(about)
+    """Return the effects on the jobs in `about` and on any other changed jobs, sorted by name."""
+    target_jobs = set(about)
     found: list[JobEffect] = []
-    for job_id in asked | fork.touched:
+    for job_id in target_jobs | fork.touched:
         job = fork.state.jobs.get(job_id)
         if job is None:
             continue
         effect = _effect(before, fork, job)
         is_changed = effect.displaced or any(one.changes for one in effect.groups.values())
-        if job_id in asked or is_changed:
+        if job_id in target_jobs or is_changed:
             found.append(effect)
     return tuple(sorted(found, key=lambda effect: effect.job))
 
 
 def _effect(before: ClusterState, fork: Simulation, job: Job) -> JobEffect:
     explanations = _explanations(fork, job)
-    was, is_ = _slots(before, job.id), _slots(fork.state, job.id)
-    placeless = _placeless(explanations, is_)
+    old_slots, new_slots = _slots(before, job.id), _slots(fork.state, job.id)
+    placeless = _unplaced_slots(explanations, new_slots)
     counts: dict[str, dict[str, int]] = {}
     moves: list[Move] = []
     displaced = 0
-    for group, slot in sorted({*was, *is_, *placeless}):
-        old = _live(was.get((group, slot), []))
-        new = _newest(is_.get((group, slot), []))
+    for group, slot in sorted({*old_slots, *new_slots, *placeless}):
+        old = _live(old_slots.get((group, slot), []))
+        new = _newest(new_slots.get((group, slot), []))
         kind = _kind(before, old, new, (group, slot) in placeless)
         if kind is None:
             continue
@@ -83,7 +85,7 @@ def _effect(before: ClusterState, fork: Simulation, job: Job) -> JobEffect:
         displaced += kind == "unplaced" and old is not None and new is None
         if kind != "update_in_place" and (new is None or new is not old):
             to = new if kind in ("create", "replace") else None
-            moves.append(Move(group, slot, _where(before, old), _where(fork.state, to)))
+            moves.append(Move(group, slot, _node_name(before, old), _node_name(fork.state, to)))
     groups = {group: GroupEffect(**counted) for group, counted in sorted(counts.items())}
     fails = fork.halted.get(job.id, "")
     return JobEffect(job.name, groups, tuple(moves), explanations, displaced, fails)
@@ -92,16 +94,16 @@ def _effect(before: ClusterState, fork: Simulation, job: Job) -> JobEffect:
 def _explanations(fork: Simulation, job: Job) -> tuple[Explanation, ...]:
     if job.deleted:
         return ()
-    if job.parent:  # a run of a cron job: its name is the cron job's
+    if job.parent:  # a cron run shares the name of its parent job
         return tuple(explain_job(fork.state, fork.now_ms, job))
     found = explain(fork.state, fork.now_ms, job.name)
     return tuple(
-        one for one in found if one.kind is not ExplanationKind.ROLLED_BACK
-    )  # that is the past
+        explanation for explanation in found if explanation.kind is not ExplanationKind.ROLLED_BACK
+    )  # past rollbacks are irrelevant
 
 
 def _kind(before: ClusterState, old: Task | None, new: Task | None, placeless: bool) -> str | None:
-    """The member of GroupEffect that the slot counts for."""
+    """Return the name of the GroupEffect counter that the slot belongs to, or None."""
     if new is not None and new.id not in before.tasks:
         return "create" if old is None else "replace"
     if placeless:
@@ -113,16 +115,16 @@ def _kind(before: ClusterState, old: Task | None, new: Task | None, placeless: b
     return None
 
 
-def _placeless(explanations: Iterable[Explanation], slots: Slots) -> set[tuple[str, int]]:
-    """Slots that want a task and have no place for it, or wait for something that does not come."""
+def _unplaced_slots(explanations: Iterable[Explanation], slots: Slots) -> set[tuple[str, int]]:
+    """Return the slots whose task cannot be placed or is blocked indefinitely."""
     return {
-        (one.group, slot)
-        for one in explanations
-        for slot in one.slots
-        if one.kind is ExplanationKind.UNPLACED
+        (explanation.group, slot)
+        for explanation in explanations
+        for slot in explanation.slots
+        if explanation.kind is ExplanationKind.UNPLACED
         or (
-            one.kind in (ExplanationKind.WAITING, ExplanationKind.FAILING)
-            and _live(slots.get((one.group, slot), [])) is None
+            explanation.kind in (ExplanationKind.WAITING, ExplanationKind.FAILING)
+            and _live(slots.get((explanation.group, slot), [])) is None
         )
     }
 
@@ -135,19 +137,19 @@ def _slots(state: ClusterState, job_id: JobId) -> Slots:
 
 
 def _live(tasks: list[Task]) -> Task | None:
-    """The slot's task that is to run; the newest, where one takes over from another."""
+    """Return the slot's live task, or the newest one if a replacement is in progress."""
     return max((task for task in tasks if task.live), key=lambda task: task.fence, default=None)
 
 
 def _newest(tasks: list[Task]) -> Task | None:
-    """The same afterwards; of a batch, what has completed counts."""
+    """Return the slot's live task after the simulation, or else its completed batch task."""
     live = _live(tasks)
     if live is None and tasks and completed_by_itself(tasks[-1]):
         return tasks[-1]
     return live
 
 
-def _where(state: ClusterState, task: Task | None) -> str:
+def _node_name(state: ClusterState, task: Task | None) -> str:
     if task is None:
         return ""
     node = state.nodes.get(task.node_id)

@@ -1,4 +1,7 @@
-"""What the leader does: watch the nodes, plan, propose. Runs on every node, acts on the leader."""
+"""The leader's loop, which monitors nodes, makes plans and proposes them.
+
+The loop runs on every node but acts only on the leader.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from cube.asyncutil.switch_interval import long_switch_interval
 from cube.asyncutil.timeouts import within
 from cube.cluster.cluster_clock import ClusterClock
-from cube.cluster.leader_clock import DOUBT_MS, LeaderClock
+from cube.cluster.leader_clock import SUSPICIOUS_GAP_MS, LeaderClock
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import ChangeTracker, StateFeed
 from cube.manager.level_watch import LevelWatch
@@ -22,37 +25,41 @@ from cube.model.outcome import PlanApplied, Rejected
 from cube.ports.clock import Clock
 from cube.ports.cluster import Proposed
 from cube.ports.log import Log, LogStatus, RaftRole
-from cube.scheduler.cron import decided_again
+from cube.scheduler.cron import jobs_that_ran_early
 from cube.scheduler.liveness import Liveness
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.plan_draft import Plan
 from cube.statemachine.handlers.timekeeping import has_deadlines
 
-TICK_MS = 250  # node liveness is looked at this often; plans also follow every change of state
-COALESCE_MS = 5  # reports and submissions of a burst make one plan
-# While reports of many tasks come in, every plan looks at nearly everything: planning then leaves two
-# thirds of the loop to others, and what is found waits for a second at most.
+TICK_MS = 250  # interval between liveness checks; every state change also triggers planning
+COALESCE_MS = 5  # a burst of reports and submissions is merged into one plan
+# During a flood of task reports, each plan examines nearly everything. Pausing leaves two thirds of
+# the event loop's time for other work, and delays planning by at most a second.
 PAUSE_RATIO = 2
 PAUSE_MS_MAX = 1_000
-# Ten thousand nodes take tens of milliseconds to look at: they are looked at less often.
-LOOK_RATIO = 20
-LOOK_MS_MAX = 1_000  # a heartbeat's interval: no verdict is much later than the nodes' own words
-LEASE_MS = 800  # of a barrier, and the plan before it: less than a heartbeat waits for its answer
-LEASE_COALESCE_MS = 200  # at most five entries a second for leases, however many nodes want them
-REFUSED_PAUSE_MS = 100  # a plan that was refused whole is not made again at once
-# A plan with so many placements takes longer to be written and applied than to be made: where there is
-# more to plan, the next one is made meanwhile.
+# Checking ten thousand nodes takes tens of milliseconds, so large clusters are checked less often.
+NODE_CHECK_RATIO = 20
+NODE_CHECK_MS_MAX = 1_000  # one heartbeat interval, so that status changes are never delayed much
+LEASE_MS = 800  # covers a barrier and the preceding plan; shorter than the heartbeat timeout
+LEASE_COALESCE_MS = 200  # limits leases to five log entries per second, regardless of node count
+REFUSED_PAUSE_MS = 100  # delay before replanning after a rejected plan
+# A plan of this size takes longer to commit and apply than to compute, so the next plan is computed
+# in the meantime.
 AHEAD_PLACEMENTS_MIN = 500
-CLOCKS_MS = 3_000  # heartbeats come each second, from nodes that are there
-CLOCKS_LOOK_S = 0.05
+# maximum wait for clock readings; live nodes send a heartbeat every second
+CLOCK_CONFIRM_TIMEOUT_MS = 3_000
+CLOCK_POLL_INTERVAL_S = 0.05
 
 
 _log = logging.getLogger(__name__)
 
 
 class LeaderLoop:
-    """Owner of the scheduler and of node liveness. Starts with a full pass over the state in each
-    new term, after a barrier of that term (Log's `ready`)."""
+    """The loop that runs the scheduler and tracks node liveness on the leader.
+
+    Each term starts with a full pass over the state, after a barrier in that term (see Log's
+    `ready`).
+    """
 
     def __init__(
         self,
@@ -69,13 +76,15 @@ class LeaderLoop:
         cluster_clock: ClusterClock | None = None,
         on_planned: Callable[[float], None] = lambda _seconds: None,
     ) -> None:
-        """`warm_up` is awaited before the first plan that may place something: the scheduler's
-        library takes a tenth of a second to load, which a leader's loop does not have.
-        `cluster_clock`: what `leader_clock` goes by. `on_planned`: is told how long each plan took that had
-        something to do."""
+        """Initialise the loop.
+
+        `warm_up` is awaited before the first plan that may place a task, because loading the
+        scheduler's library would block the event loop for 0.1 s. `cluster_clock` is the time source
+        of `leader_clock`. `on_planned` receives the duration of each non-empty plan.
+        """
         self._on_planned = on_planned
         self._warm_up = warm_up
-        self._is_cold = False  # it was tried
+        self._warm_up_attempted = False  # True once a warm-up has been attempted
         self._node_id = node_id
         self._log = log
         self._feed = feed
@@ -90,28 +99,30 @@ class LeaderLoop:
         self._levels = LevelWatch()
         self._status_changed = asyncio.Event()
         self._confirming: asyncio.Task[bool] | None = None
-        self._planning = asyncio.Lock()  # held from what a plan was made of until it is in the log
-        # Cluster time when it was last looked at, and the monotonic clock then.
-        self._timed = (0, 0)
-        self._spent_ms = 0  # on plans since the last pause
-        self.brake: str | None = None  # why node failures are not acted on, for /v1/status
+        self._planning = asyncio.Lock()  # held from reading the state until the plan is in the log
+        # Cluster time and monotonic time at the last clock check.
+        self._last_clock_check = (0, 0)
+        self._spent_ms = 0  # time spent planning since the last pause
+        self.brake: str | None = None  # reason for ignoring node failures, shown in /v1/status
 
     def on_log_status(self, _status: LogStatus) -> None:
         event, self._status_changed = self._status_changed, asyncio.Event()
         event.set()
 
     def heartbeat(self, node_id: NodeId) -> bool:
-        """See ports.cluster.Peers."""
+        """Record a node's heartbeat, or return False if not the leader. See ports.cluster.Peers."""
         if self._liveness is None:
             return False
         self._liveness.on_heartbeat(node_id, self._clock.monotonic_ms())
         return True
 
     async def lease(self, node_id: NodeId) -> int | None:
-        """See ports.cluster.Peers. A heartbeat of the node was noted before, so no plan that is made
-        from now on takes it for gone. One that was made before is in the log before the barrier, and
-        so in the state that is returned; and a leader that a later one has followed gets no barrier
-        of its own term."""
+        """Confirm a node's lease and return the state index, or None. See ports.cluster.Peers.
+
+        The heartbeat is recorded first, so no later plan treats the node as lost. Any earlier plan
+        precedes the barrier in the log, so the returned index includes it. A deposed leader cannot
+        complete a barrier in its own term.
+        """
         before = self._log.status()
         liveness = self._liveness
         if liveness is None or before.role is not RaftRole.LEADER:
@@ -132,7 +143,7 @@ class LeaderLoop:
         return self._feed.state.index
 
     async def _confirm(self) -> bool:
-        """For all who ask until the barrier begins: many nodes must not cost many log entries."""
+        """Confirm leadership with one barrier that is shared by all pending lease requests."""
         await asyncio.sleep(LEASE_COALESCE_MS / 1000)
         async with self._planning:
             self._confirming = None
@@ -142,16 +153,17 @@ class LeaderLoop:
             return False
         return True
 
-    async def _get_warm(self) -> None:
+    async def _ensure_warmed_up(self) -> None:
         if self._warm_up is not None:
-            self._is_cold = True
+            self._warm_up_attempted = True
             await self._warm_up()
             self._warm_up = None
 
     async def run(self) -> None:
-        if self._is_cold:
-            # It failed: this node says so until it works, also while another one leads.
-            await self._get_warm()
+        if self._warm_up_attempted:
+            # The warm-up failed. Keep retrying and reporting it, even while another node is the
+            # leader.
+            await self._ensure_warmed_up()
         while True:
             changed = self._status_changed
             status = self._log.status()
@@ -165,7 +177,8 @@ class LeaderLoop:
                     self.brake = None
                 _log.info("not_leading term=%d", status.term)
             else:
-                # A change may go untold; a leader that waits for ever plans nothing.
+                # Use a timeout, because a missed notification would stop a new leader from ever
+                # planning.
                 await within(TICK_MS / 1000, changed.wait())
 
     def _leads(self, term: int) -> bool:
@@ -181,81 +194,93 @@ class LeaderLoop:
         self._liveness = self._make_liveness()
         self._levels = LevelWatch()
         self._liveness.leader_since(self._clock.monotonic_ms(), self._node_id)
-        await self._be_sure_of_time(term)
+        await self._confirm_clock(term)
         if self._node_id in self._feed.state.nodes:
-            await self._try(Noop())  # an event on every node: see statemachine.actors
+            # records an event on every node; see statemachine.actors
+            await self._try_propose(Noop())
         next_look_ms = 0
         while self._leads(term):
             now_ms = self._clock.monotonic_ms()
             if now_ms >= next_look_ms:
-                took_ms = await self._look_at_nodes(self._liveness, term)
-                next_look_ms = now_ms + max(TICK_MS, min(LOOK_RATIO * took_ms, LOOK_MS_MAX))
+                took_ms = await self._check_nodes(self._liveness, term)
+                next_look_ms = now_ms + max(
+                    TICK_MS, min(NODE_CHECK_RATIO * took_ms, NODE_CHECK_MS_MAX)
+                )
             if await self._correct_time(term):
-                scheduler = Scheduler()  # what it remembers was by another time
+                scheduler = Scheduler()  # its cached results use the old time
                 continue
             planner = _Planner(scheduler, tracker, term, next_look_ms)
             more, wake_at_ms = await self._plan(planner)
             if not more:
-                await self._rest(planner.index, wake_at_ms)
+                await self._wait_for_change(planner.index, wake_at_ms)
             if not (more and planner.has_proposed):
                 await self._pause()
 
-    async def _be_sure_of_time(self, term: int) -> None:
-        """A leader does nothing at a time far from the last event's until most nodes have confirmed it:
-        after an outage, with a wrong clock, or where the leader before had just corrected the time. The
-        state's own time is no witness: this leader has stamped an entry already."""
+    async def _confirm_clock(self, term: int) -> None:
+        """Wait for a majority to confirm the clock if it is far from the last event's time.
+
+        This happens after an outage, with a wrong clock, or just after the previous leader
+        corrected the time. The state's own time is no evidence, because this leader has already
+        stamped an entry.
+        """
         events = self._feed.events_kept()
         last_ms = events[-1].at_ms if events else self._feed.state.now_ms
         led_ms = max(last_ms, self.clock.led_ms)
         unknown_since_ms = None if self.clock.is_sure else last_ms
-        until_ms = self._clock.monotonic_ms() + CLOCKS_MS
+        until_ms = self._clock.monotonic_ms() + CLOCK_CONFIRM_TIMEOUT_MS
         while self._leads(term):
-            is_near = -TIME_OFF_MS <= self.clock.now_ms() - last_ms <= DOUBT_MS
+            is_near = -TIME_OFF_MS <= self.clock.now_ms() - last_ms <= SUSPICIOUS_GAP_MS
             is_late = self._clock.monotonic_ms() > until_ms
-            if is_near or is_late or self.clock.look(_present(self._feed.state), unknown_since_ms):
+            if (
+                is_near
+                or is_late
+                or self.clock.look(_live_node_count(self._feed.state), unknown_since_ms)
+            ):
                 break
-            await asyncio.sleep(CLOCKS_LOOK_S)
-        else:  # another node leads, before any could say what time it is
+            await asyncio.sleep(CLOCK_POLL_INTERVAL_S)
+        else:  # leadership was lost before the time was confirmed
             return
         self.clock.is_sure = True
-        self._timed = (led_ms, self._clock.monotonic_ms())
+        self._last_clock_check = (led_ms, self._clock.monotonic_ms())
 
     async def _correct_time(self, term: int) -> bool:
-        """Whether the state's time was too far ahead, or has jumped (a host that slept, an outage): see
-        CorrectTime."""
+        """Propose CorrectTime if the state's time is too far ahead or the clock has jumped.
+
+        Jumps are caused by a suspended host or an outage. Return True if a correction was needed.
+        """
         state, now_ms = self._feed.state, self._leader_clock.now_ms()
-        (was_ms, at_ms), monotonic_ms = self._timed, self._clock.monotonic_ms()
-        self._timed = (now_ms, monotonic_ms)
+        (was_ms, at_ms), monotonic_ms = self._last_clock_check, self._clock.monotonic_ms()
+        self._last_clock_check = (now_ms, monotonic_ms)
         ahead_ms = state.now_ms - now_ms
         if ahead_ms <= TIME_OFF_MS:
             ahead_ms = min(0, monotonic_ms - at_ms - (now_ms - was_ms))
-            if -ahead_ms <= DOUBT_MS or not has_deadlines(state):
+            if -ahead_ms <= SUSPICIOUS_GAP_MS or not has_deadlines(state):
                 return False
         _log.warning("time_corrected ahead_ms=%d", ahead_ms)
-        decided = decided_again(state.jobs.values(), now_ms)
-        if await self._try(CorrectTime(term, ahead_ms, decided)) is None:
+        decided = jobs_that_ran_early(state.jobs.values(), now_ms)
+        if await self._try_propose(CorrectTime(term, ahead_ms, decided)) is None:
             await asyncio.sleep(REFUSED_PAUSE_MS / 1000)
         return True
 
-    async def _rest(self, index: int, wake_at_ms: int | None) -> None:
-        """Until the state has moved past `index`, a timer of the plan is due, or the next look."""
+    async def _wait_for_change(self, index: int, wake_at_ms: int | None) -> None:
+        """Wait until the state advances past `index`, a plan timer is due or a tick has passed."""
         wait_ms = TICK_MS
         if wake_at_ms is not None:
             wait_ms = max(1, min(wait_ms, wake_at_ms - self._leader_clock.now_ms()))
         await within(wait_ms / 1000, self._feed.changed(index))
 
     async def _pause(self) -> None:
-        """Others have the loop for twice as long as plans took since the last pause."""
+        """Yield the event loop for twice the time spent planning since the last pause."""
         spent_ms, self._spent_ms = self._spent_ms, 0
         pause_ms = max(COALESCE_MS, min(PAUSE_RATIO * spent_ms, PAUSE_MS_MAX))
         await asyncio.sleep(pause_ms / 1000)
 
-    async def _look_at_nodes(self, liveness: Liveness, term: int) -> int:
-        """Returns how many milliseconds the look took, not counting what it led to."""
+    async def _check_nodes(self, liveness: Liveness, term: int) -> int:
+        """Check node liveness and propose changes. Return the check's own duration in ms."""
         state = self._feed.state
         now_ms = self._clock.monotonic_ms()
         liveness.on_heartbeat(self._node_id, now_ms)
-        self.clock.look(_present(state))
+        self.clock.look(_live_node_count(state))
         with long_switch_interval():
             time_ms = self._leader_clock.now_ms()
             verdict = liveness.decide(state.nodes, self._gossip_states(), now_ms, time_ms)
@@ -267,31 +292,31 @@ class LeaderLoop:
         for node_id, status, reason in verdict.changes:
             node = state.nodes[node_id]
             _log.info("node_status node=%s status=%s cause=%s", node.name, status, reason)
-            await self._try(SetNodeStatus(term, node_id, status, reason))
+            await self._try_propose(SetNodeStatus(term, node_id, status, reason))
         level = self._levels.look(state, now_ms)
         if level is not None:
             _log.info("level raised_to=%d", level)
-            await self._try(RaiseLevel(level))
+            await self._try_propose(RaiseLevel(level))
         return took_ms
 
     async def _plan(self, planner: _Planner) -> tuple[bool, int | None]:
-        """Whether there is more to plan at once, and when to plan again without a change."""
+        """Make and propose plans. Return whether more work remains, and when to plan next."""
         if self._feed.state.jobs:
-            await self._get_warm()
+            await self._ensure_warmed_up()
         async with self._planning:
             plan = self._make_plan(planner)
             while plan.command is not None:
                 command, following = plan.command, None
                 planner.has_proposed = True
-                proposing = asyncio.create_task(self._try(command))
+                proposing = asyncio.create_task(self._try_propose(command))
                 try:
-                    if plan.more and _is_large(command) and self._may_go_on(planner):
-                        await asyncio.sleep(0)  # it is on its way
+                    if plan.more and _is_large(command) and self._may_plan_ahead(planner):
+                        await asyncio.sleep(0)  # let the proposal start
                         following = self._make_plan(planner, ahead=command)
                     proposed = await proposing
                 finally:
                     proposing.cancel()
-                if not await self._is_well_received(proposed):
+                if not await self._was_fully_applied(proposed):
                     return proposed is not None and plan.more, plan.wake_at_ms
                 if following is None or following.command is None:
                     return plan.more, plan.wake_at_ms
@@ -306,19 +331,22 @@ class LeaderLoop:
             planner.scheduler.note(before, state, events)
         planner.index = state.index
         now_ms = self._leader_clock.now_ms()
-        began_ms = self._clock.monotonic_ms()
+        started_ms = self._clock.monotonic_ms()
         silent_ms, seed = self._silent_ms(state), self._new_seed()
         with self._feed.large_entries, long_switch_interval():
             plan = planner.scheduler.plan(state, now_ms, planner.term, seed, silent_ms, ahead)
-        took_ms = self._clock.monotonic_ms() - began_ms
+        took_ms = self._clock.monotonic_ms() - started_ms
         self._spent_ms += took_ms
         if plan.command is not None:
             self._on_planned(took_ms / 1000)
         return plan
 
-    def _may_go_on(self, planner: _Planner) -> bool:
-        """Nobody waits for the end of planning, neither a lease nor the look at the nodes; and no task
-        has to go for what may have been given twice, in the plan ahead and in the state."""
+    def _may_plan_ahead(self, planner: _Planner) -> bool:
+        """Return True if the next plan may be computed while the current one is being committed.
+
+        No lease or node check may be waiting. Preemption must be inactive, because resources that
+        are counted both in the pending plan and in the state could evict a task needlessly.
+        """
         state = self._feed.state
         preempts = state.settings.preemption or bool(state.preempted)
         return (
@@ -327,13 +355,13 @@ class LeaderLoop:
             and self._clock.monotonic_ms() < planner.next_look_ms
         )
 
-    async def _is_well_received(self, proposed: Proposed | None) -> bool:
-        """Whether the plan did all that it was to; else a pause, unless it is not known."""
+    async def _was_fully_applied(self, proposed: Proposed | None) -> bool:
+        """Return True if the plan was fully applied. Pause briefly if any of it was rejected."""
         if proposed is None:
             return False
         match proposed.outcome:
             case PlanApplied(refused_count=refused) if refused:
-                # Normal when the state moved on meanwhile; the next pass sees why.
+                # This is normal if the state changed meanwhile, and the next pass accounts for it.
                 _log.info("plan_refused count=%d first=%s", refused, proposed.outcome.refused[0])
             case Rejected(reason=reason, message=message):
                 _log.warning("plan_rejected reason=%s message=%s", reason, message)
@@ -346,8 +374,8 @@ class LeaderLoop:
         assert self._liveness is not None
         return self._liveness.silent_ms(state.nodes, self._clock.monotonic_ms())
 
-    async def _try(self, body: Body) -> Proposed | None:
-        """None when it is not known to have happened: the next pass looks at the state again."""
+    async def _try_propose(self, body: Body) -> Proposed | None:
+        """Propose a command. Return None if it failed or its outcome is unknown."""
         try:
             return await self._propose(body, actor=f"leader:{self._node_id}")
         except (Unavailable, OutcomeUnknown) as error:
@@ -356,8 +384,11 @@ class LeaderLoop:
 
 
 class _Planner:
-    """What plans are made by. `index`: of the state that the newest was made of. `has_proposed`: one
-    had something to do, so others had the loop while it was on its way."""
+    """The context for one round of planning.
+
+    `index` is the state index that the latest plan was based on. `has_proposed` is True once a plan
+    has been proposed, which means that other coroutines have had a chance to run.
+    """
 
     def __init__(
         self, scheduler: Scheduler, tracker: ChangeTracker, term: int, next_look_ms: int
@@ -370,8 +401,8 @@ class _Planner:
         self.has_proposed = False
 
 
-def _present(state: ClusterState) -> int:
-    """Nodes whose clocks will be heard."""
+def _live_node_count(state: ClusterState) -> int:
+    """Return the number of nodes that are expected to report their clocks."""
     gone = (NodeStatus.DOWN, NodeStatus.LEFT)
     return sum(node.status not in gone for node in state.nodes.values())
 

@@ -1,7 +1,7 @@
-"""A fork of the cluster that goes on by itself: the real apply, the real scheduler, and workers to
-whom everything succeeds at once. Pure: no clock but the virtual one.
+"""Simulate a fork of the cluster with the real state machine and scheduler.
 
-The state is an immutable value, so a fork is a reference, and nobody sees what happens to it.
+Simulated workers always succeed immediately, and time is virtual. The state is immutable, so a fork
+is just a reference and has no effect on the real cluster.
 """
 
 from __future__ import annotations
@@ -26,18 +26,20 @@ from cube.scheduler.restart import up_to_date
 from cube.scheduler.work import WaitCause
 from cube.statemachine.apply import apply
 
-STEPS_MAX = 5_000  # plans: a rollout of a thousand tasks one by one takes four thousand
-TASKS_MAX = 20_000  # placed: some seconds of a processor
-LOOKS_MAX = 1_000_000  # at tasks of the jobs in question, by all plans together: some seven seconds
-TIME_MAX_MS = 7 * 24 * 3_600_000  # virtual: longer than any drain's deadline that people give
+STEPS_MAX = 5_000  # plans; rolling out a thousand tasks one at a time takes four thousand
+TASKS_MAX = 20_000  # tasks placed; this many take a few seconds of CPU time
+LOOKS_MAX = 1_000_000  # tasks examined across all plans; this many take about seven seconds
+TIME_MAX_MS = 7 * 24 * 3_600_000  # virtual time; longer than any realistic drain deadline
 SIGTERM_EXIT = 143
-_ON_THEIR_WAY = (TaskState.SCHEDULED, TaskState.PREPARING, TaskState.STARTING)
+_STARTING_STATES = (TaskState.SCHEDULED, TaskState.PREPARING, TaskState.STARTING)
 
 
 class Simulation:
-    """`state` and `now_ms` are the fork's. `touched`: jobs whose tasks it has changed. `halted`:
-    jobs whose rollouts would fail, and of what. `cut`: why `run` ended before everything was at
-    rest."""
+    """A simulated cluster with its own `state` and `now_ms`.
+
+    `touched` holds the jobs whose tasks have changed. `halted` maps each job whose rollout would
+    fail to the reason. `cut` explains why `run` stopped before the cluster settled.
+    """
 
     def __init__(self, state: ClusterState, now_ms: int) -> None:
         self.state = state
@@ -49,20 +51,21 @@ class Simulation:
         self._ends_at_ms = self.now_ms + TIME_MAX_MS
         self._number = 0
         self._placed = 0
-        self._looks = 0
-        self._wake_at_ms: int | None = None  # the scheduler's, of its last plan
-        self._restless = _on_their_way(state)  # tasks that their nodes may have to do with
+        self._tasks_examined = 0
+        self._wake_at_ms: int | None = None  # wake-up time requested by the last plan
+        # tasks whose nodes may need to send a report
+        self._awaiting_report = _tasks_awaiting_report(state)
 
     def fork(self) -> Simulation:
-        """One that goes on by itself from here."""
+        """Return an independent copy of the simulation."""
         other = Simulation.__new__(Simulation)
         other.__dict__.update(self.__dict__)
-        other.touched, other._restless = set(self.touched), set(self._restless)
+        other.touched, other._awaiting_report = set(self.touched), set(self._awaiting_report)
         other.halted = dict(self.halted)
         return other
 
     def do(self, body: c.Body) -> Outcome:
-        """The command is applied."""
+        """Apply a command to the simulated state and return its outcome."""
         self._number += 1
         before = self.state
         command = c.Command(CommandId(f"dry-run/{self._number}"), body, "dry-run")
@@ -71,7 +74,7 @@ class Simulation:
         self._scheduler.note(before, step.state, step.events)
         for event in step.events:
             if isinstance(event, TaskEvent):
-                self._restless.add(event.task_id)
+                self._awaiting_report.add(event.task_id)
                 self.touched.add(event.job_id)
         return step.outcome
 
@@ -83,26 +86,27 @@ class Simulation:
         to_completion: bool = False,
         steps: int | None = None,
     ) -> None:
-        """These jobs are at rest: nothing is to be done for them now, nor later by itself. Or
-        `until` is true; or a bound was hit, which `cut` says. `to_completion`: canaries that
-        wait for a person are promoted, and where groups of a batch wait for others to complete,
-        these do."""
-        about = sorted(jobs)
+        """Simulate until the jobs have settled, `until` is true or a limit is reached (see `cut`).
+
+        With `to_completion`, canaries are promoted automatically, and batch groups that other
+        groups depend on are completed.
+        """
+        job_ids = sorted(jobs)
         steps = STEPS_MAX if steps is None else steps
         for _ in range(steps):
             if until is not None and until(self.state):
                 return
             moved = self._plan()
-            self._looks += sum(len(self.state.ids_of_job(job_id)) for job_id in about)
-            if self._looks > LOOKS_MAX:
+            self._tasks_examined += sum(len(self.state.ids_of_job(job_id)) for job_id in job_ids)
+            if self._tasks_examined > LOOKS_MAX:
                 self.cut = self.cut or "stopped: it takes too long to foresee the rest"
             if self.cut:
                 return
-            if self._obey() or moved:
+            if self._simulate_reports() or moved:
                 continue
-            wake_at_ms = self._next_wake_ms(about)
+            wake_at_ms = self._next_wake_ms(job_ids)
             if wake_at_ms is None:
-                if to_completion and (self._promote(about) or self._complete_batch(about)):
+                if to_completion and (self._promote(job_ids) or self._complete_batch(job_ids)):
                     continue
                 return
             if wake_at_ms > self._ends_at_ms:
@@ -112,7 +116,7 @@ class Simulation:
         self.cut = f"not at rest after {steps} steps; what comes later is not foreseen"
 
     def _plan(self) -> bool:
-        """The scheduler's next plan is applied. False: it has nothing to do now."""
+        """Apply the scheduler's next plan. Return False if there is nothing to do now."""
         seed = f"dry-run/{self._number}"
         plan = self._scheduler.plan(self.state, self.now_ms, self.state.term, seed)
         self._wake_at_ms = plan.wake_at_ms
@@ -123,7 +127,7 @@ class Simulation:
             return False
         outcome = self.do(command)
         if not isinstance(outcome, PlanApplied) or (outcome.refused_count and not outcome.placed):
-            self.cut = "a plan was refused"  # it would be made again and again
+            self.cut = "a plan was refused"  # the same plan would be retried forever
             return False
         self._placed += outcome.placed
         if self._placed > TASKS_MAX:
@@ -131,42 +135,44 @@ class Simulation:
         return True
 
     def _without_failures(self, plan: c.ApplyPlan) -> c.ApplyPlan | None:
-        """The plan without its verdicts on rollouts that fail: how what was asked for comes out is
-        the question, and that it is taken back then would hide it. None: nothing else is in it."""
+        """Return the plan without its rollout failures, or None if nothing else remains.
+
+        The automatic rollback would otherwise hide the result of the requested change.
+        """
         kept = []
         for verdict in plan.deployments:
             if verdict.status is DeploymentStatus.SUCCESSFUL:
                 kept.append(verdict)
             else:
-                self.halted[JobId(verdict.job_id)] = self._ending(verdict)
+                self.halted[JobId(verdict.job_id)] = self._failure_message(verdict)
         if len(kept) == len(plan.deployments):
             return plan
         rest = msgspec.structs.replace(plan, deployments=tuple(kept))
-        nothing = c.ApplyPlan(plan.term, plan.seed, plan.nodes, seen_index=plan.seen_index)
-        return None if rest == nothing else rest
+        empty_plan = c.ApplyPlan(plan.term, plan.seed, plan.nodes, seen_index=plan.seen_index)
+        return None if rest == empty_plan else rest
 
-    def _ending(self, verdict: DeploymentStep) -> str:
+    def _failure_message(self, verdict: DeploymentStep) -> str:
         job = self.state.jobs.get(JobId(verdict.job_id))
         deployment = None if job is None else job.deployment
         if deployment is None or not verdict.roll_back:
             return verdict.message
         return f"{verdict.message}; back to version {deployment.from_version}"
 
-    def _promote(self, about: list[JobId]) -> bool:
-        """Canaries that are up and wait for a person are promoted."""
+    def _promote(self, job_ids: list[JobId]) -> bool:
+        """Promote canaries that are waiting for manual promotion. Return True if there were any."""
         promoted = False
-        for job_id in about:
+        for job_id in job_ids:
             job = self.state.jobs.get(job_id)
             if job is not None and any(job.is_gated(group) for group in job.spec.groups):
                 steer = c.SteerDeployment(job.name, job.version, DeploymentAction.PROMOTE)
                 promoted = self.do(steer) == Done() or promoted
         return promoted
 
-    def _obey(self) -> bool:
-        """Every node that is there does at once what is wanted of its tasks."""
+    def _simulate_reports(self) -> bool:
+        """Make all live nodes report their tasks in the desired state. Return True if any did."""
         reports: dict[NodeId, list[c.TaskReport]] = {}
         nodes, tasks = self.state.nodes, self.state.tasks
-        for task_id in sorted(self._restless):
+        for task_id in sorted(self._awaiting_report):
             task = tasks.get(task_id)
             node = None if task is None else nodes.get(task.node_id)
             if task is None or node is None or node.status in (NodeStatus.DOWN, NodeStatus.LEFT):
@@ -174,7 +180,7 @@ class Simulation:
             report = _report_of(task) or self._completed_run(task)
             if report is not None:
                 reports.setdefault(node.id, []).append(report)
-        self._restless.clear()
+        self._awaiting_report.clear()
         for node_id, items in sorted(reports.items()):
             for first in range(0, len(items), c.REPORTS_MAX):
                 part = tuple(items[first : first + c.REPORTS_MAX])
@@ -182,18 +188,20 @@ class Simulation:
         return bool(reports)
 
     def _completed_run(self, task: Task) -> c.TaskReport | None:
-        """Runs of cron jobs are over as soon as they run: else each due time would take more room."""
+        """Complete a cron run as soon as it starts, so that runs do not pile up and use capacity."""
         job = self.state.jobs.get(task.job_id)
         if job is None or not job.parent or not task.live or not task.serving:
             return None
-        return _ended(task, TaskState.COMPLETED, 0)
+        return _final_report(task, TaskState.COMPLETED, 0)
 
-    def _next_wake_ms(self, about: list[JobId]) -> int | None:
-        """When time goes on to, while some of the jobs are not as they should be and that may change
-        by itself: others' turns come in between, and may take room or give it."""
+    def _next_wake_ms(self, job_ids: list[JobId]) -> int | None:
+        """Return the time to advance to, or None if waiting would not help any of the jobs.
+
+        Other jobs' timers are included, because those jobs may take or free capacity meanwhile.
+        """
         draining = draining_nodes(self.state)
         wakes: list[int] = []
-        for job_id in about:
+        for job_id in job_ids:
             job = self.state.jobs.get(job_id)
             if job is None:
                 continue
@@ -217,17 +225,18 @@ class Simulation:
                 return True
         return False
 
-    def _complete_batch(self, about: list[JobId]) -> bool:
+    def _complete_batch(self, job_ids: list[JobId]) -> bool:
         reports: list[tuple[NodeId, c.TaskReport]] = []
-        for job_id in about:
+        for job_id in job_ids:
             job = self.state.jobs.get(job_id)
             if job is None or job.spec.type is not JobType.BATCH:
                 continue
             work = reconcile(self.state, job, self.now_ms)
             if work.requests or not any(one.cause is WaitCause.DEPENDS_ON for one in work.waiting):
-                continue  # what has no place now is told, not what comes when others have ended
+                # report what cannot be placed now, not what would fit after other tasks finish
+                continue
             reports.extend(
-                (task.node_id, _ended(task, TaskState.COMPLETED, 0))
+                (task.node_id, _final_report(task, TaskState.COMPLETED, 0))
                 for task in self.state.tasks_of_job(job_id)
                 if task.live and task.serving
             )
@@ -236,31 +245,31 @@ class Simulation:
         return bool(reports)
 
 
-def _on_their_way(state: ClusterState) -> set[TaskId]:
-    """Tasks of which their nodes are about to say something."""
+def _tasks_awaiting_report(state: ClusterState) -> set[TaskId]:
+    """Return the ids of the tasks whose nodes are about to report a change."""
     return {task.id for task in state.tasks.values() if _report_of(task) is not None}
 
 
 def _report_of(task: Task) -> c.TaskReport | None:
-    """What its node says next. What fails already is not supposed to mend."""
+    """Return the node's next report for a task, if any. Failing tasks are assumed not to recover."""
     if task.ended and task.state is not TaskState.LOST:
-        return None if task.released else _ended(task, task.state, task.exit_code)
+        return None if task.released else _final_report(task, task.state, task.exit_code)
     if task.desired is not Desired.RUN:
         if task.released:
             return None
-        return _ended(task, TaskState.COMPLETED, SIGTERM_EXIT)
+        return _final_report(task, TaskState.COMPLETED, SIGTERM_EXIT)
     first = task.state is TaskState.PENDING and task.attempt == 1
     if (
         first
-        or task.state in _ON_THEIR_WAY
-        or task.state is TaskState.LOST  # its node is there, so it runs on
+        or task.state in _STARTING_STATES
+        or task.state is TaskState.LOST  # its node is reachable, so the task is still running
         or (task.state is TaskState.RUNNING and task.health is Health.UNKNOWN)
     ):
         return c.TaskReport(task.id, task.attempt, TaskState.RUNNING, Health.HEALTHY, task.handle)
     return None
 
 
-def _ended(task: Task, state: TaskState, exit_code: int | None) -> c.TaskReport:
+def _final_report(task: Task, state: TaskState, exit_code: int | None) -> c.TaskReport:
     return c.TaskReport(
         task.id, task.attempt, state, task.health, task.handle, exit_code, released=True
     )

@@ -1,5 +1,8 @@
-"""`cube why` with what would help: each single change that may place a task is tried on a fork of the
-state, with the real apply and the real scheduler, and only what does place it is told. Pure."""
+"""Suggest fixes for `cube why` by trying each candidate change on a fork of the state.
+
+The fork uses the real state machine and scheduler, and only changes that actually place a task are
+suggested. This module is pure.
+"""
 
 from __future__ import annotations
 
@@ -19,35 +22,36 @@ from cube.scheduler.why.explain import explain, explain_job
 from cube.scheduler.why.suggest import UNDO, Remedy, candidates
 from cube.scheduler.work import PlacementRequest
 
-SUGGESTIONS_MAX = 5  # told of each explanation: more is no help
-OF_A_KIND_MAX = 2  # told: so that there is a choice between kinds of changes
-TRIES_MAX = 24  # forks for each explanation
-EXPLAINED_MAX = 8  # explanations of one job that are looked into
-STEPS_MAX = 200  # of one fork: what places a task does so within a few
+SUGGESTIONS_MAX = 5  # suggestions shown per explanation; more would not help
+PER_KIND_MAX = 2  # suggestions shown per kind of change, so that several kinds appear
+TRIES_MAX = 24  # simulations per explanation
+EXPLAINED_MAX = 8  # explanations per job that get suggestions
+STEPS_MAX = 200  # per simulation; a useful change places a task within a few steps
 
 
 class Tried(msgspec.Struct, frozen=True):
-    """A change that places `placed` of the slots in question."""
+    """A simulated change, and the number of affected slots that it placed."""
 
     remedy: Remedy
     placed: int
 
 
 def why(state: ClusterState, now_ms: int, job_name: str) -> list[Explanation]:
-    """As scheduler.why.explain.explain, with suggestions that help."""
+    """Return the result of scheduler.why.explain.explain, with verified suggestions added."""
     found = explain(state, now_ms, job_name)
     job = state.job_named(job_name)
     if job is None or not any(
-        one.kind in (ExplanationKind.UNPLACED, ExplanationKind.WAITING) for one in found
+        explanation.kind in (ExplanationKind.UNPLACED, ExplanationKind.WAITING)
+        for explanation in found
     ):
         return found
     base = Simulation(state, now_ms)
     if job.cron is None:
         return _with_hints(base, job, found)
-    told = found[:1]  # of the schedule; the others are of its runs
+    explanations = found[:1]  # the first explanation is about the schedule, the rest about runs
     for run in state.runs_of(job):
-        told.extend(_with_hints(base, run, explain_job(state, now_ms, run)))
-    return told
+        explanations.extend(_with_hints(base, run, explain_job(state, now_ms, run)))
+    return explanations
 
 
 def _with_hints(base: Simulation, job: Job, found: Sequence[Explanation]) -> list[Explanation]:
@@ -55,39 +59,42 @@ def _with_hints(base: Simulation, job: Job, found: Sequence[Explanation]) -> lis
         (request.group, request.slots): request
         for request in reconcile(base.state, job, base.now_ms).requests
     }
-    told: list[Explanation] = []
+    explanations: list[Explanation] = []
     left = EXPLAINED_MAX
     for one in found:
-        request = requests.get((one.group, one.slots)) or _of_what_stays(job, one)
-        ideas = _ideas(base, job, one, request) if left else []
-        if ideas:
+        request = requests.get((one.group, one.slots)) or _hypothetical_request(job, one)
+        remedies = _candidate_remedies(base, job, one, request) if left else []
+        if remedies:
             left -= 1
-            hints = _told(tried(base, job, one, ideas), len(one.slots))
+            hints = _format_suggestions(try_remedies(base, job, one, remedies), len(one.slots))
             one = msgspec.structs.replace(one, suggestions=(*one.suggestions, *hints))
-        told.append(one)
-    return told
+        explanations.append(one)
+    return explanations
 
 
-def _of_what_stays(job: Job, one: Explanation) -> PlacementRequest | None:
-    """What a group would ask for that runs everywhere and suits no node, or a task that fits only where it
-    is: neither asks for any."""
+def _hypothetical_request(job: Job, one: Explanation) -> PlacementRequest | None:
+    """Build a hypothetical placement request for an explanation that has no real one.
+
+    This applies to an `everywhere` group that suits no node, and to a task that fits only on its
+    current node.
+    """
     spec = job.spec.groups.get(one.group)
     if spec is None or one.kind is not ExplanationKind.UNPLACED or not one.nodes:
         return None
     return PlacementRequest(job=job, group=one.group, spec=spec, slots=one.slots)
 
 
-def _ideas(
+def _candidate_remedies(
     base: Simulation, job: Job, one: Explanation, request: PlacementRequest | None
 ) -> list[Remedy]:
     if one.kind is ExplanationKind.UNPLACED and request is not None:
         return candidates(base.state, base.now_ms, request)
     if any(reason.code == "depends_on" for reason in one.reasons):
-        return list(_start_what_it_needs(base.state, job, one.group))
+        return list(_start_dependencies(base.state, job, one.group))
     return []
 
 
-def _start_what_it_needs(state: ClusterState, job: Job, group: str) -> Iterable[Remedy]:
+def _start_dependencies(state: ClusterState, job: Job, group: str) -> Iterable[Remedy]:
     spec = job.spec.groups.get(group)
     for name in spec.depends_on if spec is not None else ():
         other = state.job_named(name.rpartition("/")[0])
@@ -95,16 +102,20 @@ def _start_what_it_needs(state: ClusterState, job: Job, group: str) -> Iterable[
             yield Remedy(c.StartJob(other.name), f"cube start {other.name}", (UNDO, 0))
 
 
-def tried(base: Simulation, job: Job, one: Explanation, ideas: Sequence[Remedy]) -> list[Tried]:
-    """Those of the ideas, smallest first, that place tasks of the explanation's slots: all of them,
-    or, when no idea does, most of them first."""
+def try_remedies(
+    base: Simulation, job: Job, one: Explanation, remedies: Sequence[Remedy]
+) -> list[Tried]:
+    """Simulate the remedies, smallest first, and return those that place all affected slots.
+
+    If none does, return those that place the most slots.
+    """
     whole: list[Tried] = []
     partly: list[Tried] = []
     kinds: dict[int, int] = {}
     tries = 0
-    for remedy in ideas:
+    for remedy in remedies:
         kind = remedy.size[0]
-        if kinds.get(kind, 0) >= OF_A_KIND_MAX:
+        if kinds.get(kind, 0) >= PER_KIND_MAX:
             continue
         if tries >= TRIES_MAX or len(whole) >= SUGGESTIONS_MAX:
             break
@@ -116,7 +127,7 @@ def tried(base: Simulation, job: Job, one: Explanation, ideas: Sequence[Remedy])
         elif count:
             partly.append(Tried(remedy, count))
     partly.sort(key=lambda found: (-found.placed, found.remedy.size))
-    return whole or partly[:OF_A_KIND_MAX]
+    return whole or partly[:PER_KIND_MAX]
 
 
 def _placed_by(base: Simulation, job: Job, one: Explanation, remedy: Remedy) -> int:
@@ -129,7 +140,7 @@ def _placed_by(base: Simulation, job: Job, one: Explanation, remedy: Remedy) -> 
 
 
 def placed(before: ClusterState, after: ClusterState, job: Job, one: Explanation) -> int:
-    """How many of the explanation's slots have a new task, or one that fits its node again."""
+    """Count the explanation's slots that have a new task or whose task fits its node again."""
     slots = set(one.slots)
     return len(
         {
@@ -152,7 +163,7 @@ def _fits_again(before: ClusterState, after: ClusterState, task: Task) -> bool:
     return fits(after) and not fits(before)
 
 
-def _told(found: Sequence[Tried], count: int) -> list[str]:
+def _format_suggestions(found: Sequence[Tried], count: int) -> list[str]:
     return [
         one.remedy.told + (f" (places {one.placed} of {count})" if one.placed < count else "")
         for one in found

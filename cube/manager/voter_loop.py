@@ -1,4 +1,7 @@
-"""Who votes: the loop around cube.cluster.core.voter_selection. Runs on every node, acts on the leader."""
+"""Maintain the set of voters, as decided by cube.cluster.core.voter_selection.
+
+The loop runs on every node but acts only on the leader.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +22,8 @@ from cube.cluster.core.voter_selection import (
     Seen,
     Step,
     TransferLeadership,
+    choose_successor,
     decide,
-    heir,
     may_remove,
     may_transfer,
 )
@@ -33,21 +36,21 @@ from cube.ports.clock import Clock
 from cube.ports.log import Log, LogStatus, Progress
 from cube.ports.remote import Redirected, RemoteNodes
 
-TICK_S = 0.25  # voters and learners are looked at this often, and when the leader changes
-STEP_MS = 5_000  # one change, with its commit; a change waits for the one before it
-RETRY_S = 1.0  # after a step that failed: what stopped it takes longer than a look
-# An operator's transfer waits this long for a voter that does not answer or has not caught up: one
-# that has just become a voter has not been heard yet.
-HEIR_WAIT_MS = 2_000
-HEIR_LOOK_S = 0.05
+TICK_S = 0.25  # interval between checks; a change of leader also triggers one
+STEP_MS = 5_000  # timeout for one membership change, including waiting for the previous one
+RETRY_S = 1.0  # delay after a failed step, whose cause usually outlasts a tick
+# How long a manual transfer waits for a voter that is unresponsive or lagging. A newly added voter
+# has not responded yet.
+SUCCESSOR_WAIT_MS = 2_000
+SUCCESSOR_POLL_INTERVAL_S = 0.05
 
 T = TypeVar("T")
 
 _log = logging.getLogger(__name__)
 
 
-class _Told(msgspec.Struct, frozen=True):
-    """By a heartbeat: where the node's log ended, and what it lacked then of what is committed here."""
+class _LogPosition(msgspec.Struct, frozen=True):
+    """A node's last log index and its lag behind the commit index, as of its last heartbeat."""
 
     log_index: int
     lag: int
@@ -55,7 +58,10 @@ class _Told(msgspec.Struct, frozen=True):
 
 
 class VoterLoop:
-    """`why` says what of the voters is not as it should be, at the leader; empty elsewhere."""
+    """The loop that adds and removes voters and transfers leadership.
+
+    On the leader, `why` describes any problem with the set of voters. It is empty on other nodes.
+    """
 
     def __init__(
         self,
@@ -70,7 +76,11 @@ class VoterLoop:
         clock_off_ms: Callable[[NodeId], int] = lambda _: 0,
         is_unfit: Callable[[NodeId], bool] = lambda _: False,
     ) -> None:
-        """`clock_off_ms`: see ClusterClock.off_of. `is_unfit`: of a voter whose agent cannot lead."""
+        """Initialise the loop.
+
+        For `clock_off_ms`, see ClusterClock.off_of. `is_unfit` returns True for a voter whose agent
+        cannot act as leader.
+        """
         self._is_unfit = is_unfit
         self._clock_off_ms = clock_off_ms
         self._log = log
@@ -81,9 +91,9 @@ class VoterLoop:
         self._leader_http = leader_http
         self._voters_max = voters_max
         self._grace_ms = dead_voter_grace_ms
-        self._handed_over_in = -1  # the last term in which this leader tried to hand over
-        self._told: dict[NodeId, _Told] = {}
-        self._told_in = -1  # the term of it: a new leader hears everybody anew
+        self._handed_over_in = -1  # last term in which this leader attempted a handover
+        self._positions: dict[NodeId, _LogPosition] = {}
+        self._positions_term = -1  # term of the recorded positions; a new leader starts afresh
         self._status_changed = asyncio.Event()
         self.why = ""
 
@@ -91,25 +101,31 @@ class VoterLoop:
         self._status_changed.set()
 
     def note(self, node_id: NodeId, log_index: int) -> None:
-        """The node has the log up to there, as its heartbeat says: how a leader knows what becomes of
-        learners, which it does not feed."""
-        if self._told_in != self._log.status().term:
-            self._told.clear()
-            self._told_in = self._log.status().term
+        """Record a node's log index from its heartbeat.
+
+        The leader does not replicate to learners, so this is how it tracks their progress.
+        """
+        if self._positions_term != self._log.status().term:
+            self._positions.clear()
+            self._positions_term = self._log.status().term
         lag = max(0, self._log.status().commit_index - log_index)
-        self._told[node_id] = _Told(log_index, lag, self._clock.monotonic_ms())
+        self._positions[node_id] = _LogPosition(log_index, lag, self._clock.monotonic_ms())
 
     async def remove_vote(self, node_id: NodeId) -> None:
-        """A node that is down, or has left, votes no more; through the leader, wherever it is.
-        Raises Unavailable (also when its vote is needed), OutcomeUnknown."""
+        """Have the leader remove a node that is down or has left from the voters.
+
+        May raise OutcomeUnknown or Unavailable, e.g. if the node's vote is still needed.
+        """
         if self._log.status().leads:
             await self._remove_here(node_id)
         else:
             await self._ask_leader(lambda leader: self._remote.remove_vote(leader, node_id))
 
     async def transfer(self, node_id: NodeId | None) -> None:
-        """The node, or with None the voter that lacks least, leads; through the leader, wherever it
-        is. Raises Unavailable (also when it cannot), OutcomeUnknown."""
+        """Have the leader hand over to the node, or to the most up-to-date voter if it is None.
+
+        May raise OutcomeUnknown or Unavailable, e.g. if the node cannot become leader.
+        """
         if self._log.status().leads:
             await self._transfer_here(node_id)
         else:
@@ -122,29 +138,29 @@ class VoterLoop:
             if node is None:
                 raise Unavailable(f"there is no node {node_id}")
             to = node.facts.member
-        give_up_at_ms = self._clock.monotonic_ms() + HEIR_WAIT_MS
-        while (refusal := may_transfer(seen := self._seen(self._feed.state), to)) is not None:
-            can_pass = to is None or to in seen.voters
+        give_up_at_ms = self._clock.monotonic_ms() + SUCCESSOR_WAIT_MS
+        while (refusal := may_transfer(view := self._seen(self._feed.state), to)) is not None:
+            can_pass = to is None or to in view.voters
             if (
                 not can_pass
                 or self._clock.monotonic_ms() >= give_up_at_ms
                 or not self._log.status().leads
             ):
                 raise Unavailable(refusal)
-            await asyncio.sleep(HEIR_LOOK_S)
+            await asyncio.sleep(SUCCESSOR_POLL_INTERVAL_S)
         try:
-            await self._log.transfer_leadership(STEP_MS, to or heir(seen))
+            await self._log.transfer_leadership(STEP_MS, to or choose_successor(view))
         except Unavailable as error:
             raise Unavailable(f"leadership was not handed over in time: {error}") from None
 
     async def progress(self) -> tuple[Progress, ...]:
-        """The other members as the leader sees them, wherever it is. Raises Unavailable."""
+        """Return the leader's view of the other members' progress. May raise Unavailable."""
         if self._log.status().leads:
             return self.progress_here()
         return await self._ask_leader(self._remote.progress)
 
     async def _ask_leader(self, ask: Callable[[str], Awaitable[T]]) -> T:
-        """`ask` gets its HTTP address. Raises Unavailable."""
+        """Call `ask` with the leader's HTTP address. Raise Unavailable if there is no leader."""
         leader = self._leader_http()
         if leader is None:
             raise Unavailable("no leader")
@@ -154,17 +170,22 @@ class VoterLoop:
             raise Unavailable(f"the leader has just changed to {redirect.leader}") from None
 
     def progress_here(self) -> tuple[Progress, ...]:
-        """At the leader: the voters as its log sees them, learners as they say themselves; by address."""
+        """Return all members' replication progress, sorted by address. Call this on the leader.
+
+        Voters' progress comes from the Raft log, and learners' from their heartbeats.
+        """
         now_ms = self._clock.monotonic_ms()
         nodes = self._feed.state.nodes
-        self._told = {id_: told for id_, told in self._told.items() if id_ in nodes}
+        self._positions = {
+            id_: position for id_, position in self._positions.items() if id_ in nodes
+        }
         found = {one.address: one for one in self._log.progress()}
         voters = self._voters()
-        for node_id, told in self._told.items():
+        for node_id, position in self._positions.items():
             address = nodes[node_id].facts.member
             if address not in voters:
-                silent_ms = now_ms - told.at_ms
-                found[address] = Progress(address, told.log_index, told.lag, silent_ms)
+                silent_ms = now_ms - position.at_ms
+                found[address] = Progress(address, position.log_index, position.lag, silent_ms)
         return tuple(sorted(found.values(), key=lambda one: one.address))
 
     async def _remove_here(self, node_id: NodeId) -> None:
@@ -188,7 +209,7 @@ class VoterLoop:
                 _log.info("voters why=%s", decision.why or "complete")
             self.why = decision.why
             if decision.step is not None:
-                if not await self._do(decision.step):
+                if not await self._apply_step(decision.step):
                     await asyncio.sleep(RETRY_S)
                 continue
             await within(TICK_S, self._status_changed.wait())
@@ -240,7 +261,7 @@ class VoterLoop:
             has_tried_handover=self._handed_over_in == self._log.status().term,
         )
 
-    async def _do(self, step: Step) -> bool:
+    async def _apply_step(self, step: Step) -> bool:
         _log.info("voter_step step=%s", step)
         try:
             match step:

@@ -1,1 +1,1 @@
-"""Frozen values: what every other floor talks about. See DESIGN.md."""
+"""The immutable data types that all other layers share. See DESIGN.md."""

@@ -1,7 +1,7 @@
-"""What is: the replicated state. Immutable; only cube.statemachine.apply makes new ones.
+"""The replicated cluster state. It is immutable; only cube.statemachine.apply creates new states.
 
-Each field's writer is named: *manager* means apply on behalf of a user's or the leader's command,
-*node* means apply on behalf of a report of the task's own node.
+Each field's writer is documented. *manager* means that apply sets it for a command from a user or
+the leader, and *node* that apply sets it for a report from the node concerned.
 """
 
 from __future__ import annotations
@@ -34,47 +34,49 @@ from cube.model.tally import JobTally, tally_of
 from cube.model.task import Task
 from cube.model.task_ids import NO_JOB_TASKS, JobTaskIds, TaskIdSet
 
-OUTCOMES_MAX = 10_000  # remembered commands: more than any client can have in flight
-MESSAGE_CHARS_MAX = 500  # of a reason shown to people
+OUTCOMES_MAX = 10_000  # remembered command outcomes; more than any client can have in flight
+MESSAGE_CHARS_MAX = 500  # maximum length of a user-facing reason
 JOBS_MAX = 10_000  # per cluster
-# Clocks that are kept by NTP differ by milliseconds: more is told, and corrected at once, not slowly.
+# NTP keeps clocks within milliseconds. A larger offset is reported and corrected in one step
+# instead of gradually.
 TIME_OFF_MS = 1_000
 
 
-# Bounds of ClusterSettings.finished_*. Younger failures may still make their nodes avoided.
+# Limits for ClusterSettings.finished_*. Recent failures must be kept, because the scheduler avoids
+# their nodes.
 FINISHED_PER_SLOT_MAX = 100
 FINISHED_FOR_MS_MIN = 300_000
 
 
 class ClusterSettings(msgspec.Struct, frozen=True):
-    """Agreed by all nodes. Writer: manager, when the cluster is made and by operators later.
+    """Cluster-wide settings, set when the cluster is created and later by operators.
 
-    `finished_*`: how many ended tasks are remembered, and kept on their nodes, of each slot that is
-    wanted; for how long (0: however old; a slot's newest always is); and for how long those of slots
-    that are not wanted any more.
+    The `finished_*` fields control how finished tasks are retained in the state and on their nodes.
+    Each slot keeps up to `finished_per_slot` tasks for `finished_for_ms` (0 means no age limit),
+    and always keeps its newest. Tasks of removed slots are kept for `finished_beyond_ms`.
     """
 
     policy: PlacementPolicy = PlacementPolicy.EPVM
-    preemption: bool = False  # important jobs take the room of others (scheduler.placement.preempt)
-    rebalance: bool = False  # after a node joins (scheduler.placement.rebalance)
-    finished_per_slot: int = 5  # what a person looks at (Swarm's --task-history-limit)
+    preemption: bool = False  # let high-priority jobs evict others (scheduler.placement.preempt)
+    rebalance: bool = False  # move tasks after a node joins (scheduler.placement.rebalance)
+    finished_per_slot: int = 5  # like Docker Swarm's --task-history-limit
     finished_for_ms: int = 0
-    finished_beyond_ms: int = 600_000  # long enough to read their logs
-    network: NetworkSettings = NetworkSettings()  # between tasks
-    certificates: CertificateSettings = CertificateSettings()  # of sites
+    finished_beyond_ms: int = 600_000  # long enough to read the tasks' logs
+    network: NetworkSettings = NetworkSettings()  # the network between tasks
+    certificates: CertificateSettings = CertificateSettings()  # TLS certificates for sites
     ingress: IngressSettings = IngressSettings()
-    hold_level: bool = False  # see ClusterState.level: it does not rise by itself
+    hold_level: bool = False  # if True, ClusterState.level is not raised automatically
 
 
 class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node says of itself, at each start and whenever it changes. Writer: the node.
+    """The facts that a node reports about itself, at startup and whenever they change.
 
-    `advertise` is the host others reach it and its tasks at; nodes with the same one share a port
-    domain. `port_first..port_last` (inclusive) is where dynamic host ports come from.
+    `advertise` is the host at which the node and its tasks are reached; nodes with the same value
+    share their host ports. Dynamic host ports come from `port_first..port_last` (inclusive).
     """
 
     id: NodeId
-    name: str  # as configured; unique names are given by apply
+    name: str  # the configured name; apply assigns the unique one
     advertise: str
     http_address: str
     raft_address: str
@@ -82,38 +84,39 @@ class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
     version: str
     capacity: Resources
     labels: dict[str, str] = {}
-    attributes: dict[str, str] = {}  # node.os, node.arch, …
+    attributes: dict[str, str] = {}  # keys such as node.os and node.arch
     drivers: dict[str, DriverInfo] = {}
     port_first: int = 20000
     port_last: int = 29999
     keys: NodeKeyFacts = NO_KEY_FACTS
     mesh: Mesh = Mesh()
-    images_full: str = ""  # why it takes no more of the cluster's images; empty: it does
-    raft_name: str = ""  # see `member`; empty: its Raft address
-    level: int = 1  # the highest that its program knows (model.levels)
+    images_full: str = ""  # reason for rejecting more cluster images; empty if they are accepted
+    raft_name: str = ""  # see `member`; if empty, the Raft address is used
+    level: int = 1  # highest feature level that the node's build supports (model.levels)
 
     @property
     def member(self) -> str:
-        """What it is called among the voters, for ever: the Raft address that it began with."""
+        """Return the node's permanent Raft member name, which is its original Raft address."""
         return self.raft_name or self.raft_address
 
 
 class Node(msgspec.Struct, frozen=True, kw_only=True):
-    """A registered host: what it says of itself, and what the cluster makes of it."""
+    """A registered host, with its self-reported facts and the status that the cluster assigns."""
 
     id: NodeId
-    name: str  # writer: apply at registration; unique
-    facts: NodeFacts  # writer: node
-    number: int = 0  # writer: apply, in a cluster with a network; unique. 0: none
-    # Writer: the leader; and apply, when a task of a node that is down is reported to run.
+    name: str  # unique name, assigned by apply at registration
+    facts: NodeFacts  # reported by the node itself
+    number: int = 0  # unique number that apply assigns if the cluster has a network, else 0
+    # Set by the leader, or by apply when a node that is down reports a running task.
     status: NodeStatus = NodeStatus.READY
     status_reason: str = ""
     status_at_ms: int = 0
-    eligible: bool = True  # writer: manager (cordon)
-    drain_deadline_ms: int | None = None  # writer: manager; not None: draining
-    labels: dict[str, str] = {}  # writer: manager; laid over facts.labels
+    eligible: bool = True  # False if an operator has cordoned the node
+    drain_deadline_ms: int | None = None  # set by an operator; None unless the node is draining
+    labels: dict[str, str] = {}  # set by an operator; these override facts.labels
     joined_at_ms: int = 0
-    # Until then a planned restart (AnnounceRestart) moves nothing of it; 0: there is none. Writer: apply.
+    # The end of a planned restart (AnnounceRestart), during which the node's tasks are not moved,
+    # or 0. Set by apply.
     restarting_until_ms: int = 0
 
     def label(self, key: str) -> str | None:
@@ -128,31 +131,41 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def may_be_removed(self) -> bool:
-        """It is down, or would be were it not for the brake: then a person may know better."""
+        """Return True if the node is down, or would be but for the mass-failure brake.
+
+        In the latter case an operator may know that the node is really gone.
+        """
         is_down = self.status in (NodeStatus.DOWN, NodeStatus.LEFT)
         return is_down or self.is_braked
 
     @property
     def is_braked(self) -> bool:
-        """It would be declared down, were not too many at once. Any other status_reason is for people."""
+        """Return True if the node is not marked down only because too many nodes failed at once.
+
+        All other values of status_reason are purely informational.
+        """
         return self.status_reason == BRAKED
 
     @property
     def accepts_tasks(self) -> bool:
-        """Ready, eligible and not draining. Nothing said about room."""
+        """Return True if the node is ready, eligible and not draining, regardless of free capacity."""
         return self.status is NodeStatus.READY and self.eligible and self.drain_deadline_ms is None
 
 
 class JobVersion(msgspec.Struct, frozen=True):
-    """`stable`: it was healthy at full count once. `generation`: a restart asks for new containers
-    of the same spec; tasks of another generation are not up to date. `uses`: the secrets and configs
-    that it has, by StoredRef.key, and in which version (0: the newest at the time). `reason`: why there
-    is this version, where nobody has submitted it. `digests`: what its images are, by the reference in the
-    spec: since a node first reported them, or from the beginning for those in `pinned`, which the cluster
-    had itself when the version was submitted. `format`: of the file that it was written in, where that is
-    no job file: advice names that file's keys. `origin`: where it came from (model.origin); empty: unknown.
-    `edits`: the paths by which it differs from what was submitted there, because of `cube update`.
-    `looked_up`: those of `pinned` that the cluster has not: their registries were asked."""
+    """One version of a job's spec, with its metadata.
+
+    - `stable`: the version was once healthy at its full count.
+    - `generation`: increased by a restart; tasks of another generation are out of date.
+    - `uses`: secret and config versions by StoredRef.key (0: the newest at the time).
+    - `reason`: why the version exists, if no user submitted it.
+    - `digests`: image digests by reference, as first reported by a node unless pinned.
+    - `pinned`: the images whose digests were fixed when the version was submitted.
+    - `looked_up`: the pinned images that were resolved at an external registry.
+    - `format`: the source format if it is not a job file, so that hints use its keys.
+    - `origin`: where the version came from (model.origin); empty if unknown.
+    - `edits`: the paths that `cube update` changed relative to the submitted file.
+    """
 
     version: int
     spec: JobSpec
@@ -162,23 +175,23 @@ class JobVersion(msgspec.Struct, frozen=True):
     generation: int = 0
     uses: dict[str, int] = {}
     reason: str = ""
-    digests: dict[str, str] = {}  # writer: apply
-    format: str = ""  # "compose"
+    digests: dict[str, str] = {}  # set by apply
+    format: str = ""  # for example "compose"
     origin: str = ""
     edits: tuple[str, ...] = ()
     pinned: tuple[str, ...] = ()
     looked_up: tuple[str, ...] = ()
-    approved: bool = False  # only in the proxy's job: see cube.model.proxy_trust
+    approved: bool = False  # used only by the proxy's job; see cube.model.proxy_trust
 
     def known_images(self) -> Iterator[tuple[str, str]]:
-        """Of each group whose image's digest is known: the reference and the digest."""
+        """Yield (reference, digest) for each group whose image digest is known."""
         for group in self.spec.groups.values():
             digest = self.digests.get(group.image) or digest_in(group.image)
             if digest:
                 yield group.image, digest
 
     def own_images(self, digests: Collection[str]) -> Iterator[tuple[str, str]]:
-        """Of those images, the ones that are among these of the cluster's: repository and digest."""
+        """Yield (repository, digest) for each cluster-hosted image whose digest is in `digests`."""
         for image, digest in self.known_images():
             own = split_own(image) if digest in digests else None
             if own is not None:
@@ -186,12 +199,15 @@ class JobVersion(msgspec.Struct, frozen=True):
 
 
 class Job(msgspec.Struct, frozen=True, kw_only=True):
-    """Writer: manager. `versions` ascend; the last is the wanted one; those that tasks still use
-    are kept besides the newest VERSIONS_MAX. A deleted job keeps its id until its last task is
-    released; its name is free at once.
+    """A job and its version history. Writer: manager.
 
-    A run of a cron job is a job too, of type batch: `parent` is the cron job's id, the name is the
-    parent's, the one version is the parent's at that time. It is not in `job_names`."""
+    `versions` is in ascending order, and the last is the desired one. The newest VERSIONS_MAX are
+    kept, plus any that tasks still use. A deleted job keeps its id until its last task is released,
+    but frees its name immediately.
+
+    Each run of a cron job is itself a batch job. Its `parent` is the cron job's id, and it has the
+    parent's name and the parent's version at that time. Runs are not in `job_names`.
+    """
 
     id: JobId
     name: str
@@ -201,21 +217,21 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     created_at_ms: int = 0
     modified_at_ms: int = 0
     modified_index: int = 0
-    deployments: tuple[Deployment, ...] = ()  # ascending; services and system jobs
-    cron: CronState | None = None  # type cron: its runs
-    parent: JobId = JobId("")  # a run of this cron job; empty: a job that a user submitted
-    run: int = 0  # its number; 0: not a run
-    # By group: the number of its service address, since a version first had the group. Writer: apply.
+    deployments: tuple[Deployment, ...] = ()  # oldest first; only for service and system jobs
+    cron: CronState | None = None  # run history, for cron jobs only
+    parent: JobId = JobId("")  # the cron job that this is a run of; empty for submitted jobs
+    run: int = 0  # run number, or 0 if this is not a cron run
+    # The number of each group's service address, assigned by apply when the group first appears.
     addresses: dict[str, int] = {}
 
     @property
     def volumes_id(self) -> JobId:
-        """Under which its volumes are known: all runs of a cron job have the same."""
+        """Return the job id that owns this job's volumes. All runs of a cron job share them."""
         return self.parent or self.id
 
     @property
     def listed(self) -> bool:
-        """It has its name, and is what a user means by it."""
+        """Return True if users can refer to this job by name: it is neither deleted nor a cron run."""
         return not self.deleted and not self.parent
 
     @property
@@ -228,12 +244,12 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def deployment(self) -> Deployment | None:
-        """That of the wanted version."""
+        """Return the deployment of the desired version, if there is one."""
         newest = self.deployments[-1] if self.deployments else None
         return newest if newest is not None and newest.version == self.version else None
 
     def is_gated(self, group: str) -> bool:
-        """The group's canaries go first, and nobody has promoted them yet."""
+        """Return True if the group's rollout is waiting for its canaries to be promoted."""
         newest = self.deployment
         if newest is None or newest.promoted or not newest.may_go_back:
             return False
@@ -256,12 +272,12 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
         return None if entry is None else entry.spec
 
     def group_of(self, task: Task) -> GroupSpec | None:
-        """The template the task was made from, or None once its version is forgotten."""
+        """Return the group spec that the task was created from, or None if its version was pruned."""
         spec = self.spec_of(task.version)
         return None if spec is None else spec.groups.get(task.group)
 
     def same_container(self, group: str, version: int, other: int) -> bool:
-        """Whether a task of the group made for one version may go on as one of the other."""
+        """Return True if the group's tasks can move between the two versions without a restart."""
         if version == other:
             return True
         old, new = self.entry_of(version), self.entry_of(other)
@@ -281,7 +297,11 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RememberedOutcome(msgspec.Struct, frozen=True, gc=False):
-    """`sequence` orders eviction; `digest` is of the command's body, empty when it had no key."""
+    """A command's outcome, stored so that a retry gets the same result.
+
+    `sequence` orders eviction. `digest` is the hash of the command's body, or empty if the command
+    had no idempotency key.
+    """
 
     sequence: int
     digest: str
@@ -290,69 +310,77 @@ class RememberedOutcome(msgspec.Struct, frozen=True, gc=False):
 
 
 class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything that is agreed. Iteration over a Map follows hashes, which differ between
-    processes: sort before order can reach an output.
+    """The complete replicated state of the cluster.
 
-    Invariants (tests.support.invariants): the indexes say what `tasks` says; `reserved[n]` is
-    the sum over unreleased tasks of n and never above n's capacity at the time of placement; each
-    (advertise, protocol, host port) has one unreleased task at most.
+    Map iteration order depends on hashes, which differ between processes, so sort before the order
+    can affect any output.
+
+    Invariants (see tests.support.invariants): the indexes are consistent with `tasks`.
+    `reserved[n]` is the sum over node n's unreleased tasks, and did not exceed its capacity at
+    placement. At most one unreleased task has each (advertise, protocol, host port).
     """
 
     cluster_id: ClusterId = ClusterId("")
     cluster_name: str = ""
     settings: ClusterSettings = ClusterSettings()
-    level: int = 1  # what may be used, since every node knows it (model.levels); never falls
+    level: int = 1  # feature level that all nodes support (model.levels); never decreases
     trust: TrustState = NO_TRUST
-    index: int = 0  # of the last applied entry
-    term: int = 0  # of the last applied entry
-    now_ms: int = 0  # cluster time at the last applied entry; goes back by CorrectTime only
+    index: int = 0  # index of the last applied log entry
+    term: int = 0  # term of the last applied log entry
+    now_ms: int = 0  # cluster time of the last applied entry; only CorrectTime sets it back
     nodes: immutables.Map[NodeId, Node] = immutables.Map()
     jobs: immutables.Map[JobId, Job] = immutables.Map()
     tasks: immutables.Map[TaskId, Task] = immutables.Map()
-    # Of the specs of all jobs together, from the first command on that named it; 0: none did yet.
+    # Limit on the total size of all job specs, or 0 until a command first sets it.
     specs_bytes_max: int = 0
-    rebalance_since_ms: int = 0  # a round of moves is under way since then; 0: none
-    volumes: immutables.Map[JobId, immutables.Map[str, Volume]] = immutables.Map()  # volume_key
-    stored: immutables.Map[str, Stored] = immutables.Map()  # by StoredRef.key
+    rebalance_since_ms: int = 0  # start time of the current rebalancing round, or 0
+    # by job id, then by volume_key
+    volumes: immutables.Map[JobId, immutables.Map[str, Volume]] = immutables.Map()
+    stored: immutables.Map[str, Stored] = immutables.Map()  # secrets and configs, by StoredRef.key
     certificates: immutables.Map[str, SiteCertificate] = immutables.Map()  # by host name
-    acme_challenges: immutables.Map[str, Challenge] = immutables.Map()  # by token; some may be over
-    repositories: immutables.Map[str, Repository] = immutables.Map()  # by name: images of its own
+    # by token; may include expired challenges
+    acme_challenges: immutables.Map[str, Challenge] = immutables.Map()
+    # the cluster's own image repositories, by name
+    repositories: immutables.Map[str, Repository] = immutables.Map()
     apps: dict[str, App] = {}  # by name, sorted
     outcomes: immutables.Map[CommandId, RememberedOutcome] = immutables.Map()
-    outcome_first: int = 0  # sequence of the oldest remembered
+    outcome_first: int = 0  # sequence number of the oldest remembered outcome
     outcome_next: int = 0
-    # Indexes: derived, rebuilt when a snapshot is loaded.
-    specs_bytes: int = 0  # of the specs of all versions of all jobs, as encoded
+    # The remaining fields are derived indexes, rebuilt when a snapshot is loaded.
+    specs_bytes: int = 0  # total encoded size of all versions of all job specs
     node_names: immutables.Map[str, NodeId] = immutables.Map()
     job_names: immutables.Map[str, JobId] = immutables.Map()
     tasks_by_job: immutables.Map[JobId, JobTaskIds] = immutables.Map()
     tasks_by_node: immutables.Map[NodeId, TaskIdSet] = immutables.Map()
-    # Of states that are not UNINDEXED.
+    # Excludes the task states in UNINDEXED.
     tasks_by_state: immutables.Map[TaskState, immutables.Map[TaskId, None]] = immutables.Map()
-    preempted: immutables.Map[TaskId, None] = immutables.Map()  # and not released yet
+    # preempted tasks that are not yet released
+    preempted: immutables.Map[TaskId, None] = immutables.Map()
     reserved: immutables.Map[NodeId, Resources] = immutables.Map()
     ports: immutables.Map[str, immutables.Map[int, TaskId]] = immutables.Map()
-    # Of unreleased tasks: a bit for each Task.number that is taken on the node.
+    # For each node, a bitmap of the Task.number values that its unreleased tasks use.
     task_numbers: immutables.Map[NodeId, int] = immutables.Map()
-    service_numbers: immutables.Map[int, JobId] = immutables.Map()  # who has it (Job.addresses)
-    # By port_key: the jobs that want it on every node, by id. The first has it; a rollback may add another.
+    # the job that owns each service number (Job.addresses)
+    service_numbers: immutables.Map[int, JobId] = immutables.Map()
+    # The jobs that publish each port, by port_key. The first job owns the port; a rollback may add
+    # a second.
     published: immutables.Map[int, tuple[JobId, ...]] = immutables.Map()
     outcome_order: immutables.Map[int, CommandId] = immutables.Map()
-    # Tasks that are `ending`, by what they write (model.storage.volumes.written_by).
+    # Tasks that are `ending`, by the storage that they write to (model.storage.volumes.written_by).
     ending: immutables.Map[str, immutables.Map[TaskId, None]] = immutables.Map()
-    # By name: the ids of deleted jobs of which tasks are left. Another job may have the name by now.
+    # The ids of deleted jobs that still have tasks, by name. A new job may have reused the name.
     removed: immutables.Map[str, tuple[JobId, ...]] = immutables.Map()
 
     def ids_of_job(self, job_id: JobId) -> JobTaskIds:
         return self.tasks_by_job.get(job_id, NO_JOB_TASKS)
 
     def tally_of_job(self, job_id: JobId) -> JobTally:
-        """A look at each of its tasks, the first time that anybody asks."""
+        """Return the job's task counts, computing and caching them on first use."""
         ids = self.tasks_by_job.get(job_id)
         if ids is None:
             return {}
         tally = ids.tally
-        if tally is None:  # two threads may come to this, and to the same
+        if tally is None:  # a race between threads is harmless, as both compute the same value
             tally = ids.tally = tally_of([self.tasks[task_id] for task_id in ids])
         return tally
 
@@ -361,12 +389,12 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
         return None if job_id is None else self.jobs[job_id]
 
     def name_of_node(self, node_id: NodeId) -> str:
-        """Of one that was removed, its id."""
+        """Return a node's name, or its id if the node was removed."""
         node = self.nodes.get(node_id)
         return node_id if node is None else node.name
 
     def service_named(self, text: str, own_job: str) -> NamedPort | NoAddress:
-        """What a group of `own_job` calls `text`: cube.model.network.service_names."""
+        """Resolve a service name as seen from `own_job`. See cube.model.network.service_names."""
         job_name, group, port = split(text, own_job)
         job = self.job_named(job_name)
         if job is None:
@@ -374,27 +402,27 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
         return service_in(job.spec, group, port)
 
     def runs_of(self, job: Job) -> list[Job]:
-        """The jobs that are runs of this cron job and still known, oldest first; of others: none."""
+        """Return the retained runs of a cron job, oldest first. Other jobs have none."""
         if job.cron is None:
             return []
         known = [self.jobs.get(run.job_id) for run in job.cron.runs]
         return [run for run in known if run is not None]
 
     def tasks_under(self, job: Job) -> list[Task]:
-        """Of the job and its runs: what a user means by the job's tasks. By run, then in order."""
+        """Return the tasks of a job and of its cron runs, ordered by run."""
         found = self.tasks_of_job(job.id)
         for run in self.runs_of(job):
             found.extend(self.tasks_of_job(run.id))
         return found
 
     def uses_of(self, task: Task) -> dict[str, int]:
-        """The secrets and configs that the task was made with (JobVersion.uses)."""
+        """Return the versions of the secrets and configs that the task uses (JobVersion.uses)."""
         job = self.jobs.get(task.job_id)
         entry = None if job is None else job.entry_of(task.version)
         return {} if entry is None else entry.uses
 
     def digest_for(self, task: Task) -> str:
-        """Of the image that the task's version runs; empty: nobody has said yet."""
+        """Return the digest of the task's image, or "" if it is not known yet."""
         job = self.jobs.get(task.job_id)
         entry = None if job is None else job.entry_of(task.version)
         group = None if entry is None else entry.spec.groups.get(task.group)
@@ -403,44 +431,47 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
         return digest_in(group.image) or entry.digests.get(group.image, "")
 
     def repository_of(self, image: str, digest: str) -> str:
-        """The cluster's own repository that `image` names and that has exactly this digest; empty: none."""
+        """Return the cluster repository that `image` names if it contains `digest`, else ""."""
         own = split_own(image) if self.repositories else None
         repository = None if own is None else self.repositories.get(own[0])
         return repository.name if repository is not None and repository.image(digest) else ""
 
     def group_of(self, task: Task) -> GroupSpec | None:
-        """As Job.group_of(), or None once the job itself is forgotten."""
+        """Return the task's group spec, or None if its job or version no longer exists."""
         job = self.jobs.get(task.job_id)
         return None if job is None else job.group_of(task)
 
     def volume(self, job_id: JobId, group: str, slot: int, name: str) -> Volume | None:
-        """Where this volume of the slot is; None: it has never been on any node."""
+        """Return the record of a slot's volume, or None if it was never created on any node."""
         of_job = self.volumes.get(job_id)
         return None if of_job is None else of_job.get(volume_key(group, slot, name))
 
     def tasks_of_job(self, job_id: JobId) -> list[Task]:
-        """By group, slot, age, id: a stable order."""
+        """Return the job's tasks, sorted by group, slot, creation time and id."""
         found = [self.tasks[task_id] for task_id in self.ids_of_job(job_id)]
         found.sort(key=lambda task: (task.group, task.slot, task.created_at_ms, task.id))
         return found
 
     def tasks_of_node(self, node_id: NodeId) -> list[Task]:
-        """By id."""
+        """Return the node's tasks, sorted by id."""
         return [self.tasks[task_id] for task_id in sorted(self.tasks_by_node.get(node_id, ()))]
 
     def free(self, node: Node) -> Resources:
-        """Capacity less what is reserved. Members may be negative after a node shrank."""
+        """Return the node's unreserved capacity, which may be negative if the node has shrunk."""
         return node.facts.capacity - self.reserved.get(node.id, NOTHING)
 
 
 def in_mesh(settings: ClusterSettings, node: Node) -> bool:
-    """The node's tasks are reached from other nodes, and it leads published ports to tasks anywhere. Where
-    it is not, a task has a published port itself: the first on its host that can."""
+    """Return True if the node is part of the cluster network.
+
+    Such a node's tasks are reachable from other nodes, and it routes published ports to tasks on
+    any node. Elsewhere, the first eligible task on the host binds a published port directly.
+    """
     return settings.network.enabled and bool(node.number) and node.facts.mesh.has_addresses
 
 
 def published_keys(job: Job) -> frozenset[int]:
-    """port_key of each port that the job has on every node, by its wanted version."""
+    """Return the port_key of each port that the job's desired version publishes."""
     if not job.listed:
         return frozenset()
     return frozenset(
@@ -452,5 +483,5 @@ def published_keys(job: Job) -> frozenset[int]:
 
 
 def port_key(port: int, protocol: Protocol) -> int:
-    """The key of ClusterState.ports[advertise]: one number space for both protocols."""
+    """Combine a port and a protocol into one integer key for ClusterState.ports[advertise]."""
     return port * 2 + (protocol is Protocol.UDP)

@@ -1,6 +1,7 @@
-"""Everything that may enter the log. Each is applied by one function of cube.statemachine.
+"""The commands that can be appended to the log. cube.statemachine has one function for each.
 
-Ids and seeds come inside the command; times come from the entry (stamped by the leader).
+Ids and random seeds are part of the command. Times come from the log entry, which the leader
+stamps.
 """
 
 from __future__ import annotations
@@ -25,13 +26,15 @@ from cube.model.security.trust import GossipKey, RevokeTokens, TokenRecord, Toke
 from cube.model.storage.stored_values import StoredKind
 from cube.model.storage.volumes import RelocateVolume
 
-PLACEMENTS_MAX = 10_000  # in one plan; the scheduler's have 3,000 at most
-REPORTS_MAX = 1_000  # in one ReportTasks
+PLACEMENTS_MAX = 10_000  # per plan; the scheduler produces at most 3,000
+REPORTS_MAX = 1_000  # per ReportTasks command
 
 
 class InitCluster(msgspec.Struct, frozen=True, tag="init"):
-    """The first command of a cluster. Refused when there is one already. `level`: what its program knows
-    (model.levels)."""
+    """The command that creates a cluster. It is rejected if the cluster already exists.
+
+    `level` is the feature level that the founding node supports (see model.levels).
+    """
 
     cluster_id: ClusterId
     name: str
@@ -40,7 +43,7 @@ class InitCluster(msgspec.Struct, frozen=True, tag="init"):
 
 
 class ChangeSettings(msgspec.Struct, frozen=True, tag="settings"):
-    """None: as it is."""
+    """A change to the cluster settings. Fields that are None stay unchanged."""
 
     policy: PlacementPolicy | None = None
     preemption: bool | None = None
@@ -48,27 +51,30 @@ class ChangeSettings(msgspec.Struct, frozen=True, tag="settings"):
     finished_per_slot: int | None = None
     finished_for_ms: int | None = None
     finished_beyond_ms: int | None = None
-    network: NetworkSettings | None = None  # its range is chosen once
+    network: NetworkSettings | None = None  # the address range can be set only once
     certificates: CertificateSettings | None = None
     ingress: IngressSettings | None = None
     hold_level: bool | None = None
 
 
 class RaiseLevel(msgspec.Struct, frozen=True, tag="level"):
-    """From the leader, when every node knows `level` (model.levels)."""
+    """The leader's command to raise the feature level once all nodes support it (model.levels)."""
 
     level: int
 
 
 class StartRebalance(msgspec.Struct, frozen=True, tag="rebalance"):
-    """A round begins: tasks are moved, a few at a time, until no move gains enough."""
+    """A command to start rebalancing, which moves a few tasks at a time while moves are worthwhile."""
 
 
 class CorrectTime(msgspec.Struct, frozen=True, tag="time"):
-    """Cluster time was `ahead_ms` ahead of most nodes' clocks: it returns to the entry's stamp, and with it
-    all that was stamped while it was wrong. `decided`: cron jobs whose last due time comes again, and is
-    not to have another run. `ahead_ms` below 0: it has jumped forward; nothing could be done meanwhile, so
-    what has a deadline gets that time."""
+    """A correction for cluster time that was `ahead_ms` ahead of most nodes' clocks.
+
+    Cluster time is reset to the entry's timestamp, along with all times recorded while it was
+    wrong. `decided` lists cron jobs whose last due time will recur and must not run again. A
+    negative `ahead_ms` means that time jumped forward; deadlines are then extended by that amount,
+    because no progress was possible meanwhile.
+    """
 
     term: int
     ahead_ms: int
@@ -76,13 +82,13 @@ class CorrectTime(msgspec.Struct, frozen=True, tag="time"):
 
 
 class RegisterNode(msgspec.Struct, frozen=True, tag="register"):
-    """From the node itself: at its join, at each start, when its facts change."""
+    """A node's report of its facts, sent when it joins, when it starts and when they change."""
 
     facts: NodeFacts
 
 
 class SetNodeStatus(msgspec.Struct, frozen=True, tag="node_status"):
-    """From the leader, in its `term`. `down` makes the node's unfinished tasks lost."""
+    """The leader's change to a node's status. `down` marks the node's unfinished tasks as lost."""
 
     term: int
     node_id: NodeId
@@ -96,34 +102,42 @@ class SetEligibility(msgspec.Struct, frozen=True, tag="eligibility"):
 
 
 class SetDrain(msgspec.Struct, frozen=True, tag="drain"):
-    """`deadline_ms` after the entry's time; None ends the drain."""
+    """A command to drain a node within `deadline_ms` of the entry's time. None cancels the drain."""
 
     node_id: NodeId
     deadline_ms: int | None
 
 
 class SetLabels(msgspec.Struct, frozen=True, tag="labels"):
-    """Replaces the labels that were set by hand."""
+    """A command that replaces a node's manually set labels."""
 
     node_id: NodeId
     labels: dict[str, str]
 
 
 class RemoveNode(msgspec.Struct, frozen=True, tag="remove_node"):
-    """Of a node that is down or has left. Its tasks are gone with it, but for what batch jobs have done."""
+    """A command to remove a node that is down or has left.
+
+    Its tasks are removed too, except for the records of completed batch work.
+    """
 
     node_id: NodeId
-    compromised: bool = False  # remove it even if it is up, and wait for none of its leases
+    compromised: bool = False  # remove the node even if it is up, without waiting for its leases
 
 
 class SubmitJob(msgspec.Struct, frozen=True, tag="submit"):
-    """Create or update by name. `new_id` is used when it is created. `expected_version` None: any;
-    0: it must not exist; N: it must be at N. `specs_bytes_max`: see ClusterState, which has it from now on;
-    0: a command of an earlier build, whose log must lead to the same state as it did there. `format`,
-    `origin`, `edits`: as of JobVersion. `may_restore_groups`: a failure of this version brings back the
-    groups that it no longer has; False: a command of an earlier build. `same_images`: images of the spec
-    that stay what they are in the newest version, though their tags may mean others by now. `tags`: what
-    images of the newest version mean to their registries now, as far as that was asked."""
+    """A command to create a job, or to update the job with the same name.
+
+    - `new_id`: the job's id if it is created.
+    - `expected_version`: the required current version; 0 for a new job, None for any.
+    - `specs_bytes_max`: the new ClusterState limit; 0 in commands from older builds.
+    - `format`, `origin`, `edits`: see JobVersion.
+    - `may_restore_groups`: restore removed groups if this version fails; False in older builds.
+    - `same_images`: images that keep their current digests even if their tags have moved.
+    - `tags`: current registry digests of the newest version's images, where looked up.
+
+    The defaults ensure that an older build's log replays to the same state.
+    """
 
     spec: JobSpec
     new_id: JobId
@@ -138,7 +152,7 @@ class SubmitJob(msgspec.Struct, frozen=True, tag="submit"):
 
 
 class ScaleJob(msgspec.Struct, frozen=True, tag="scale"):
-    """A new version that differs in counts only. Shape: group → count."""
+    """A command to create a job version that differs only in `counts`, keyed by group name."""
 
     job: str
     counts: dict[str, int]
@@ -146,9 +160,11 @@ class ScaleJob(msgspec.Struct, frozen=True, tag="scale"):
 
 
 class RestartJob(msgspec.Struct, frozen=True, tag="restart_job"):
-    """A new version with the same spec, whose tasks are new containers. A batch job runs again.
-    `asks_anew`: its images are what their tags mean now; False: a command of an earlier build, which kept
-    those that the cluster had itself."""
+    """A command to replace a job's containers without changing its spec, or to rerun a batch job.
+
+    With `asks_anew`, image tags are resolved again. It is False in commands from older builds,
+    which kept the digests of the cluster's own images.
+    """
 
     job: str
     expected_version: int | None = None
@@ -156,8 +172,10 @@ class RestartJob(msgspec.Struct, frozen=True, tag="restart_job"):
 
 
 class RollBackJob(msgspec.Struct, frozen=True, tag="roll_back_job"):
-    """A new version with the spec of an older one; None: of the last that was healthy before the
-    present one, else of the one before."""
+    """A command to create a new job version with the spec of an older one.
+
+    If `version` is None, the last healthy earlier version is used, or else the previous version.
+    """
 
     job: str
     version: int | None = None
@@ -165,7 +183,7 @@ class RollBackJob(msgspec.Struct, frozen=True, tag="roll_back_job"):
 
 
 class SteerDeployment(msgspec.Struct, frozen=True, tag="steer"):
-    """A user's word on the newest deployment of a job, which must be that of `version`."""
+    """A user's action on a job's newest deployment, which must belong to `version`."""
 
     job: str
     version: int
@@ -181,7 +199,7 @@ class StartJob(msgspec.Struct, frozen=True, tag="start_job"):
 
 
 class TriggerJob(msgspec.Struct, frozen=True, tag="trigger"):
-    """A run of a cron job now, besides those that its schedule asks for."""
+    """A command to run a cron job now, in addition to its scheduled runs."""
 
     job: str
 
@@ -191,16 +209,17 @@ class DeleteJob(msgspec.Struct, frozen=True, tag="delete_job"):
 
 
 class RestartTask(msgspec.Struct, frozen=True, tag="restart_task"):
-    """Another attempt in place of the present one, on the same node. Of one that waits for its next
-    attempt: now."""
+    """A command to restart a task on the same node, skipping any pending restart delay."""
 
     task_id: TaskId
 
 
 class NoteExec(msgspec.Struct, frozen=True, kw_only=True, tag="note_exec"):
-    """The command's actor ran `program`, with so many arguments, beside the task. `more`: commands
-    beside it that were only counted since the last note; without a `program` nothing but their number
-    is told. `begun_at_ms` is the node's clock."""
+    """An audit record that the actor ran `program` in a task, with `arguments` arguments.
+
+    `more` is the number of exec commands since the last record that were only counted. If `program`
+    is empty, only that count is reported. `begun_at_ms` uses the node's clock.
+    """
 
     task_id: TaskId
     task: str
@@ -219,16 +238,19 @@ class NoteExec(msgspec.Struct, frozen=True, kw_only=True, tag="note_exec"):
 
 
 class StopTask(msgspec.Struct, frozen=True, tag="stop_task"):
-    """A user's wish for one task; a service's slot gets a new one."""
+    """A user's request to stop one task. In a service, the task is then replaced."""
 
     task_id: TaskId
 
 
 class GroupPlacement(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """`slots[i]` of a group goes to `plan.nodes[node_at[i]]` with `ports[i]` (one host port per
-    port of the group, in order of port name). `replaces[i]`, when the list is given, is the live
-    task that the new one takes over from (start-first); else the slot must be empty. `counts_on`: what was
-    rejected is no failure, and no end of a row of failures either (Task.reschedules)."""
+    """The placement of some of a group's slots on nodes.
+
+    `slots[i]` goes to `plan.nodes[node_at[i]]` with the host ports `ports[i]`, which are ordered by
+    port name. If `replaces` is given, `replaces[i]` is the live task that the new one takes over
+    from (start-first); otherwise the slot must be empty. With `counts_on`, a rejected task neither
+    counts as a failure nor resets the failure streak (Task.reschedules).
+    """
 
     job_id: JobId
     version: int
@@ -247,10 +269,13 @@ class PlannedStop(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class RunStep(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What is due of a cron job: all its times after `after_ms` up to `scheduled_at_ms`, which are
-    `missed` and one more. The last of them begins a run, or with `starts` False is skipped as well.
-    `missed_at_ms`: the time before the last. Re-checked: the job is at `version`, nothing after
-    `after_ms` has been decided, its `overlap` allows it."""
+    """The handling of a cron job's due times after `after_ms`, up to `scheduled_at_ms`.
+
+    The last due time starts a run, or is skipped if `starts` is False. The `missed` earlier ones
+    get no run; the latest of them is `missed_at_ms`. When the step is applied, the job must still
+    be at `version`, no time after `after_ms` may have been handled, and `overlap` must allow the
+    run.
+    """
 
     job_id: JobId
     version: int
@@ -262,8 +287,10 @@ class RunStep(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class RunEnd(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A run is over: nothing of it runs or will. `job_id` is the run's own. Re-checked: no task of it
-    is unfinished."""
+    """The end of a cron run, identified by the run's own `job_id`.
+
+    It is applied only if all of the run's tasks have finished.
+    """
 
     job_id: JobId
     status: RunStatus
@@ -273,11 +300,13 @@ class RunEnd(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class ApplyPlan(msgspec.Struct, frozen=True, tag="plan"):
-    """From the leader, in its `term`: placements, stops, in-place updates, reaping, the runs of cron
-    jobs, verdicts on deployments. Each part is re-checked on its own; what no longer fits is refused
-    and counted. Order of application: stops, updates, placements, reaps, run ends, run steps,
-    deployments. `seed` makes the new tasks' ids (ids.TaskIds). `seen_index`: the last entry of the state
-    that it was made from; 0: not known."""
+    """A scheduling plan from the leader of `term`.
+
+    Each part is validated separately when applied, and outdated parts are rejected and counted. The
+    order is stops, in-place updates, placements, reaps, run ends, run steps, deployments. `seed`
+    generates the new task ids (ids.TaskIds). `seen_index` is the index of the state that the plan
+    was based on, or 0 if unknown.
+    """
 
     term: int
     seed: str
@@ -286,18 +315,21 @@ class ApplyPlan(msgspec.Struct, frozen=True, tag="plan"):
     stops: tuple[PlannedStop, ...] = ()
     updates: tuple[
         tuple[TaskId, int], ...
-    ] = ()  # task, version it is to have without a new container
-    reaps: tuple[TaskId, ...] = ()  # ended and released
+    ] = ()  # (task, new version) pairs that need no new container
+    reaps: tuple[TaskId, ...] = ()  # finished and released tasks to delete
     run_ends: tuple[RunEnd, ...] = ()
     run_steps: tuple[RunStep, ...] = ()
     deployments: tuple[DeploymentStep, ...] = ()
-    is_balanced: bool = False  # the round of rebalancing is over
+    is_balanced: bool = False  # True if the rebalancing round is complete
     seen_index: int = 0
 
 
 class TaskReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a node says of one of its tasks. `released`: nothing of it is left on the node.
-    `image_checked`: `health` is what the image's own check says; only the node sees whether it has one."""
+    """A node's status report for one of its tasks.
+
+    `released` means that nothing of the task remains on the node. `image_checked` means that
+    `health` comes from the image's own health check, which only the node can detect.
+    """
 
     task_id: TaskId
     attempt: int
@@ -315,17 +347,21 @@ class TaskReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class ReportTasks(msgspec.Struct, frozen=True, tag="report"):
-    """From the tasks' own node. Reports of other nodes' or unknown tasks are skipped, as are moves
-    that the transition table does not have."""
+    """A batch of reports from the node that runs the tasks.
+
+    Reports about unknown tasks or other nodes' tasks, and invalid state transitions, are ignored.
+    """
 
     node_id: NodeId
     reports: tuple[TaskReport, ...]
 
 
 class InitTrust(msgspec.Struct, frozen=True, tag="init_trust"):
-    """The cluster's CA, its first gossip key and its first token. Refused when there is a CA.
-    `join_token_lifetime_ms` None: the join token is the permanent one. `join_token_sealed`: only older
-    logs have it."""
+    """A command that sets the cluster's CA, first gossip key and first token.
+
+    It is rejected if a CA exists. If `join_token_lifetime_ms` is None, the join token is permanent.
+    `join_token_sealed` appears only in older logs.
+    """
 
     ca_certificate_pem: str
     ca_key_sealed: bytes
@@ -337,16 +373,20 @@ class InitTrust(msgspec.Struct, frozen=True, tag="init_trust"):
 
 
 class RotateJoinToken(msgspec.Struct, frozen=True, tag="join_token"):
-    """Of older logs: the permanent join token is another one, and all others are worth nothing. An
-    empty hash: nobody can join by token."""
+    """A legacy command that replaces the permanent join token and revokes all others.
+
+    An empty hash disables joining by token.
+    """
 
     hash: bytes
     sealed: bytes = b""
 
 
 class CreateJoinToken(msgspec.Struct, frozen=True, tag="join_token_create"):
-    """`hash` is of the secret, which the log never sees. `lifetime_ms` None: until removed; `uses`
-    None: any number of nodes. `ends_others`: all older ones are worth nothing from now on."""
+    """A command to create a join token. The log holds only the hash of its secret.
+
+    `lifetime_ms` and `uses` are unlimited if None. `ends_others` revokes all older join tokens.
+    """
 
     hash: bytes
     lifetime_ms: int | None = None
@@ -356,7 +396,7 @@ class CreateJoinToken(msgspec.Struct, frozen=True, tag="join_token_create"):
 
 
 class UseJoinToken(msgspec.Struct, frozen=True, tag="join_token_use"):
-    """The node gets a certificate for it, once this is applied. Again for the same node: not counted."""
+    """A node's use of a join token to get a certificate. Repeated use by one node counts once."""
 
     hash: bytes
     node_id: NodeId
@@ -367,8 +407,10 @@ class RemoveJoinToken(msgspec.Struct, frozen=True, tag="join_token_remove"):
 
 
 class CreateToken(msgspec.Struct, frozen=True, tag="token_create"):
-    """`hash` and `key` (see TokenRecord) are of the secret, which the log never sees. `lifetime_ms`
-    None: until removed."""
+    """A command to create an API token, which never expires if `lifetime_ms` is None.
+
+    `hash` and `key` (see TokenRecord) are derived from the secret, which never enters the log.
+    """
 
     id: str
     hash: bytes
@@ -380,7 +422,7 @@ class CreateToken(msgspec.Struct, frozen=True, tag="token_create"):
 
 
 class KeepTokenKey(msgspec.Struct, frozen=True, tag="token_keep_key"):
-    """Of a token that was made before tokens had keys, when it is shown and its key is needed."""
+    """A command to store the key of a token that predates token keys, when the key is first needed."""
 
     id: str
     key: bytes
@@ -391,27 +433,36 @@ class RemoveToken(msgspec.Struct, frozen=True, tag="token_remove"):
 
 
 class InstallGossipKey(msgspec.Struct, frozen=True, tag="key_install"):
-    """First step of a rotation: every node can read what is sealed with it; none seals with it."""
+    """The first step of a gossip key rotation, after which nodes accept the key but do not use it."""
 
     key: GossipKey
 
 
 class UseGossipKey(msgspec.Struct, frozen=True, tag="key_use"):
-    """Second step, once every node alive has the key: all seal with it."""
+    """The second step of a gossip key rotation, in which all nodes start sealing with the key.
+
+    It is proposed once every live node has the key.
+    """
 
     id: str
 
 
 class RemoveGossipKey(msgspec.Struct, frozen=True, tag="key_remove"):
-    """Last step: what is sealed with it is refused. The key in use cannot be removed."""
+    """The last step of a gossip key rotation, after which packets with the old key are rejected.
+
+    The active key cannot be removed.
+    """
 
     id: str
 
 
 class BeginCaRotation(msgspec.Struct, frozen=True, tag="ca_begin"):
-    """The cluster goes over to this CA, and to the cluster key that `ca_key_sealed` is sealed with. From
-    now on nobody new gets in with the old CA, or with a join token of before. `replaces`: the key id of
-    a rotation whose new key was lost before all had it; empty: there must be none."""
+    """A command to start rotating to a new CA and to the cluster key that seals `ca_key_sealed`.
+
+    From then on, new nodes cannot join with the old CA or an earlier join token. `replaces` is the
+    key id of an unfinished rotation whose new key was lost; if it is empty, no rotation may be in
+    progress.
+    """
 
     ca_certificate_pem: str
     ca_key_sealed: bytes
@@ -422,7 +473,7 @@ class BeginCaRotation(msgspec.Struct, frozen=True, tag="ca_begin"):
 
 
 class ResealSecrets(msgspec.Struct, frozen=True, tag="ca_reseal"):
-    """From the leader. No secret has a new version by it, and no task notices."""
+    """The leader's command to re-encrypt secrets, without creating versions or affecting tasks."""
 
     cluster_key_id: str
     values: tuple[ResealedValue, ...]
@@ -432,17 +483,22 @@ class ResealSecrets(msgspec.Struct, frozen=True, tag="ca_reseal"):
 
 
 class EndRotationPhase(msgspec.Struct, frozen=True, tag="ca_phase"):
-    """From the leader; re-checked: nobody is waited for in `phase`. With the last one the old CA and the
-    old cluster key are worth nothing."""
+    """The leader's command to end a CA rotation phase, valid only if no node is still pending.
+
+    Ending the last phase invalidates the old CA and the old cluster key.
+    """
 
     cluster_key_id: str
     phase: RotationPhase
 
 
 class StoreVersion(msgspec.Struct, frozen=True, tag="store"):
-    """A value for a secret or config. Of a secret, `data` is sealed, and `fingerprint` equal for equal
-    values. `size_bytes` is the value's. `expected_version` as in SubmitJob. `except_job`: the job of this
-    name is not rolled out because of it: it is submitted next, and has the value then."""
+    """A command to store a new version of a secret or config.
+
+    For a secret, `data` is sealed and equal values have equal `fingerprint`s. `size_bytes` is the
+    size of the plain value. `expected_version` works as in SubmitJob. The job named `except_job` is
+    not redeployed, because it is about to be submitted and gets the value then.
+    """
 
     kind: StoredKind
     name: str
@@ -457,14 +513,14 @@ class StoreVersion(msgspec.Struct, frozen=True, tag="store"):
 
 
 class RemoveStored(msgspec.Struct, frozen=True, tag="unstore"):
-    """Of one that no job needs."""
+    """A command to remove a secret or config that no job uses."""
 
     kind: StoredKind
     name: str
 
 
 class OwnSecret(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A value that Cube keeps for itself, sealed. See StoreVersion."""
+    """A sealed secret for Cube's internal use. See StoreVersion."""
 
     name: str
     data: bytes
@@ -476,10 +532,12 @@ class OwnSecret(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class AdvanceCertificate(msgspec.Struct, frozen=True, tag="cert"):
-    """From the leader, in its `term`: so far is the certificate of a site. `secrets`: cert/NAME when there
-    is a new one, the account, the order that is under way. `challenges`: (token, answer), beside those that
-    there are. With the order's end its secret and all challenges go. Refused where a user has set
-    cert/NAME."""
+    """The leader's update on the progress of obtaining a site's certificate.
+
+    `secrets` can hold a new cert/NAME, the ACME account and the pending order. `challenges` are
+    (token, response) pairs to add. When the order ends, its secret and all challenges are removed.
+    The command is rejected if a user has set cert/NAME.
+    """
 
     term: int
     certificate: SiteCertificate
@@ -488,15 +546,18 @@ class AdvanceCertificate(msgspec.Struct, frozen=True, tag="cert"):
 
 
 class ForgetCertificates(msgspec.Struct, frozen=True, tag="cert_forget"):
-    """From the leader, in its `term`: no job has these host names any more."""
+    """The leader's command to remove the certificates of host names that no job uses any more."""
 
     term: int
     names: tuple[str, ...]
 
 
 class PushImage(msgspec.Struct, frozen=True, tag="image"):
-    """All blobs of the image lie on nodes. Empty tag: it goes by its digest alone. Its time and actor are
-    the entry's. `keep`: so many images of the repository stay, beside those that jobs or tags need."""
+    """A command to record an image whose blobs are all stored on nodes.
+
+    With an empty tag, the image is known only by its digest. Its time and actor come from the log
+    entry. `keep` is how many images the repository retains besides those that jobs or tags need.
+    """
 
     repository: str
     tag: str
@@ -505,15 +566,17 @@ class PushImage(msgspec.Struct, frozen=True, tag="image"):
 
 
 class RemoveImage(msgspec.Struct, frozen=True, tag="unimage"):
-    """`reference`: a tag, which goes alone unless it was its image's last; or a digest, which goes with its
-    tags. Refused while a version of a job needs it."""
+    """A command to remove a tag or an image. It is rejected while a job version needs the image.
+
+    Removing an image's last tag removes the image. Removing a digest also removes its tags.
+    """
 
     repository: str
     reference: str
 
 
 class Noop(msgspec.Struct, frozen=True, tag="noop"):
-    """Changes nothing: a barrier."""
+    """A command that changes nothing, used as a barrier."""
 
 
 Body = (
@@ -571,9 +634,12 @@ Body = (
 
 
 class Command(msgspec.Struct, frozen=True, array_like=True):
-    """A request to change state. The same id twice happens once: the second gets the first's
-    outcome, or a KEY_REUSED refusal when the digests of their bodies differ. `notes` become events, and
-    nothing of the state: programs that do not know them pass over them."""
+    """A request to change the state, applied at most once per id.
+
+    A repeated id gets the first outcome, or a KEY_REUSED rejection if the body's digest differs.
+    `notes` become events but do not affect the state, so builds that do not know them can ignore
+    them.
+    """
 
     id: CommandId
     body: Body
@@ -583,7 +649,7 @@ class Command(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """A command, committed."""
+    """A committed log entry that contains a command."""
 
     index: int
     term: int

@@ -1,7 +1,7 @@
-"""The runs of a cron job: what its record in the state says of them.
+"""The run history of a cron job.
 
-A run is a Job of its own, of type batch, with `parent` set: whatever places and restarts batch tasks
-needs to know nothing of schedules. What is kept here, with the parent, is the history.
+Each run is a separate batch Job with `parent` set, so the code that places and restarts batch tasks
+needs no knowledge of schedules. The history is stored with the parent.
 """
 
 from __future__ import annotations
@@ -12,47 +12,52 @@ import msgspec
 
 from cube.model.ids import JobId
 
-RUNS_KEPT = 10  # finished runs, with their tasks' records and output: what a person looks back at
-RUNS_ACTIVE_MAX = 10  # unfinished ones of one job: a run that hangs must not fill the cluster
-DUE_COUNTED_MAX = 1_000  # due times counted as missed or skipped in one go; more is only "many"
-LATE_MS = 60_000  # a run that begins later than this after it was due says so
+RUNS_KEPT = 10  # finished runs that are retained, with their task records and output
+RUNS_ACTIVE_MAX = 10  # unfinished runs per job, so that hung runs cannot fill the cluster
+DUE_COUNTED_MAX = 1_000  # missed or skipped due times counted at once; more are shown as "many"
+LATE_MS = 60_000  # a run that starts more than this after its due time is reported as late
 
 
 class RunStatus(enum.StrEnum):
     RUNNING = "running"
     COMPLETED = "completed"
     FAILED = "failed"
-    SKIPPED = "skipped"  # due while an earlier run went on, and overlap did not allow a second
-    MISSED = "missed"  # due while nobody led; a later one ran
-    STOPPED = "stopped"  # by a user, or replaced; its tasks may take a while to end
+    SKIPPED = "skipped"  # an earlier run was still active, and `overlap` forbade another
+    MISSED = "missed"  # there was no leader at the due time, and a later run took its place
+    STOPPED = "stopped"  # stopped by a user or replaced; its tasks may still be shutting down
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True):
-    """One run, or due times that had none: then `run` is 0, `job_id` empty, and the entry stands for
-    `count` of them in a row, of which the latest was at `scheduled_at_ms`."""
+    """A history entry for one cron run, or for consecutive due times that had no run.
+
+    In the latter case `run` is 0, `job_id` is empty, `count` is the number of due times and
+    `scheduled_at_ms` is the latest of them.
+    """
 
     run: int = 0
     job_id: JobId = JobId("")
     version: int
     status: RunStatus
-    scheduled_at_ms: int  # when it was due; by hand: when somebody asked
+    scheduled_at_ms: int  # due time, or the request time for a manual run
     started_at_ms: int = 0
-    finished_at_ms: int = 0  # 0: not yet
+    finished_at_ms: int = 0  # 0 until the run finishes
     by_hand: bool = False
     count: int = 1
-    completed: int = 0  # tasks, counted when it finished
+    completed: int = 0  # number of completed tasks, counted when the run finishes
     failed: int = 0
     message: str = ""
 
     @property
     def active(self) -> bool:
-        """Begun and not finished; also while its tasks are being stopped."""
+        """Return True if the run has started and not finished, even if it is being stopped."""
         return bool(self.job_id) and not self.finished_at_ms
 
 
 class CronState(msgspec.Struct, frozen=True, kw_only=True):
-    """What a cron job remembers. `after_ms`: only times later than this are due; it never goes back,
-    so no due time is decided twice. `runs`: oldest first."""
+    """The scheduling state of a cron job, with its `runs` ordered oldest first.
+
+    Only times later than `after_ms` are due. It never decreases, so no due time is handled twice.
+    """
 
     after_ms: int
     next_run: int = 1
@@ -64,5 +69,5 @@ class CronState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def run_id(parent: JobId, run: int) -> JobId:
-    """The job id of a run. Ids in order are runs in order."""
+    """Return the job id of a cron run. The ids sort in run order."""
     return JobId(f"{parent}.{run:06d}")

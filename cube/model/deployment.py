@@ -1,10 +1,12 @@
-"""The rollout of one job version, as it is agreed. Only cube.statemachine makes new ones.
+"""The replicated record of a job version's rollout. Only cube.statemachine creates these.
 
-    running ⇄ paused        running → successful | failed → rolled_back
-                            failed → successful      (it came up late, and nothing was taken back)
+    running ⇄ paused
+    running → successful
+    running → failed → rolled_back
+    failed → successful    (it became healthy late and was not rolled back)
 
-A job has one deployment for each version that it had since its last removal; the newest is that of the
-wanted version. An older one that was still under way has failed: it was superseded.
+A job has one deployment per version since it was last removed, and the newest belongs to the
+desired version. A deployment that is superseded while in progress is marked as failed.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ import msgspec
 
 from cube.model.units import whole_number
 
-DEPLOYMENTS_MAX = 10  # kept per job: as many as versions
+DEPLOYMENTS_MAX = 10  # deployments retained per job, the same as the number of versions
 
 
 class DeploymentStatus(enum.StrEnum):
@@ -27,7 +29,7 @@ class DeploymentStatus(enum.StrEnum):
 
 
 class DeploymentAction(enum.StrEnum):
-    """What a user may do to the newest one."""
+    """An action that a user can take on a job's newest deployment."""
 
     PROMOTE = "promote"
     PAUSE = "pause"
@@ -36,11 +38,14 @@ class DeploymentAction(enum.StrEnum):
 
 
 class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """`from_version`: the last version that was healthy when this one began, 0: none. It is what
-    a failure goes back to. `replaces`: some group needs new containers; one that does not is never
-    taken back. `rolls_back`: the version that failed and that this deployment takes back, 0: none.
-    `clock_at_ms`: from when on the deadline counts if nothing has come up since. `cause`: why it began,
-    where nobody has submitted its version."""
+    """The rollout of one job version.
+
+    - `from_version`: the last healthy version, which a failure rolls back to; 0 if none.
+    - `replaces`: some group needs new containers. Only such deployments are rolled back.
+    - `rolls_back`: the failed version that this deployment reverts; 0 if none.
+    - `clock_at_ms`: when the deadline starts, unless a task has become healthy since.
+    - `cause`: why the deployment started, if no user submitted its version.
+    """
 
     version: int
     from_version: int = 0
@@ -56,12 +61,15 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     @property
     def is_open(self) -> bool:
-        """Still to be decided."""
+        """Return True if the deployment is running or paused."""
         return self.status in (DeploymentStatus.RUNNING, DeploymentStatus.PAUSED)
 
     @property
     def may_be_decided(self) -> bool:
-        """By the leader: it is under way, or failed with nothing to go back to and may yet come up."""
+        """Return True if the leader may still decide the outcome.
+
+        This includes a failed deployment that has no rollback target, because it may yet recover.
+        """
         if self.status is DeploymentStatus.FAILED:
             return not self.may_go_back
         return self.status is DeploymentStatus.RUNNING
@@ -72,15 +80,17 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     @property
     def holds(self) -> bool:
-        """No task may be replaced for its sake: what runs of the older version is kept as that."""
+        """Return True if the deployment is on hold, so that the older version's tasks must be kept."""
         if self.status is DeploymentStatus.PAUSED:
             return True
         return self.status is DeploymentStatus.FAILED and self.may_go_back
 
 
 class DeploymentStep(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The leader's verdict on the newest deployment of a job. `roll_back`: with a failure, the spec
-    of `from_version` becomes the newest version."""
+    """The leader's decision on the outcome of a job's newest deployment.
+
+    If it failed and `roll_back` is set, the spec of `from_version` becomes the newest version.
+    """
 
     job_id: str
     version: int
@@ -90,12 +100,12 @@ class DeploymentStep(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 def deployment_id(job: str, version: int) -> str:
-    """`shop.v7`: names have no dots, so it can be taken apart again."""
+    """Return an id such as `shop.v7`, which is unambiguous because job names have no dots."""
     return f"{job}.v{version}"
 
 
 def parse_deployment_id(text: str) -> tuple[str, int] | None:
-    """(job, version); None for anything else."""
+    """Split a deployment id into (job, version), or return None if it is malformed."""
     job, dot, version = text.rpartition(".v")
     number = whole_number(version, 9)
     return (job, number) if dot and job and number is not None else None

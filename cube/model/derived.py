@@ -1,4 +1,4 @@
-"""What follows from one part of the state, worked out once for as long as that part is the same."""
+"""Cache values that are computed from a part of the state, until that part changes."""
 
 from __future__ import annotations
 
@@ -11,20 +11,25 @@ T = TypeVar("T")
 
 
 class Derived(Generic[S, T]):
-    """`of(source)` is make(source). Sources are immutable, and compared by identity; the newest is
-    remembered."""
+    """A single-entry cache in which `of(source)` returns make(source).
+
+    Sources must be immutable, and are compared by identity.
+    """
 
     def __init__(self, make: Callable[[S], T]) -> None:
         self._make = make
-        self._known: tuple[S, T] | None = None
+        self._cached: tuple[S, T] | None = None
 
     def of(self, source: S) -> T:
-        known = self._known
-        if known is None or known[0] is not source:
-            known = self._known = (source, self._make(source))
-        return known[1]
+        cached = self._cached
+        if cached is None or cached[0] is not source:
+            cached = self._cached = (source, self._make(source))
+        return cached[1]
 
 
 def are_same(some: Sequence[object], others: Sequence[object]) -> bool:
-    """The very same objects: what is unchanged is the same object in the next state."""
+    """Return True if both sequences hold the same objects, compared by identity.
+
+    Unchanged objects keep their identity from one state to the next.
+    """
     return len(some) == len(others) and all(map(is_, some, others))

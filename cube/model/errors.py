@@ -1,26 +1,29 @@
-"""The kinds of failure that are exceptions. Refusals are not here: they are values (outcome.py)."""
+"""Cube's exception types. Rejected commands are returned as values instead (see outcome.py)."""
 
 from __future__ import annotations
 
 
 class CubeError(Exception):
-    """Never raised as itself."""
+    """The base class of Cube's exceptions, which is never raised directly."""
 
 
 class Unavailable(CubeError):
-    """It did not happen, and may work later: no leader, no quorum, a peer or an engine out of reach."""
+    """A temporary failure in which the operation had no effect and can be retried.
+
+    For example, there is no leader or quorum, or a peer or engine is unreachable.
+    """
 
 
 class OutcomeUnknown(CubeError):
-    """It may or may not have happened. Retry with the same command_id, and only with that."""
+    """An operation that may or may not have taken effect. Retry only with the same command_id."""
 
 
 class DriverFailed(CubeError):
-    """A driver could not do what it was told.
+    """A failure of a driver operation.
 
-    `transient` says whether the same call may work later (engine hung, image server busy) or never
-    will (image does not exist, command not found, port taken). `code` is a short snake_case word
-    that ends up as the task's reason: image_missing, command_not_found, port_taken, engine_down, …
+    `transient` is True if the same call may succeed later (hung engine, busy registry), and False
+    if it never will (missing image, command not found, port in use). `code` is a short snake_case
+    name, such as image_missing or engine_down, that becomes the task's reason.
     """
 
     def __init__(self, code: str, message: str, *, transient: bool) -> None:
@@ -31,19 +34,19 @@ class DriverFailed(CubeError):
 
 
 class BadBytes(CubeError):
-    """What was read cannot be understood. Raised by codecs and by config only."""
+    """Input that cannot be parsed. Only codecs and configuration parsers raise this."""
 
 
 class BadPacket(BadBytes):
-    """A datagram, frame, log record or snapshot that no codec of ours wrote."""
+    """A malformed datagram, frame, log record or snapshot."""
 
 
 class TooOld(BadPacket):
-    """The cluster uses what this program does not know (model.levels)."""
+    """An error raised when the cluster uses features that this build lacks (see model.levels)."""
 
 
 class ConfigError(Exception):
-    """One thing that is wrong in a file: where, what, and what to try."""
+    """One error in a file, with its location, a description and a hint for fixing it."""
 
     def __init__(self, path: str, problem: str, hint: str = "") -> None:
         super().__init__(f"{path}: {problem}" + (f" ({hint})" if hint else ""))
@@ -53,7 +56,7 @@ class ConfigError(Exception):
 
 
 class BadConfig(BadBytes):
-    """A job file or an agent's configuration is wrong. Shape: every error of the file at once."""
+    """An invalid job file or agent configuration. `errors` lists all errors in the file."""
 
     def __init__(self, errors: list[ConfigError]) -> None:
         assert errors
@@ -61,11 +64,14 @@ class BadConfig(BadBytes):
         self.errors = errors
 
 
-def complaint(what: str, why: str = "", hint: str = "") -> str:
-    """Return the text of an error as people see it. The lines of a part are kept below each other; only a
-    newline ends one."""
-    told = ""
-    for word, text in (("error: ", what), ("  why: ", why), ("  try: ", hint)):
+def format_complaint(what: str, why: str = "", hint: str = "") -> str:
+    """Format an error for display, with optional "why" and "try" sections.
+
+    Continuation lines are indented to align within their section. Only a newline character counts
+    as a line break.
+    """
+    output = ""
+    for label, text in (("error: ", what), ("  why: ", why), ("  try: ", hint)):
         if text:
-            told += word + text.rstrip("\n").replace("\n", "\n" + " " * len(word)) + "\n"
-    return told
+            output += label + text.rstrip("\n").replace("\n", "\n" + " " * len(label)) + "\n"
+    return output

@@ -1,4 +1,7 @@
-"""What applying an entry changed. Hints: whoever loses one looks at the state."""
+"""Events that describe what applying a log entry changed.
+
+Events are only hints. A consumer that misses one must read the state.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +13,10 @@ from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
 
 
 class ClusterEvent(msgspec.Struct, frozen=True, tag="cluster", tag_field="topic"):
-    """`name`: the id of the token or key that it is about; of `leader`, the node that leads from now on.
-    The message says who did it."""
+    """A cluster-wide event, whose message names the actor.
+
+    `name` is the id of the token or key concerned or, for `leader`, the new leader.
+    """
 
     # created | leader | level | settings | rebalance | trust_created | join_token_created |
     # join_token_rotated | join_token_used | join_token_removed | token_created | token_key_kept |
@@ -24,7 +29,10 @@ class ClusterEvent(msgspec.Struct, frozen=True, tag="cluster", tag_field="topic"
 
 
 class NodeEvent(msgspec.Struct, frozen=True, tag="node", tag_field="topic"):
-    """A node as it is after the change. `eligible`: it takes new tasks; `draining`: its tasks move away."""
+    """A change to a node, with the node's state afterwards.
+
+    `eligible` means that it accepts new tasks, and `draining` that its tasks are being moved away.
+    """
 
     node_id: NodeId
     node: str
@@ -41,16 +49,16 @@ class JobEvent(msgspec.Struct, frozen=True, tag="job", tag_field="topic"):
     job_id: JobId
     job: str
     # submitted | scaled | restarted | rolled_back | secret_changed | config_changed | stopped |
-    # started | deleted | removed | volume_recovered | volume_emptied;
-    # of cron jobs: run_skipped; of their runs: run_started |
-    # run_stopping | run_stopped | run_completed | run_failed | run_removed
+    # started | deleted | removed | volume_recovered | volume_emptied. For cron jobs: run_skipped.
+    # For their runs: run_started | run_stopping | run_stopped | run_completed | run_failed |
+    # run_removed.
     kind: str
     version: int
-    run: int = 0  # of a cron job; 0: the event is not about one
+    run: int = 0  # cron run number, or 0 if the event is not about a run
 
 
 class DeploymentEvent(msgspec.Struct, frozen=True, tag="deployment", tag_field="topic"):
-    """A deployment as it is after the change."""
+    """A change to a deployment, with its state afterwards."""
 
     job_id: JobId
     job: str
@@ -60,7 +68,7 @@ class DeploymentEvent(msgspec.Struct, frozen=True, tag="deployment", tag_field="
 
 
 class TaskEvent(msgspec.Struct, frozen=True, tag="task", tag_field="topic", gc=False):
-    """A task as it is after the change; `kind` removed: it was reaped."""
+    """A change to a task, with its state afterwards. The kind `removed` means that it was reaped."""
 
     task_id: TaskId
     task: str
@@ -79,7 +87,7 @@ class TaskEvent(msgspec.Struct, frozen=True, tag="task", tag_field="topic", gc=F
 
 
 class ExecEvent(msgspec.Struct, frozen=True, tag="exec", tag_field="topic"):
-    """Somebody ran a command beside a task. See commands.NoteExec; the message has it as a sentence."""
+    """An audit event for a command that a user ran in a task. See commands.NoteExec."""
 
     task_id: TaskId
     task: str
@@ -101,9 +109,11 @@ class ExecEvent(msgspec.Struct, frozen=True, tag="exec", tag_field="topic"):
 
 
 class AuditEvent(msgspec.Struct, frozen=True, kw_only=True, tag="audit", tag_field="topic"):
-    """Somebody wrote through the API, or tried to. See model.security.audit; the message has it
-    as a sentence.
-    `name`: what it was about. `token`: how its token is described."""
+    """An audit event for a successful or attempted write through the API.
+
+    `name` is the affected object, `token` is the description of the caller's token, and `message`
+    is a readable summary. See model.security.audit.
+    """
 
     kind: str  # done | refused | unknown
     action: str
@@ -120,7 +130,7 @@ class AuditEvent(msgspec.Struct, frozen=True, kw_only=True, tag="audit", tag_fie
 
 
 class SecretEvent(msgspec.Struct, frozen=True, tag="secret", tag_field="topic"):
-    """Never with anything of its value."""
+    """A change to a secret. The event never includes any part of the secret's value."""
 
     name: str
     kind: str  # set | removed

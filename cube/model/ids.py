@@ -1,7 +1,7 @@
-"""Identities. All are text: an id is only ever compared, shown and looked up.
+"""Identifier types. All ids are opaque strings, which are only compared, shown and looked up.
 
-Sources of the values: adapters make random ones (cube.host.entropy); apply derives a task's id
-from its plan's seed, so that every replica derives the same.
+Adapters generate random ids (cube.host.entropy). Task ids are derived from the plan's seed, so that
+every replica computes the same ones.
 """
 
 from __future__ import annotations
@@ -9,28 +9,28 @@ from __future__ import annotations
 import hashlib
 from typing import NewType
 
-NodeId = NewType("NodeId", str)  # UUID, made with the node's data directory
-JobId = NewType("JobId", str)  # random, made by the proposer; a name may be used again, an id not
+NodeId = NewType("NodeId", str)  # UUID, generated when the node's data directory is created
+JobId = NewType("JobId", str)  # random, chosen by the proposer; unlike names, ids are never reused
 TaskId = NewType("TaskId", str)  # 16 hex digits
 CommandId = NewType("CommandId", str)  # random, or a hash of actor, method, path, Idempotency-Key
 ClusterId = NewType("ClusterId", str)
 
-TASK_ID_BYTES = 8  # 2^64: 1e6 tasks collide with probability 3e-8
+TASK_ID_BYTES = 8  # with 64 bits, a million tasks collide with probability 3e-8
 
 
 class TaskIds:
-    """The ids of the tasks that the plan with this seed places. Equal on every replica."""
+    """A generator of task ids from a plan's seed, which gives the same ids on every replica."""
 
     def __init__(self, seed: str) -> None:
-        self._begun = hashlib.blake2b(f"{seed}/".encode(), digest_size=TASK_ID_BYTES)
+        self._seed_hash = hashlib.blake2b(f"{seed}/".encode(), digest_size=TASK_ID_BYTES)
 
     def at(self, ordinal: int) -> TaskId:
-        """Of the ordinal-th task."""
-        hashed = self._begun.copy()
+        """Return the id of the plan's task number `ordinal`."""
+        hashed = self._seed_hash.copy()
         hashed.update(b"%d" % ordinal)
         return TaskId(hashed.hexdigest())
 
 
 def task_name(job: str, group: str, slot: int) -> str:
-    """`shop.web.2`: what people call the newest unfinished task of a slot."""
+    """Return a name such as `shop.web.2`, which refers to a slot's newest unfinished task."""
     return f"{job}.{group}.{slot}"

@@ -1,8 +1,8 @@
-"""What a user asked for. The system never rewrites a spec; a change is a new version of the job.
+"""Job specs, which describe what a user requested. Any change creates a new job version.
 
-These are the job file's tables with every default filled in and every unit an integer
-(docs/job-file.md). cube.jobfile.read turns trees into them and back.
-Mappings are plain dicts for the codec's sake and are never written to after parsing.
+The types mirror the job file's tables (docs/job-file.md), with all defaults filled in and all
+quantities as integers. cube.jobfile converts between them and job file trees. Mappings are plain
+dicts for the codec's sake, but are never modified after parsing.
 """
 
 from __future__ import annotations
@@ -13,27 +13,30 @@ import msgspec
 
 from cube.model.resources import Resources
 
-NAME_CHARS_MAX = 63  # a DNS label: names become host names and container names
-JOB_BYTES_MAX = 256 * 1024  # a whole spec, encoded: it travels in one log entry
-# Of all versions of all jobs together, encoded: ten thousand ordinary jobs with five versions each.
+NAME_CHARS_MAX = 63  # the length of a DNS label, since names are used for hosts and containers
+JOB_BYTES_MAX = 256 * 1024  # an encoded spec must fit in one log entry
+# Total encoded size of all job versions; enough for ten thousand typical jobs with five versions
+# each.
 SPECS_BYTES_MAX = 64 << 20
 GROUPS_MAX = 64  # per job
-COUNT_MAX = 100_000  # per group, and of all groups of a job
-# Constraints and affinities of all groups: each is compared with every node, by a leader on its event loop.
+COUNT_MAX = 100_000  # per group, and also per job in total
+# Constraints and affinities per job. The leader evaluates each against every node on its event
+# loop.
 CONDITIONS_MAX = 128
 PORTS_MAX = 64  # per group
 CHECKS_MAX = 16  # per group
 MOUNTS_MAX = 64  # per group
 ENV_MAX = 512  # per group
 ENV_BYTES_MAX = 64 * 1024  # per group, names and values together
-ARGV_MAX = 1024  # words of a command
+ARGV_MAX = 1024  # arguments per command
 ARGV_BYTES_MAX = 64 * 1024
-# Two heartbeats, of which one may be lost. The upper bound keeps what drifts in it (singleton.py) small.
+# The minimum allows for one lost heartbeat. The maximum limits clock drift during a lease (see
+# singleton.py).
 LOST_AFTER_MS_MIN = 2_000
 LOST_AFTER_MS_MAX = 3_600_000
-ID_MAX = (1 << 32) - 2  # of a user or group, the kernel's; one more means "leave it as it is"
-VERSIONS_MAX = 10  # kept per job, for rollback
-PARTNER_MODE = "group"  # docker.network_mode = "group:vpn": see GroupSpec.partner
+ID_MAX = (1 << 32) - 2  # the kernel's highest uid or gid; the next value means "unchanged"
+VERSIONS_MAX = 10  # versions retained per job, for rollback
+PARTNER_MODE = "group"  # as in docker.network_mode = "group:vpn"; see GroupSpec.partner
 
 
 class JobType(enum.StrEnum):
@@ -46,7 +49,7 @@ class JobType(enum.StrEnum):
 class DriverName(enum.StrEnum):
     DOCKER = "docker"
     PROCESS = "process"
-    FAKE = "fake"  # tests only; a job file cannot name it
+    FAKE = "fake"  # for tests only; not accepted in job files
 
 
 class Protocol(enum.StrEnum):
@@ -55,7 +58,7 @@ class Protocol(enum.StrEnum):
 
 
 class OnPartition(enum.StrEnum):
-    """What a node does with a task once no leader has acknowledged it for `lost_after`."""
+    """The action that a node takes on a task after `lost_after` without contact with a leader."""
 
     KEEP = "keep"
     STOP = "stop"
@@ -92,7 +95,7 @@ class MountType(enum.StrEnum):
     VOLUME = "volume"
     BIND = "bind"
     TMPFS = "tmpfs"
-    SECRET = "secret"  # one file, in memory; `source` is its name
+    SECRET = "secret"  # a single in-memory file; `source` is the secret's name
     CONFIG = "config"
 
 
@@ -125,15 +128,18 @@ class Operator(enum.StrEnum):
 
 
 class SecretRef(msgspec.Struct, frozen=True):
-    """An environment value that is a secret's: of the version that the job's version has."""
+    """An environment value that comes from a secret, in the version that the job version pins."""
 
     secret: str
 
 
 class PortSpec(msgspec.Struct, frozen=True):
-    """A named port. `target` 0 means the same as the host port; `host` 0 means: pick one. `publish`: a port
-    on every node that leads to healthy tasks anywhere; 0: none. `address`: where the host port is bound, a
-    loopback address; empty: the node's advertise address."""
+    """A named port of a task.
+
+    A `target` of 0 means the same as the host port, and a `host` of 0 lets the scheduler choose.
+    `publish`, if not 0, is a port on every node that routes to healthy tasks anywhere. `address` is
+    a loopback address to bind the host port to, or empty for the node's advertise address.
+    """
 
     target: int = 0
     host: int = 0
@@ -143,41 +149,45 @@ class PortSpec(msgspec.Struct, frozen=True):
 
     @property
     def service_number(self) -> int:
-        """At the address of its group. 0: each task has a number of its own for it."""
+        """Return the port number at the group's service address, or 0 if it differs per task."""
         return self.target or self.host or self.publish
 
 
 class MountSpec(msgspec.Struct, frozen=True):
-    """`mode`, `uid` and `gid` are of the file of a secret or config. None: whoever the task runs as.
-    `target` is the file's name, with a process. `shared`: all tasks of the job that mount it are on the
-    node where it is. `create`, of a bind mount: the directory is made where it is missing, and the slot
-    stays on that node. `copy_to`, of a secret or config: see cube.model.storage.copies."""
+    """A volume, directory, tmpfs, secret or config that is mounted into a task.
+
+    - `mode`, `uid`, `gid`: apply to a secret or config file; None means the task's user.
+    - `target`: for a process, just the file's name.
+    - `shared`: all of the job's tasks that use the mount run on the node that has it.
+    - `create`: create a missing bind directory, and keep the slot on that node.
+    - `copy_to`: for a secret or config; see cube.model.storage.copies.
+    """
 
     type: MountType
     target: str
     source: str = ""
     read_only: bool = False
-    size_bytes: int = 0  # tmpfs only; 0: the engine's default
+    size_bytes: int = 0  # tmpfs only; 0 uses the engine's default
     mode: int = 0
     uid: int | None = None
     gid: int | None = None
-    exec: bool = False  # tmpfs only: programs in it may run
+    exec: bool = False  # tmpfs only; allows executing programs from it
     shared: bool = False
     create: bool = False
     copy_to: str = ""
 
     @property
     def is_sticky(self) -> bool:
-        """What the task writes there is on one node, and its slot's next task needs it."""
+        """Return True if the mount holds node-local data that the slot's next task needs."""
         return self.type is MountType.VOLUME or self.create
 
 
 class CheckSpec(msgspec.Struct, frozen=True):
     name: str
     type: CheckType
-    port: str = ""  # http and tcp: a name in the group's ports
-    path: str = "/"  # http
-    command: tuple[str, ...] = ()  # exec
+    port: str = ""  # name of one of the group's ports, for http and tcp checks
+    path: str = "/"  # for http checks
+    command: tuple[str, ...] = ()  # for exec checks
     interval_ms: int = 10_000
     timeout_ms: int = 2_000
     start_period_ms: int = 0
@@ -187,7 +197,7 @@ class CheckSpec(msgspec.Struct, frozen=True):
 
 
 class RestartPolicy(msgspec.Struct, frozen=True):
-    """In place, on the same node. `delay_ms` doubles up to `max_delay_ms`."""
+    """The policy for restarting a task on the same node. `delay_ms` doubles up to `max_delay_ms`."""
 
     policy: RestartCondition = RestartCondition.ALWAYS
     attempts: int = 3
@@ -197,7 +207,7 @@ class RestartPolicy(msgspec.Struct, frozen=True):
 
 
 class ReschedulePolicy(msgspec.Struct, frozen=True):
-    """On another node, for tasks that failed. `attempts` 0 means unlimited."""
+    """The policy for replacing a failed task on another node. `attempts` of 0 means unlimited."""
 
     attempts: int = 0
     delay_ms: int = 5_000
@@ -214,7 +224,11 @@ class UpdatePolicy(msgspec.Struct, frozen=True):
 
 
 class Constraint(msgspec.Struct, frozen=True):
-    """`value` is text, or a tuple of texts for `in` and `not_in`, or empty for the exists pair."""
+    """A condition that a node must meet to run a task.
+
+    `value` is a tuple for `in` and `not_in`, empty for `exists` and `not_exists`, and otherwise a
+    string.
+    """
 
     attribute: str
     operator: Operator = Operator.EQ
@@ -222,7 +236,7 @@ class Constraint(msgspec.Struct, frozen=True):
 
 
 class Affinity(msgspec.Struct, frozen=True):
-    """A wish: `weight` −100..100 is added for nodes that match."""
+    """A placement preference that adds `weight` (−100 to 100) to the score of matching nodes."""
 
     attribute: str
     operator: Operator = Operator.EQ
@@ -231,7 +245,10 @@ class Affinity(msgspec.Struct, frozen=True):
 
 
 class Placement(msgspec.Struct, frozen=True):
-    """`policy` None: the cluster's default. `max_per_node` 0: no limit."""
+    """The placement rules of a group.
+
+    If `policy` is None, the cluster's default applies. A `max_per_node` of 0 means no limit.
+    """
 
     policy: PlacementPolicy | None = None
     spread_over: tuple[str, ...] = ()
@@ -247,19 +264,22 @@ class Ulimit(msgspec.Struct, frozen=True):
 
 
 class DockerOptions(msgspec.Struct, frozen=True):
-    """What only the docker driver understands. Empty means: the engine's default. Capabilities are those
-    of cube.model.security.privileges, less `cap_drop` ("ALL": all), and `cap_add`."""
+    """Options for the docker driver. Empty values use the engine's defaults.
 
-    init: bool = True  # as process 1 a program that handles no SIGTERM would ignore it
+    A container gets the capabilities in cube.model.security.privileges, minus `cap_drop` (which may
+    be "ALL"), plus `cap_add`.
+    """
+
+    init: bool = True  # as PID 1, a program without a SIGTERM handler would ignore the signal
     privileged: bool = False
     network_mode: str = ""
     cap_add: tuple[str, ...] = ()
     cap_drop: tuple[str, ...] = ()
     devices: tuple[str, ...] = ()
     gpus: str = ""
-    ulimits: tuple[Ulimit, ...] = ()  # the older place of GroupSpec.ulimits
+    ulimits: tuple[Ulimit, ...] = ()  # legacy location of GroupSpec.ulimits
     shm_size_bytes: int = 0
-    memory_swap_bytes: int = 0  # beside the memory limit
+    memory_swap_bytes: int = 0  # in addition to the memory limit
     read_only: bool = False
     security_opt: tuple[str, ...] = ()
     dns: tuple[str, ...] = ()
@@ -268,25 +288,25 @@ class DockerOptions(msgspec.Struct, frozen=True):
     labels: dict[str, str] = {}
     pull: str = "missing"  # missing | always | never
     registry_secret: str = ""
-    tty: bool = False  # then all its output is stdout
-    stdin_open: bool = False  # nobody writes to it, and nobody closes it
+    tty: bool = False  # with a terminal, all output goes to stdout
+    stdin_open: bool = False  # stdin stays open but never receives input
     sysctls: dict[str, str] = {}
     group_add: tuple[str, ...] = ()
     dns_opt: tuple[str, ...] = ()
     dns_search: tuple[str, ...] = ()
     domainname: str = ""
     device_cgroup_rules: tuple[str, ...] = ()
-    # Namespaces: of its own, or "host" (cube.model.security.privileges).
+    # Namespace modes: empty for a separate namespace, or "host" (cube.model.security.privileges).
     pid: str = ""
-    ipc: str = ""  # also private, shareable, none
+    ipc: str = ""  # may also be private, shareable or none
     uts: str = ""
-    cgroup: str = ""  # also private
+    cgroup: str = ""  # may also be private
     userns_mode: str = ""
-    healthcheck: bool = True  # the image's own, which counts where the group has no checks
+    healthcheck: bool = True  # use the image's health check if the group has none
 
 
 class GroupSpec(msgspec.Struct, frozen=True):
-    """A template of tasks. `cpu_max_milli` and `memory_max_bytes` 0: no limit."""
+    """The template for a group's tasks. `cpu_max_milli` and `memory_max_bytes` are unlimited if 0."""
 
     count: int = 1
     driver: DriverName = DriverName.DOCKER
@@ -296,13 +316,13 @@ class GroupSpec(msgspec.Struct, frozen=True):
     env: dict[str, str | SecretRef] = {}
     user: str = ""
     working_dir: str = ""
-    stop_signal: str = "SIGTERM"  # empty: the one that the image names
+    stop_signal: str = "SIGTERM"  # if empty, the image's stop signal is used
     stop_timeout_ms: int = 10_000
     shutdown_delay_ms: int = 0
     depends_on: tuple[str, ...] = ()
     at_most_one: bool = False
     on_partition: OnPartition = OnPartition.KEEP
-    lost_after_ms: int = 30_000  # of a lease; without on_partition = stop it means nothing
+    lost_after_ms: int = 30_000  # lease duration; used only with on_partition = stop
     resources: Resources = Resources(cpu_milli=100, memory_bytes=64 << 20)
     cpu_max_milli: int = 0
     memory_max_bytes: int = 0
@@ -315,27 +335,28 @@ class GroupSpec(msgspec.Struct, frozen=True):
     update: UpdatePolicy = UpdatePolicy()
     docker: DockerOptions = DockerOptions()
     placement: Placement = Placement()
-    ulimits: tuple[Ulimit, ...] = ()  # none has the name of one in `docker`
-    aliases: tuple[str, ...] = ()  # further names of the group, beside its own
-    networks: tuple[str, ...] = ()  # groups that share a word may talk; none: the job's name
-    ingress: tuple[str, ...] = ()  # host names, each perhaps with a path, that lead here over HTTPS
-    one_shot: bool = False  # of a service: its tasks end, and those that depend on it wait for that
-    everywhere: bool = (
-        False  # of a service: one task on each node that suits; `count` means nothing
-    )
-    # Variables beside `env` whose value is a service's address
-    # (cube.model.network.service_names): `db.5432`.
+    ulimits: tuple[Ulimit, ...] = ()  # names must not overlap with docker.ulimits
+    aliases: tuple[str, ...] = ()  # additional host names for the group
+    # groups that share a network can communicate; defaults to the job's name
+    networks: tuple[str, ...] = ()
+    # host names, with optional paths, that are routed to the group over HTTPS
+    ingress: tuple[str, ...] = ()
+    # in a service, the tasks run to completion before dependent groups start
+    one_shot: bool = False
+    everywhere: bool = False  # in a service, run one task per suitable node and ignore `count`
+    # Additional environment variables that are set to the address of a service such as `db.5432`
+    # (see cube.model.network.service_names).
     env_services: dict[str, str] = {}
 
     @property
     def partner(self) -> str:
-        """The group of this job whose network its tasks have, slot by slot; empty: they have their own."""
+        """Return the group whose network this group's tasks share slot by slot, or "" if none."""
         prefix, colon, group = self.docker.network_mode.partition(":")
         return group if colon and prefix == PARTNER_MODE else ""
 
     @property
     def lives_alone(self) -> bool:
-        """Two tasks of a slot cannot run side by side: a fixed host port, a volume, a partner …"""
+        """Return True if two tasks of a slot cannot overlap, e.g. because of a fixed port or volume."""
         return (
             self.at_most_one
             or bool(self.partner)
@@ -345,12 +366,12 @@ class GroupSpec(msgspec.Struct, frozen=True):
 
     @property
     def canaries(self) -> int:
-        """The first so many slots are the canaries of a rollout."""
+        """Return the number of canaries, which are the first slots to be updated in a rollout."""
         return self.update.canaries if self.everywhere else min(self.update.canaries, self.count)
 
     @property
     def is_leased(self) -> bool:
-        """Its tasks run while their node is acknowledged by a leader, and `lost_after_ms` longer."""
+        """Return True if the tasks stop after their node has no leader contact for `lost_after_ms`."""
         return self.on_partition is OnPartition.STOP or self.at_most_one
 
 
@@ -361,7 +382,10 @@ class CronSpec(msgspec.Struct, frozen=True):
 
 
 class JobSpec(msgspec.Struct, frozen=True):
-    """A whole job. `type` is of all its groups; a group of a service may say that it runs everywhere."""
+    """The complete specification of a job.
+
+    `type` applies to all groups, although a service's group can also run on every node.
+    """
 
     name: str
     type: JobType
@@ -371,16 +395,18 @@ class JobSpec(msgspec.Struct, frozen=True):
     cron: CronSpec | None = None
 
     def is_everywhere(self, group: GroupSpec) -> bool:
-        """One of its groups has a task on each node that suits, in place of `count` tasks."""
+        """Return True if the group runs one task per suitable node instead of `count` tasks."""
         return group.everywhere or self.type is JobType.SYSTEM
 
     @property
     def has_everywhere(self) -> bool:
-        """Such a group is among them: what there is to do depends on which nodes there are."""
-        return self.type is JobType.SYSTEM or any([one.everywhere for one in self.groups.values()])
+        """Return True if any group runs on every node, so the job depends on the set of nodes."""
+        return self.type is JobType.SYSTEM or any(
+            [group.everywhere for group in self.groups.values()]
+        )
 
 
-# A change in these alone needs no new container: the running tasks take the new values in place.
+# Changes to these fields are applied to running tasks without creating new containers.
 IN_PLACE_FIELDS = frozenset(
     {"count", "restart", "reschedule", "update", "checks", "depends_on", "stop_timeout_ms",
      "shutdown_delay_ms", "placement", "ingress", "one_shot", "everywhere"}
@@ -388,7 +414,7 @@ IN_PLACE_FIELDS = frozenset(
 
 
 def same_container(old: GroupSpec, new: GroupSpec) -> bool:
-    """True when a task made from `old` may go on as one of `new` without being replaced."""
+    """Return True if a task created from `old` can be updated to `new` without being replaced."""
     if old is new:
         return True
     return all(

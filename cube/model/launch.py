@@ -1,4 +1,4 @@
-"""What a driver is told to make real, and what it says it saw. Drivers know nothing else of Cube."""
+"""The types that drivers receive and return. Drivers know nothing else about Cube."""
 
 from __future__ import annotations
 
@@ -13,21 +13,22 @@ from cube.model.storage.stored_values import StoredRef
 
 
 class LaunchPort(msgspec.Struct, frozen=True):
-    """`host` is bound on `address`; `target` is where the task listens (equal for a process)."""
+    """A port mapping from `host` on `address` to the task's `target`. For a process both are equal."""
 
     name: str
     host: int
     target: int
     protocol: Protocol
-    address: str  # the node's advertise address; 0.0.0.0 or ::: all of its host
+    address: str  # the node's advertise address, or 0.0.0.0 or :: for all interfaces
 
 
 class LaunchNetwork(msgspec.Struct, frozen=True):
-    """How the task finds others and is found. With an `address` it is in the cluster's network, whose
-    `gateway` answers for names; its interface hangs on the host's `parent`.
+    """The network configuration of a task.
 
-    Without one it is on a network of this engine for each of `networks`, and has `names` there, of its
-    group; other nodes are not reached by name."""
+    With an `address`, the task is on the cluster network: `gateway` resolves names, and the task's
+    interface is attached to the host's `parent` interface. Otherwise it joins a local engine
+    network for each of `networks` under its group's `names`, and cannot reach other nodes by name.
+    """
 
     names: tuple[str, ...] = ()
     networks: tuple[str, ...] = ()
@@ -37,26 +38,31 @@ class LaunchNetwork(msgspec.Struct, frozen=True):
 
 
 class LaunchLease(msgspec.Struct, frozen=True):
-    """The task ends when its node was not acknowledged for `lost_after_ms`: with its stop signal at
-    that time and with KILL `stop_timeout_ms` later. It was last at `from_ms`, on the host's monotonic
-    clock; later ones are in the node's lease file (drivers/process/lease.py)."""
+    """A lease that stops a task once its node has had no leader contact for `lost_after_ms`.
+
+    The task then gets its stop signal, and SIGKILL `stop_timeout_ms` later. `from_ms` is the last
+    contact, on the host's monotonic clock. Renewals are in the node's lease file
+    (drivers/process/lease.py).
+    """
 
     from_ms: int
     lost_after_ms: int
 
 
 class LaunchValue(msgspec.Struct, frozen=True):
-    """A secret or config of one version; 0: the newest there is."""
+    """A reference to one version of a secret or config. Version 0 means the newest."""
 
     ref: StoredRef
     version: int
 
 
 class LaunchFile(msgspec.Struct, frozen=True, kw_only=True):
-    """A secret or config as a file of the task, in memory and never on a disk, read-only. `target`: a
-    path in the container; with a process a name in the directory of its kind. Of `uid` and `gid`, None
-    is whoever the task runs as. `data` is empty until the launch is about to be made real. With `copy_to`
-    the file is written into a volume instead (cube.model.storage.copies)."""
+    """A secret or config that a task gets as a read-only, in-memory file.
+
+    `target` is a path for a container, or a file name for a process. If `uid` or `gid` is None, the
+    task's own is used. `data` is filled in just before the launch. With `copy_to`, the file is
+    written to a volume instead (see cube.model.storage.copies).
+    """
 
     value: LaunchValue
     target: str
@@ -71,12 +77,12 @@ class LaunchFile(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Launch(msgspec.Struct, frozen=True, kw_only=True):
-    """One attempt of one task, complete: a driver needs no other knowledge to run it.
+    """Everything that a driver needs to run one attempt, identified by (task_id, attempt).
 
-    Identity is (task_id, attempt). `env` is final, CUBE_* included. Limits of 0 mean none. `user` is
-    empty for the driver's default. For a driver, secrets are in it: `env_from` and `login_from` have
-    become part of `env` and `login` (trust.stored_values), and the files have their data. Nothing
-    of this is shown by repr().
+    `env` is final and includes the CUBE_* variables. A limit of 0 means unlimited, and an empty
+    `user` means the driver's default. By the time a driver gets it, a launch contains secrets:
+    `env_from` and `login_from` have been resolved into `env` and `login` (trust.stored_values), and
+    the files have their data. repr() shows none of them.
     """
 
     cluster_id: ClusterId
@@ -87,37 +93,40 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     group: str
     attempt: int
     image: str = ""
-    image_digest: str = ""  # that the image must have; empty: whatever its name means now
+    image_digest: str = ""  # required digest; if empty, the image's tag is resolved at launch
     command: tuple[str, ...] = ()
     entrypoint: tuple[str, ...] = ()
     env: dict[str, str] = {}
     env_from: dict[str, LaunchValue] = {}
-    env_services: dict[str, str] = {}  # values are addresses of services: LaunchNetworks.ready()
+    # variables that LaunchNetworks.ready() sets to service addresses
+    env_services: dict[str, str] = {}
     files: tuple[LaunchFile, ...] = ()
     login_from: LaunchValue | None = None
-    login: str = ""  # for the image's registry: `user:password`, or a Docker config.json
+    login: str = ""  # registry credentials, as `user:password` or a Docker config.json
     app: str = ""  # the application that owns the job
-    must_prove_access: bool = False  # the node's cached images and logins are not the job's
-    volume_claims: dict[str, str] = {}  # the application by volume name; see App.claimed
+    # if True, the job cannot rely on the node's cached images or logins
+    must_prove_access: bool = False
+    volume_claims: dict[str, str] = {}  # owning application, by volume name; see App.claimed
     user: str = ""
     working_dir: str = ""
     stop_signal: str = "SIGTERM"
     stop_timeout_ms: int = 10_000
-    lease: LaunchLease | None = None  # a driver that can sees to it even when the agent is dead
-    cpu_milli: int = 0  # reserved: a share
+    lease: LaunchLease | None = None  # some drivers enforce the lease even if the agent is dead
+    cpu_milli: int = 0  # reservation, applied as a CPU share
     cpu_max_milli: int = 0  # hard limit
-    memory_bytes: int = 0  # reserved
+    memory_bytes: int = 0  # reservation
     memory_limit_bytes: int = 0  # hard limit
     pids_limit: int = 0
     ports: tuple[LaunchPort, ...] = ()
-    network: LaunchNetwork | None = None  # None: the engine's default, or what `docker` says
-    partner: str = ""  # handle of the container whose network it has
-    resolver: str = ""  # who answers for names there, where that is not the engine
+    network: LaunchNetwork | None = None  # if None, `docker` or the engine's default applies
+    partner: str = ""  # handle of the container whose network is shared
+    resolver: str = ""  # DNS server in the shared network, if it is not the engine's
     mounts: tuple[MountSpec, ...] = ()
-    own_mounts: tuple[MountSpec, ...] = ()  # Cube's own, whatever the node allows
-    docker: DockerOptions = DockerOptions()  # with the group's ulimits
+    # Cube's internal mounts, exempt from the node's restrictions
+    own_mounts: tuple[MountSpec, ...] = ()
+    docker: DockerOptions = DockerOptions()  # includes the group's ulimits
     ulimits: tuple[Ulimit, ...] = ()
-    disk_bytes: int = 0  # of the task's own directory; a driver that cannot watch it does not
+    disk_bytes: int = 0  # limit for the task's directory, if the driver can enforce it
 
     def __repr__(self) -> str:
         return f"Launch({self.task_name} attempt {self.attempt}, {self.task_id})"
@@ -126,21 +135,20 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
 class RunState(enum.StrEnum):
     RUNNING = "running"
     EXITED = "exited"
-    GONE = "gone"  # nothing carries this identity (any more)
+    GONE = "gone"  # the driver has no record of this attempt
 
 
 class Observation(msgspec.Struct, frozen=True, kw_only=True):
-    """What a driver knows of one attempt. Times are the node's own wall clock, for display.
+    """A driver's view of one attempt. Times use the node's wall clock and are for display only.
 
-    `handle` is the container's id, or the pid of the command itself as text. `partner`: the handle of the
-    container whose network it has; empty: it has its own.
-    `oom_kills`: how many of its processes the kernel has killed for want of memory, while it runs.
-    `health`: by the image's own check; NONE: it has none. `health_message`: what that check said when it
-    last failed, if it did the last time.
-    `exit_code` is None while running and when it cannot be known (`reason` then says why);
-    a death by signal N is 128 + N. `message`: a sentence for people, where `reason` is a code that
-    says too little. `interrupted`: who else ended it, for people; empty: it ended by itself, or as its
-    driver was asked. An exit code of 0 is no success then.
+    - `handle`: the container id, or the command's pid as a string.
+    - `partner`: the handle of the container whose network it shares, if any.
+    - `oom_kills`: how many of its processes were OOM-killed while it was running.
+    - `health`: the result of the image's health check; NONE if there is none.
+    - `health_message`: the check's output, if the most recent check failed.
+    - `exit_code`: 128 + N for signal N; None while running or if unknown (see `reason`).
+    - `message`: a readable explanation, where the `reason` code is not enough.
+    - `interrupted`: the outside event that stopped it, if any; then exit code 0 is not success.
     """
 
     task_id: TaskId
@@ -160,17 +168,20 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True):
     health_message: str = ""
 
 
-# Attributes of a driver that other parts of Cube know by name.
-ROOT_FACT = "root"  # the directory on the node's disk that holds what its tasks write
-DISK_FACT, DISK_SHORT = "disk", "short"  # there is too little room for more tasks
-# Of a node: its copy of the cluster's state was replaced, or should be. A Verdict and the log's index.
+# Names of driver attributes that other parts of Cube rely on.
+ROOT_FACT = "root"  # the directory that holds the data written by the driver's tasks
+# reported when there is too little disk space for more tasks
+DISK_FACT, DISK_SHORT = "disk", "short"
+# A node attribute, set when the node's copy of the cluster state was or should be replaced. It
+# holds a Verdict and a log index.
 STATE_FACT = "node.state_copy"
 
 
 class DriverInfo(msgspec.Struct, frozen=True):
-    """`healthy` False with a `reason` means: no new task may be placed here with this driver.
+    """The status of a driver on a node.
 
-    `attributes` are scheduling facts: {"version": "20.10.24", "cgroup": "1", …}.
+    If `healthy` is False, no new tasks are placed with this driver and `reason` explains why.
+    `attributes` are used in scheduling, e.g. {"version": "20.10.24", "cgroup": "1"}.
     """
 
     name: str
@@ -180,9 +191,11 @@ class DriverInfo(msgspec.Struct, frozen=True):
 
 
 class LogChunk(msgspec.Struct, frozen=True):
-    """A piece of a task's output. Lines may be cut anywhere. `at_ms` 0: the driver does not know.
-    `dropped_bytes`: about so much of the stream before this piece was lost, because it was
-    overwritten before it could be read."""
+    """A chunk of a task's output, which may start or end in the middle of a line.
+
+    `at_ms` is 0 if unknown. `dropped_bytes` estimates how much output before this chunk was
+    overwritten before it could be read.
+    """
 
     stream: str  # stdout | stderr
     data: bytes
@@ -194,22 +207,27 @@ END_OF_PAST = LogChunk("", b"")  # see Driver.logs
 
 
 class TaskStats(msgspec.Struct, frozen=True, kw_only=True):
-    """What an attempt holds now, and has used since it began. `at_ms`: the node's wall clock. None:
-    neither driver nor host can tell."""
+    """An attempt's current and cumulative resource usage. Unavailable values are None.
+
+    `at_ms` uses the node's wall clock.
+    """
 
     at_ms: int
     cpu_ms: int | None = None
     memory_bytes: int | None = None
     memory_limit_bytes: int | None = None
     pids: int | None = None
-    read_bytes: int | None = None  # from and to disks
+    read_bytes: int | None = None  # disk I/O
     written_bytes: int | None = None
-    received_bytes: int | None = None  # of its own network
+    received_bytes: int | None = None  # only for a task with its own network
     sent_bytes: int | None = None
 
 
 class ExecResult(msgspec.Struct, frozen=True):
-    """`exit_code` None: it was killed at its deadline. `output` is the first 4 KiB of both streams."""
+    """The result of an exec command, with the first 4 KiB of its combined output.
+
+    `exit_code` is None if the command was killed at its deadline.
+    """
 
     exit_code: int | None
     output: bytes

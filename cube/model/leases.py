@@ -1,6 +1,8 @@
-"""How long a task with a lease may run after its node was last heard: see cube/scheduler/singleton.py.
+"""Compute how long a leased task can keep running after its node was last heard from.
 
-Apply goes by these numbers, too: another one needs a new level (levels.py)."""
+See cube/scheduler/singleton.py. The state machine uses these constants too, so changing them
+requires a new feature level (levels.py).
+"""
 
 from __future__ import annotations
 
@@ -11,19 +13,22 @@ from cube.model.ids import JobId
 from cube.model.task import Task
 from cube.model.units import format_duration
 
-# How much faster one clock may run than another, in thousandths. Quartz is off by 0.1 at most, and
-# NTP slews by 0.5 on each side.
+# Maximum relative clock drift, in parts per thousand. Quartz drifts by at most 0.1, and NTP slews
+# by up to 0.5 on each side.
 CLOCK_DRIFT_PER_MILLE = 10
-# From the moment at which a task is to be killed to its end: timers of a busy node, a look of the
-# supervisor (a quarter of a second), and a kill that takes several rounds.
+# Allowance for the delay in killing a task: late timers on a busy node, the supervisor's 250 ms
+# poll interval, and several rounds of signals.
 LATENESS_MS = 2_000
 
 
 def wait_ms(job: Job, task: Task) -> int | None:
-    """How long after its node was last heard a task has surely ended. None: it has no lease. The
-    longest of the job's versions counts: the node may not have heard of the newest."""
-    made_from = job.group_of(task)
-    if made_from is None or not made_from.is_leased:
+    """Return how long after its node's last contact a task has certainly stopped.
+
+    Return None if it has no lease. The longest lease of any job version applies, because the node
+    may not have seen the newest version.
+    """
+    task_group = job.group_of(task)
+    if task_group is None or not task_group.is_leased:
         return None
     lease_ms = max(
         group.lost_after_ms + group.stop_timeout_ms
@@ -34,15 +39,18 @@ def wait_ms(job: Job, task: Task) -> int | None:
 
 
 def silence_ms(node: Node, now_ms: int) -> int:
-    """Of a node that is down, by the state's times."""
+    """Return how long a node has been marked as down, in cluster time."""
     return max(0, now_ms - node.status_at_ms)
 
 
 def why_kept(
     node: Node, tasks: Iterable[Task], job_of: Callable[[JobId], Job | None], now_ms: int
 ) -> str:
-    """Which of its `tasks` may still run on a node that is down, so that it cannot be removed yet: without
-    the task's record its slot would be filled at once, and two might run. Empty: none."""
+    """Return why a down node cannot be removed yet, or "" if it can.
+
+    A leased task may still be running there. Deleting its record would refill its slot immediately,
+    and two copies could run.
+    """
     silent_ms = silence_ms(node, now_ms)
     left_ms: dict[str, int] = {}
     for task in tasks:

@@ -1,10 +1,11 @@
-"""Which commands, fields and values a cluster may use: what the programs of all its nodes know.
+"""Feature levels, which limit a cluster to the commands and fields that all its nodes support.
 
-A release that adds to what is in the log or the state, or that changes what apply makes of an entry, raises
-LEVEL by one, names what is new in SINCE, and asks `draft.level` before it goes by a new rule. The cluster's
-level is in the replicated state. It rises once every node has said that it knows the next one, and never
-falls. So no entry is ever in the log that some node cannot apply, or would apply in its own way; and until
-the level rises, every node can go back to its old program.
+A release that extends the log or the state, or changes how an entry is applied, must increment
+LEVEL, list its additions in SINCE, and check `draft.level` before using a new rule.
+
+The cluster's level is part of the replicated state. It rises once every node reports support for
+the next level, and never falls. The log therefore never holds an entry that some node cannot apply
+or would apply differently. Until the level rises, every node can be downgraded.
 """
 
 from __future__ import annotations
@@ -22,15 +23,17 @@ from cube.model.encoding.content import default_of
 from cube.model.restarts import AnnounceRestart
 from cube.model.units import listed
 
-LEVEL = 4  # what this program knows
-# RemoveNode waits for tasks with a lease, and keeps the records of what batch jobs have done there; a node
-# that the brake keeps from going down has the time of that.
+LEVEL = 4  # the highest feature level that this build supports
+# From this level, RemoveNode waits for leased tasks and keeps the records of completed batch work.
+# A node held by the mass-failure brake also records when that happened.
 CAREFUL_REMOVAL = 2
-# Volume records outlive their node and their job, and stored values record whether they were set by hand.
+# From this level, volume records outlive their node and job, and stored values record whether they
+# were set manually.
 KEPT_DATA = 3
-# The state machine checks who may use a name: applications, host names of sites, the proxy's job.
+# From this level, the state machine checks ownership of application names, site host names and the
+# proxy's job.
 OWNERSHIP = 4
-# `Struct`, `Struct.field` and `Enumeration.MEMBER` by the level that they came with; absent: 1.
+# The level that introduced each `Struct`, `Struct.field` or `Enumeration.MEMBER`. The default is 1.
 SINCE: dict[str, int] = {
     "ApplyPlan.seen_index": 2,
     "JobVersion.approved": 4,
@@ -55,21 +58,23 @@ SINCE: dict[str, int] = {
     "TokenRecord.app": 4,
 }
 
-# What nodes say by themselves. Fields that are new are left out of it until the level has risen: if it were
-# refused, no task would be placed, and a node that cannot register would keep the level from rising.
-UNASKED = (
+# Commands that nodes send automatically. Their new fields are stripped until the level rises.
+# Rejecting these commands would stop all placement, and a node that cannot register would keep the
+# level from rising.
+AUTOMATIC_COMMANDS = (
     c.RegisterNode, AnnounceRestart, c.ReportTasks, c.NoteExec,
     c.ApplyPlan, c.SetNodeStatus, c.CorrectTime, c.AdvanceCertificate,
 )  # fmt: skip
 
-SETTLED_MS = 600_000  # every node has known the next level for so long: nobody goes back any more
-NAMES_TOLD_MAX = 5
+# how long all nodes must support a level before it is raised, ending downgrades
+SETTLED_MS = 600_000
+NAMES_SHOWN_MAX = 5
 
 _fields = functools.cache(msgspec.structs.fields)
 
 
-def news_in(value: object, since: Mapping[str, int]) -> Iterator[str]:
-    """What of `since` is used by the value, or by anything inside it. A field at its default is not."""
+def features_used(value: object, since: Mapping[str, int]) -> Iterator[str]:
+    """Yield the names in `since` that the value uses, recursively. Default fields do not count."""
     match value:
         case msgspec.Struct():
             kind = type(value)
@@ -80,17 +85,17 @@ def news_in(value: object, since: Mapping[str, int]) -> Iterator[str]:
                 name = f"{kind.__name__}.{field.name}"
                 if name in since and inner != default_of(field):
                     yield name
-                yield from news_in(inner, since)
+                yield from features_used(inner, since)
         case enum.Enum():
             name = f"{type(value).__name__}.{value.name}"
             if name in since:
                 yield name
         case tuple() | list():
             for inner in value:
-                yield from news_in(inner, since)
+                yield from features_used(inner, since)
         case dict():
             for inner in value.values():
-                yield from news_in(inner, since)
+                yield from features_used(inner, since)
         case _:
             return
 
@@ -98,23 +103,26 @@ def news_in(value: object, since: Mapping[str, int]) -> Iterator[str]:
 def usable(
     state: ClusterState, body: c.Body, since: Mapping[str, int] | None = None
 ) -> c.Body | str:
-    """The command as the cluster can be given it, or why it cannot yet. `since` is this program's."""
+    """Return the command adapted to the cluster's level, or a message explaining its rejection.
+
+    `since` defaults to this build's SINCE.
+    """
     above = {
         name: level
         for name, level in (SINCE if since is None else since).items()
         if level > state.level
     }
-    is_first = isinstance(body, c.InitCluster)  # nobody has an older program to go back to
+    is_first = isinstance(body, c.InitCluster)  # a new cluster has no older build to downgrade to
     if not above or is_first:
         return body
-    if isinstance(body, UNASKED):
+    if isinstance(body, AUTOMATIC_COMMANDS):
         body = _without(body, above)
-    wanted = max((above[name] for name in news_in(body, above)), default=0)
+    wanted = max((above[name] for name in features_used(body, above)), default=0)
     return _refusal(state, wanted) if wanted else body
 
 
 def _without(value: Any, above: Container[str]) -> Any:
-    """The value with the fields that are `above` at their defaults."""
+    """Return the value with the fields named in `above` reset to their defaults."""
     if isinstance(value, tuple):
         return tuple(_without(inner, above) for inner in value)
     if not isinstance(value, msgspec.Struct):
@@ -123,9 +131,9 @@ def _without(value: Any, above: Container[str]) -> Any:
     for field in _fields(type(value)):
         inner = getattr(value, field.name)
         is_above = f"{type(value).__name__}.{field.name}" in above
-        kept = default_of(field) if is_above else _without(inner, above)
-        if kept != inner:
-            changed[field.name] = kept
+        new_value = default_of(field) if is_above else _without(inner, above)
+        if new_value != inner:
+            changed[field.name] = new_value
     return msgspec.structs.replace(value, **changed) if changed else value
 
 
@@ -133,7 +141,7 @@ def _refusal(state: ClusterState, wanted: int) -> str:
     older = behind(state, wanted)
     if older:
         return (
-            f"{listed(older, NAMES_TOLD_MAX)} {'runs' if len(older) == 1 else 'run'} an older version of "
+            f"{listed(older, NAMES_SHOWN_MAX)} {'runs' if len(older) == 1 else 'run'} an older version of "
             "Cube without this; upgrade all nodes first"
         )
     if state.settings.hold_level:
@@ -145,28 +153,28 @@ def _refusal(state: ClusterState, wanted: int) -> str:
 
 
 def behind(state: ClusterState, level: int) -> list[str]:
-    """The names of nodes whose program does not know this level: also of those that are down."""
+    """Return the names of the nodes that do not support `level`, including those that are down."""
     return sorted(node.name for node in state.nodes.values() if node.facts.level < level)
 
 
 def too_old(level: int, known: int = LEVEL) -> str:
-    """Why this program cannot be part of a cluster of that level."""
+    """Return the error message for a build that is too old for the cluster's level."""
     return (
         f"this version of Cube is too old for its cluster, which uses level {level}; this one knows "
         f"{known}"
     )
 
 
-def versions(of_nodes: Iterable[tuple[str, str]]) -> str:
-    """A warning where nodes run different versions, from their names and versions; empty: they do not."""
+def versions(node_versions: Iterable[tuple[str, str]]) -> str:
+    """Return a warning if the (node name, version) pairs have different versions, else ""."""
     by_version: dict[str, list[str]] = {}
-    for name, version in of_nodes:
+    for name, version in node_versions:
         by_version.setdefault(version, []).append(name)
     if len(by_version) < 2:
         return ""
-    told = sorted(by_version.items(), key=lambda item: (-len(item[1]), item[0]))
+    groups = sorted(by_version.items(), key=lambda item: (-len(item[1]), item[0]))
     runs = ", ".join(
-        f"{listed(sorted(names), NAMES_TOLD_MAX)} {'runs' if len(names) == 1 else 'run'} {version}"
-        for version, names in told
+        f"{listed(sorted(names), NAMES_SHOWN_MAX)} {'runs' if len(names) == 1 else 'run'} {version}"
+        for version, names in groups
     )
     return f"nodes run different versions: {runs}"

@@ -1,14 +1,14 @@
-"""The states of tasks and nodes, and every move between them.
+"""The states of tasks and nodes, and the transitions between them.
 
-Rules: all transitions of a task's state are in TASK_MOVES; nothing else in Cube knows which state
-may follow which. A task moves forward only within one attempt. A new attempt (restart in place)
-begins at `pending` or later, from any state that is not an end.
+TASK_MOVES is the only definition of a task's valid transitions. Within an attempt, a task only
+moves forward. A new attempt (a restart in place) can follow any non-final state, and starts at
+`pending` or later.
 
     pending → scheduled → preparing → starting → running → stopping → completed | failed
-                    └──────────┴──────────┴→ rejected          any but an end → lost
+                  └──────────┴──────────┴→ rejected          any non-final state → lost
 
-`lost` is an end for everybody but its own node: when the node comes back before the task was
-replaced (desired is still `run`), the task goes on as what its node says it is.
+`lost` is final except for the task's own node. If the node returns before the task is replaced
+(desired is still `run`), the task continues in the state that the node reports.
 """
 
 from __future__ import annotations
@@ -19,53 +19,54 @@ from cube.model.reasons import TaskReason
 
 
 class TaskState(enum.StrEnum):
-    PENDING = "pending"  # backing off before its next attempt, on its node
-    SCHEDULED = "scheduled"  # placed; its node has not taken it up yet
-    PREPARING = "preparing"  # image pull, directories
+    PENDING = "pending"  # waiting on its node for the restart delay to pass
+    SCHEDULED = "scheduled"  # placed, but not yet picked up by its node
+    PREPARING = "preparing"  # pulling the image and creating directories
     STARTING = "starting"
     RUNNING = "running"
     STOPPING = "stopping"
-    COMPLETED = "completed"  # ended because it was asked to, or a batch task that exited 0
-    FAILED = "failed"  # ended otherwise, and its restarts in place are used up
-    REJECTED = "rejected"  # its node refused it before it ran
+    COMPLETED = "completed"  # stopped on request, or a batch task that exited with code 0
+    FAILED = "failed"  # exited for another reason and has no restarts left
+    REJECTED = "rejected"  # its node rejected it before it ran
     LOST = "lost"  # its node was declared down
 
 
 class Desired(enum.StrEnum):
-    """Written by the manager (apply) only; moves run → stop → remove, never back."""
+    """The desired state of a task, set only by apply. It moves from run to stop to remove."""
 
     RUN = "run"
     STOP = "stop"
     REMOVE = "remove"
 
 
-# Task.reason of one that its node stopped because no leader acknowledged it for long enough: an end that
-# is nobody's fault, so it counts as a loss, not as a failure.
+# The reason of a task that its node stopped after losing contact with the leader. This counts as a
+# loss, not a failure.
 PARTITIONED = TaskReason.PARTITIONED
 
 
-# Task.reason of an attempt that its node stopped because its checks failed.
+# The reason of an attempt that its node stopped because its health checks failed.
 UNHEALTHY = TaskReason.UNHEALTHY
 
-# Task.reason of an attempt that somebody else ended. It was not done, whatever its exit code.
+# The reason of an attempt that was stopped from outside. It is incomplete, regardless of its exit
+# code.
 INTERRUPTED = TaskReason.INTERRUPTED
 VANISHED = TaskReason.VANISHED
 
-# Task.reason of one that begins another attempt for no fault of its own: no failure, not counted as one.
+# Reasons for a restart that is not the task's fault and does not count as a failure.
 RESTART_ASKED = TaskReason.RESTART_ASKED
 PARTNER_CHANGED = TaskReason.PARTNER_CHANGED
 NO_FAILURES = frozenset({RESTART_ASKED, PARTNER_CHANGED, INTERRUPTED, VANISHED})
 
 
-# Node.status_reason of one that has told of a running task while it was down.
+# The status_reason of a node that reported a running task while it was marked as down.
 REVIVED = "it was down, and its tasks run"
-# The same of one that would be declared down, were not too many at once: in the state, so that every node
-# can tell.
+# The status_reason of a node that is not marked as down only because too many nodes failed at once.
+# It is stored in the state so that every node can see it.
 BRAKED = "looks down, and so do too many others at once: its tasks are not replaced"
 
 
 class Health(enum.StrEnum):
-    """Written by the task's node. NONE: the group has no checks."""
+    """A task's health, as reported by its node. NONE means that the group has no checks."""
 
     NONE = "none"
     UNKNOWN = "unknown"
@@ -74,7 +75,7 @@ class Health(enum.StrEnum):
 
 
 class GossipStatus(enum.StrEnum):
-    """How gossip sees a node. A node that it does not know has none."""
+    """A node's status according to gossip. Nodes unknown to gossip have no status."""
 
     ALIVE = "alive"
     SUSPECT = "suspect"
@@ -83,8 +84,10 @@ class GossipStatus(enum.StrEnum):
 
 
 class NodeStatus(enum.StrEnum):
-    """Written by the leader's membership loop; a node that is down is suspect as soon as it reports
-    that a task of its runs."""
+    """A node's status, set by the leader's membership loop.
+
+    A node that is down becomes suspect as soon as it reports a running task.
+    """
 
     READY = "ready"
     SUSPECT = "suspect"
@@ -94,17 +97,19 @@ class NodeStatus(enum.StrEnum):
 
 _S = TaskState
 ENDED = frozenset({_S.COMPLETED, _S.FAILED, _S.REJECTED, _S.LOST})
-# Of which there is no index by state: most tasks are in one of them at all times, so it would cost each
-# of them an entry to save a look at few others.
+# States that are not indexed. Most tasks are always in one of them, so an index would cost an entry
+# per task and save little scanning.
 UNINDEXED = frozenset({_S.SCHEDULED, _S.RUNNING})
-_UNDER_WAY = {_S.STOPPING, _S.COMPLETED, _S.FAILED, _S.LOST}
+_STOPPING_OR_ENDED = {_S.STOPPING, _S.COMPLETED, _S.FAILED, _S.LOST}
 
 TASK_MOVES: dict[TaskState, frozenset[TaskState]] = {
-    _S.PENDING: frozenset({_S.PREPARING, _S.STARTING, _S.RUNNING, *_UNDER_WAY}),
-    _S.SCHEDULED: frozenset({_S.PREPARING, _S.STARTING, _S.RUNNING, _S.REJECTED, *_UNDER_WAY}),
-    _S.PREPARING: frozenset({_S.STARTING, _S.RUNNING, _S.REJECTED, *_UNDER_WAY}),
-    _S.STARTING: frozenset({_S.RUNNING, _S.REJECTED, *_UNDER_WAY}),
-    _S.RUNNING: frozenset(_UNDER_WAY),
+    _S.PENDING: frozenset({_S.PREPARING, _S.STARTING, _S.RUNNING, *_STOPPING_OR_ENDED}),
+    _S.SCHEDULED: frozenset(
+        {_S.PREPARING, _S.STARTING, _S.RUNNING, _S.REJECTED, *_STOPPING_OR_ENDED}
+    ),
+    _S.PREPARING: frozenset({_S.STARTING, _S.RUNNING, _S.REJECTED, *_STOPPING_OR_ENDED}),
+    _S.STARTING: frozenset({_S.RUNNING, _S.REJECTED, *_STOPPING_OR_ENDED}),
+    _S.RUNNING: frozenset(_STOPPING_OR_ENDED),
     _S.STOPPING: frozenset({_S.COMPLETED, _S.FAILED, _S.LOST}),
     _S.COMPLETED: frozenset(),
     _S.FAILED: frozenset(),
@@ -120,7 +125,7 @@ _DESIRED_ORDER = {Desired.RUN: 0, Desired.STOP: 1, Desired.REMOVE: 2}
 
 
 def may_move(state: TaskState, attempt: int, to_state: TaskState, to_attempt: int) -> bool:
-    """Whether a report may take a task from (state, attempt) to (to_state, to_attempt)."""
+    """Return True if a report may move a task from (state, attempt) to (to_state, to_attempt)."""
     if to_attempt == attempt:
         return to_state in TASK_MOVES[state]
     if to_attempt > attempt:
@@ -129,5 +134,5 @@ def may_move(state: TaskState, attempt: int, to_state: TaskState, to_attempt: in
 
 
 def further(desired: Desired, wanted: Desired) -> Desired:
-    """The later of the two: desired never goes back."""
+    """Return the later of two desired states, because the desired state never moves backwards."""
     return max(desired, wanted, key=_DESIRED_ORDER.__getitem__)

@@ -1,7 +1,8 @@
-"""Where a version of a job came from, so that a run that replaces somebody else's job can be noticed.
+"""Track where a job version came from, to detect a run that would replace an unrelated job.
 
-Kept as text: `command` (`cube run --image`), `api`, or `files PROJECT`. A project is called by the end
-of its directory's path, not by all of it: colleagues and pipelines have the same project at other paths.
+The origin is stored as text: `command` (`cube run --image`), `api`, or `files PROJECT`. A project
+is identified by the end of its directory's path, because colleagues and pipelines check out the
+same project at different paths.
 """
 
 from __future__ import annotations
@@ -10,8 +11,8 @@ import re
 from collections.abc import Sequence
 
 COMMAND, API, FILES = "command", "api", "files"
-ORIGIN_CHARS_MAX = 200  # a few directories
-# They say where in a project its files are, or on which machine, and not which project it is.
+ORIGIN_CHARS_MAX = 200  # enough for a few directory names
+# Directory names that describe a project's layout or a machine, and do not identify the project.
 _GENERIC = frozenset((
     "app", "build", "builds", "cd", "ci", "code", "compose", "config", "configs", "containers", "cube",
     "current", "deploy", "deployment", "deployments", "dev", "docker", "docker-compose", "home", "infra",
@@ -19,38 +20,41 @@ _GENERIC = frozenset((
     "releases", "repo", "root", "runner", "services", "source", "src", "srv", "stack", "stacks", "stage",
     "staging", "swarm", "test", "tmp", "usr", "var", "work", "workspace",
 ))  # fmt: skip
-# Of one build, or temporary.
+# Directory names that are temporary or specific to one build.
 _NUMBERED = re.compile(r"tmp.*|[0-9_.-]+|[0-9a-f-]{12,}", re.IGNORECASE)
 
 
 def project_of(directories: Sequence[str]) -> str:
-    """The end of a path, from the last directory on that tells projects apart: `shop/deploy` of
-    /builds/1234/shop/deploy. Empty when none does."""
-    kept: list[str] = []
+    """Return the end of a path, starting at the last directory that identifies a project.
+
+    For example, /builds/1234/shop/deploy gives `shop/deploy`. Return an empty string if no
+    directory name is distinctive.
+    """
+    suffix: list[str] = []
     for name in reversed(directories):
         if _NUMBERED.fullmatch(name):
             continue
-        kept.insert(0, name)
+        suffix.insert(0, name)
         if name.lower() not in _GENERIC:
-            return "/".join(kept)[-ORIGIN_CHARS_MAX + len(FILES) + 1 :]
+            return "/".join(suffix)[-ORIGIN_CHARS_MAX + len(FILES) + 1 :]
     return ""
 
 
 def files_of(project: str) -> str:
-    """The origin of a job that was written in files of this project; it may be unknown."""
+    """Return the origin of a job defined in the project's files. `project` is empty if unknown."""
     return f"{FILES} {project}".rstrip()
 
 
 def is_origin(text: str) -> bool:
-    """Whether a client may say so."""
+    """Return True if the text is a valid origin for a client to send."""
     kind, _, project = text.partition(" ")
     if len(text) > ORIGIN_CHARS_MAX or not text.isprintable():
         return False
     return kind == FILES or (kind in (COMMAND, API) and not project)
 
 
-def is_elsewhere(old: str, new: str) -> bool:
-    """Whether the new version comes from another place than the old one. Not when either is unknown."""
+def origins_differ(old: str, new: str) -> bool:
+    """Return True if both origins are known and differ."""
     old_kind, _, old_project = old.partition(" ")
     new_kind, _, new_project = new.partition(" ")
     if not old_kind or not new_kind:
@@ -60,8 +64,8 @@ def is_elsewhere(old: str, new: str) -> bool:
     return bool(old_project and new_project) and old_project != new_project
 
 
-def told(origin: str) -> str:
-    """`came from …`"""
+def describe_origin(origin: str) -> str:
+    """Describe an origin in words that complete the phrase `came from …`."""
     kind, _, project = origin.partition(" ")
     match kind:
         case "files":

@@ -1,4 +1,4 @@
-"""What came of a command. A refusal is a value: part of the replicated history like any other."""
+"""Results of applying a command. A rejection is a value and part of the replicated history."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from cube.model.storage.stored_values import StoredKind
 class RejectReason(enum.StrEnum):
     NOT_FOUND = "not_found"
     CONFLICT = "conflict"  # the object is not at the version the caller named (412)
-    KEY_REUSED = "key_reused"  # the same idempotency key with another body (409)
-    REFUSED = "refused"  # the state does not allow it (409)
-    INVALID = "invalid"  # could never be right (422)
-    LIMIT = "limit"  # a bound of the cluster is reached (409)
-    STALE_TERM = "stale_term"  # a leader's action that arrived under another leader
-    FORBIDDEN = "forbidden"  # the token or the application lacks the right (403)
+    KEY_REUSED = "key_reused"  # an idempotency key was reused with a different body (409)
+    REFUSED = "refused"  # the current state does not allow the command (409)
+    INVALID = "invalid"  # the command is invalid in any state (422)
+    LIMIT = "limit"  # a cluster limit has been reached (409)
+    STALE_TERM = "stale_term"  # the leader changed before its command arrived
+    FORBIDDEN = "forbidden"  # the token or the application lacks permission (403)
     INTERNAL = "internal"  # a bug in apply; the state is unchanged
 
 
@@ -28,7 +28,7 @@ class Rejected(msgspec.Struct, frozen=True, tag="rejected"):
 
 
 class Done(msgspec.Struct, frozen=True, tag="done"):
-    """Applied; nothing more to say. `changed` False: the state was so already."""
+    """A successful result without details. `changed` is False if the command had no effect."""
 
     changed: bool = True
 
@@ -42,9 +42,9 @@ class JobAccepted(msgspec.Struct, frozen=True, tag="job"):
 
 
 class RunStarted(msgspec.Struct, frozen=True, tag="run"):
-    """Of a cron job, by hand."""
+    """The result of starting a cron job's run manually."""
 
-    job_id: JobId  # the run's own
+    job_id: JobId  # id of the run, not of the cron job
     name: str
     run: int
 
@@ -55,7 +55,7 @@ class NodeRegistered(msgspec.Struct, frozen=True, tag="node"):
 
 
 class RefusedPlacement(msgspec.Struct, frozen=True):
-    """A placement of a plan that no longer fitted. `code` as in explain.Reason."""
+    """A planned placement that no longer fit when applied. `code` is an explain.Reason code."""
 
     job_id: JobId
     group: str
@@ -65,7 +65,11 @@ class RefusedPlacement(msgspec.Struct, frozen=True):
 
 
 class PlanApplied(msgspec.Struct, frozen=True, tag="plan"):
-    """`placed` tasks were made; `refused` lists at most REFUSED_MAX of `refused_count`."""
+    """The result of applying a plan.
+
+    `placed` counts the created tasks. `refused` lists up to REFUSED_MAX of the `refused_count`
+    rejected placements.
+    """
 
     placed: int
     refused_count: int = 0
@@ -78,7 +82,10 @@ class TaskStopped(msgspec.Struct, frozen=True, tag="task"):
 
 
 class StoredAccepted(msgspec.Struct, frozen=True, tag="stored"):
-    """`jobs` are the first of the `job_count` that have a new version because of it."""
+    """The result of storing a secret or config.
+
+    `job_count` jobs got a new version because of the change, and `jobs` names the first few.
+    """
 
     kind: StoredKind
     name: str
@@ -88,7 +95,7 @@ class StoredAccepted(msgspec.Struct, frozen=True, tag="stored"):
     job_count: int = 0
 
 
-REFUSED_MAX = 20  # in one outcome: a hint for the log line, the plan is made anew anyway
+REFUSED_MAX = 20  # per outcome; only used for logging, since the scheduler plans again anyway
 
 Outcome = (
     Done

@@ -1,19 +1,20 @@
-"""Where things are on a host when nobody says otherwise: for the agent, and for who looks for it."""
+"""Default locations of files on a host, shared by the agent and its local clients."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
-CA_FILE = "ca.crt"  # in the data directory: whom to believe to be a node of the cluster
-NODE_CERTIFICATE_FILE, NODE_KEY_FILE = "node.crt", "node.key"  # likewise, the node's own
-NODE_RECORD_FILE = "node.json"  # likewise: which node of which cluster it is
-LOCK_FILE = "lock"  # likewise: held by its agent
-OPERATOR_TOKEN_FILE = "operator-token"  # likewise, of the node that made the cluster
-BOOTED = "/run/systemd/system"  # a directory where systemd runs the host: sd_booted(3)
+CA_FILE = "ca.crt"  # in the data directory; the CA certificate that verifies the cluster's nodes
+NODE_CERTIFICATE_FILE, NODE_KEY_FILE = "node.crt", "node.key"  # this node's certificate and key
+NODE_RECORD_FILE = "node.json"  # this node's identity and cluster
+LOCK_FILE = "lock"  # locked by the running agent
+OPERATOR_TOKEN_FILE = "operator-token"  # only on the node that created the cluster
+# exists if the host was booted with systemd; see sd_booted(3)
+SYSTEMD_BOOTED_DIR = "/run/systemd/system"
 
 
 def default_data_dir(env: Mapping[str, str], *, is_root: bool) -> str:
-    """Where an agent without data_dir keeps its state; the CLI of the same user looks there too."""
+    """Return the agent's default data directory, which the same user's CLI also searches."""
     if is_root:
         return "/var/lib/cube"
     if env.get("XDG_DATA_HOME"):

@@ -1,4 +1,4 @@
-"""What a task takes from a node and a node has to give. Integers only, so that sums are exact."""
+"""Resource amounts that tasks request and nodes offer. All are integers, so sums are exact."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import msgspec
 
 
 class Resources(msgspec.Struct, frozen=True, gc=False):
-    """Millicores and bytes. Also used for differences, so members may be negative."""
+    """Amounts of CPU in millicores, and of memory and disk in bytes. Differences may be negative."""
 
     cpu_milli: int = 0
     memory_bytes: int = 0
@@ -27,7 +27,7 @@ class Resources(msgspec.Struct, frozen=True, gc=False):
         )
 
     def fits_in(self, free: Resources) -> bool:
-        """True when every quantity asked for is there. What is not asked for is not looked at."""
+        """Return True if `free` covers every requested resource. Zero requests always fit."""
         return (
             (self.cpu_milli <= free.cpu_milli or self.cpu_milli == 0)
             and (self.memory_bytes <= free.memory_bytes or self.memory_bytes == 0)

@@ -1,4 +1,4 @@
-"""A planned restart of an agent: its node says how soon it is back, and until then nothing of it moves."""
+"""Planned agent restarts. A node announces when it will be back, and its tasks stay until then."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ import msgspec
 from cube.model.ids import NodeId
 from cube.model.units import format_duration
 
-AWAY_MS_MAX = 600_000  # who is away for longer has a drain for it
+AWAY_MS_MAX = 600_000  # drain the node for a longer absence
 
 
 class AnnounceRestart(msgspec.Struct, frozen=True, tag="restart_node"):
-    """From the node itself, whose agent is about to end: it is back `within_ms` after the entry's time."""
+    """A node's announcement that its agent will be back `within_ms` after the entry's timestamp."""
 
     node_id: NodeId
     within_ms: int
 
 
 def restarting(until_ms: int, now_ms: int) -> str:
-    """`restarting, back within 42s`; for who has missed its time: `restarting, overdue`."""
+    """Return `restarting, back within 42s`, or `restarting, overdue` after the deadline."""
     left_ms = until_ms - now_ms
     if left_ms <= 0:
         return "restarting, overdue"

@@ -1,4 +1,4 @@
-"""A command that somebody runs beside a task: what is asked for, and what it says."""
+"""Requests, messages and limits for exec sessions, which run a command in a task."""
 
 from __future__ import annotations
 
@@ -9,36 +9,38 @@ import msgspec
 
 from cube.model.job import ID_MAX
 
-ROWS_DEFAULT, COLUMNS_DEFAULT = 24, 80  # of a terminal whose size nobody knows
-SIDE_MAX = 10_000  # rows or columns: what is more is no terminal
-ARGV_BYTES_MAX = 128 * 1024  # the kernel takes one argument of this size
+ROWS_DEFAULT, COLUMNS_DEFAULT = 24, 80  # used when the terminal's size is unknown
+SIDE_MAX = 10_000  # rows or columns; no real terminal is larger
+ARGV_BYTES_MAX = 128 * 1024  # the kernel's limit for a single argument
 TERM_CHARS_MAX = 64
-PATH_CHARS_MAX = 4096  # the kernel takes no longer one
+PATH_CHARS_MAX = 4096  # the kernel's limit for a path
 
-NOT_EXECUTABLE = 126  # the exit codes that every shell has for these
+NOT_EXECUTABLE = 126  # standard shell exit codes
 NOT_FOUND = 127
 
 
-IS_NO_DIRECTORY = 3  # the exit code of a "look" at a path that exists, and is not a directory
+NOT_A_DIRECTORY = 3  # exit code of a "look" action on a path that exists but is not a directory
 
 
 class FileOrder(
     msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True
 ):
-    """What a command is there for, so that a driver that can may do it without the command.
+    """The file operation behind an exec command, which a driver may perform directly instead.
 
-    `get`: a tar archive of `path` is its output, below the path's last part (all that is in the
-    directory, when that is `.`). `put`: the archive that is its input is unpacked into the directory
-    `path`. `look`: it exits with 0 when `path` is a directory, and with IS_NO_DIRECTORY for another
-    file. Its output is a FileOwner, or nothing. A path that is not absolute is below the task's
-    working directory."""
+    The `get` action outputs a tar archive of `path`, rooted at the path's last component. If that
+    is `.`, the archive holds the directory's contents. `put` unpacks the archive from its input
+    into the directory `path`. `look` exits with 0 if `path` is a directory and with
+    `NOT_A_DIRECTORY` for any other file, and outputs a FileOwner or nothing.
+
+    A relative path is resolved against the task's working directory.
+    """
 
     action: Literal["get", "put", "look"]
     path: str
 
 
 class FileOwner(msgspec.Struct, frozen=True):
-    """Who should own what is put into a task."""
+    """The user and group that should own files copied into a task."""
 
     uid: Annotated[int, msgspec.Meta(ge=0, le=ID_MAX)] = 0
     gid: Annotated[int, msgspec.Meta(ge=0, le=ID_MAX)] = 0
@@ -47,8 +49,11 @@ class FileOwner(msgspec.Struct, frozen=True):
 class ExecOrder(
     msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True
 ):
-    """`tty`: it has a terminal of this size and kind, and one stream of output, stdout. `files`: what
-    `argv` does."""
+    """A request to run a command in a task.
+
+    With `tty`, the command gets a terminal of the given size and type, and all output goes to
+    stdout. `files` describes the file operation that `argv` performs, if any.
+    """
 
     argv: tuple[str, ...]
     files: FileOrder | None = None
@@ -58,12 +63,15 @@ class ExecOrder(
     term: str = ""
 
     def trouble(self) -> str:
-        """Why nobody could run this, as a sentence; empty when somebody could."""
+        """Return a sentence that explains why the request is invalid, or an empty string."""
         if not self.argv or not self.argv[0]:
             return "argv is empty: there is no command"
-        if any("\0" in word for word in (*self.argv, self.term)):
+        if any("\0" in argument for argument in (*self.argv, self.term)):
             return "a command cannot contain a NUL"
-        if sum(len(word.encode(errors="replace")) + 1 for word in self.argv) > ARGV_BYTES_MAX:
+        if (
+            sum(len(argument.encode(errors="replace")) + 1 for argument in self.argv)
+            > ARGV_BYTES_MAX
+        ):
             return f"the command is longer than {ARGV_BYTES_MAX} bytes"
         if not (0 < self.rows <= SIDE_MAX and 0 < self.columns <= SIDE_MAX):
             return f"rows and columns are 1 to {SIDE_MAX}"
@@ -78,8 +86,11 @@ class ExecOrder(
 
 
 class ExecCaller(msgspec.Struct, frozen=True):
-    """Who has a command run: as the cluster's history names them, their role and what their token is
-    called, the address that they asked from, and the node that passed it on."""
+    """The caller of an exec command.
+
+    `actor` is the caller's name in the cluster's history, `name` is the token's description,
+    `remote` is the caller's address, and `through` is the node that forwarded the request.
+    """
 
     actor: str
     role: str = ""
@@ -88,30 +99,33 @@ class ExecCaller(msgspec.Struct, frozen=True):
     through: str = ""
 
 
-PROGRAM_CHARS_MAX = 100  # of a command, where it is told to others than who ran it
-_NAME_BESIDE_FILES = 30  # of the program, beside the path of files
-CALLER_CHARS_MAX = 250  # of each word on who ran it: a token's description has 200
+PROGRAM_CHARS_MAX = 100  # length of a command as shown to users other than its caller
+_COPY_PROGRAM_CHARS_MAX = 30  # length of the program's name when shown with a file path
+CALLER_CHARS_MAX = 250  # per caller field; a token's description has up to 200 characters
 _UNPRINTABLE = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
 def program_of(order: ExecOrder) -> str:
-    """What is told of a command to everybody who may look at the cluster: arguments may be secrets
-    (`mysql -pPASSWORD`), and the log keeps what it was told. Where files are asked for, the driver
-    decides whether the program runs at all: both are told."""
+    """Return a description of the command that is safe to show to any viewer of the cluster.
+
+    Arguments are omitted, because they may contain secrets (`mysql -pPASSWORD`) and the log would
+    keep them. For a file operation, both the program and the operation are shown, since the driver
+    decides whether the program runs at all.
+    """
     if order.files is None:
         return one_line(order.argv[0], PROGRAM_CHARS_MAX)
-    name, path = order.argv[0][:_NAME_BESIDE_FILES], order.files.path
-    told = f"{name} (cube cp {order.files.action} {path}"
-    return one_line(told, PROGRAM_CHARS_MAX - 1) + ")"
+    name, path = order.argv[0][:_COPY_PROGRAM_CHARS_MAX], order.files.path
+    description = f"{name} (cube cp {order.files.action} {path}"
+    return one_line(description, PROGRAM_CHARS_MAX - 1) + ")"
 
 
 def one_line(text: str, chars_max: int) -> str:
-    """Cut, and without control characters."""
+    """Truncate the text and replace control characters with `?`."""
     return _UNPRINTABLE.sub("?", text[:chars_max])
 
 
 def is_one_line(text: str, chars_max: int) -> bool:
-    """See one_line."""
+    """Return True if the text is short enough and has no control characters."""
     return len(text) <= chars_max and _UNPRINTABLE.search(text) is None
 
 
@@ -120,23 +134,28 @@ class ExecOutput(msgspec.Struct, frozen=True):
     data: bytes
 
 
-# What goes over the WebSocket of /v1/tasks/{task}/exec. Binary messages: to the task, input; from it,
-# one byte for the stream and output. Text messages are JSON: first an ExecOrder, then these.
+# The WebSocket protocol of /v1/tasks/{task}/exec. A binary message to the task is input. A binary
+# message from the task is one of these stream bytes followed by output. Text messages are JSON:
+# first an ExecOrder, then ToCommand and FromCommand messages.
 
 STREAM_BYTES = {"stdout": b"\x01", "stderr": b"\x02"}
-MESSAGE_BYTES_MAX = 256 * 1024  # an order with the longest argv fits; pieces of output are smaller
+MESSAGE_BYTES_MAX = 256 * 1024  # fits a request with the longest argv; output chunks are smaller
 
 
 class ToCommand(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """`resize`: (rows, columns)."""
+    """A control message from the client to a running command. `resize` is (rows, columns)."""
 
     resize: tuple[int, int] | None = None
     end_input: bool = False
 
 
 class FromCommand(msgspec.Struct, frozen=True, omit_defaults=True):
-    """`started`: output may follow. `ended`: the last message; `exit_code` None: nobody knows it, and
-    `reason` says why. `problem`: it did not start, or cannot go on; the last message too."""
+    """A status message from a command to the client.
+
+    `started` means that output may follow. `ended` marks the last message; if `exit_code` is None,
+    `reason` explains why it is unknown. `problem` also marks the last message, and means that the
+    command could not start or continue.
+    """
 
     started: bool = False
     ended: bool = False

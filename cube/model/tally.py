@@ -1,8 +1,8 @@
-"""How many of a job's tasks are what: worked out once, and then carried from change to change.
+"""Counts of a job's tasks by status, computed once and then updated incrementally.
 
-A list of large jobs asks this of twenty thousand tasks, while reports change some of them all the
-time. The first who asks looks at each task; `statemachine.draft` carries the answer on from then on
-(JobTaskIds.tally), so who asks again finds it. It is derived: no two replicas need have it.
+Listing large jobs needs these counts for twenty thousand tasks, while reports keep changing some of
+them. The first request scans all tasks. After that, `statemachine.draft` keeps the result current
+in JobTaskIds.tally. Tallies are derived data, so replicas need not agree on whether they have one.
 """
 
 from __future__ import annotations
@@ -20,9 +20,13 @@ if TYPE_CHECKING:
 
 
 class GroupTally(msgspec.Struct):
-    """`off`: has ended, or is to. `healthy`: serves. `troubled`: unhealthy, or not the first try.
-    `out_of_memory`: runs, and the kernel kills processes of it.
-    `slots`, `versions`: how many tasks each has; shared between tallies, and so never changed."""
+    """Counts of one group's tasks by status.
+
+    `off` counts tasks that have ended or should stop, and `healthy` those that are serving.
+    `troubled` counts tasks that are unhealthy or not on their first try. `out_of_memory` counts
+    running tasks whose processes the kernel kills. `slots` and `versions` count tasks per slot and
+    version; tallies share these dicts, so never mutate them.
+    """
 
     tasks: int = 0
     off: int = 0
@@ -34,11 +38,11 @@ class GroupTally(msgspec.Struct):
     versions: dict[int, int] = {}
 
     def is_one_each(self, count: int) -> bool:
-        """All live and to stay so, no two in one slot, none beyond `count` slots."""
+        """Return True if all tasks are live and each has its own slot below `count`."""
         return not self.off and len(self.slots) == self.tasks and max(self.slots) < count
 
     def count(self, task: Task, by: int) -> None:
-        """The task is among them (1), or not any more (-1)."""
+        """Add the task to the counts if `by` is 1, or subtract it if `by` is -1."""
         health, state = task.health, task.state
         self.tasks += by
         if task.desired is not Desired.RUN or state in ENDED:
@@ -53,19 +57,20 @@ class GroupTally(msgspec.Struct):
             self.troubled += by
 
 
-Change = tuple["Task | None", "Task | None"]  # a task before and after; None: it was not, or is not
-JobTally = dict[str, GroupTally]  # by group; never changed once it is made
+# a task before and after a change; None if it is absent
+Change = tuple["Task | None", "Task | None"]
+JobTally = dict[str, GroupTally]  # by group name; never mutated after creation
 
 
 def tally_of(tasks: Iterable[Task]) -> JobTally:
     by_group: dict[str, list[Task]] = {}
     for task in tasks:
         by_group.setdefault(task.group, []).append(task)
-    return {name: _tally_of_group(found) for name, found in by_group.items()}
+    return {name: _tally_of_group(group_tasks) for name, group_tasks in by_group.items()}
 
 
 def _tally_of_group(tasks: list[Task]) -> GroupTally:
-    """What GroupTally.count comes to, one task after another, in a third of the time."""
+    """Tally the tasks in bulk, three times as fast as calling GroupTally.count on each."""
     running = [task for task in tasks if task.state is TaskState.RUNNING]
     none, healthy, unhealthy = Health.NONE, Health.HEALTHY, Health.UNHEALTHY
     return GroupTally(
@@ -83,22 +88,22 @@ def _tally_of_group(tasks: list[Task]) -> GroupTally:
 
 
 def tally_after(before: JobTally, changes: Iterable[Change]) -> JobTally:
-    """What `before` is when all that has happened. Of a task group and slot never change."""
+    """Return a new tally with the changes applied. A task's group and slot never change."""
     after = dict(before)
-    made: dict[str, _Making] = {}
+    builders: dict[str, _TallyBuilder] = {}
     for old, new in changes:
         task = new or old
         assert task is not None, "a change of nothing"
-        making = made.get(task.group)
-        if making is None:
-            making = made[task.group] = _Making(after.get(task.group))
-            after[task.group] = making.tally
-        making.take(old, new)
+        builder = builders.get(task.group)
+        if builder is None:
+            builder = builders[task.group] = _TallyBuilder(after.get(task.group))
+            after[task.group] = builder.tally
+        builder.take(old, new)
     return {name: tally for name, tally in after.items() if tally.tasks}
 
 
-class _Making:
-    """A tally under change. What it shares with the one before is copied at its first change."""
+class _TallyBuilder:
+    """A builder for an updated tally that copies the shared dicts on first write."""
 
     def __init__(self, before: GroupTally | None) -> None:
         self.tally = GroupTally() if before is None else msgspec.structs.replace(before)

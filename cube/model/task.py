@@ -1,4 +1,4 @@
-"""A task: one run of a group's slot on a node."""
+"""The Task type, which represents one run of a group's slot on a node."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from cube.model.lifecycle import ENDED, Desired, Health, TaskState
 from cube.model.reasons import PREEMPTED, StopReason, stop_reason_of
 from cube.model.resources import NOTHING, Resources
 
-HISTORY_MAX = 20  # entries kept per task: a crash loop must not grow the state
-EXECS_MAX = 8  # of those that people ran beside a task: the last ones; events have had all
+HISTORY_MAX = 20  # entries per task, so that a crash loop cannot grow the state
+EXECS_MAX = 8  # most recent exec commands kept per task; the events cover all of them
 
 
 class TaskPort(msgspec.Struct, frozen=True, gc=False):
@@ -23,8 +23,7 @@ class TaskPort(msgspec.Struct, frozen=True, gc=False):
 
 
 class HistoryEntry(msgspec.Struct, frozen=True, gc=False):
-    """One change of a task's state, or what else happened to it in that state. `at_ms` is the leader's
-    clock."""
+    """A state change or other event in a task's life. `at_ms` uses the leader's clock."""
 
     state: TaskState
     at_ms: int
@@ -34,11 +33,11 @@ class HistoryEntry(msgspec.Struct, frozen=True, gc=False):
 
 
 class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """One placed instance of a group, in a slot, on one node, for ever.
+    """One placed instance of a group, permanently bound to a slot and a node.
 
-    `released`: its node has said that nothing of it is left (or it was never begun): only then are
-    its resources and ports free and may it be reaped. An ended task that is not released is one
-    whose node is out of reach.
+    `released` means that the node has confirmed that nothing of the task remains, or that the task
+    never started. Only then are its resources and ports freed, and only then may it be reaped. A
+    task that has ended but is not released is on an unreachable node.
     """
 
     id: TaskId
@@ -46,45 +45,52 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     job: str
     group: str
     slot: int
-    version: int  # of the job; writer: manager (in-place updates)
+    version: int  # job version; the manager changes it for in-place updates
     node_id: NodeId
-    address: str = ""  # the node's advertise address when it was placed: its port domain
+    address: str = ""  # the node's advertise address at placement, which scopes the task's ports
     driver: str = ""
     resources: Resources = NOTHING
     ports: tuple[TaskPort, ...] = ()
     number: int = (
-        0  # its address on its node (model.network.addressing.task_address); writer: apply; 0: none
+        # determines the task's address on its node (model.network.addressing.task_address); 0 if
+        # none; set by apply
+        0
     )
     created_at_ms: int = 0
-    # Index of the entry that placed it: above that of every task the slot had before. Writer: apply.
+    # Index of the log entry that placed the task, higher than for any earlier task of the slot. Set
+    # by apply.
     fence: int = 0
     placed_reason: str = ""
-    reschedules: int = 0  # failed tasks in a row in this slot before this one; writer: manager
-    desired: Desired = Desired.RUN  # writer: manager
+    # consecutive failed tasks that preceded this one in the slot; set by the manager
+    reschedules: int = 0
+    desired: Desired = Desired.RUN  # set by the manager
     desired_reason: str = ""
-    # An attempt up to this one is to end and be followed by another at once; writer: apply, on request.
+    # Attempts up to this number must stop and restart immediately. Set by apply when a restart is
+    # requested.
     restart_after: int = 0
-    state: TaskState = TaskState.SCHEDULED  # writer: node, but `lost`
-    attempt: int = 1  # writer: node
-    health: Health = Health.NONE  # writer: node
-    health_at_ms: int = 0  # since when it has this health, or these checks
-    replaces: TaskId = TaskId("")  # the live task of its slot that it takes over from
-    handle: str = ""  # writer: node
-    image_digest: str = ""  # writer: node; of the attempt's image; empty: not known, or it has none
-    restarts: int = 0  # writer: node; attempts after the first
-    exit_code: int | None = None  # writer: node
-    oom_killed: bool = False  # writer: node
-    # Processes of a running attempt that the kernel killed for want of memory; 0 again once that is long
-    # ago (cube.worker.core.kills). Writer: node.
+    state: TaskState = TaskState.SCHEDULED  # reported by the node, except for `lost`
+    attempt: int = 1  # reported by the node
+    health: Health = Health.NONE  # reported by the node
+    health_at_ms: int = 0  # when the task's health or checks last changed
+    replaces: TaskId = TaskId("")  # the live task in the same slot that this task takes over from
+    handle: str = ""  # reported by the node
+    # digest of this attempt's image as reported by the node; empty if unknown or no image
+    image_digest: str = ""
+    restarts: int = 0  # number of attempts after the first; reported by the node
+    exit_code: int | None = None  # reported by the node
+    oom_killed: bool = False  # reported by the node
+    # Number of the running attempt's processes that the kernel killed for lack of memory. The node
+    # resets it to 0 after a while (see cube.worker.core.kills).
     oom_kills: int = 0
-    reason: str = ""  # writer: node; a short code
-    message: str = ""  # writer: node; a sentence
-    started_at_ms: int = 0  # of the present attempt; 0: not yet
-    finished_at_ms: int = 0  # 0: not yet
-    state_at_ms: int = 0  # when it entered its state
-    released: bool = False  # writer: node; or manager when the node is removed
+    reason: str = ""  # short code reported by the node
+    message: str = ""  # readable explanation reported by the node
+    started_at_ms: int = 0  # start of the current attempt; 0 if not started
+    finished_at_ms: int = 0  # 0 if not finished
+    state_at_ms: int = 0  # when the task entered its current state
+    released: bool = False  # set by the node, or by the manager when the node is removed
     history: tuple[HistoryEntry, ...] = ()
-    # Commands that people ran beside it: apart, so that no loop of them drives its life out of `history`.
+    # Exec commands are stored separately, so that a flood of them cannot push entries out of
+    # `history`.
     execs: tuple[HistoryEntry, ...] = ()
 
     @property
@@ -97,36 +103,36 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     @property
     def live(self) -> bool:
-        """It counts for its slot: not ended, and meant to run."""
+        """Return True if the task occupies its slot, meaning that it should run and has not ended."""
         return self.state not in ENDED and self.desired is Desired.RUN
 
     @property
     def ending(self) -> bool:
-        """It is to go, and its node has not said that it has ended."""
+        """Return True if the task should stop but its node has not yet confirmed that it ended."""
         if self.desired is Desired.RUN or self.released:
             return False
         return self.state not in ENDED or self.state is TaskState.LOST
 
     @property
     def stop_reason(self) -> StopReason:
-        """Why it is to run no more: the code in `desired_reason`, which is text."""
+        """Return why the task should stop, parsed from `desired_reason`."""
         if self.desired is Desired.RUN:
             return StopReason.NONE
         return stop_reason_of(self.desired_reason)
 
     @property
     def preempted_by(self) -> str:
-        """`job.group` of those it makes room for; empty when it does not."""
+        """Return the `job.group` that preempted this task, or an empty string."""
         if self.stop_reason is not StopReason.PREEMPTED:
             return ""
         return self.desired_reason.removeprefix(PREEMPTED)
 
     @property
     def serving(self) -> bool:
-        """Running and, where it has checks, healthy."""
+        """Return True if the task is running and passes its health checks, if it has any."""
         return self.state is TaskState.RUNNING and self.health in (Health.NONE, Health.HEALTHY)
 
     @property
     def serving_since_ms(self) -> int:
-        """Meaningful while it serves: since when without a break, and by its present checks."""
+        """Return the time since which a serving task has served continuously with its current checks."""
         return max(self.started_at_ms, self.health_at_ms)

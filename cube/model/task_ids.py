@@ -1,5 +1,7 @@
-"""Sets of task ids that take changes well: a cluster has one for each node and each job, and a million
-ids in all."""
+"""Immutable sets of task ids that are cheap to update.
+
+A cluster has one set per node and per job, with up to a million ids in total.
+"""
 
 from __future__ import annotations
 
@@ -9,30 +11,30 @@ from typing import cast
 from cube.model.ids import TaskId
 from cube.model.tally import JobTally
 
-_BETWEEN = " "  # in no id: they are hex digits
+_SEPARATOR = " "  # never occurs in ids, which are hexadecimal
 
 
 class TaskIdSet(Collection[TaskId]):
-    """Immutable, in no particular order: sort before order can reach an output.
+    """An immutable, unordered set of task ids. Sort it wherever order could affect output.
 
-    One text of all ids. A copy with one more is made by copying bytes, where a tuple or a tree would
-    touch each of the ids' objects in memory: for 100 ids on each of 10,000 nodes that takes four
-    times as long. Going through it takes twice as long as through a tuple.
+    The ids are stored in one string, so adding an id only copies bytes. A tuple or tree would touch
+    every id object in memory, which takes four times as long for 100 ids on each of 10,000 nodes.
+    Iteration is half as fast as for a tuple.
     """
 
     __slots__ = ("_text",)
 
     def __init__(self, ids: Iterable[TaskId] = ()) -> None:
-        self._text = "".join([id_ + _BETWEEN for id_ in ids])
+        self._text = "".join([id_ + _SEPARATOR for id_ in ids])
 
     def __iter__(self) -> Iterator[TaskId]:
         return iter(cast("list[TaskId]", self._text.split()))
 
     def __contains__(self, id_: object) -> bool:
-        return any(id_ == one for one in self)
+        return any(id_ == member for member in self)
 
     def __len__(self) -> int:
-        return self._text.count(_BETWEEN)
+        return self._text.count(_SEPARATOR)
 
     def __bool__(self) -> bool:
         return self._text != ""
@@ -47,25 +49,28 @@ class TaskIdSet(Collection[TaskId]):
         return f"TaskIdSet({sorted(self)})"
 
     def with_(self, ids: Iterable[TaskId]) -> TaskIdSet:
-        """None of them is in it."""
-        made = TaskIdSet(ids)
-        made._text = self._text + made._text
-        return made
+        """Return a copy with the ids added. None of them may already be in the set."""
+        result = TaskIdSet(ids)
+        result._text = self._text + result._text
+        return result
 
     def without(self, ids: Collection[TaskId]) -> TaskIdSet:
         return TaskIdSet([id_ for id_ in self if id_ not in ids])
 
 
 class JobTaskIds(Collection[TaskId]):
-    """Immutable and sorted. A job has another one, though it may hold the same ids, whenever one of
-    its tasks has changed: what was derived from a job's tasks is good for as long as `is` says so."""
+    """The immutable, sorted ids of a job's tasks.
+
+    A job gets a new instance whenever one of its tasks changes, even if the ids stay the same. Data
+    derived from the tasks therefore stays valid as long as the instance is identical.
+    """
 
     __slots__ = ("_ids", "tally")
 
     def __init__(self, ids: tuple[TaskId, ...] = ()) -> None:
-        """They are sorted."""
+        """Wrap a tuple of ids, which must already be sorted."""
         self._ids = ids
-        self.tally: JobTally | None = None  # of the tasks; None: nobody has asked
+        self.tally: JobTally | None = None  # cached task counts; None until first requested
 
     def __iter__(self) -> Iterator[TaskId]:
         return iter(self._ids)
@@ -86,20 +91,20 @@ class JobTaskIds(Collection[TaskId]):
         return f"JobTaskIds({self._ids})"
 
     def has_same(self, other: JobTaskIds) -> bool:
-        """Return True where only the tasks have changed, and not which there are."""
+        """Return True if both instances share one tuple of ids, so no task was added or removed."""
         return self._ids is other._ids
 
     def again(self) -> JobTaskIds:
-        """Another one with the same ids."""
+        """Return a new instance with the same ids."""
         return JobTaskIds(self._ids)
 
     def changed(self, gone: Collection[TaskId], added: Iterable[TaskId]) -> JobTaskIds:
-        """Another one, also when nothing is gone or added."""
+        """Return a new instance with ids removed and added, even if there are no changes."""
         ids = self._ids
         if gone:
             ids = tuple([id_ for id_ in ids if id_ not in gone])
-        more = tuple(added)
-        return JobTaskIds(tuple(sorted(ids + more)) if more else ids)
+        new_ids = tuple(added)
+        return JobTaskIds(tuple(sorted(ids + new_ids)) if new_ids else ids)
 
 
 NO_TASKS = TaskIdSet()

@@ -1,8 +1,8 @@
-"""Durations, sizes and cores as integers, and their text forms.
+"""Parse and format durations, sizes and CPU amounts.
 
-Durations are milliseconds, sizes bytes, cpu millicores. Text forms: `500ms 10s 5m 1h 1h30m`;
-`64MiB 1GiB 100KB`, and as Docker (`512m`) and Kubernetes (`512Mi`) write them; cores are plain
-numbers. Plain numbers are seconds and bytes.
+They are stored as integer milliseconds, bytes and millicores. Durations are written like `500ms 10s
+5m 1h 1h30m`. Sizes are written like `64MiB 1GiB 100KB`, or in the style of Docker (`512m`) or
+Kubernetes (`512Mi`). Plain numbers mean seconds, bytes or cores.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import math
 import re
 from collections.abc import Sequence
 
-NUMBER = r"([0-9]+(?:\.[0-9]*)?|\.[0-9]+)"  # of a duration or a size: 10, 1.5, .5
+NUMBER = r"([0-9]+(?:\.[0-9]*)?|\.[0-9]+)"  # numeric part of a duration or size: 10, 1.5, .5
 _DURATION_PART = re.compile(rf"{NUMBER}(ms|s|m|h|d)")
 _DURATION_MS = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 _SIZE = re.compile(rf"{NUMBER} *([KMGT]i?B?|[kmgtbB])?")
@@ -25,27 +25,29 @@ _SIZE_BYTES = {
     "b": 1, "k": 1024, "m": 1024**2, "g": 1024**3, "t": 1024**4,
 }  # fmt: skip
 
-DURATION_MS_MAX = 10 * 365 * 86_400_000  # ten years: anything above is a slip of the keyboard
+DURATION_MS_MAX = 10 * 365 * 86_400_000  # ten years; anything longer is a typo
 SIZE_BYTES_MAX = 1 << 50  # 1 PiB
 CPU_MILLI_MAX = 1_000_000  # a thousand cores
-TEXT_CHARS_MAX = 64  # of a duration or a size
+TEXT_CHARS_MAX = 64  # length of a duration or size string
 
 
 def whole_number(text: str, digits_max: int = 18) -> int | None:
-    """Return the number that `text` writes, else None. Python's own isdigit() and int() also take `²`, `٣`
-    and text of any length."""
+    """Parse a string of ASCII digits, or return None.
+
+    Python's isdigit() and int() are too lenient: they accept `²`, `٣` and text of any length.
+    """
     is_number = text.isascii() and text.isdecimal() and len(text) <= digits_max
     return int(text) if is_number else None
 
 
 def parse_duration_ms(value: object) -> int:
-    """Milliseconds. Raises ValueError that says what is accepted."""
+    """Parse a duration into milliseconds, or raise ValueError describing the accepted forms."""
     if isinstance(value, bool):
         raise ValueError("must be a duration such as '10s', not true or false")
     if isinstance(value, int | float):
         if isinstance(value, float) and not math.isfinite(value):
             raise ValueError("must be a finite number of seconds")
-        if not 0 <= value <= DURATION_MS_MAX / 1000:  # before arithmetic: 10**400 fits no float
+        if not 0 <= value <= DURATION_MS_MAX / 1000:  # check first, since 10**400 overflows a float
             raise ValueError("must be between 0 and ten years")
         ms = round(value * 1000)
     elif isinstance(value, str):
@@ -69,7 +71,7 @@ def parse_duration_ms(value: object) -> int:
 
 
 def parse_size_bytes(value: object) -> int:
-    """Bytes. Raises ValueError that says what is accepted."""
+    """Parse a size into bytes, or raise ValueError describing the accepted forms."""
     if isinstance(value, bool) or not isinstance(value, int | float | str):
         raise ValueError("must be a size such as '64MiB', or a number of bytes")
     if isinstance(value, str):
@@ -87,14 +89,14 @@ def parse_size_bytes(value: object) -> int:
 
 
 def parse_cpu_milli(value: object) -> int:
-    """Millicores, from a number of cores (0.25) or text ('0.25', '250m'). Raises ValueError."""
+    """Parse cores (0.25, '0.25' or '250m') into millicores, or raise ValueError."""
     if isinstance(value, str) and re.fullmatch(r"[0-9]{1,7}m", value):
         milli = int(value[:-1])
     elif isinstance(value, bool) or not isinstance(value, int | float | str):
         raise ValueError("must be a number of cores such as 0.25")
     else:
         try:
-            if isinstance(value, str) and not _CORES.fullmatch(value):  # float() takes 1_0 and １
+            if isinstance(value, str) and not _CORES.fullmatch(value):  # float() accepts 1_0 and １
                 raise ValueError
             cores = float(value)
         except (ValueError, OverflowError):
@@ -108,7 +110,7 @@ def parse_cpu_milli(value: object) -> int:
 
 
 def format_duration(ms: int) -> str:
-    """For people: `500ms`, `12s`, `4m38s`, `3h4m`, `3d4h`. Two units at most."""
+    """Format a duration for display with at most two units, as in `500ms`, `4m38s` or `3d4h`."""
     if ms < 1000:
         return f"{ms}ms"
     seconds = ms // 1000
@@ -124,7 +126,7 @@ def format_duration(ms: int) -> str:
 
 
 def format_size(size_bytes: int) -> str:
-    """For people: `512 MiB`, `1.5 GiB`."""
+    """Format a size for display, as in `512 MiB` or `1.5 GiB`."""
     for unit, size in (("TiB", 1024**4), ("GiB", 1024**3), ("MiB", 1024**2), ("KiB", 1024)):
         if size_bytes >= size:
             text = f"{size_bytes / size:.1f}".removesuffix(".0")
@@ -133,7 +135,7 @@ def format_size(size_bytes: int) -> str:
 
 
 def exact_duration(ms: int) -> str:
-    """For files: the same again when it is read, in the largest unit that says it."""
+    """Format a duration for a file, in the largest unit that represents it exactly."""
     for unit, size in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000)):
         if ms and ms % size == 0:
             return f"{ms // size}{unit}"
@@ -141,7 +143,7 @@ def exact_duration(ms: int) -> str:
 
 
 def exact_size(size_bytes: int) -> str:
-    """For files, as exact_duration."""
+    """Format a size for a file, in the largest unit that represents it exactly."""
     for unit, size in (("TiB", 1024**4), ("GiB", 1024**3), ("MiB", 1024**2), ("KiB", 1024)):
         if size_bytes and size_bytes % size == 0:
             return f"{size_bytes // size}{unit}"
@@ -149,16 +151,16 @@ def exact_size(size_bytes: int) -> str:
 
 
 def plural(count: int, noun: str) -> str:
-    """For people: `1 task`, `3 tasks`."""
+    """Format a count with its noun, as in `1 task` or `3 tasks`."""
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def listed(names: Sequence[str], most: int) -> str:
-    """For people: `a, b and 3 more`."""
+    """Join up to `most` names and count the rest, as in `a, b and 3 more`."""
     more = f" and {len(names) - most} more" if len(names) > most else ""
     return ", ".join(names[:most]) + more
 
 
 def format_cores(cpu_milli: int) -> str:
-    """For people: `0.25`, `4`."""
+    """Format millicores as cores for display, as in `0.25` or `4`."""
     return f"{cpu_milli / 1000:.3f}".rstrip("0").rstrip(".")

@@ -1,4 +1,4 @@
-"""From the cluster's state to this host's kernel: the network between tasks, as one node has it."""
+"""Keep this host's part of the task network in line with the cluster's state."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from cube.network.core.host_interface import Network
 from cube.network.core.plan import Planner
 from cube.network.core.values import NodeNetwork
 
-TOGETHER_S = 0.05  # after one change, the next ones wait so long and are one transaction
-LOOK_S = 0.25  # how often gossip is asked whom it suspects
-RETRY_S, RETRY_MAX_S = 0.5, 30.0  # after a failure; it doubles
-STANDS_S = 20.0  # so long a task waits for its network; then it is tried again as after any failure
-EVERYWHERE = "0.0.0.0"
-SILENT = ("suspect", "dead")
+BATCH_DELAY_S = 0.05  # delay after a change, to batch the next changes into one transaction
+POLL_INTERVAL_S = 0.25  # how often to poll gossip for suspects
+RETRY_S, RETRY_MAX_S = 0.5, 30.0  # backoff after a failure, doubling each time
+STANDS_S = 20.0  # how long a task waits for its network before its start fails and is retried
+ANY_ADDRESS = "0.0.0.0"
+UNRESPONSIVE_STATES = ("suspect", "dead")
 
 Port = tuple[PortProtocol, int]
 
@@ -32,28 +32,29 @@ _log = logging.getLogger(__name__)
 
 
 class PortHolder(Protocol):
-    """Ports of this host that rules lead away from whoever listens there."""
+    """Reserves the host ports whose traffic Cube's rules divert from any local listener."""
 
     def hold(
         self, wanted: frozenset[Port], at_loopback: Mapping[Port, frozenset[str]] | None = None
     ) -> frozenset[Port]:
-        """Reserve these ports, release all others, and return those that another program has.
+        """Reserve these ports, release all others, and return the ports that other programs use.
 
-        The ports of `wanted` that are also in `at_loopback` are reserved only at the addresses there.
+        Ports of `wanted` that are also in `at_loopback` are reserved only on the addresses listed
+        there.
         """
         ...
 
     def is_used_elsewhere(self, port: Port) -> bool:
-        """Return whether a program has the port at one address that is not the node's own."""
+        """Return whether a program has bound the port to a specific address other than the node's."""
         ...
 
     async def user_of(self, host: str, port: int, protocol: PortProtocol) -> str:
-        """As cube.ports.host_ports.HostPorts has it."""
+        """Describe the program that uses the port. See cube.ports.host_ports.HostPorts."""
         ...
 
 
 class NetworkLoop:
-    """Owner of the node's Network. `wanted` is the newest plan, from which names are answered too."""
+    """The loop that owns the node's Network. `wanted` is the newest plan, also used for DNS."""
 
     def __init__(
         self,
@@ -63,7 +64,7 @@ class NetworkLoop:
         holder: PortHolder,
         on_ports_taken: Callable[[], None] = lambda: None,
     ) -> None:
-        """`on_ports_taken`: `ports_taken` are others."""
+        """Set up the loop. `on_ports_taken` is called whenever `ports_taken` changes."""
         self._node_id = node_id
         self._network = network
         self._states = states
@@ -74,32 +75,35 @@ class NetworkLoop:
         self._disturbed = asyncio.Event()
         self._is_first = True
         self._is_removed = False
-        self._is_sure = False  # that `real` is so: the last attempt came to its end
+        self._is_sure = False  # the last apply completed, so `real` is accurate
         self._came = asyncio.Event()  # replaced whenever `real` changes
         self._refusal = ""
         self.wanted: NodeNetwork | None = None
         self.real: NodeNetwork | None = None
-        # Somebody else's, so left out here: with the program's name, or nothing.
+        # Ports that are skipped because another program uses them, with that program's name if
+        # known.
         self.ports_taken: dict[Port, str] = {}
         self._on_ports_taken = on_ports_taken
 
     def on_caught_up(self) -> None:
-        """The state is to be relied on: until then everything stays as the last agent left it."""
+        """Start applying the state, now that it is current. Until then the network is left untouched."""
         self._may_begin.set()
 
     def on_removed(self) -> None:
-        """The cluster has this node no more: nothing of its network stays, whatever the last state said."""
+        """Tear down the network because this node was removed, regardless of the last known state."""
         self._is_removed = True
         self._may_begin.set()
 
     @property
     def has_left(self) -> bool:
-        """Nothing of the network is on this host, as far as this agent has looked."""
+        """Return True if this agent has made sure that nothing of the network remains on the host."""
         return self.real is None and not self._is_first
 
     async def run(self, gossip: Callable[[], Mapping[NodeId, str]]) -> None:
-        """Whatever the state says is real soon after; and again after others have undone it. `gossip`: what
-        it finds of each node (MemberList.states)."""
+        """Apply state changes to the network as they occur, and repair external changes.
+
+        `gossip` returns each node's gossip state (MemberList.states).
+        """
         await self._may_begin.wait()
         pause_s = RETRY_S
         while True:
@@ -117,25 +121,27 @@ class NetworkLoop:
                 _log.info("network_restored")
             self._refusal = ""
             pause_s = RETRY_S
-            await asyncio.sleep(TOGETHER_S)
+            await asyncio.sleep(BATCH_DELAY_S)
             await self._news(state)
 
     async def _news(self, state: ClusterState) -> None:
-        """There may be something to do."""
+        """Wait until the state changes, the network is modified externally, or it is time to poll."""
         if self._disturbed.is_set():
             return
         disturbed = asyncio.create_task(self._disturbed.wait())
-        changed = asyncio.create_task(within(LOOK_S, self._states.changed(state.index)))
+        changed = asyncio.create_task(within(POLL_INTERVAL_S, self._states.changed(state.index)))
         try:
             await asyncio.wait({disturbed, changed}, return_when=asyncio.FIRST_COMPLETED)
         finally:
             disturbed.cancel()
             changed.cancel()
 
-    async def _follow(self, state: ClusterState, found: Mapping[NodeId, str]) -> None:
-        """Raises Unavailable."""
+    async def _follow(self, state: ClusterState, gossip_states: Mapping[NodeId, str]) -> None:
+        """Plan the network for this state and apply it. Raise Unavailable on failure."""
         silent = frozenset(
-            id_ for id_, word in found.items() if word in SILENT and not _is_restarting(state, id_)
+            id_
+            for id_, gossip_state in gossip_states.items()
+            if gossip_state in UNRESPONSIVE_STATES and not _is_restarting(state, id_)
         )
         if silent != self._suspects:  # the planner compares by identity
             self._suspects = silent
@@ -146,7 +152,8 @@ class NetworkLoop:
         self.wanted = wanted
         wanted = await self._without_taken(wanted)
         if self._disturbed.is_set():
-            self._disturbed.clear()  # before: what others undo meanwhile is mended next time
+            # clear first, so changes during the apply are repaired next time
+            self._disturbed.clear()
             self._is_sure = False
             _log.info("network_disturbed")
         if wanted == self.real and self._is_sure:
@@ -159,10 +166,10 @@ class NetworkLoop:
         self._set_real(wanted)
 
     async def _leave(self, state: ClusterState) -> None:
-        """This node takes no part, or no longer. Tasks that have addresses keep their network."""
+        """Take down the network of a node that is not a member, unless tasks still have addresses."""
         if self.has_left or (state.task_numbers.get(self._node_id) and not self._is_removed):
             return
-        await self._network.take_down()  # an agent before this one may have made it
+        await self._network.take_down()  # a previous agent may have created it
         self._is_first = False
         if self.real is not None:
             _log.info("network_left")
@@ -176,20 +183,24 @@ class NetworkLoop:
         event.set()
 
     async def _without_taken(self, wanted: NodeNetwork) -> NodeNetwork:
-        """Where sshd has port 22, a rule for it would lock people out: it is left out."""
-        ports = {(one.protocol, one.port) for one in wanted.published}
-        ports |= {(one.protocol, one.port) for one in wanted.host_ports}
-        shared = ports.intersection(wanted.process_ports)  # a task of ours listens there itself
+        """Return the plan without the ports that other programs use.
+
+        For example, a rule for port 22 would lock users out of sshd.
+        """
+        ports = {(entry.protocol, entry.port) for entry in wanted.published}
+        ports |= {(entry.protocol, entry.port) for entry in wanted.host_ports}
+        shared = ports.intersection(wanted.process_ports)  # a local process task listens there
         awaited = ports.intersection(
             wanted.awaited_ports
-        )  # holding them would fail the task's start
+        )  # reserving these would make the task fail to start
         ports -= shared | awaited
         loopback: dict[Port, frozenset[str]] = {}
-        for one in wanted.loopback_ports:
-            if (key := (one.protocol, one.port)) not in ports:
-                loopback[key] = loopback.get(key, frozenset()) | {one.address}
+        for entry in wanted.loopback_ports:
+            if (key := (entry.protocol, entry.port)) not in ports:
+                loopback[key] = loopback.get(key, frozenset()) | {entry.address}
         taken = self._holder.hold(frozenset(ports | loopback.keys()), loopback)
-        # The task's port was tested at the node's address, but a rule takes it at every address.
+        # The task's port was checked only on the node's address, but a rule captures it on every
+        # address.
         taken |= {port for port in shared if self._holder.is_used_elsewhere(port)}
         taken |= {port for port in sorted(awaited) if await self._program_at(port)}
         if taken != self.ports_taken.keys():
@@ -209,18 +220,18 @@ class NetworkLoop:
         )
 
     async def _program_at(self, port: Port) -> str:
-        """Its name alone: it may be started again, with another pid."""
-        user = await self._holder.user_of(EVERYWHERE, port[1], port[0])
+        """Return the name of the program that uses the port, without its pid, which may change."""
+        user = await self._holder.user_of(ANY_ADDRESS, port[1], port[0])
         return user.partition(" (pid ")[0]
 
     async def changed(self, real: NodeNetwork | None) -> NodeNetwork | None:
-        """What is real, as soon as it is another than this."""
+        """Wait until the applied network differs from `real`, and return it."""
         while self.real is real:
             await self._came.wait()
         return self.real
 
-    async def stands_for(self, address: str) -> None:
-        """The task that has this address can reach others, and they it. Raises DriverFailed."""
+    async def wait_until_connected(self, address: str) -> None:
+        """Wait until the task with this address is connected, or raise DriverFailed on timeout."""
         try:
             async with asyncio.timeout(STANDS_S):
                 while self.real is None or address not in self.real.clients:
@@ -235,6 +246,6 @@ class NetworkLoop:
 
 
 def _is_restarting(state: ClusterState, node_id: NodeId) -> bool:
-    """Its tasks go on without its agent."""
+    """Return True if the node's agent is in a planned restart, during which its tasks keep running."""
     node = state.nodes.get(node_id)
     return node is not None and node.restarting_until_ms != 0

@@ -21,7 +21,7 @@ _log = logging.getLogger(__name__)
 
 
 class PathProbes:
-    """`report` is the current result, or None while this node cannot probe."""
+    """A loop that probes the paths between tasks. `report` is None while probing is impossible."""
 
     def __init__(
         self,
@@ -42,9 +42,9 @@ class PathProbes:
     async def run(self) -> None:
         try:
             while True:
-                asked = await self._send()
+                probed = await self._send()
                 await asyncio.sleep(ROUND_S)
-                report = None if asked is None else await self._evaluate(*asked)
+                report = None if probed is None else await self._evaluate(*probed)
                 if report != self.report:
                     self.report = report
                     self._on_change()
@@ -52,7 +52,7 @@ class PathProbes:
             self._probe.close()
 
     async def _send(self) -> tuple[int, set[int]] | None:
-        """Start a round. Return this node's number, which stands for its resolver, and all targets."""
+        """Start a round and return this node's number, which stands for its resolver, and all targets."""
         network, state = self._network(), self._state()
         if network is None:
             self._probe.close()
@@ -70,8 +70,8 @@ class PathProbes:
             return None
         return network.number, targets
 
-    async def _evaluate(self, own: int, asked: set[int]) -> PathReport:
-        self._misses = count_misses(self._misses, asked, self._probe.answered())
+    async def _evaluate(self, own: int, probed: set[int]) -> PathReport:
+        self._misses = count_misses(self._misses, probed, self._probe.answered())
         broken = broken_paths(self._misses)
         if not broken:
             return PathReport()

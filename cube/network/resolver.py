@@ -1,4 +1,4 @@
-"""Names for this node's tasks, and for those of nodes whose agent is away."""
+"""Serve DNS to this node's tasks, and to the tasks of nodes whose agent is down."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from cube.network.core.names import Forward, NameTable, answer, failed
 from cube.network.core.values import NodeNetwork
 from cube.network.network_loop import NetworkLoop
 
-UPSTREAMS_MAX = 3  # as every resolver: the third is the last that is tried
-RETRY_S = 5.0  # the port may be another program's for a while
+UPSTREAMS_MAX = 3  # like other resolvers, try at most three servers
+RETRY_S = 5.0  # another program may hold the port for a while
 
 _log = logging.getLogger(__name__)
 
 
 class Resolver:
-    """Answers at the gateway's address from the newest plan, and asks upstream for everything else."""
+    """A DNS server on the gateway's address that answers from the newest plan or forwards upstream."""
 
     def __init__(
         self,
@@ -30,16 +30,16 @@ class Resolver:
         state: Callable[[], ClusterState],
         upstreams: tuple[str, ...],
     ) -> None:
-        """`upstreams`: whom to ask; none: whom the host asks."""
+        """Set up the resolver. If `upstreams` is empty, the host's name servers are used."""
         self._loop = loop
         self._server = server
         self._state = state
         self._upstreams = upstreams
         self._table: tuple[NodeNetwork, NameTable] | None = None
-        self.obstacle = ""  # why nobody is answered here
+        self.obstacle = ""  # why the resolver cannot listen; empty if it can
 
     async def run(self) -> None:
-        """Listens wherever the network has its gateway now."""
+        """Listen on the gateway's address, and follow that address when it changes."""
         real: NodeNetwork | None = None
         address = ""
         try:
@@ -61,7 +61,7 @@ class Resolver:
         try:
             await self._server.listen(address, self.answer)
         except Unavailable as error:
-            if str(error) != self.obstacle:  # other nodes answer meanwhile
+            if str(error) != self.obstacle:  # other nodes answer queries in the meantime
                 _log.warning("names_not_answered cause=%s", error)
             self.obstacle = str(error)
             return False
@@ -70,16 +70,16 @@ class Resolver:
         return True
 
     async def answer(self, packet: bytes, client: str, is_tcp: bool) -> bytes | None:
-        """See cube.network.core.dns_interface.Answer."""
+        """Return the reply to a query. See cube.network.core.dns_interface.Answer."""
         network = self._loop.wanted
         if network is None:
             return None
         if self._table is None or self._table[0] is not network:
             before = None if self._table is None else self._table[1]
             self._table = (network, NameTable(network, before))
-        found = answer(packet, client, self._table[1], is_tcp=is_tcp)
-        if not isinstance(found, Forward):
-            return found
+        reply = answer(packet, client, self._table[1], is_tcp=is_tcp)
+        if not isinstance(reply, Forward):
+            return reply
         for server in self._upstreams_of(network, client)[:UPSTREAMS_MAX]:
             try:
                 return await self._server.ask(server, packet, is_tcp=is_tcp)
@@ -88,9 +88,9 @@ class Resolver:
         return failed(packet)
 
     def _upstreams_of(self, network: NodeNetwork, client: str) -> tuple[str, ...]:
-        """`docker.dns` of a group counts before the node's."""
+        """Return the client's upstream servers. A group's `docker.dns` overrides the node's servers."""
         task = network.clients.get(client)
         job = None if task is None else self._state().jobs.get(task.job_id)
         group = None if job is None or task is None else job.spec.groups.get(task.group)
-        own = () if group is None else group.docker.dns
-        return own or self._upstreams or self._server.upstreams()
+        group_servers = () if group is None else group.docker.dns
+        return group_servers or self._upstreams or self._server.upstreams()

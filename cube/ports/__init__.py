@@ -1,2 +1,4 @@
-"""Protocols between the machines' world and the outside. The docstrings are the contracts that
-tests/contract runs against each fake and each real thing. See DESIGN.md."""
+"""Protocols between the pure state machines and their environment. See DESIGN.md.
+
+The docstrings are contracts, which tests/contract checks against each fake and real implementation.
+"""

@@ -16,21 +16,28 @@ class Backup(msgspec.Struct, frozen=True):
 
 
 class Backups(Protocol):
-    """Saved states in a directory, which other nodes and clusters may share. Every call raises Unavailable,
-    with what a person can do, if the directory cannot be used or does not respond."""
+    """A directory of saved states, which other nodes and clusters may share.
+
+    Every call raises Unavailable, with advice for the operator, if the directory is unusable or
+    unresponsive.
+    """
 
     async def found(self, cluster_id: str) -> list[Backup]:
-        """Those of the cluster, oldest first: by their place in the log, as clocks may have been wrong.
+        """Return the cluster's backups, oldest first by log position, since clocks may be wrong.
 
-        Only complete files that are signed with the current cluster key count, and copies count once.
+        Only complete files signed with the current cluster key are included, and copies are listed
+        once.
         """
         ...
 
     async def save(self, node: str, encode: Encode) -> Backup:
-        """A new one, durable and read back. A kill or a failure leaves nothing that found() returns.
-        `encode` is called on another thread. `node`: the writer's name."""
+        """Write a new backup durably and verify it by reading it back.
+
+        A crash or failure leaves nothing that found() would return. `encode` is called on another
+        thread. `node` is the name of the writing node.
+        """
         ...
 
     async def remove(self, name: str) -> None:
-        """It is not there."""
+        """Delete the backup if it exists."""
         ...

@@ -1,4 +1,4 @@
-"""What ClusterBlobs is made of on one node: files on its disk, and the way to other nodes."""
+"""The building blocks of ClusterBlobs on one node: local storage and access to other nodes."""
 
 from __future__ import annotations
 
@@ -11,116 +11,128 @@ import msgspec
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 
-BLOB_BYTES = "X-Cube-Blob-Bytes"  # of the whole, in the answer that has the rest
+BLOB_BYTES = "X-Cube-Blob-Bytes"  # size of the whole blob, sent with a partial response
 
 
 class DiskFailed(Unavailable):
-    """This node's own disk: full, or worse."""
+    """This node's disk is full or failing."""
 
 
 class BlobReader(Protocol):
-    """One file, open: it can be read to its end whatever becomes of its name."""
+    """An open blob file, which stays readable even if it is renamed or deleted."""
 
     @property
     def size_bytes(self) -> int:
-        """Of a blob; 0 while it is arriving."""
+        """Return the blob's size, or 0 while it is still arriving."""
         ...
 
     @property
     def path(self) -> str:
-        """Of a blob whose bytes are known to be right; else empty."""
+        """Return the file's path if its contents have been verified, or else an empty string."""
         ...
 
     async def read(self, first: int, count: int) -> bytes:
-        """Fewer bytes at the end of what is there. A file that is read from its start is hashed on the way:
-        its last piece is raised as Unavailable if the bytes are not the digest's."""
+        """Read `count` bytes from offset `first`, or fewer at the end of the available data.
+
+        A file read from its start is hashed along the way. If the digest does not match, reading
+        the last piece raises Unavailable.
+        """
         ...
 
     def close(self) -> None: ...
 
 
 class Arriving(Protocol):
-    """Bytes on their way to being a blob. One writer. Nobody finds them by a digest before finish()."""
+    """A blob being written by a single writer. It cannot be found by digest until finish()."""
 
     @property
     def size_bytes(self) -> int:
-        """What has come."""
+        """Return the number of bytes received so far."""
         ...
 
     async def append(self, data: bytes | bytearray) -> None:
-        """Raises DiskFailed; then discard() is all that is left to do."""
+        """Append data. After DiskFailed is raised, the only valid call is discard()."""
         ...
 
     def reader(self) -> BlobReader:
-        """Of what has come and will."""
+        """Return a reader for the data, including data appended later."""
         ...
 
     async def finish(self, digest: str) -> bool:
-        """They are the blob, durably. False: they have another digest, and are gone. Raises DiskFailed:
-        they are gone, too."""
+        """Verify the data and store it durably as a blob. Return False if the digest does not match.
+
+        The data is discarded on a mismatch, and also when DiskFailed is raised.
+        """
         ...
 
     async def discard(self) -> None:
-        """They are gone, and their room is given back. Idempotent; also after finish()."""
+        """Delete the data and free its space. This is idempotent and safe after finish()."""
         ...
 
 
 class BlobStore(Protocol):
-    """The blobs on this node's disk. All raise DiskFailed."""
+    """The blobs on this node's disk. Every method may raise DiskFailed."""
 
     async def open(self) -> None:
-        """First of all. What was arriving when the last process died is gone."""
+        """Open the store before any other call, deleting partial blobs left by the previous process."""
         ...
 
     @property
     def sizes(self) -> Mapping[str, int]:
-        """By digest. Of what was here when it was last looked at."""
+        """Return the last known size of each local blob, by digest."""
         ...
 
     async def check(self, digest: str, *, again: bool = False) -> str:
-        """The file's path if its bytes are right, else empty: it is not here any more. They are hashed when
-        the file is not as it was when they last were. `again`: in any case, and slowly."""
+        """Return the blob's path if its contents are intact. Otherwise drop it and return "".
+
+        The file is hashed only if it changed since the last check. `again` forces a slow, full
+        check.
+        """
         ...
 
     async def reader(self, digest: str) -> BlobReader | None:
-        """As check(), but a file of which nothing is known yet is only hashed while it is read."""
+        """Open a blob as check() would, but hash a not yet verified file only while it is read."""
         ...
 
     async def begin(self) -> Arriving: ...
 
     async def remove(self, digest: str) -> None:
-        """Idempotent."""
+        """Delete the blob if it exists."""
         ...
 
 
 class BlobSize(msgspec.Struct, frozen=True):
-    """Of a blob that a node has, or gets; None: neither."""
+    """The size of a blob that a node has or is fetching, or None otherwise."""
 
     size_bytes: int | None
 
 
 class BlobSource(msgspec.Struct, frozen=True):
-    """Whom a blob is taken from; None: nobody is known."""
+    """The node from which to fetch a blob, or None if no source is known."""
 
     node_id: NodeId | None
 
 
 class SourceRequest(msgspec.Struct, frozen=True):
-    """`asker` wants the blob, and could not get it from `avoid`."""
+    """A request for a blob's source by the node `asker`, which failed to get it from `avoid`."""
 
     asker: NodeId
     avoid: tuple[NodeId, ...] = ()
 
 
 class HoldRequest(msgspec.Struct, frozen=True):
-    """`source` has the blob; None: somebody may."""
+    """A request that a node store a blob. `source` is a node that has it, or None if unknown."""
 
     size_bytes: int
     source: NodeId | None
 
 
 class Holding(msgspec.Struct, frozen=True):
-    """`is_whole`: the blob is on this disk. Else so many bytes are; or `refusal` says why it takes none."""
+    """A node's progress in storing a blob.
+
+    `is_whole` means that the blob is on its disk. Otherwise `arrived_bytes` gives the progress, or
+    `refusal` explains why the node will not store it.
+    """
 
     is_whole: bool
     arrived_bytes: int = 0
@@ -128,7 +140,7 @@ class Holding(msgspec.Struct, frozen=True):
 
 
 class Sending(msgspec.Struct, frozen=True):
-    """The rest of a blob of `size_bytes`."""
+    """A stream of a blob's remaining bytes. `size_bytes` is the size of the whole blob."""
 
     size_bytes: int
     pieces: AsyncIterator[bytes]
@@ -136,27 +148,31 @@ class Sending(msgspec.Struct, frozen=True):
 
 @runtime_checkable
 class BlobServer(Protocol):
-    """What other nodes ask of this one about blobs: its ClusterBlobs can do that, too."""
+    """The blob requests that this node serves to other nodes. Its ClusterBlobs implements them."""
 
     async def size(self, digest: str) -> int | None:
-        """Of a blob that is here, or arriving; None: neither."""
+        """Return the size of a blob that is stored or arriving here, or None."""
         ...
 
     def source(self, digest: str, request: SourceRequest) -> NodeId | None:
-        """Whom the asker takes it from. None: this node knows of nobody."""
+        """Return the node from which the requester should fetch the blob, or None if unknown."""
         ...
 
     async def hold(self, digest: str, request: HoldRequest) -> Holding:
-        """This node gets the blob, if it lacks it. Answers after some seconds at the latest: ask again."""
+        """Fetch the blob to this node if it is missing.
+
+        Return within a few seconds even if the blob is incomplete, in which case the caller should
+        retry.
+        """
         ...
 
     async def send(self, digest: str, first: int) -> Sending | None:
-        """From byte `first` on; what is still arriving is passed on as it comes. None: it is not here."""
+        """Stream a blob from byte `first`, even while it is arriving. Return None if it is not here."""
         ...
 
 
 class BlobPeers(Protocol):
-    """The BlobServer of another node, by its HTTP address. All raise Unavailable."""
+    """A client for other nodes' BlobServers, by HTTP address. Every method may raise Unavailable."""
 
     async def size(self, address: str, digest: str) -> int | None: ...
 
@@ -167,5 +183,5 @@ class BlobPeers(Protocol):
     def read(
         self, address: str, digest: str, first: int
     ) -> AbstractAsyncContextManager[Sending | None]:
-        """Pieces of PIECE_BYTES at most. They may end early."""
+        """Stream a blob from a peer in pieces of at most PIECE_BYTES. The stream may end early."""
         ...

@@ -1,7 +1,7 @@
-"""The cluster's blobs (layers, configs, manifests of images), as one node has them or gets them.
+"""One node's access to the cluster's blobs, which are image layers, configs and manifests.
 
-Digests are `sha256:` and 64 hex digits. Bytes come in pieces of PIECE_BYTES at most; whoever passes them
-on never holds more than a few.
+A digest is `sha256:` followed by 64 hex digits. Data moves in pieces of at most PIECE_BYTES, and
+code that relays it holds only a few pieces at a time.
 """
 
 from __future__ import annotations
@@ -17,57 +17,64 @@ PIECE_BYTES = 1 << 20
 
 
 class FoundBlob(msgspec.Struct, frozen=True):
-    """`path`: its file on this node's disk, checked; empty: read() has it, from here or elsewhere."""
+    """A located blob. `path` is its verified local file, or empty if the caller must use read()."""
 
     size_bytes: int
     path: str = ""
 
 
 class Secured(msgspec.Struct, frozen=True):
-    """On so many nodes each of the blobs lies at least. `why`: a sentence where that is fewer than two."""
+    """The minimum number of nodes that store each blob. `why` explains a number below two."""
 
     copies: int
     why: str = ""
 
 
 class ClusterBlobs(Protocol):
-    """All raise Unavailable for weather: a full disk, nodes that do not respond."""
+    """The cluster's blob store.
+
+    Every method raises Unavailable for transient errors, such as a full disk or unresponsive nodes.
+    """
 
     async def find(self, digest: str) -> FoundBlob | None:
-        """None: no node that responds has it."""
+        """Locate a blob, or return None if no responding node has it."""
         ...
 
     def read(self, digest: str, first: int = 0, last: int | None = None) -> AsyncIterator[bytes]:
-        """Bytes `first` to `last` (inclusive, None: the end) from this disk or another node's; then
-        this node keeps the blob for a while. Ends whole or raises: bytes that are not the digest's are
-        never all given. Raises KeyError when nobody has it."""
+        """Stream bytes `first` to `last` (inclusive, or None for the end) from this or another node.
+
+        This node then caches the blob for a while. If the data does not match the digest, an error
+        is raised before the stream completes. Raise KeyError if no node has the blob.
+        """
         ...
 
     async def begin(self) -> str:
-        """The id of an upload: nothing has come yet. One that nobody continues is forgotten."""
+        """Start an empty upload and return its id. Abandoned uploads expire."""
         ...
 
     def uploaded(self, upload: str) -> int | None:
-        """Bytes that have come; None: there is no such upload."""
+        """Return the number of bytes received, or None if there is no such upload."""
         ...
 
     async def append(self, upload: str, pieces: AsyncIterator[bytes]) -> int:
-        """They follow what has come. Returns what uploaded() says then. What had come stays when `pieces`
-        breaks off, whose error is raised. One call at a time."""
+        """Append pieces to an upload and return its new size. Calls must not overlap.
+
+        If `pieces` raises, the error propagates and the data received so far is kept.
+        """
         ...
 
     async def finish(self, upload: str, digest: str) -> bool:
-        """The blob is here. False: its bytes have another digest. Either way the upload is over."""
+        """End the upload and store it as a blob. Return False if the digest does not match."""
         ...
 
     async def cancel(self, upload: str) -> None:
-        """Idempotent."""
+        """Discard the upload if it exists."""
         ...
 
     async def put(self, data: bytes) -> str:
-        """A small blob is here, such as a manifest. Returns its digest."""
+        """Store a small blob, such as a manifest, on this node and return its digest."""
         ...
 
     async def secure(self, blobs: Sequence[Blob]) -> Secured:
-        """Each lies on two nodes, on one in a cluster of one: they survive the death of any machine."""
+        """Store each blob on two nodes, or one in a single-node cluster, to survive a machine failure."""
         ...

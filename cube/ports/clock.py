@@ -4,14 +4,17 @@ from typing import Protocol
 
 
 class Clock(Protocol):
-    """The only source of time above the pure floors."""
+    """The only source of time for code above the pure layers."""
 
     def now_ms(self) -> int:
-        """Wall clock, ms since the epoch. May jump; differs between nodes; for stamps and display."""
+        """Return the wall clock in milliseconds since the epoch.
+
+        It may jump and differs between nodes, so use it only for timestamps and display.
+        """
         ...
 
     def monotonic_ms(self) -> int:
-        """Never goes back, on no other scale than this process's. For elapsed time and deadlines."""
+        """Return a process-local time that never decreases, for elapsed times and deadlines."""
         ...
 
 
@@ -21,5 +24,5 @@ class ComparedClock(Protocol):
     def own_ms(self) -> int: ...
 
     def tell(self, off_ms: int) -> None:
-        """It was ahead by so much just now."""
+        """Record the leader's latest measurement of how far this clock is ahead."""
         ...

@@ -1,4 +1,4 @@
-"""What the API needs of its node. The agent's services provide it; API tests fake it."""
+"""The interfaces through which the API uses its node. The agent implements them and tests fake them."""
 
 from __future__ import annotations
 
@@ -36,9 +36,12 @@ from cube.statemachine.divergence import Judged, StateDigest
 
 
 class MemberStats(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node measures of itself; travels by gossip, seconds old. Whole host, not Cube's share."""
+    """Metrics that a node measures and spreads by gossip, so they are a few seconds old.
 
-    cpu_percent: float = 0.0  # of all cores
+    They cover the whole host, not just Cube's share.
+    """
+
+    cpu_percent: float = 0.0  # across all cores
     cpu_cores: int = 0
     load_1m: float = 0.0
     memory_total_bytes: int = 0
@@ -46,14 +49,14 @@ class MemberStats(msgspec.Struct, frozen=True, kw_only=True):
     disk_total_bytes: int = 0
     disk_used_bytes: int = 0
     applied_index: int = 0
-    clock_off_ms: int = 0  # how far its wall clock is ahead of most nodes'
-    failing: str = ""  # which parts of its agent keep dying, and of what; empty: none
-    backup_at_ms: int = 0  # when the newest backup that it knows was saved
-    backup_fault: str = ""  # why it cannot write another, and what to do
+    clock_off_ms: int = 0  # how far the node's wall clock is ahead of most other nodes
+    failing: str = ""  # which parts of the agent keep crashing and why; empty if none
+    backup_at_ms: int = 0  # time of the newest backup known to the node
+    backup_fault: str = ""  # why the node cannot write backups, and how to fix that
 
 
 class MemberView(msgspec.Struct, frozen=True, kw_only=True):
-    """A peer as gossip sees it, ourselves included. `state`: alive | suspect | dead | left."""
+    """A gossip member, which may be this node. `state` is alive, suspect, dead or left."""
 
     node_id: NodeId
     name: str
@@ -62,14 +65,14 @@ class MemberView(msgspec.Struct, frozen=True, kw_only=True):
     gossip_address: str
     http_address: str
     raft_address: str
-    last_seen_ms: int  # wall clock here, 0: never
+    last_seen_ms: int  # local wall clock; 0 if never seen
     stats: MemberStats | None
     lineage: str = ""  # see LogStatus
-    raft_name: str = ""  # NodeFacts.member; empty: its Raft address
+    raft_name: str = ""  # NodeFacts.member; empty if it is the Raft address
 
 
 def failing(members: Iterable[MemberView]) -> list[str]:
-    """A sentence for each agent that runs while a part of it keeps dying."""
+    """Return a warning for each live agent in which a component keeps crashing."""
     return [
         f"a part of the agent on {member.name} keeps failing: {member.stats.failing}"
         for member in members
@@ -80,15 +83,17 @@ def failing(members: Iterable[MemberView]) -> list[str]:
 def silent_voters(
     status: LogStatus, members: Sequence[MemberView], own_name: str
 ) -> tuple[str, ...]:
-    """The voters that gossip does not hear. `own_name`: this node's NodeFacts.member."""
+    """Return the voters that gossip does not see alive. `own_name` is this node's NodeFacts.member."""
     alive = (member for member in members if member.state == "alive")
-    heard = {member.raft_name or member.raft_address for member in alive} | {own_name}
-    return tuple(voter.address for voter in status.voters if voter.address not in heard)
+    responding = {member.raft_name or member.raft_address for member in alive} | {own_name}
+    return tuple(voter.address for voter in status.voters if voter.address not in responding)
 
 
 class AppliedEvents(msgspec.Struct, frozen=True):
-    """One applied entry. `number` orders the events of one index from 0: SSE ids are index.number.
-    `actor`: whose command it was."""
+    """The events of one applied log entry, and the actor who issued its command.
+
+    Events are numbered from 0 within an entry, and their SSE ids are `index.number`.
+    """
 
     index: int
     at_ms: int
@@ -98,15 +103,14 @@ class AppliedEvents(msgspec.Struct, frozen=True):
 
 class Proposed(msgspec.Struct, frozen=True):
     outcome: Outcome
-    index: int  # where it was committed; of the first time, when it was a repetition. 0: refused before
+    index: int  # commit index, of the original if this was a retry; 0 if rejected before the log
 
 
 class Cluster(Protocol):
-    """The cluster as one node sees it: reads are of this node's own replica, writes go through the
-    log."""
+    """One node's view of the cluster. Reads use the local replica and writes go through the log."""
 
     def state(self) -> ClusterState:
-        """The newest applied state here; its index never goes back."""
+        """Return the newest state applied on this node. Its index never decreases."""
         ...
 
     async def propose(
@@ -118,105 +122,122 @@ class Cluster(Protocol):
         digest: str = "",
         notes: tuple[AuditNote, ...] = (),
     ) -> Proposed:
-        """Committed, applied here. Retries by itself with the same id until write_timeout. Raises
-        Unavailable (nothing was done), OutcomeUnknown. `command_id` None: a random one. `notes`: see
-        Command."""
+        """Commit a command and wait until it is applied on this node.
+
+        Retry with the same id until write_timeout. Raise Unavailable if nothing was done, or
+        OutcomeUnknown. `command_id` defaults to a random id. See Command for `notes`.
+        """
         ...
 
     async def wait_index(self, index: int, timeout_ms: int) -> bool:
-        """True as soon as this node has applied `index`; False at the deadline."""
+        """Wait until this node has applied `index` and return True, or return False on timeout."""
         ...
 
     async def barrier(self, timeout_ms: int) -> int:
-        """See Log.barrier. Raises Unavailable."""
+        """Wait for all committed entries, as Log.barrier does. Raise Unavailable on failure."""
         ...
 
     def log_status(self) -> LogStatus: ...
 
     async def transfer_leadership(self, to: NodeId | None) -> None:
-        """See Peers.transfer; from any node. This node knows the new leader."""
+        """Transfer leadership from any node, and wait until this node knows the new leader.
+
+        See Peers.transfer.
+        """
         ...
 
     async def progress(self) -> tuple[Progress, ...]:
-        """See Log.progress; as the leader sees it, from any node. Raises Unavailable."""
+        """Return the leader's Log.progress from any node, or raise Unavailable."""
         ...
 
     async def remove_vote(self, node_id: NodeId) -> None:
-        """See Peers; from any node."""
+        """Remove a node from the voters. Unlike Peers.remove_vote, this works on any node."""
         ...
 
     def warnings(self) -> tuple[str, ...]:
-        """What an operator should know of the cluster, as sentences, as far as this node can tell."""
+        """Return the warnings about the cluster that this node can detect, for the operator."""
         ...
 
     def node_id(self) -> NodeId:
-        """This node's."""
+        """Return this node's id."""
         ...
 
     def members(self) -> Sequence[MemberView]: ...
 
     @property
     def local_tasks(self) -> LocalTasks:
-        """This node's own. Raises Unavailable before it is part of a cluster."""
+        """Return this node's tasks. Raise Unavailable until the node has joined a cluster."""
         ...
 
     @property
     def node_gc(self) -> NodeGc:
-        """This node's. Raises Unavailable likewise."""
+        """Return this node's garbage collector. Raise Unavailable until it has joined a cluster."""
         ...
 
     def joined(self) -> str | None:
-        """None once this node is part of a cluster; else the sentence to show (for 503s)."""
+        """Return None once this node has joined a cluster, or else the message for 503 responses."""
         ...
 
     def joined_hint(self) -> str:
-        """What a person can do, where joined() has a sentence that waiting does not help; else empty."""
+        """Return advice for the operator if waiting will not resolve joined()'s message, or ""."""
         ...
 
     def events_since(self, index: int, number: int) -> list[AppliedEvents] | None:
-        """Remembered entries with events after (index, number), oldest first; the entry at `index`
-        itself is included whole when it has events after `number`. None: too old, or unknown here."""
+        """Return the retained entries that have events after (index, number), oldest first.
+
+        The entry at `index` is included in full if it has events after `number`. Return None if the
+        position is too old or unknown to this node.
+        """
         ...
 
     def events_kept(self) -> list[AppliedEvents]:
-        """All remembered entries with events, oldest first."""
+        """Return all retained entries that have events, oldest first."""
         ...
 
     def explain(self, state: ClusterState, job: str) -> list[Explanation]:
-        """Why tasks of the job are not running as wanted; empty when they are. Computed here, from
-        the given state."""
+        """Explain why the job's tasks are not running as desired, or return an empty list if they are.
+
+        The result is computed locally from the given state.
+        """
         ...
 
     async def why(self, state: ClusterState, job: str) -> list[Explanation]:
-        """As `explain` of this state, and of what has no place each single change that was tried
-        and places it. Computed here, beside the event loop. Raises Unavailable."""
+        """Return the result of `explain`, plus tested single changes that would place unplaced tasks.
+
+        The work is done locally, off the event loop. Raise Unavailable on failure.
+        """
         ...
 
     async def dry_run(
         self, state: ClusterState, body: SubmitJob | SetDrain | SetNodeStatus
     ) -> DryRun:
-        """What the command would come to in this state, which stays as it is. Computed here, beside
-        the event loop; one after the other. Raises Unavailable."""
+        """Predict the command's effect without changing the state.
+
+        Dry runs are computed locally, one at a time and off the event loop. Raise Unavailable on
+        failure.
+        """
         ...
 
 
 def not_ready(cluster: Cluster) -> str | None:
-    """Why this node cannot do its work; None: it can."""
-    sentence = cluster.joined()
-    if sentence is not None:
-        return sentence
+    """Return why this node is not ready, or None if it is ready."""
+    message = cluster.joined()
+    if message is not None:
+        return message
     status = cluster.log_status()
     if not status.ready:
         return "this node is still applying its log"
     if status.leader is None:
         return "this node has no contact with a leader"
-    here = cluster.node_id()
-    return next(iter(failing(m for m in cluster.members() if m.node_id == here)), None)
+    own_id = cluster.node_id()
+    return next(iter(failing(m for m in cluster.members() if m.node_id == own_id)), None)
 
 
 class CheckAnswer(msgspec.Struct, frozen=True):
-    """What a health check said: `200 OK in 4ms`, or what is wrong. `is_healthy` None: it could not be made.
-    `at_ms`: the node's wall clock."""
+    """The result of a health check, with a message such as `200 OK in 4ms` or an error.
+
+    `is_healthy` is None if the check could not be run. `at_ms` uses the node's wall clock.
+    """
 
     is_healthy: bool | None
     message: str
@@ -224,55 +245,60 @@ class CheckAnswer(msgspec.Struct, frozen=True):
 
 
 class PastStats(msgspec.Struct, frozen=True):
-    """What an attempt of a task had used at some time."""
+    """An earlier sample of the resource usage of a task's attempt."""
 
     attempt: int
     stats: TaskStats
 
 
 class LocalTasks(Protocol):
-    """This node's own tasks, for requests that must be answered where the task is."""
+    """This node's own tasks, for requests that only the task's node can serve."""
 
     def logs(
         self, task: Task, *, streams: tuple[str, ...], tail: int | None, since_ms: int, follow: bool
     ) -> AsyncIterator[LogChunk]:
-        """See Driver.logs. Raises DriverFailed."""
+        """Stream the task's output, as Driver.logs does. Raise DriverFailed on failure."""
         ...
 
     async def stats(self, task: Task) -> TaskStats:
-        """See Driver.stats."""
+        """Return the task's resource usage, as Driver.stats does."""
         ...
 
     def past_stats(self, task: Task) -> tuple[PastStats, ...]:
-        """Of the last ten minutes, as far as this node remembers them; oldest first."""
+        """Return the usage samples that this node has from the last ten minutes, oldest first."""
         ...
 
     def last_answer(self, task: Task, check: str) -> CheckAnswer | None:
-        """Of this health check, about the attempt that runs; None: it has not answered yet."""
+        """Return the check's latest result for the running attempt, or None if there is none yet."""
         ...
 
     async def signal(self, task: Task, name: str, actor: str) -> None:
-        """See Driver.signal; noted in this node's log as `actor`'s."""
+        """Signal the task, as Driver.signal does, and log the action under `actor`."""
         ...
 
     def exec(
         self, task: Task, order: ExecOrder, caller: ExecCaller
     ) -> AbstractAsyncContextManager[Session]:
-        """A session beside the task, noted in this node's log at once, and told to the cluster. Raises
-        DriverFailed, "too_many_sessions" too."""
+        """Open an exec session in the task, log it immediately and report it to the cluster.
+
+        Raise DriverFailed on failure, including "too_many_sessions".
+        """
         ...
 
     async def image_digest(self, image: str, secret: str) -> str:
-        """What its tag means to its registry now. `secret`: with the login; empty: the host's own. Raises
-        DriverFailed."""
+        """Return the digest that the image's tag currently has in its registry.
+
+        `secret` names the secret with the registry login; if it is empty, the host's login is used.
+        Raise DriverFailed on failure.
+        """
         ...
 
     async def volume_names(self) -> list[str]:
-        """See VolumeStore. Empty where no driver has volumes. Raises DriverFailed."""
+        """Return the names from VolumeStore, or none if no driver has volumes. May raise DriverFailed."""
         ...
 
     async def remove_volume(self, name: str) -> bool:
-        """See VolumeStore. Raises DriverFailed."""
+        """Remove a volume, as VolumeStore.remove_volume does. Raise DriverFailed on failure."""
         ...
 
 
@@ -286,8 +312,11 @@ class JoinRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class JoinGrant(msgspec.Struct, frozen=True, kw_only=True):
-    """What a joiner needs to start. `voters` and `gossip_seeds` are host:port. `lineage`: see
-    LogStatus. `raft_name`: the joiner's NodeFacts.member, where its Raft address is another's."""
+    """The information that a joining node needs to start.
+
+    `voters` and `gossip_seeds` are host:port addresses. See LogStatus for `lineage`. `raft_name` is
+    the new node's NodeFacts.member if another member already has its Raft address.
+    """
 
     cluster_id: str
     cluster_name: str
@@ -298,28 +327,31 @@ class JoinGrant(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BootstrapView(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node says of itself to others that wait for bootstrap_expect."""
+    """The status that a node reports to other nodes that are waiting for bootstrap_expect."""
 
     node_id: NodeId
     cluster_id: str | None
     expect: int
     vouches_for: NodeId | None
-    ca_fingerprint: str = ""  # of the cluster's CA, for who shares its secret
-    gossip_address: str = ""  # for members that have lost each other
+    ca_fingerprint: str = ""  # fingerprint of the cluster's CA, for hosts with the shared secret
+    gossip_address: str = ""  # lets members that have lost contact reconnect
 
 
 class TokenIssuer(Protocol):
-    """Secrets made on request. `seed` not None: the same seed gives the same secret, on every node
-    of the cluster and on no other. All raise Unavailable while this node has no keys."""
+    """A source of new tokens and keys.
+
+    A given `seed` yields the same secret on every node of this cluster, and in no other cluster.
+    Every method raises Unavailable while this node has no keys.
+    """
 
     def api_token(self, seed: str | None) -> ApiToken: ...
 
     def token_key(self, secret: bytes) -> bytes:
-        """The `key` of its TokenRecord."""
+        """Return the `key` for the TokenRecord of the token with this secret."""
         ...
 
     def join_token(self, seed: str | None) -> JoinToken:
-        """Valid once the log has its hash."""
+        """Create a join token, which becomes valid once its hash is in the log."""
         ...
 
     def sign_saved(self, header: SavedHeader) -> SavedHeader:
@@ -329,20 +361,27 @@ class TokenIssuer(Protocol):
     def new_gossip_key(self, seed: str | None) -> InstallGossipKey: ...
 
     def new_ca(self, reason: str = "", replaces: str = "") -> BeginCaRotation:
-        """With a new cluster key, which this node keeps and hands on once the command is committed."""
+        """Return a command that starts a rotation to a new CA and cluster key.
+
+        This node keeps the new cluster key and distributes it once the command is committed.
+        """
         ...
 
 
-# (name, value) → what the log may have of a secret, and a fingerprint: equal for equal values of the
-# name, and no help in guessing them. Raises Unavailable while this node has no keys.
+# Takes a secret's name and value, and returns the sealed value for the log and a fingerprint. The
+# fingerprint is equal for equal values of one name, but does not help to guess them. Raises
+# Unavailable while this node has no keys.
 SealSecret = Callable[
     [str, bytes], tuple[bytes, bytes]
-]  # raises BadPacket for what is no value of it
+]  # raises BadPacket if the value is invalid for that name
 
 
 class LogRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """A node that follows the log asks for what comes next. `was_member`: by its own state it is
-    registered; unknown means removed, then."""
+    """A request for the next log entries from a node that follows the log.
+
+    `was_member` means that the node is registered according to its own state. If the cluster does
+    not know such a node, it has been removed.
+    """
 
     node_id: NodeId
     was_member: bool
@@ -351,72 +390,92 @@ class LogRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Peers(Protocol):
-    """Node-to-node requests that come in over HTTP (/v1/internal/…)."""
+    """Handlers for the node-to-node requests that arrive over HTTP (/v1/internal/…)."""
 
     async def join(self, request: JoinRequest) -> JoinGrant:
-        """At the leader: what the joiner needs to start following. Raises Unavailable elsewhere
-        (`leader_http()` says where to ask)."""
+        """Return the information that a joining node needs to follow the log.
+
+        Raise Unavailable unless this node is the leader, whose address `leader_http()` returns.
+        """
         ...
 
     async def remove_vote(self, node_id: NodeId) -> None:
-        """At the leader: a node that is down, or has left, votes no more, committed. Raises
-        Unavailable (also when its vote is needed), OutcomeUnknown. Idempotent."""
+        """Remove a node that is down or has left from the voters, and wait for the commit.
+
+        This is idempotent and works only on the leader. Raise Unavailable on failure, including
+        when the vote is still needed, or OutcomeUnknown.
+        """
         ...
 
     async def transfer(self, node_id: NodeId | None) -> None:
-        """At the leader: the node leads, or with None the voter that lacks least of the log. Raises
-        Unavailable (also when it cannot), OutcomeUnknown."""
+        """Transfer leadership to the node, or to the most up-to-date voter if `node_id` is None.
+
+        This works only on the leader. Raise Unavailable on failure, including when the node cannot
+        lead, or OutcomeUnknown.
+        """
         ...
 
     def progress(self) -> tuple[Progress, ...]:
-        """At the leader: see Log.progress. Raises Unavailable elsewhere."""
+        """Return Log.progress, or raise Unavailable unless this node is the leader."""
         ...
 
     def leader_http(self) -> str | None:
-        """HTTP address (host:port) of the leader, when known."""
+        """Return the leader's HTTP address as host:port, or None if it is unknown."""
         ...
 
     def heartbeat(self, node_id: NodeId, log_index: int | None) -> bool:
-        """Noted; False when this node does not lead. `log_index`: the last entry that it knows to be
-        committed, None when it does not say."""
+        """Record a node's heartbeat. Return False if this node is not the leader.
+
+        `log_index` is the last entry that the sender knows to be committed, or None if it did not
+        say.
+        """
         ...
 
     def clock_off_ms(self, node_id: NodeId, clock_ms: int) -> int | None:
-        """At the leader: how far the node's wall clock, which shows `clock_ms`, is ahead of most nodes'
-        clocks. None elsewhere, and until that is known."""
+        """Return how far the node's wall clock, which reads `clock_ms`, is ahead of most nodes.
+
+        Return None if this node is not the leader or does not know yet.
+        """
         ...
 
     def judge_state(self, node_id: NodeId, told: StateDigest | None) -> Judged | None:
-        """At the leader: its verdict on the node's state, whose digest is `told`. None elsewhere."""
+        """Return the leader's verdict on a node's state digest, or None if this is not the leader."""
         ...
 
     async def lease(self, node_id: NodeId) -> int | None:
-        """The node may run what needs a lease from the sending of its heartbeat on, once it has
-        applied this index. None: this node cannot say so now."""
+        """Grant a lease and return the index that the node must apply before using it.
+
+        The lease counts from when the node sent its heartbeat. Return None if no lease can be
+        granted now.
+        """
         ...
 
     async def log(self, request: LogRequest) -> bytes:
-        """What this node answers one that follows the log (Log.feed). Raises Unavailable: also when
-        the node was removed from the cluster, or this one has no vote; Redirected when it has none
-        and knows who leads."""
+        """Return the Log.feed response for a node that follows the log.
+
+        Raise Unavailable on failure, including when the requester was removed or this node is not a
+        voter. A non-voter that knows the leader raises Redirected.
+        """
         ...
 
     def bootstrap(self) -> BootstrapView: ...
 
     def bootstrap_sealed(self, nonce: str) -> bytes:
-        """The same, in an envelope that only hosts with the shared secret can open, for the purpose
-        `bootstrap_purpose(nonce)`. Raises Unavailable when this node has no such secret."""
+        """Return the BootstrapView, encrypted so that only hosts with the shared secret can read it.
+
+        The envelope's purpose is `bootstrap_purpose(nonce)`. Raise Unavailable if this node has no
+        shared secret.
+        """
         ...
 
     def ca(self) -> str:
-        """The cluster's CA, as PEM. Raises Unavailable while there is none."""
+        """Return the cluster's CA certificate as PEM, or raise Unavailable if there is none yet."""
         ...
 
     async def enrol(self, host: str, request: EnrolRequest) -> EnrolGrant | EnrolRefusal:
-        """A certificate for a new node. `host`: where it asks from."""
+        """Issue a certificate to a new node. `host` is the request's source address."""
         ...
 
     def take_cluster_key(self, key: bytes) -> None:
-        """The next cluster key, from a node that has it. Raises Unavailable when this node does not
-        expect it (yet)."""
+        """Accept the next cluster key from another node. Raise Unavailable if it is not yet expected."""
         ...

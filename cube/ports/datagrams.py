@@ -1,32 +1,35 @@
-"""Gossip's way to its peers: best-effort datagrams, and one reliable exchange."""
+"""The transport for gossip: best-effort datagrams and a reliable request-response exchange."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 
-DATAGRAM_BYTES_MAX = 1400  # stays in one Ethernet frame with room for headers
-EXCHANGE_BYTES_MAX = 4 << 20  # a full member table of some thousand nodes
+DATAGRAM_BYTES_MAX = 1400  # fits one Ethernet frame, including headers
+EXCHANGE_BYTES_MAX = 4 << 20  # fits a full member table of a few thousand nodes
 
 
 class Datagrams(Protocol):
-    """Addresses are "host:port"."""
+    """A gossip transport whose addresses are "host:port" strings."""
 
     async def open(
         self,
         on_packet: Callable[[str, bytes], None],
         on_exchange: Callable[[str, bytes], Awaitable[bytes]],
     ) -> None:
-        """Bound. `on_packet(sender, data)` for each datagram; `on_exchange(sender, request)` answers
-        a peer's exchange. Both run on this event loop. Raises Unavailable when the port is taken."""
+        """Bind the port, or raise Unavailable if it is taken.
+
+        `on_packet(sender, data)` receives each datagram, and `on_exchange(sender, request)` answers
+        a peer's exchange. Both run on this event loop.
+        """
         ...
 
     async def close(self) -> None: ...
 
     def send(self, address: str, data: bytes) -> None:
-        """Best effort, never raises, never blocks; may be lost, doubled or reordered."""
+        """Send a datagram without blocking or raising. It may be lost, duplicated or reordered."""
         ...
 
     async def exchange(self, address: str, request: bytes, timeout_ms: int) -> bytes:
-        """Reliable request and answer (TCP). Raises Unavailable."""
+        """Send a request over TCP and return the response, or raise Unavailable."""
         ...

@@ -1,4 +1,4 @@
-"""What only the agent's own process knows of itself, for a bug report."""
+"""Diagnostic data for bug reports that only the agent's own process has."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import msgspec
 
 
 class Diagnosis(msgspec.Struct, frozen=True):
-    """`host`: facts, such as the kernel's release. `log`: the last lines of the agent's log."""
+    """Facts about the host, such as its kernel release, and the last lines of the agent's log."""
 
     host: dict[str, str] = {}
     log: tuple[str, ...] = ()

@@ -4,17 +4,23 @@ from typing import Protocol
 
 
 class Disk(Protocol):
-    """Small files in the node's data directory, replaced as a whole. Names are relative, no `..`."""
+    """Small files in the node's data directory, always replaced whole. Names are relative, without `..`."""
 
     def read(self, name: str) -> bytes | None:
-        """The last content that replace() finished with, or None. Raises Unavailable on I/O errors."""
+        """Return the contents from the last completed replace(), or None if there is no such file.
+
+        Raise Unavailable on I/O errors.
+        """
         ...
 
     def replace(self, name: str, data: bytes) -> None:
-        """Atomic and durable: after a crash the file holds the old or the new content, whole; after
-        the return, the new (written, fsynced, renamed, directory fsynced). Mode 0600."""
+        """Replace the file atomically and durably, with mode 0600.
+
+        After a crash, the file has either the old or the new contents in full. Before returning,
+        the data is written, fsynced and renamed, and the directory is fsynced.
+        """
         ...
 
     def delete(self, name: str) -> None:
-        """It is not there."""
+        """Delete the file if it exists."""
         ...

@@ -1,4 +1,4 @@
-"""How a node makes a task real. One implementation per kind of workload."""
+"""The Driver protocol, through which a node runs tasks. Each kind of workload has one driver."""
 
 from __future__ import annotations
 
@@ -19,68 +19,80 @@ from cube.ports.session import Session
 
 
 class Driver(Protocol):
-    """Runs attempts of tasks. The identity of everything it makes is (task_id, attempt).
+    """A runner of task attempts, which identifies everything it creates by (task_id, attempt).
 
-    Contract, for every method: idempotent by identity; bounded in time (an engine that hangs makes
-    it raise DriverFailed("engine_down", …, transient=True), never wait for ever); touches only
-    what carries this cluster's and this node's mark; survives the agent: what it started goes on
-    when the agent dies, and recover() finds it again. Only DriverFailed is raised.
+    Every method is idempotent for that identity and raises only DriverFailed. Every call is bounded
+    in time; a hung engine causes DriverFailed("engine_down", …, transient=True). A driver touches
+    only objects labelled with this cluster and node. Tasks keep running when the agent dies, and
+    recover() finds them again.
     """
 
     name: str
 
     async def open(self, on_change: Callable[[Observation], None]) -> None:
-        """Ready. From now on `on_change` is called on this event loop, soon after anything it made
-        exits, vanishes, or changes its health by its image's own check. A hint that may be lost or doubled:
-        inspect() is the truth."""
+        """Prepare the driver and start reporting changes to `on_change` on this event loop.
+
+        The callback runs soon after an attempt exits, vanishes, or changes health according to its
+        image's check. Notifications may be lost or duplicated, so inspect() is authoritative.
+        """
         ...
 
     async def close(self) -> None:
-        """Resources of this agent freed; tasks go on."""
+        """Free the driver's resources in this agent. Tasks keep running."""
         ...
 
     async def fingerprint(self) -> DriverInfo:
-        """Whether tasks can be run here now, and facts for constraints. Never raises."""
+        """Return whether tasks can run here now, and attributes for constraints. Never raises."""
         ...
 
     async def recover(self) -> list[Observation]:
-        """Everything on this host with this cluster's and node's mark, running or ended, that was
-        not removed."""
+        """Return all of this cluster's and node's attempts on the host, whether running or ended."""
         ...
 
     async def prepare(self, launch: Launch) -> str:
-        """All that start() needs is there (image pulled, directories made). May take minutes; is
-        cancelled by cancelling the call. Returns the digest of the image that start() would run:
-        `launch.image_digest` where that is given and to be had, else what its tag means now; empty when
-        it has none."""
+        """Set up everything that start() needs, such as the image and directories.
+
+        This may take minutes and can be cancelled. Return the digest of the image that start()
+        would run: `launch.image_digest` if it is set and available, otherwise the tag's current
+        digest, or "" if there is none.
+        """
         ...
 
     async def start(self, launch: Launch) -> Observation:
-        """The attempt runs (or already ran: then what it is now). At most one start per identity
-        takes effect, across agent restarts too. An earlier attempt of the task that has ended is
-        cleaned up, its output kept."""
+        """Start the attempt, or return its current status if it was already started.
+
+        Each identity starts at most once, even across agent restarts. An earlier, ended attempt of
+        the task is cleaned up, but its output is kept.
+        """
         ...
 
     async def inspect(self, task_id: TaskId, attempt: int) -> Observation:
-        """What is true now. GONE when nothing has this identity."""
+        """Return the attempt's current status, which is GONE if it does not exist."""
         ...
 
     async def stop(
         self, task_id: TaskId, attempt: int, stop_signal: str, timeout_ms: int
     ) -> Observation:
-        """It has ended: by the signal, or by KILL of everything it started after `timeout_ms` (0: kill at
-        once). No signal: its image's, else TERM. Returns what inspect() would. Ended or gone already: the
-        same answer."""
+        """Stop the attempt and return its status, as inspect() would.
+
+        Send `stop_signal`, which defaults to the image's signal or else TERM. After `timeout_ms`,
+        kill everything that the attempt started; 0 kills at once. Stopping an ended or missing
+        attempt is not an error.
+        """
         ...
 
     async def signal(self, task_id: TaskId, attempt: int, name: str) -> None:
-        """It was given this signal ("SIGHUP", "HUP" or "1"), as stop() gives its own. Refused
-        (DriverFailed): "not_running", "bad_signal"."""
+        """Send a signal ("SIGHUP", "HUP" or "1") to the attempt, the same way as stop() does.
+
+        Raise DriverFailed with "not_running" or "bad_signal".
+        """
         ...
 
     async def remove(self, task_id: TaskId, *, keep_logs: bool) -> None:
-        """Nothing of any attempt is left on this host but, when asked, its output, which logs()
-        still finds. Refused (DriverFailed "still_running") while an attempt runs."""
+        """Remove all attempts of the task. With `keep_logs`, their output remains available to logs().
+
+        Raise DriverFailed "still_running" while an attempt is running.
+        """
         ...
 
     def logs(
@@ -92,23 +104,32 @@ class Driver(Protocol):
         since_ms: int,
         follow: bool,
     ) -> AsyncIterator[LogChunk]:
-        """The task's output over its attempts, oldest first: the last `tail` lines (None: all that
-        is kept), then, when following, what comes, until the task has ended or the caller stops.
-        Who follows after the last lines gets END_OF_PAST between them. Unknown task: nothing."""
+        """Stream the output of all of the task's attempts, oldest first.
+
+        Yield the last `tail` lines, or all retained lines if it is None. With `follow`, continue
+        with new output until the task ends or the caller stops; END_OF_PAST separates the last
+        lines from the new output. An unknown task yields nothing.
+        """
         ...
 
     async def execute(
         self, task_id: TaskId, attempt: int, argv: tuple[str, ...], timeout_ms: int
     ) -> ExecResult:
-        """Run a command where the task is (in its container; or with its environment, directory,
-        user and limits), wait for it, kill it at the deadline."""
+        """Run a command in the task and wait for it, killing it at the deadline.
+
+        The command runs in the task's container, or with the task's environment, directory, user
+        and limits.
+        """
         ...
 
     async def stats(self, task_id: TaskId, attempt: int) -> TaskStats:
-        """What it uses. Refused (DriverFailed "not_running") when it does not run."""
+        """Return the attempt's resource usage. Raise DriverFailed "not_running" if it is not running."""
         ...
 
     async def open_exec(self, task_id: TaskId, attempt: int, order: ExecOrder) -> Session:
-        """As execute(), with somebody at its other end. It ends with the attempt at the latest, and
-        with this agent. Refused (DriverFailed "not_running") beside what does not run."""
+        """Start an interactive command in the task, in the same context as execute().
+
+        The session ends at the latest when the attempt or this agent does. Raise DriverFailed
+        "not_running" if the attempt is not running.
+        """
         ...

@@ -1,4 +1,4 @@
-"""Ports of this host: whether a task can have one, and who has it."""
+"""Check whether a host port is free for a task, and which program uses it."""
 
 from __future__ import annotations
 
@@ -8,24 +8,32 @@ from cube.model.job import Protocol as PortProtocol
 
 
 class HostPorts(Protocol):
-    """What this host says."""
+    """Queries about the ports of this host."""
 
     def port_free(self, host: str, port: int, protocol: PortProtocol) -> bool:
-        """A task could bind it now. Raises OSError where nobody ever can, DriverFailed where that cannot be
-        told now."""
+        """Return True if a task could bind the port now.
+
+        Raise OSError if the port can never be bound, and DriverFailed if that cannot be determined
+        now.
+        """
         ...
 
     async def user_of(self, host: str, port: int, protocol: PortProtocol) -> str:
-        """Who has it, for people: `nginx (pid 812)`; empty: it cannot be told. Without the program's
-        arguments, which may be secret."""
+        """Describe the program that uses the port, as in `nginx (pid 812)`, or return "" if unknown.
+
+        The program's arguments are omitted because they may be secret.
+        """
         ...
 
 
 @runtime_checkable
 class PortPublisher(Protocol):
-    """What a driver can say beside cube.ports.driver.Driver."""
+    """An optional extension of cube.ports.driver.Driver for drivers that publish host ports."""
 
     async def publisher_of(self, port: int, protocol: PortProtocol) -> str:
-        """Whom the driver leads this port of the host to, whoever started it: `container web`; empty: to
-        nobody. Raises DriverFailed."""
+        """Describe the workload that the driver forwards this host port to, as in `container web`.
+
+        This includes workloads that Cube did not start. Return "" if there is none. Raise
+        DriverFailed on failure.
+        """
         ...

@@ -1,4 +1,4 @@
-"""Images on a node's engine: what a driver that pulls them can say and do."""
+"""The interface for managing images on a node's engine."""
 
 from __future__ import annotations
 
@@ -10,27 +10,37 @@ from cube.model.images.references import ImagePulled, ImageSeen
 
 @runtime_checkable
 class ImageStore(Protocol):
-    """Beside cube.ports.driver.Driver, for drivers whose tasks run images. Only DriverFailed is
-    raised; every call is bounded in time."""
+    """An optional extension of cube.ports.driver.Driver for drivers whose tasks run images.
 
-    def tell_pulls(self, on_pulled: Callable[[ImagePulled], None]) -> None:
-        """From now on `on_pulled` is called, on this event loop and before prepare() returns, when a
-        pull of this driver's gave an image a name. What had the name before, whoever gave it, is
-        not told. A pull that was cancelled, or broke off, may have come through untold."""
+    Every call is bounded in time and raises only DriverFailed.
+    """
+
+    def report_pulls(self, on_pulled: Callable[[ImagePulled], None]) -> None:
+        """Register a callback for when one of this driver's pulls gives an image a name.
+
+        The callback runs on this event loop before prepare() returns. It does not report an image
+        that already had the name. A cancelled or interrupted pull may have completed without being
+        reported.
+        """
         ...
 
     async def images(self) -> list[ImageSeen]:
-        """All that the engine has, whoever brought them, sorted by id."""
+        """Return all of the engine's images, including those that Cube did not pull, sorted by id."""
         ...
 
     async def digest_of(self, image: str, login: str) -> str:
-        """What its tag means to its registry now; nothing is pulled. `login`: see Launch; empty: the host's
-        own."""
+        """Return the digest that the image's tag currently has in its registry, without pulling.
+
+        See Launch for `login`. If it is empty, the host's login is used.
+        """
         ...
 
     async def remove_image(self, image_id: str, names: Sequence[str]) -> bool:
-        """It is gone, when it had these names (as images() writes them) and no others. False: it is
-        not here. Raises DriverFailed "image_in_use" when a container has it, anybody's, or another
-        image needs it, and "image_renamed" when its names are others: then it is still here. What
-        it had of these names may be lost when somebody begins to use it at this very moment."""
+        """Remove the image if it has exactly these names. Return False if it does not exist.
+
+        Names use the format of images(). Raise DriverFailed "image_in_use" if any container or
+        another image needs it, and "image_renamed" if its names differ; in both cases the image
+        stays. If a container starts using the image at that very moment, some of its names may
+        still be removed.
+        """
         ...

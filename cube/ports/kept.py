@@ -1,4 +1,4 @@
-"""Output that outlived its task."""
+"""The interface for listing task output that remains after its task was removed."""
 
 from __future__ import annotations
 
@@ -9,9 +9,11 @@ from cube.model.ids import TaskId
 
 @runtime_checkable
 class OutputKeeper(Protocol):
-    """What a driver can say beside cube.ports.driver.Driver."""
+    """An optional extension of cube.ports.driver.Driver for drivers that retain task output."""
 
     async def kept(self) -> list[TaskId]:
-        """This node's tasks of which no attempt is left on this host, but output is; sorted.
-        Raises DriverFailed."""
+        """Return the sorted ids of this node's tasks that have output but no attempts left.
+
+        Raise DriverFailed on failure.
+        """
         ...

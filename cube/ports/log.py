@@ -1,4 +1,4 @@
-"""The replicated log: the only door to consensus."""
+"""The replicated log, which is the only interface to consensus."""
 
 from __future__ import annotations
 
@@ -14,24 +14,26 @@ from cube.model.errors import Unavailable
 class RaftRole(enum.StrEnum):
     LEADER = "leader"
     VOTER = "voter"  # a follower or a candidate
-    LEARNER = "learner"  # fetches the log from others, applies it, forwards proposals; no vote
+    LEARNER = "learner"  # fetches and applies the log and forwards proposals, but does not vote
 
 
 class Voter(msgspec.Struct, frozen=True, order=True):
-    """A member of the quorum. `address` is host:port of its Raft listener, unique in the cluster."""
+    """A voting member. `address` is its Raft listener's host:port, unique in the cluster."""
 
     address: str
 
 
 class LogStatus(msgspec.Struct, frozen=True):
-    """What this node believes now. `leader` is the leader's Raft address, or None when unknown.
+    """This node's current view of the Raft cluster.
 
-    `quorum` is True when this node is a leader that hears from a majority, or follows a leader it
-    has heard from within the election timeout. `ready` is True once the log of earlier runs has
-    been applied as far as it was known to be committed and, at a leader, a barrier of its own term
-    has been applied. `fault` says why this member cannot take part at present ("disk: No space left
-    on device"); it is empty when all is well, and again once the cause is gone. `lineage` names the
-    history that this member is part of: empty, until the cluster is recovered or restored.
+    `leader` is the leader's Raft address, or None if unknown. `quorum` is True if this node is a
+    leader that hears from a majority, or has heard from its leader within the election timeout.
+    `ready` is True once the entries known to be committed in earlier runs have been applied; a
+    leader must also have applied a barrier from its own term.
+
+    `fault` explains why this member cannot currently participate ("disk: No space left on device"),
+    and is cleared when the cause goes away. `lineage` identifies the history that this member
+    belongs to, and is empty until the cluster is recovered or restored.
     """
 
     role: RaftRole
@@ -47,15 +49,17 @@ class LogStatus(msgspec.Struct, frozen=True):
 
     @property
     def leads(self) -> bool:
-        """A leader that has applied all that was committed before it."""
+        """Return True if this node is the leader and has applied all previously committed entries."""
         return self.role is RaftRole.LEADER and self.ready
 
 
 class LogPosition(msgspec.Struct, frozen=True):
-    """How much of the log a member has: (index, term) of the last entry known to be committed. While it
-    receives a snapshot, `snapshot` is the index of that, and `offset` the number of bytes received.
-    `office` is the leadership that it knows of, as in the last answer: feed() waits while neither the log
-    nor the leadership has changed."""
+    """A member's position in the log, as the index and term of its last known committed entry.
+
+    During a snapshot transfer, `snapshot` is the snapshot's index and `offset` is the number of
+    bytes received. `office` is the leadership reported in the last response; feed() waits until
+    either the log or the leadership changes.
+    """
 
     index: int
     term: int
@@ -65,8 +69,11 @@ class LogPosition(msgspec.Struct, frozen=True):
 
 
 class Taken(msgspec.Struct, frozen=True):
-    """The result of take(). `is_current`: the member that answered hears a leader and is not far behind it.
-    `next`: the position to ask it for next. `is_more`: it has more, at once."""
+    """The result of take().
+
+    `is_current` means that the source member hears from a leader and is not far behind it. `next`
+    is the position to request next. `is_more` means that more entries are available immediately.
+    """
 
     next: LogPosition
     is_current: bool
@@ -74,10 +81,12 @@ class Taken(msgspec.Struct, frozen=True):
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """Another member as the leader sees it. `match_index`: its log is known to be the leader's up
-    to there; 0 until it has answered this leader. `lag`: entries of the leader's log that are not
-    known to be in its own. `silent_ms`: since it last answered, or since this leader took office or
-    began to follow it up."""
+    """Another member's replication progress, as seen by the leader.
+
+    Its log is known to match the leader's up to `match_index`, which is 0 until it first responds
+    to this leader. `lag` counts the leader's entries that it is not known to have. `silent_ms` is
+    the time since its last response, or since this leader took office or started tracking it.
+    """
 
     address: str
     match_index: int
@@ -86,7 +95,7 @@ class Progress(msgspec.Struct, frozen=True):
 
 
 class Committed(msgspec.Struct, frozen=True):
-    """An entry of ours is committed and applied on this node; `result` is what Replica.apply returned."""
+    """A proposed entry that was committed and applied locally, with the result of Replica.apply."""
 
     index: int
     term: int
@@ -94,118 +103,145 @@ class Committed(msgspec.Struct, frozen=True):
 
 
 class Replica(Protocol):
-    """What the log drives. One call at a time, in index order, on the log's own thread; only the
-    load of a dump that another member sent is on a thread of its own."""
+    """The state machine that the log drives.
+
+    Calls happen one at a time, in index order, on the log's thread. Only loading a dump from
+    another member runs on a separate thread.
+    """
 
     def apply(self, index: int, term: int, at_ms: int, data: bytes) -> object:
-        """Apply a committed entry. Must not raise; the adapter treats an exception as a bug and ends
-        the process. `at_ms` was stamped by the leader that appended it (Log's `stamp`)."""
+        """Apply a committed entry.
+
+        This must not raise; the adapter treats an exception as a bug and exits the process. `at_ms`
+        was set by the leader that appended the entry, using Log's `stamp`.
+        """
         ...
 
     def dump(self) -> Callable[[], Iterator[bytes]]:
-        """Take a reference of the state as of the last applied entry, at once (no copying); the
-        returned function encodes it, on any thread, in slices of a millisecond's work or so. The
-        log pauses between them: a thread that only computes holds all others up."""
+        """Capture the state as of the last applied entry, without copying, and return an encoder.
+
+        The encoder may run on any thread and yields after about a millisecond of work. The log
+        pauses between slices, because a CPU-bound thread would stall all others.
+        """
         ...
 
     def load(self, data: bytes, index: int) -> None:
-        """Replace the state by a dump, which stood at `index`. Raises BadPacket for foreign bytes."""
+        """Replace the state with a dump taken at `index`. Raise BadPacket if it is not a valid dump."""
         ...
 
 
 class LogStopped(Unavailable):
-    """This member's log has ended with its agent: to ask it again is in vain."""
+    """This member's log has stopped along with its agent, so retrying is pointless."""
 
 
 class Log(Protocol):
     """A replicated, totally ordered, durable list of opaque entries.
 
-    Contract: an entry whose propose() returned is applied on every member, in the same order, and
-    survives kill -9 of any minority (of all members at once, too: what was acknowledged is there
-    after the restart). A leader's entries carry `at_ms` from the leader's own stamp function,
-    called at append. The adapter runs on a thread of its own: no method blocks the caller's loop.
+    Once propose() returns, the entry will be applied on every member in the same order. It survives
+    kill -9 of any minority, and even of all members at once after they restart. The leader sets
+    each entry's `at_ms` from its own stamp function when appending it. The adapter runs on its own
+    thread, so no method blocks the caller's event loop.
     """
 
     async def start(self) -> None:
-        """The log is open, its past applied as far as known committed, and the member listens."""
+        """Open the log, apply the entries known to be committed, and start listening."""
         ...
 
     async def stop(self) -> None:
-        """Closed and flushed; pending proposals have raised OutcomeUnknown or Unavailable. A leader
-        offers its leadership to a caught-up follower first. Idempotent."""
+        """Flush and close the log. This is idempotent.
+
+        Pending proposals raise OutcomeUnknown or Unavailable. A leader first offers its leadership
+        to a caught-up follower.
+        """
         ...
 
     async def propose(self, data: bytes, timeout_ms: int) -> Committed:
-        """Commit and apply `data` (≤ ENTRY_BYTES_MAX), from any member.
+        """Commit and apply `data`, of at most ENTRY_BYTES_MAX bytes, from any member.
 
-        Raises Unavailable: it is certain that it did not and will not happen (no leader known, the
-        queue is full, too large, this member has a fault: the message says which), and LogStopped.
-        Raises OutcomeUnknown: leader lost or deadline passed on the way; the entry may still be committed
-        later.
+        Raise Unavailable or LogStopped if the entry will certainly never be committed. The message
+        gives the cause: no known leader, a full queue, an oversized entry, or a fault in this
+        member. Raise OutcomeUnknown if the leader was lost or the deadline passed, in which case
+        the entry may still be committed later.
         """
         ...
 
     async def barrier(self, timeout_ms: int) -> int:
-        """The applied index here, at or above every entry committed before the call, cluster-wide.
-        Raises Unavailable when there is no leader to ask within the timeout."""
+        """Wait until all entries committed before this call are applied here, and return the index.
+
+        Raise Unavailable if no leader can be reached within the timeout.
+        """
         ...
 
     def status(self) -> LogStatus:
-        """Cheap, from any thread."""
+        """Return the current status. This is cheap and safe to call from any thread."""
         ...
 
     def watch(self, callback: Callable[[LogStatus], None]) -> None:
-        """`callback` is called on the event loop that called start(), whenever role, term, leader,
-        voters, quorum, ready or fault changed."""
+        """Call `callback` whenever the role, term, leader, voters, quorum, ready or fault changes.
+
+        The callback runs on the event loop that called start().
+        """
         ...
 
     def position(self) -> LogPosition:
-        """The position from which this member needs entries. Cheap."""
+        """Return the position from which this member needs entries. This is cheap."""
         ...
 
     def is_awaited(self) -> bool:
-        """Somebody here waits for an entry to be committed and applied. Cheap."""
+        """Return True if a local caller is waiting for an entry to be applied. This is cheap."""
         ...
 
     async def feed(self, position: LogPosition, wait_ms: int) -> bytes:
-        """What this member answers another one, at most FEED_BYTES_MAX: committed entries, or a piece
-        of its snapshot where they are compacted; as soon as there is something new, after `wait_ms`
-        without. From any member, whoever leads: what is committed is the same everywhere. Raises
-        Unavailable: it has less than the asker, a fault, too many followers, or another history."""
+        """Return the next committed entries for another member, up to FEED_BYTES_MAX bytes.
+
+        If they were compacted, return a piece of the snapshot instead. Return as soon as there is
+        something new, or after `wait_ms`. Any member can serve this, because committed entries are
+        the same everywhere. Raise Unavailable if this member is behind the requester, has a fault
+        or too many followers, or belongs to another history.
+        """
         ...
 
     async def take(self, source: str, answer: bytes) -> Taken:
-        """What feed() of the member `source` (any name, the same for the pieces of a snapshot)
-        answered is stored and applied here, and who leads is known; of a leader, or of a voter that
-        hears one, nothing changes but what it lacked. Nobody is told: a learner acknowledges nothing.
-        Raises BadPacket for what feed() would not answer, Unavailable."""
+        """Store and apply a feed() response from the member `source`, and learn the leader from it.
+
+        `source` can be any name that stays the same across the pieces of a snapshot. A leader, or a
+        voter that hears from one, only takes the entries that it lacks. No acknowledgement is sent.
+        Raise BadPacket for an invalid response, or Unavailable.
+        """
         ...
 
     def progress(self) -> tuple[Progress, ...]:
-        """The other voters and who is being added, by address; some tenths of a second old. Empty
-        where this member does not lead."""
+        """Return the progress of the other voters and of members being added, sorted by address.
+
+        The data is a few tenths of a second old, and is empty unless this member is the leader.
+        """
         ...
 
     async def add_voter(self, address: str, timeout_ms: int) -> None:
-        """`address`, which has caught up with the log before its vote counts, is a voter, committed.
-        Leader only, one change at a time (waits its turn); a member already there is success.
-        Raises Unavailable, OutcomeUnknown."""
+        """Make `address` a voter once it has caught up with the log, and wait for the commit.
+
+        This works only on the leader, and changes are queued one at a time. Adding an existing
+        voter succeeds. Raise Unavailable or OutcomeUnknown on failure.
+        """
         ...
 
     async def remove_voter(self, address: str, timeout_ms: int) -> None:
-        """`address` is no voter, committed. Leader only; the leader cannot remove itself."""
+        """Remove a voter and wait for the commit. Only the leader can do this, and not for itself."""
         ...
 
     async def transfer_leadership(self, timeout_ms: int, to: str | None = None) -> None:
-        """Another caught-up voter leads: the one at `to`, when given. Leader only. Raises
-        Unavailable when there is none, or another one than `to` was elected."""
+        """Transfer leadership to `to`, or to any caught-up voter. Only the leader can do this.
+
+        Raise Unavailable if there is no such voter, or if a voter other than `to` is elected.
+        """
         ...
 
 
 ENTRY_BYTES_MAX = 1 << 20  # 1 MiB: one append batch (cube/raft/settings.py)
-# Nodes without a vote that a cluster is made for: each holds two idle connections to the leader.
+# The number of learners that a cluster is designed for. Each holds two idle connections to the
+# leader.
 LEARNERS_MAX = 200
-# Members that wait for this one's answers at once: beyond it they ask another voter.
+# The number of members that may wait on this member's feed at once. Others turn to another voter.
 FOLLOWERS_MAX = 128
-# An answer of feed(), at most: a batch, or one entry of any size, with room for what is said about it.
+# The size limit of a feed() response. It fits a batch, or one entry of any size, plus metadata.
 FEED_BYTES_MAX = 8 << 20

@@ -1,4 +1,4 @@
-"""What can be asked of a node about what it could be rid of."""
+"""The interface for garbage collection on a node."""
 
 from __future__ import annotations
 
@@ -8,14 +8,16 @@ from cube.model.diagnostics.node_gc import Cleaned, Waste
 
 
 class NodeGc(Protocol):
-    """Of this node. Never raises: what could not be done is among the `problems`."""
+    """This node's garbage collector. It never raises, and reports failures in `problems` instead."""
 
     async def waste(self) -> Waste:
-        """What is here, and what of it may go. Nothing is changed."""
+        """List the images and outputs on this node and which are removable, without changing anything."""
         ...
 
     async def clean(self, actor: str) -> Cleaned:
-        """All that waste() says may go is going, whatever room there is; noted in this node's log as
-        `actor`'s. Comes back with what went since the last call, after some seconds at the latest:
-        while `is_more`, the rest goes on without anybody's asking."""
+        """Start removing everything that waste() lists as removable, regardless of free space.
+
+        The action is logged under `actor`. Return within a few seconds with the items removed since
+        the last call. While `is_more` is true, removal continues in the background.
+        """
         ...

@@ -1,4 +1,4 @@
-"""How a node looks at its own tasks' ports."""
+"""The interface through which a node runs health checks against its tasks' ports."""
 
 from __future__ import annotations
 
@@ -6,25 +6,30 @@ from typing import Protocol
 
 import msgspec
 
-RESPONSE_BYTES_MAX = 64 * 1024  # read of an answer: a check that streams must not cost memory
+RESPONSE_BYTES_MAX = 64 * 1024  # limits the memory used by an endless response
 
 
 class Probed(msgspec.Struct, frozen=True):
-    """`message` says what was wrong, or what was answered, in a few words, without the address.
-    `is_healthy` None: this node could not ask, which is not the task's fault."""
+    """The result of a probe. `message` briefly describes the response or error, without the address.
+
+    `is_healthy` is None if this node could not run the probe, which is not the task's fault.
+    """
 
     is_healthy: bool | None
     message: str = ""
 
 
 class Prober(Protocol):
-    """Each call ends within its timeout and raises nothing: what goes wrong is the answer."""
+    """A runner of HTTP and TCP probes. Calls finish within their timeout and return errors as results."""
 
     async def http(self, address: str, port: int, path: str, timeout_ms: int) -> Probed:
-        """GET `path` of exactly this address and port; 2xx and 3xx are healthy. No redirect is
-        followed, no proxy asked, at most RESPONSE_BYTES_MAX of the body read."""
+        """GET `path` from exactly this address and port, treating 2xx and 3xx as healthy.
+
+        Redirects and proxies are not used, and at most RESPONSE_BYTES_MAX bytes of the body are
+        read.
+        """
         ...
 
     async def tcp(self, address: str, port: int, timeout_ms: int) -> Probed:
-        """Somebody accepts a connection. Nothing is sent."""
+        """Check that the port accepts a connection, without sending any data."""
         ...

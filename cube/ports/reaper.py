@@ -1,4 +1,4 @@
-"""Ending what nodes left behind that are members no more."""
+"""The interface for cleaning up tasks that removed nodes left behind."""
 
 from __future__ import annotations
 
@@ -10,10 +10,12 @@ from cube.model.ids import NodeId
 
 @runtime_checkable
 class Reaper(Protocol):
-    """What a driver can do beside its own node's tasks. Several agents of a host may do it at once."""
+    """A driver extension that cleans up other nodes' tasks. A host's agents may run it concurrently."""
 
     async def reap(self, removed: Set[NodeId]) -> int:
-        """Nothing on this host (or its engine) that has this cluster's mark and that of one of these
-        nodes runs or is kept; how much was ended. What has another mark, or none, is not touched.
-        Raises DriverFailed; then some of it may be left."""
+        """Stop and remove this cluster's tasks of the removed nodes, and return how many were stopped.
+
+        Only objects on this host or its engine that are labelled with this cluster and one of these
+        nodes are touched. If DriverFailed is raised, some may remain.
+        """
         ...

@@ -1,4 +1,4 @@
-"""How a node asks another node something, outside of gossip and the log."""
+"""The interface for requests between nodes, other than gossip and Raft."""
 
 from __future__ import annotations
 
@@ -12,17 +12,20 @@ from cube.statemachine.divergence import Judged, StateDigest
 
 
 class RemoteNodes(Protocol):
-    """Addresses are HTTP host:port. Every call is bounded in time and raises Unavailable when the
-    peer cannot be reached, is not ready, or refuses; `Redirected` when another node must be asked."""
+    """A client for other nodes, addressed by HTTP host:port.
+
+    Every call is bounded in time. It raises Unavailable if the peer is unreachable, not ready or
+    rejects the request, and `Redirected` if the request must go to another node.
+    """
 
     async def join(self, address: str, request: JoinRequest) -> JoinGrant: ...
 
     async def remove_vote(self, address: str, node_id: NodeId) -> None:
-        """Raises OutcomeUnknown as well."""
+        """Ask the leader to remove a voter. This may also raise OutcomeUnknown."""
         ...
 
     async def transfer(self, address: str, node_id: NodeId | None) -> None:
-        """See Peers. Raises OutcomeUnknown as well."""
+        """Ask the leader to transfer leadership (see Peers). This may also raise OutcomeUnknown."""
         ...
 
     async def progress(self, address: str) -> tuple[Progress, ...]: ...
@@ -30,17 +33,21 @@ class RemoteNodes(Protocol):
     async def heartbeat(
         self, address: str, node_id: NodeId, log_index: int, *, wants_lease: bool = False
     ) -> int | None:
-        """`log_index`: the last entry that this node knows to be committed. Returns what Peers.lease
-        does when one was wanted, else None."""
+        """Send a heartbeat. Return the result of Peers.lease if `wants_lease`, or else None.
+
+        `log_index` is the last entry that this node knows to be committed.
+        """
         ...
 
     async def log(self, address: str, request: LogRequest) -> bytes:
-        """What the node there answers (Log.feed); it may take its time, up to `request.wait_ms`."""
+        """Return the peer's Log.feed response, which may take up to `request.wait_ms`."""
         ...
 
     async def state(self, address: str) -> bytes:
-        """The node's state with all that was committed before, as
-        cube.model.encoding.saved_state has it."""
+        """Return the peer's state, including everything committed before this call.
+
+        The format is that of cube.model.encoding.saved_state.
+        """
         ...
 
     async def bootstrap(self, address: str) -> BootstrapView: ...
@@ -49,11 +56,11 @@ class RemoteNodes(Protocol):
 
 
 class NodeRemoved(Unavailable):
-    """The cluster has this node no more, and never again: it may only join as a new one."""
+    """This node was permanently removed from the cluster and can only join as a new node."""
 
 
 class Redirected(Exception):
-    """Ask the node at `leader` (HTTP host:port) instead."""
+    """The request must be sent to `leader`, an HTTP host:port, instead."""
 
     def __init__(self, leader: str) -> None:
         super().__init__(f"ask {leader}")
@@ -66,5 +73,5 @@ class ComparedState(Protocol):
     def own_digest(self) -> StateDigest | None: ...
 
     def tell(self, leader: str, judged: Judged) -> None:
-        """`leader` (HTTP host:port) compares states, and has come to this."""
+        """Record the result of a state comparison by `leader`, an HTTP host:port."""
         ...

@@ -1,4 +1,4 @@
-"""A command under way beside a task, with somebody at its other end."""
+"""The interface of an interactive command that runs in a task."""
 
 from __future__ import annotations
 
@@ -7,37 +7,46 @@ from typing import Protocol
 
 from cube.model.sessions import ExecOutput
 
-CLOSE_GRACE_MS = 2_000  # for a command whose caller has gone to end by itself
+CLOSE_GRACE_MS = 2_000  # time for a command to exit by itself after its caller disconnects
 
 
 class Session(Protocol):
-    """Made by Driver.open_exec, and ended by close(). One reader, one writer. Nothing is kept beyond
-    a small bound: who does not take the output makes the command wait, and a command that does not
-    read makes write() wait. Only DriverFailed is raised."""
+    """An exec session with one reader and one writer, from Driver.open_exec until close().
+
+    Buffers are small, so unread output blocks the command, and a command that does not read blocks
+    write(). Only DriverFailed is raised.
+    """
 
     def output(self) -> AsyncIterator[ExecOutput]:
-        """What it writes, as it comes, to its end. What it has left in the background may hold its
-        streams open; that is not waited for. Called once."""
+        """Stream the command's output until the command exits. Call this only once.
+
+        Background processes may keep the streams open, but are not waited for.
+        """
         ...
 
     async def write(self, data: bytes) -> None:
-        """Given to it, or dropped when it reads no more."""
+        """Send input to the command, or drop the input if the command has stopped reading."""
         ...
 
     async def end_input(self) -> None:
-        """It finds the end of its input (on a terminal: ^D)."""
+        """Signal the end of input to the command, which is ^D on a terminal."""
         ...
 
     async def resize(self, rows: int, columns: int) -> None:
-        """Its terminal has this size, and it is told. Without a terminal: nothing."""
+        """Resize the terminal and notify the command. Do nothing if there is no terminal."""
         ...
 
     async def exit_code(self) -> int | None:
-        """Once output() has ended. A death by signal N is 128 + N; a command that could not be found
-        126 or 127, with a sentence in its output. None: it cannot be known."""
+        """Return the exit code after output() has ended, or None if it is unknown.
+
+        Death by signal N gives 128 + N. A command that could not be found gives 126 or 127, with an
+        explanation in its output.
+        """
         ...
 
     async def close(self) -> None:
-        """It has ended: by itself, hung up, or killed CLOSE_GRACE_MS later. Nothing of the session is
-        left. Idempotent."""
+        """Hang up on the command, kill it after CLOSE_GRACE_MS if needed, and release the session.
+
+        This is idempotent.
+        """
         ...

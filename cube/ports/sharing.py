@@ -1,6 +1,6 @@
-"""Images of public registries, which one node fetches for all.
+"""Interfaces for sharing public images, so that one node fetches them for the whole cluster.
 
-A repository has its registry in its name, as in docker.io/library/nginx.
+A repository's name includes its registry, as in docker.io/library/nginx.
 """
 
 from __future__ import annotations
@@ -12,38 +12,38 @@ from cube.model.images.sharing import Fetched, FetchRequest
 
 
 class PublicRegistries(Protocol):
-    """Asked without a login. All raise Unavailable with a sentence, whatever the reason."""
+    """An anonymous client for public registries. Every failure raises Unavailable with a message."""
 
     async def digest_of(self, repository: str, tag: str) -> str:
-        """Of the manifest that the tag means now."""
+        """Return the digest of the manifest that the tag currently points to."""
         ...
 
     async def manifest(self, repository: str, digest: str) -> bytes:
-        """Its bytes, which are the digest's. MANIFEST_BYTES_MAX at most."""
+        """Return the manifest, verified against the digest and at most MANIFEST_BYTES_MAX bytes long."""
         ...
 
     def blob(self, repository: str, digest: str) -> AsyncGenerator[bytes, None]:
-        """Its bytes as they come: whoever keeps them checks the digest."""
+        """Stream a blob's bytes. The code that stores them must verify the digest."""
         ...
 
 
 class ImageSharing(Protocol):
-    """One node's part in it. Nothing is raised: what cannot be had here the engine pulls by itself."""
+    """One node's part in image sharing. It never raises, since the engine can pull images directly."""
 
     async def manifest(self, repository: str, reference: str) -> tuple[str, str, bytes] | None:
-        """Digest, media type and bytes of a tag's or digest's manifest. None: it is not to be had."""
+        """Return the digest, media type and bytes of a manifest, or None if it is unavailable."""
         ...
 
     async def blob(self, repository: str, digest: str) -> bool:
-        """It is among the cluster's blobs now. False: it is not to be had."""
+        """Fetch a blob into the cluster's blob store. Return False if it is unavailable."""
         ...
 
     async def fetch(self, request: FetchRequest) -> Fetched:
-        """What other nodes ask of this one. Answers after some seconds at the latest."""
+        """Handle another node's fetch request, responding within a few seconds."""
         ...
 
 
 class SharingPeers(Protocol):
-    """Other nodes, by their HTTP address. Raises Unavailable when one is not responding."""
+    """A client for other nodes, by HTTP address. It raises Unavailable if a node does not respond."""
 
     async def fetch(self, address: str, request: FetchRequest) -> Fetched: ...

@@ -1,5 +1,4 @@
-"""What joining by token needs, of the other side and of whoever can sign; and what requests that are
-passed on are signed with."""
+"""Interfaces for joining by token, issuing certificates, and signing forwarded requests."""
 
 from __future__ import annotations
 
@@ -14,8 +13,11 @@ from cube.model.security.trust import CertificateIdentity, NodeKeys
 
 
 class EnrolRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """`secret` is the join token's. `request_pem`: a signing request for the node's key. `names`:
-    the hosts at which the node will be asked."""
+    """A new node's request for a certificate.
+
+    `secret` comes from the join token. `request_pem` is a signing request for the node's key.
+    `names` lists the host names and addresses at which the node will be reached.
+    """
 
     node_id: NodeId
     secret: bytes
@@ -27,7 +29,7 @@ class EnrolRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class EnrolGrant(msgspec.Struct, frozen=True, kw_only=True):
-    """What makes a node one: its certificate, and the keys that every node has."""
+    """The credentials of a new node: its certificate and the keys that all nodes share."""
 
     certificate_pem: str
     keys: NodeKeys
@@ -39,10 +41,10 @@ class EnrolGrant(msgspec.Struct, frozen=True, kw_only=True):
 class RefusalCode(enum.StrEnum):
     WRONG_SECRET = "wrong_secret"
     REMOVED = "removed"  # the node id was removed from the cluster
-    TAKEN = "taken"  # the node id is a registered node's
-    INVALID = "invalid"  # the request could never be right
-    LIMITED = "limited"  # too many wrong secrets from there; later again
-    NOT_READY = "not_ready"  # this node cannot sign yet; later again, or another
+    TAKEN = "taken"  # the node id belongs to a registered node
+    INVALID = "invalid"  # the request is malformed
+    LIMITED = "limited"  # too many wrong secrets from this address; retry later
+    NOT_READY = "not_ready"  # this node cannot sign yet; retry later or on another node
 
 
 class EnrolRefusal(msgspec.Struct, frozen=True):
@@ -51,36 +53,40 @@ class EnrolRefusal(msgspec.Struct, frozen=True):
 
     @property
     def is_final(self) -> bool:
-        """Asking again would not help."""
+        """Return True if retrying would not help."""
         return self.code not in (RefusalCode.LIMITED, RefusalCode.NOT_READY)
 
 
 def bootstrap_purpose(nonce: str) -> str:
-    """Of the envelope around a BootstrapView: an answer to this very question."""
+    """Return the envelope purpose that ties a sealed BootstrapView to the request with this nonce."""
     return f"bootstrap {nonce}"
 
 
 class JoinRemote(Protocol):
-    """Addresses are host:port. Each call is bounded in time and raises Unavailable."""
+    """A client for joining through a host:port. Calls are bounded in time and raise Unavailable."""
 
     async def ca(self, address: str) -> str:
-        """The CA certificate that the peer says it has, as PEM. Nothing is known of the peer, and
-        nothing is told to it."""
+        """Return the CA certificate that the peer claims to have, as PEM.
+
+        The peer is not authenticated, and nothing is revealed to it.
+        """
         ...
 
     async def enrol(
         self, address: str, ca_pem: str, request: EnrolRequest
     ) -> EnrolGrant | EnrolRefusal:
-        """The request is sent only once the peer has shown a certificate of this CA that names a
-        node. Raises Unavailable for a peer that has none, too."""
+        """Request a certificate, but only after the peer presents a node certificate from this CA.
+
+        Raise Unavailable if the peer has no such certificate.
+        """
         ...
 
 
 class Certificates(Protocol):
-    """Keys and certificates as PEM. Everything raises BadPacket for what is none."""
+    """Operations on PEM keys and certificates. Malformed input raises BadPacket."""
 
     def make_ca(self, cluster_id: ClusterId, key_pem: str, now_ms: int) -> str:
-        """A CA's certificate, signed by its own key."""
+        """Create a self-signed CA certificate."""
         ...
 
     def make_key(self) -> str: ...
@@ -90,15 +96,15 @@ class Certificates(Protocol):
     def fingerprint(self, certificate_pem: str) -> str: ...
 
     def token_key(self, secret: bytes) -> bytes:
-        """The public key that belongs to an API token: see TicketSigner."""
+        """Derive the public key of an API token from its secret. See TicketSigner."""
         ...
 
     def verify_issued(self, certificate_pem: str, ca_pem: str, key_pem: str) -> None:
-        """The certificate is by this CA and for this key."""
+        """Verify that the certificate was issued by this CA and for this key."""
         ...
 
     def node_of(self, certificate_pem: str) -> CertificateIdentity:
-        """Whom it names."""
+        """Return the identity of the node that the certificate names."""
         ...
 
     def issue(
@@ -110,13 +116,15 @@ class Certificates(Protocol):
         names: Sequence[str],
         now_ms: int,
     ) -> str:
-        """A node's certificate."""
+        """Issue a node certificate."""
         ...
 
 
 class TicketSigner(Protocol):
-    """Signatures that only who has an API token's secret can make, and who has the public key that is
-    made of it (Certificates.token_key) can check. Nothing is raised."""
+    """A signer that uses an API token's secret and never raises.
+
+    Signatures are verified with the public key derived from that secret (Certificates.token_key).
+    """
 
     def sign(self, secret: bytes, message: bytes) -> bytes: ...
 

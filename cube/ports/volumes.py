@@ -1,4 +1,4 @@
-"""Named volumes on a node's disk: what a driver that has them can say and do."""
+"""The interface for managing named volumes on a node's disk."""
 
 from __future__ import annotations
 
@@ -7,15 +7,21 @@ from typing import Protocol, runtime_checkable
 
 @runtime_checkable
 class VolumeStore(Protocol):
-    """Beside cube.ports.driver.Driver, for drivers whose tasks mount named volumes. Only DriverFailed
-    is raised; every call is bounded in time."""
+    """An optional extension of cube.ports.driver.Driver for drivers that mount named volumes.
+
+    Every call is bounded in time and raises only DriverFailed.
+    """
 
     async def volume_names(self) -> list[str]:
-        """The volumes on this node that tasks of this cluster made, sorted. What was there before, and
-        is only used, is not among them."""
+        """Return the sorted names of the volumes that this cluster's tasks created on this node.
+
+        Pre-existing volumes that tasks merely use are not included.
+        """
         ...
 
     async def remove_volume(self, name: str) -> bool:
-        """It is gone, with its data. False: there is none of this name that this cluster made.
-        Raises DriverFailed "volume_in_use" while any container has it, also one that has ended."""
+        """Delete a volume and its data. Return False if this cluster created no such volume.
+
+        Raise DriverFailed "volume_in_use" while any container uses it, even a stopped one.
+        """
         ...

@@ -1,4 +1,4 @@
-"""The Log port on PySyncObj, mended. See DESIGN.md."""
+"""An implementation of the Log port on top of PySyncObj, with fixes. See DESIGN.md."""
 
 from cube.raft.log import PySyncObjLog
 from cube.raft.settings import RaftSettings

@@ -1,8 +1,8 @@
-"""Which messages a member accepts from whom. Pure.
+"""Decide which Raft messages a member accepts from which senders.
 
-A member never knows the present voters for sure: it may be a learner, or it was away while they
-changed. So it accepts Raft's own messages from unknown members, too, unless they could depose a leader
-that it hears (Raft dissertation §4.2.3).
+A member never knows the current voters for sure, because it may be a learner or may have missed a
+change. It therefore also accepts Raft messages from unknown members, unless they could depose a
+leader that it hears from (Raft dissertation §4.2.3).
 """
 
 from __future__ import annotations
@@ -11,42 +11,48 @@ from typing import Final
 
 
 class Roles:
-    """A peer's roles, as far as this member knows: a sum of these. (No enum.Flag: that costs 5 µs for every
-    message.)"""
+    """Bit flags for a peer's roles, as far as this member knows them.
+
+    These are plain ints because enum.Flag costs 5 µs per message.
+    """
 
     VOTER: Final = 1
     LEARNER: Final = 2  # about to become a voter; this leader sends it the log
-    LEADER: Final = 4  # of this member
+    LEADER: Final = 4  # this member's leader
     GUEST: Final = 8  # any other member
 
 
 ANYONE = Roles.VOTER | Roles.LEARNER | Roles.LEADER | Roles.GUEST
-_FROM: dict[str, int] = {
-    # A new leader or candidate may be unknown here. See also may_speak().
+_ALLOWED_SENDERS: dict[str, int] = {
+    # A new leader or candidate may be unknown to this member. See also `accepts_message`.
     "append_entries": ANYONE,
     "request_vote": ANYONE,
     "pre_vote": ANYONE,
-    # Answers, accepted from members that were asked.
+    # Responses are accepted only from members that this member sends requests to.
     "response_vote": Roles.VOTER,
     "pre_vote_ok": Roles.VOTER,
     "next_node_idx": Roles.VOTER | Roles.LEARNER,
     "term_hint": Roles.VOTER | Roles.LEARNER,
     "apply_command_response": Roles.LEADER,
     "timeout_now": Roles.LEADER,
-    # Learners propose, too, and may be unknown here: a node's first command registers it.
+    # Learners also propose and may be unknown here, since a node's first command registers it.
     "apply_command": ANYONE,
 }
 
 
-# These can depose a leader.
+# Message types that can depose a leader.
 _CLAIMS = frozenset(("append_entries", "request_vote", "pre_vote"))
 
 
-def may_speak(kind: str, roles: int, *, heard_a_leader: bool) -> bool:
-    """`heard_a_leader`: there was one recently, perhaps this member itself. Then an unknown leader or
-    candidate has to wait. If it is genuine, that costs a few seconds; if not, it does no harm."""
+def accepts_message(kind: str, roles: int, *, heard_a_leader: bool) -> bool:
+    """Return True if a message of this kind is accepted from a peer with these roles.
+
+    `heard_a_leader` means that there was a leader recently, possibly this member. An unknown leader
+    or candidate must then wait. That delays a genuine one by a few seconds and keeps any other from
+    doing harm.
+    """
     roles = roles or Roles.GUEST
-    if not roles & _FROM[kind]:
+    if not roles & _ALLOWED_SENDERS[kind]:
         return False
     is_known = bool(roles & (Roles.VOTER | Roles.LEADER))
     return is_known or kind not in _CLAIMS or not heard_a_leader

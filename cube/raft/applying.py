@@ -1,11 +1,11 @@
-"""Applying committed entries, and compacting the journal.
+"""Apply committed entries and compact the journal.
 
-The library applies an entry again when its method or a callback raises an exception. Here the index
-advances before any caller is told, and an exception of the replica ends the process: it is a bug, and the
-members would differ if this one continued.
+PySyncObj applies an entry again if its method or a callback raises an exception. Here the index
+advances before any caller is notified, and an exception from the replica exits the process. Such an
+exception is a bug, and members would diverge if this one continued.
 
-A received snapshot is loaded on a separate thread. Meanwhile this member stores and acknowledges later
-entries; it applies them when the snapshot is loaded.
+A received snapshot is loaded on a separate thread. Meanwhile this member stores and acknowledges
+later entries, and applies them once the snapshot is loaded.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ from cube.raft.storage.snapshots import SnapshotHeader, SnapshotStore
 
 logger = logging.getLogger(__name__)
 
-# Entries applied in one turn, and for how long: a large one takes a tenth of a second, and peers that hear
-# nothing for long elect another leader.
+# Limits on the entries applied per iteration. A large entry takes 0.1 s, and peers elect another
+# leader if they hear nothing for too long.
 APPLY_BATCH_MAX = 2_000
 APPLY_S_MAX = 0.02
 # The journal is compacted at this size, however few entries it has.
 JOURNAL_BYTES_MAX = 64 << 20
-# Total size of the entries that stay in the journal though the snapshot covers them.
+# Size limit for the entries that stay in the journal although the snapshot covers them.
 TAIL_BYTES_MAX = 4 << 20
 
 
 class Applier:
-    """Applies committed entries to the replica in order, and tells the callers that wait for them."""
+    """The component that applies committed entries in order and notifies their waiting callers."""
 
     def __init__(
         self,
@@ -52,15 +52,15 @@ class Applier:
         self._snapshots = snapshots
         self._replica = replica
         self._on_voters_committed = on_voters_committed
-        # By index: callers that wait for the entry there, each with the term that it must have.
+        # Callers waiting for the entry at each index, with the term that they expect it to have.
         self._waiting: defaultdict[int, list[tuple[int, Callback]]] = defaultdict(list)
         self._loader: threading.Thread | None = None
-        self._loading_index = 0  # of the snapshot that is being loaded
-        self._is_loaded = False  # set by the loader at its end
+        self._loading_index = 0  # index of the snapshot being loaded
+        self._is_loaded = False  # set by the loader thread when it finishes
         self._load_error: Exception | None = None
 
     def recover(self, data: bytes | None) -> None:
-        """Loads the snapshot, if there is one, and applies what is known to be committed."""
+        """Load the snapshot, if there is one, and apply the entries known to be committed."""
         if data is not None:
             index = self._snapshots.index
             self._replica.load(data, index)
@@ -69,11 +69,14 @@ class Applier:
             self.apply_committed()
 
     def wait_for(self, index: int, term: int, settle: Callback) -> None:
-        """Tells `settle` what becomes of the entry of `term` at `index`."""
+        """Call `settle` with the outcome of the entry proposed at `index` in `term`."""
         self._waiting[index].append((term, settle))
 
     def apply_committed(self) -> bool:
-        """True when entries were applied: a leader then tells its followers at once."""
+        """Apply a batch of committed entries, and return True if there were any.
+
+        A leader then notifies its followers immediately.
+        """
         if self.is_loading and not self._finish_loading():
             return False
         member, journal, waiting = self._member, self._journal, self._waiting
@@ -103,15 +106,17 @@ class Applier:
         at_ms, data = split(command)
         return self._replica.apply(index, term, at_ms, data)
 
-    # --- a snapshot that another member has sent
+    # -- snapshots received from other members -----------------------------------------------------
 
     def install_snapshot(self) -> None:
-        """Takes over the received snapshot if it is ahead of this member, and starts to load it. Changes
-        nothing when it raises OSError."""
+        """Adopt the received snapshot if it is ahead of this member, and start loading it.
+
+        If OSError is raised, nothing has changed.
+        """
         member, header = self._member, self._snapshots.header
         if header is None or header.index <= member.commit_index:
             return
-        self.end_loading()  # of an older snapshot: only one thread may use the replica
+        self.end_loading()  # wait for any older snapshot, since only one thread may use the replica
         data = self._snapshots.open_data()
         logger.info("raft_snapshot_installed index=%d term=%d", header.index, header.term)
         align_journal(self._journal, header)
@@ -139,11 +144,11 @@ class Applier:
 
     @property
     def is_loading(self) -> bool:
-        """A received snapshot is being loaded, and nothing is applied."""
+        """Return True while a received snapshot is loading and no entries can be applied."""
         return self._loader is not None
 
     def _finish_loading(self) -> bool:
-        """False while the loader is at work."""
+        """Complete the snapshot load, or return False if the loader is still running."""
         if not self._is_loaded:
             return False
         self.end_loading()
@@ -151,17 +156,17 @@ class Applier:
         return True
 
     def end_loading(self) -> None:
-        """Waits for the loader, if there is one, and raises its exception."""
+        """Wait for the loader thread, if there is one, and re-raise its exception."""
         if self._loader is not None:
             self._loader.join()
             if self._load_error is not None:
-                raise self._load_error  # each time: nothing may be applied any more
+                raise self._load_error  # raised on every call, so nothing more is applied
             self._loader = None
             self._member.applied_to(self._loading_index)
 
 
 class Compaction:
-    """Writes a snapshot now and then, and drops the journal up to shortly before it."""
+    """The component that periodically writes a snapshot and trims the journal to just before it."""
 
     def __init__(self, member: Member, snapshots: SnapshotStore, replica: Replica) -> None:
         self._member = member

@@ -1,8 +1,8 @@
-"""The format of log entries: a kind byte, then its content. No pickle.
+"""The format of log entries, which is a kind byte followed by the content. Pickle is not used.
 
-The kind bytes are the library's, which writes NO_OP itself. Its replicated methods are not used: it
-numbers them by their place in a sorted list, so a new release would read old entries wrongly. Here
-there is one operation, with opaque bytes.
+The kind bytes are those of PySyncObj, which writes NO_OP itself. Its replicated methods are not
+used, because it numbers them by sort order, so a new release would misread old entries. Instead
+there is a single operation with opaque bytes.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ import msgspec
 from cube.model.errors import BadPacket
 
 KIND_DATA = 0  # the leader's time at_ms (8 bytes), then the proposer's bytes
-KIND_NO_OP = 1  # empty: a new leader's first entry, or a barrier
-KIND_MEMBERS = 2  # all voters from this entry on: a msgpack list of addresses
+KIND_NO_OP = 1  # no content; a new leader's first entry, or a barrier
+KIND_MEMBERS = 2  # a msgpack list of the addresses of all voters from this entry on
 KINDS = frozenset((KIND_DATA, KIND_NO_OP, KIND_MEMBERS))
 
 NO_OP = bytes((KIND_NO_OP,))
@@ -28,12 +28,12 @@ ADDRESS_CHARS_MAX = 300
 
 
 def unstamped(data: bytes) -> bytes:
-    """The proposal that is sent to the leader."""
+    """Encode data as a proposal for the leader, without a timestamp."""
     return _DATA_PREFIX + data
 
 
 def stamped(proposal: bytes, at_ms: int) -> bytes:
-    """The entry that the leader appends at `at_ms`."""
+    """Convert a proposal into the log entry that the leader appends at `at_ms`."""
     return _STAMP.pack(KIND_DATA, at_ms) + proposal[1:]
 
 
@@ -42,13 +42,13 @@ def kind_of(command: bytes) -> int:
 
 
 def check_data(command: bytes) -> None:
-    """Raises BadPacket unless split() can split it."""
+    """Raise BadPacket if the data entry is too short to contain a timestamp."""
     if len(command) < _STAMP.size:
         raise BadPacket("a log entry is shorter than its stamp")
 
 
 def split(command: bytes) -> tuple[int, bytes]:
-    """(at_ms, data) of a KIND_DATA entry. Raises BadPacket."""
+    """Split a KIND_DATA entry into (at_ms, data), or raise BadPacket."""
     check_data(command)
     _, at_ms = _STAMP.unpack_from(command)
     return at_ms, command[_STAMP.size :]
@@ -59,7 +59,7 @@ def encode_members(members: frozenset[str]) -> bytes:
 
 
 def decode_members(command: bytes) -> frozenset[str]:
-    """Raises BadPacket."""
+    """Decode the voters of a membership entry, or raise BadPacket."""
     try:
         members = msgspec.msgpack.decode(command[1:], type=list[str])
     except (msgspec.MsgspecError, ValueError) as error:

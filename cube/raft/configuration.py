@@ -1,7 +1,7 @@
-"""The voters at every index of the log. Pure.
+"""Track the set of voters at every index of the log.
 
-A membership entry lists all voters, so one entry is enough to know them exactly. It counts from the
-moment it is in the log (Raft §4.1). If it is truncated, it is dropped from this list.
+A membership entry lists all voters, so a single entry determines them. It takes effect as soon as
+it is in the log (Raft §4.1), and is dropped again if the log is truncated.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import msgspec
 
 
 class Configuration(msgspec.Struct, frozen=True):
-    """`base`: the voters before the first change. Invariant: `changes` is ordered by index."""
+    """The history of the voters: an initial set `base`, and `changes` ordered by index."""
 
     base: frozenset[str]
     changes: tuple[tuple[int, frozenset[str]], ...] = ()
@@ -21,11 +21,11 @@ class Configuration(msgspec.Struct, frozen=True):
 
     @property
     def last_index(self) -> int:
-        """Index of the newest change; 0 if there is none."""
+        """Return the index of the newest change, or 0 if there is none."""
         return self.changes[-1][0] if self.changes else 0
 
     def at(self, index: int) -> frozenset[str]:
-        """The voters after the entry at `index`."""
+        """Return the voters in effect after the entry at `index`."""
         members = self.base
         for changed_at, changed_to in self.changes:
             if changed_at > index:
@@ -38,9 +38,9 @@ class Configuration(msgspec.Struct, frozen=True):
         return Configuration(self.base, (*self.changes, (index, members)))
 
     def cut_from(self, index: int) -> Configuration:
-        """Without the changes at `index` and above."""
+        """Return a copy without the changes at `index` and above."""
         return Configuration(self.base, tuple(c for c in self.changes if c[0] < index))
 
     def rebased(self, index: int) -> Configuration:
-        """Without the history before `index`."""
+        """Return a copy with the changes up to `index` folded into `base`."""
         return Configuration(self.at(index), tuple(c for c in self.changes if c[0] > index))

@@ -1,4 +1,4 @@
-"""A member's directory: `member`, `journal/`, `snapshot` and `lock`, and how to open them as a unit."""
+"""Open a Raft member's directory, which holds `member`, `journal/`, `snapshot` and `lock`."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ SNAPSHOT = "snapshot"
 
 
 class MemberFile(msgspec.Struct, frozen=True):
-    """`member`: how this member was created. JSON, one object.
+    """The JSON file `member`, which records how this member was created.
 
-    `founders` counts only until the log itself names the voters. A joining member is not among its
-    founders, so it cannot elect itself. `lineage` changes when the cluster is recovered or restored;
-    members of different lineages ignore each other.
+    `founders` applies only until the log itself lists the voters. A joining member is not among its
+    founders, so it cannot elect itself. `lineage` changes when the cluster is recovered or
+    restored, and members of different lineages ignore each other.
     """
 
     address: str
@@ -37,8 +37,10 @@ class MemberFile(msgspec.Struct, frozen=True):
 
 
 def lock(directory: Path) -> int:
-    """Locks the directory until the returned descriptor is closed. Raises Unavailable when another process
-    has locked it, OSError."""
+    """Lock the directory until the returned descriptor is closed.
+
+    Raise Unavailable if another process holds the lock, and OSError for other failures.
+    """
     fd = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -49,15 +51,14 @@ def lock(directory: Path) -> int:
 
 
 def open_journal(path: Path, header: SnapshotHeader | None, settings: RaftSettings) -> FileJournal:
-    """Opens the journal after the snapshot of `header`. Raises BadPacket when entries are missing
-    between them."""
+    """Open the journal that follows the snapshot. Raise BadPacket if there is a gap between them."""
     journal = FileJournal(path, fsync=settings.fsync, segment_bytes=settings.segment_bytes)
     continue_snapshot(journal, header, path)
     return journal
 
 
 def continue_snapshot(journal: FileJournal, header: SnapshotHeader | None, path: Path) -> None:
-    """Raises BadPacket when entries are missing between them."""
+    """Align the journal with the snapshot, if any. Raise BadPacket if entries are missing."""
     if header is not None:
         align_journal(journal, header)
         journal.setRaftCommitIndex(max(journal.getRaftCommitIndex(), header.index))
@@ -66,9 +67,10 @@ def continue_snapshot(journal: FileJournal, header: SnapshotHeader | None, path:
 
 
 def align_journal(journal: FileJournal, header: SnapshotHeader) -> None:
-    """Makes the journal continue the snapshot, and keeps later entries if they belong to the same log.
+    """Make the journal continue the snapshot, keeping later entries from the same history.
 
-    Raises BadPacket for a journal that starts after the snapshot's end: the entries between them are lost.
+    Raise BadPacket if the journal starts after the snapshot ends, since the entries in between are
+    lost.
     """
     if journal.first_index > header.index:
         raise BadPacket(
@@ -84,7 +86,7 @@ def align_journal(journal: FileJournal, header: SnapshotHeader) -> None:
 def open_configuration(
     journal: FileJournal, header: SnapshotHeader | None, founders: frozenset[str]
 ) -> Configuration:
-    """The voters according to snapshot and journal, or else the `founders`."""
+    """Rebuild the voter history from the snapshot and journal, falling back to `founders`."""
     configuration = Configuration(frozenset(header.voters) if header is not None else founders)
     covered = header.index if header is not None else 0
     for command, index, _ in journal.entries():
@@ -94,7 +96,7 @@ def open_configuration(
 
 
 def read_member(path: Path) -> MemberFile:
-    """Raises BadPacket, OSError."""
+    """Read the member file. Raise BadPacket if it is corrupt, or OSError."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=MemberFile)
     except msgspec.MsgspecError as error:
@@ -102,14 +104,14 @@ def read_member(path: Path) -> MemberFile:
 
 
 def write_member(path: Path, member: MemberFile) -> None:
-    """Writes it durably. Raises OSError."""
+    """Write the member file durably, or raise OSError."""
     write_atomically(path, msgspec.json.encode(member))
 
 
 def open_member(
     path: Path, address: str, members: tuple[str, ...], *, joining: bool, lineage: str
 ) -> MemberFile:
-    """Reads the file. The arguments count only if there is none yet."""
+    """Read the member file, or create it from the arguments if it does not exist."""
     if not path.exists():
         founders = set(members) - {address} if joining else {*members, address}
         member = MemberFile(address, tuple(sorted(founders)), joining, lineage)

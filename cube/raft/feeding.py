@@ -1,11 +1,13 @@
-"""Answering learners and other members that fetch the log.
+"""Serve the log to learners and other members that fetch it.
 
-Answers contain committed entries only. These are the same on every member, so any member may answer,
-and nobody has to take an entry back. Members that ask for the same entries get the same encoded bytes.
+Responses contain only committed entries. These are the same on every member, so any member may
+respond and no entry is ever retracted. Members that request the same entries get the same encoded
+bytes.
 
-This runs on the caller's event loop. The Raft thread leaves a View after each turn. The entries of a
-View are the journal's own list, read without a lock: its committed part never changes, compaction
-replaces the list as a whole, and the interpreter copies a slice in one step.
+This module runs on the caller's event loop. The Raft thread publishes a View after each iteration.
+A View's entries are the journal's own list, read without a lock. That is safe because the committed
+part never changes, compaction replaces the whole list, and the interpreter copies a slice
+atomically.
 """
 
 from __future__ import annotations
@@ -31,14 +33,14 @@ from cube.raft.commands import (
 from cube.raft.library import Entry
 from cube.raft.storage.snapshots import SnapshotPieces
 
-# In one answer: enough for a learner to catch up in a few rounds, and little enough that a hundred slow
-# readers fit into memory.
+# Limits per response. They are large enough for a learner to catch up in a few rounds, and small
+# enough that a hundred slow readers fit in memory.
 ANSWER_ENTRIES_MAX = 5_000
 ANSWER_ENTRY_BYTES_MAX = 1 << 20
-# The asker learns this often that this member is alive.
+# The longest wait before a response, so that the requester knows that this member is alive.
 WAIT_MS_MAX = 5_000
-# Encoded answers that are kept for other members.
-ANSWERS_KEPT = 4
+# The number of encoded responses cached for other members.
+RESPONSE_CACHE_SIZE = 4
 
 _Index = Annotated[int, msgspec.Meta(ge=0)]
 _Address = Annotated[str, msgspec.Meta(max_length=ADDRESS_CHARS_MAX)]
@@ -46,9 +48,11 @@ _KINDS = (KIND_DATA, KIND_NO_OP, KIND_MEMBERS)
 
 
 class Office(msgspec.Struct, frozen=True):
-    """Leadership, as the answering member knows it; `leader` is empty if unknown. `is_current`: that
-    member hears the leader and is not far behind it. `cluster` includes the lineage; nobody takes
-    entries of another one."""
+    """The leadership as known to the responding member. `leader` is empty if unknown.
+
+    `is_current` means that the member hears from the leader and is not far behind it. `cluster`
+    includes the lineage, and entries from another cluster or lineage are rejected.
+    """
 
     term: _Index
     leader: _Address
@@ -60,7 +64,7 @@ class Office(msgspec.Struct, frozen=True):
 
 
 class Entries(msgspec.Struct, frozen=True, tag=True):
-    """`entries` are committed, and follow (previous_index, previous_term)."""
+    """A response with the committed entries that follow (previous_index, previous_term)."""
 
     office: Office
     commit_index: _Index
@@ -70,7 +74,7 @@ class Entries(msgspec.Struct, frozen=True, tag=True):
 
 
 class Piece(msgspec.Struct, frozen=True, tag=True):
-    """A part of the snapshot at `index`."""
+    """A response with one chunk of the snapshot taken at `index`."""
 
     office: Office
     index: _Index
@@ -85,7 +89,7 @@ _decoder: msgspec.msgpack.Decoder[Answer] = msgspec.msgpack.Decoder(Answer)
 
 
 def decode_answer(data: bytes) -> Answer:
-    """Raises BadPacket for bytes that are not a valid answer."""
+    """Decode and validate a feed response, or raise BadPacket."""
     if len(data) > FEED_BYTES_MAX:
         raise BadPacket(f"an answer of {len(data)} bytes")
     try:
@@ -109,7 +113,7 @@ def decode_answer(data: bytes) -> Answer:
 
 
 class View(msgspec.Struct, frozen=True):
-    """A member's log after a turn of its thread."""
+    """A member's log as of the end of one iteration of the Raft thread."""
 
     office: Office
     commit_index: int
@@ -118,15 +122,18 @@ class View(msgspec.Struct, frozen=True):
 
 
 class LogFeed:
-    """Belongs to the caller's loop. The Raft thread uses `view` and `is_awaited`."""
+    """The server side of log fetching, owned by the caller's event loop.
+
+    The Raft thread uses only `view` and `is_awaited`.
+    """
 
     def __init__(self, directory: Path) -> None:
-        """`directory` has the member's snapshot."""
+        """Set up a feed that serves the snapshot stored in `directory`."""
         self.view: View | None = None
         self._pieces = SnapshotPieces(directory / "snapshot")
-        self._reading = asyncio.Lock()  # one piece at a time, to spare disk and memory
+        self._reading = asyncio.Lock()  # read one piece at a time, to limit disk and memory use
         self._waiting = 0
-        self._news = asyncio.Event()
+        self._view_changed = asyncio.Event()
         self._answers: dict[tuple[object, ...], bytes] = {}
         self._is_closed = False
 
@@ -135,9 +142,9 @@ class LogFeed:
         return self._waiting > 0
 
     def on_news(self) -> None:
-        """`view` has changed: waiting members may get an answer."""
-        news, self._news = self._news, asyncio.Event()
-        news.set()
+        """Wake the waiting requests after `view` has changed."""
+        view_changed, self._view_changed = self._view_changed, asyncio.Event()
+        view_changed.set()
 
     def close(self) -> None:
         self._is_closed = True
@@ -145,7 +152,7 @@ class LogFeed:
         self._pieces.close()
 
     async def feed(self, position: LogPosition, wait_ms: int) -> bytes:
-        """See cube.ports.log.Log."""
+        """Return the entries after `position`. See cube.ports.log.Log."""
         if self._waiting >= FOLLOWERS_MAX:
             raise Unavailable(f"{FOLLOWERS_MAX} members follow this one already")
         now_s = asyncio.get_running_loop().time
@@ -153,20 +160,20 @@ class LogFeed:
         self._waiting += 1
         try:
             while True:
-                news = self._news
+                view_changed = self._view_changed
                 answer = await self._answer(position, is_late=now_s() >= deadline_s)
                 if answer is not None:
                     return answer
                 try:
                     async with asyncio.timeout_at(deadline_s):
-                        await news.wait()
+                        await view_changed.wait()
                 except TimeoutError:
                     continue
         finally:
             self._waiting -= 1
 
     async def _answer(self, position: LogPosition, *, is_late: bool) -> bytes | None:
-        """None if there is no news, and time left to wait for some."""
+        """Build a response, or return None if there is nothing new and the request can still wait."""
         view = self.view
         if view is None or self._is_closed:
             raise Unavailable("the log is not running")
@@ -196,7 +203,9 @@ class LogFeed:
         ):
             return None
         end = view.commit_index - first_index + 1
-        return self._encode(view, position, _cut(entries[start + 1 : end][:ANSWER_ENTRIES_MAX]))
+        return self._encode(
+            view, position, _limit_size(entries[start + 1 : end][:ANSWER_ENTRIES_MAX])
+        )
 
     def _encode(self, view: View, position: LogPosition, entries: list[Entry]) -> bytes:
         key = (position.index, position.term, len(entries), view.commit_index, view.office)
@@ -205,7 +214,7 @@ class LogFeed:
             answer = _encoder.encode(
                 Entries(view.office, view.commit_index, position.index, position.term, entries)
             )
-            while len(self._answers) >= ANSWERS_KEPT:
+            while len(self._answers) >= RESPONSE_CACHE_SIZE:
                 del self._answers[next(iter(self._answers))]
             self._answers[key] = answer
         return answer
@@ -221,8 +230,8 @@ class LogFeed:
         return _encoder.encode(Piece(view.office, index, offset, is_last, data))
 
 
-def _cut(entries: Sequence[Entry]) -> list[Entry]:
-    """As many as fit into an answer, but at least one."""
+def _limit_size(entries: Sequence[Entry]) -> list[Entry]:
+    """Return as many entries as fit in one response, but at least one."""
     size = 0
     for number, entry in enumerate(entries):
         size += len(entry[0])

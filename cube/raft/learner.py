@@ -1,14 +1,14 @@
-"""Taking the log from any other member, as learners do: no leader sends them entries.
+"""Fetch the log from any other member, as learners must, since the leader sends them nothing.
 
-cube.cluster.log_follower asks a voter over HTTP and hands the answers to take(). They contain
-committed entries only. So a learner never takes back an entry, except its own uncommitted ones from the
-time when it was a voter. It acknowledges nothing, and no quorum counts it.
+cube.cluster.log_follower polls a voter over HTTP and passes the responses to take(). They contain
+only committed entries, so a learner never discards an entry, except uncommitted ones from its time
+as a voter. A learner acknowledges nothing and counts towards no quorum.
 
-The answers name the leader, too. A learner keeps a connection to it and forwards proposals over it, as a
-follower does.
+The responses also name the leader. A learner stays connected to the leader and forwards proposals
+to it, like a follower.
 
-A voter that hears no leader may do the same: it may have been removed without knowing it. Committed entries
-contradict no vote, and no acknowledgement that still counts.
+A voter that hears from no leader may fetch the log too, since it may have been removed without
+knowing. Committed entries cannot contradict its votes or any acknowledgement that still counts.
 """
 
 from __future__ import annotations
@@ -23,12 +23,13 @@ from cube.raft.member import Member
 from cube.raft.replication import Replication
 from cube.raft.storage.snapshots import SnapshotStore
 
-# A learner forgets the leader when no answer has confirmed it for this long: several are missing then.
-HEARD_S = 4.0
+# A learner forgets the leader if no response confirms it for this long, which spans several missed
+# responses.
+LEADER_CONFIRMATION_TIMEOUT_S = 4.0
 
 
 class Learner:
-    """Brings this member's log up to date without the leader's help."""
+    """The component that updates this member's log without the leader's help."""
 
     def __init__(
         self,
@@ -45,15 +46,18 @@ class Learner:
         self._applier = applier
         self._replication = replication
         self._election = election
-        self._dialled_leader: Peer | None = None  # to forward proposals to it
+        self._dialled_leader: Peer | None = None  # the leader that proposals are forwarded to
 
     def position(self) -> LogPosition:
-        """The last entry that is known to be committed."""
+        """Return the position of the last entry known to be committed."""
         index = self._member.commit_index
         return LogPosition(index, self._journal.term_at(index))
 
     def take(self, source: str, answer: Answer) -> Taken:
-        """See cube.ports.log.Log. Raises BadPacket; OSError when a piece cannot be stored."""
+        """Store a feed response, as described in cube.ports.log.Log.
+
+        Raise BadPacket for an invalid response, and OSError if a snapshot piece cannot be stored.
+        """
         member, office = self._member, answer.office
         if office.cluster != self._transport.cluster:
             raise BadPacket("it is of another cluster, or of the history before a recovery")
@@ -65,7 +69,7 @@ class Learner:
         else:
             self._take_entries(source, answer)
             resumed, is_more = 0, answer.commit_index > member.commit_index
-        self._hear_of(office)
+        self._observe_leadership(office)
         position = self.position()
         if resumed:
             assert isinstance(answer, Piece)
@@ -80,12 +84,12 @@ class Learner:
         journal, committed = self._journal, self._member.commit_index
         index, term = answer.previous_index, answer.previous_term
         if index > journal.last_index:
-            return  # it was asked for before a restart
+            return  # the request was sent before a restart
         if index >= journal.first_index and journal.term_at(index) != term:
             if index > committed:
                 return
             raise BadPacket(f"entry {index} is committed here in another term: another history")
-        known = max(0, committed - index)  # number of entries that are committed here, too
+        known = max(0, committed - index)  # number of entries already committed locally
         for _, known_index, known_term in answer.entries[:known]:
             if known_index >= journal.first_index and journal.term_at(known_index) != known_term:
                 raise BadPacket(f"entry {known_index} is committed here in another term")
@@ -97,7 +101,7 @@ class Learner:
         self._member.commit_to(fresh[-1][1])
 
     def _take_piece(self, source: str, piece: Piece) -> int:
-        """The offset of the next piece; 0 after the last one, or to start over."""
+        """Store a snapshot piece and return the next offset, or 0 when done or starting over."""
         snapshots = self._snapshots
         try:
             index = snapshots.receive(source, [piece.data, piece.offset, piece.is_last])
@@ -113,24 +117,28 @@ class Learner:
             self._journal.fail(error)
         return 0
 
-    def _hear_of(self, office: Office) -> None:
-        """A learner believes what others say of the leader; a voter has to hear it itself."""
+    def _observe_leadership(self, office: Office) -> None:
+        """Adopt the reported term and, on a learner, the reported leader.
+
+        A voter must hear from the leader directly.
+        """
         member = self._member
         member.observe_term(office.term)
-        # The answer is out of date, unless this member campaigned once and is ahead of all others.
+        # A lower term means a stale response, unless this member once campaigned and is ahead of
+        # all others.
         if member.is_voter or (office.term < member.term and not office.is_current):
             return
-        is_told = office.leader not in ("", member.address)
-        leader = Peer(office.leader) if is_told else None
-        member.set_leader(leader, is_heard=is_told and office.is_current)
+        has_leader = office.leader not in ("", member.address)
+        leader = Peer(office.leader) if has_leader else None
+        member.set_leader(leader, is_heard=has_leader and office.is_current)
 
     def step(self) -> None:
-        """Connects a learner to the leader, and forgets one that nobody confirms."""
+        """Keep a learner connected to the leader, and forget a leader that is no longer confirmed."""
         member, transport = self._member, self._transport
-        if not member.is_voter and monotonic() - member.heard_at > HEARD_S:
+        if not member.is_voter and monotonic() - member.heard_at > LEADER_CONFIRMATION_TIMEOUT_S:
             member.set_leader(None)
         wanted = None if member.is_voter else member.leader
-        # Old entries of the log may have dropped the connection: those from before the leader was a voter.
+        # Applying old entries, from before the leader was a voter, may have dropped the connection.
         if wanted == self._dialled_leader and (wanted is None or transport.dials(wanted)):
             return
         previous, self._dialled_leader = self._dialled_leader, wanted

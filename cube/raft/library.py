@@ -1,6 +1,6 @@
-"""What all modules need of PySyncObj: its types, its clock, and how a proposal can end.
+"""Shared definitions from PySyncObj: its types, its clock and its result codes.
 
-The library has no types: for the type checker its classes are described here.
+PySyncObj has no type annotations, so its classes are declared here for the type checker.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 import pysyncobj.monotonic
 from pysyncobj.poller import POLL_EVENT_TYPE
 
-# An entry of the log as the library passes it about: command, index, term.
+# A log entry in PySyncObj's format: command, index, term.
 Entry = tuple[bytes, int, int]
 Message = dict[str, Any]
 # Called on the Raft thread with (result, Reason).
@@ -20,7 +20,7 @@ Callback = Callable[[object, int], None]
 if TYPE_CHECKING:
 
     class Peer:
-        """A member, known by its address."""
+        """A Raft member, identified by its address."""
 
         id: str
 
@@ -39,8 +39,11 @@ else:
 
 
 class Reason:
-    """How a proposal ended, or another request. The numbers are the library's, and go over the wire. (No
-    enum: its members cost 0.1 µs each time they are named.)"""
+    """Result codes of proposals and other requests.
+
+    The numbers are PySyncObj's and are sent over the wire. These are plain ints because each access
+    to an enum member costs 0.1 µs.
+    """
 
     SUCCESS: Final = 0
     QUEUE_FULL: Final = 1
@@ -52,7 +55,7 @@ class Reason:
     UNKNOWN_OUTCOME: Final = 7
 
 
-# CLOCK_MONOTONIC_RAW: its deadlines may be compared with no other clock's.
+# This is CLOCK_MONOTONIC_RAW, so never compare its deadlines with those of another clock.
 monotonic: Callable[[], float] = pysyncobj.monotonic.monotonic
 
 POLL_READ: int = POLL_EVENT_TYPE.READ

@@ -1,4 +1,4 @@
-"""PySyncObjLog: the Log port, on the caller's event loop. thread.py does the work."""
+"""PySyncObjLog, which implements the Log port on the caller's event loop on top of thread.py."""
 
 from __future__ import annotations
 
@@ -31,21 +31,22 @@ from cube.raft.settings import RaftSettings
 from cube.raft.thread import RaftThread
 from cube.raft.transfer import Transfer
 from cube.raft.transport.peer_tls import PeerTls
-from cube.raft.transport.sockets import Find
+from cube.raft.transport.sockets import AddressFinder
 
 logger = logging.getLogger(__name__)
 
 # How long stop() tries to transfer leadership first.
 STOP_TRANSFER_MS = 1_000
-# The Raft thread answers each request by its deadline. This much later it counts as hanging.
+# The Raft thread answers each request by its deadline. After this extra time, it is considered
+# hung.
 BACKSTOP_MS = 1_000
-# For storing one answer of another member.
+# Timeout for storing one feed response from another member.
 TAKE_MS = 60_000
-# Between two attempts of a barrier while there is no leader.
+# Delay between barrier attempts while there is no leader.
 BARRIER_RETRY_MS = 25
 EXIT_CODE_BUG = 70  # EX_SOFTWARE
 
-# The command was not applied, and never will be.
+# Results that mean the command was not applied and never will be.
 _REFUSED = {
     Reason.QUEUE_FULL: "the queue is full",
     Reason.MISSING_LEADER: "no leader",
@@ -53,22 +54,27 @@ _REFUSED = {
     Reason.NOT_LEADER: "the leader changed",
     Reason.REQUEST_DENIED: "refused",
 }
-# The command may have been applied.
+# Results that mean the command may have been applied.
 _UNKNOWN = {
     Reason.LEADER_CHANGED: "the leader was lost on the way",
     Reason.UNKNOWN_OUTCOME: "the log moved on while it was being sent",
 }
 
 
-def end_process(error: BaseException) -> None:
-    """The default for `on_fatal`. A member that could not apply an entry must not go on."""
+def exit_process(error: BaseException) -> None:
+    """Exit the process, because a member that failed to apply an entry must not continue.
+
+    This is the default for `on_fatal`.
+    """
     logging.shutdown()
     os._exit(EXIT_CODE_BUG)
 
 
 class _Pending:
-    """A caller that waits for the Raft thread. `withdraw` returns True if the thread has not taken its
-    command yet, and never will."""
+    """A request that is waiting for the Raft thread.
+
+    `withdraw` returns True if the thread has not taken the command yet and never will.
+    """
 
     __slots__ = ("_thread", "future", "withdraw")
 
@@ -78,7 +84,7 @@ class _Pending:
         self.withdraw: Callable[[], bool] = lambda: False
 
     def settle(self, result: object, reason: int) -> None:
-        """On the Raft thread."""
+        """Pass the result from the Raft thread to the caller's event loop."""
         self._thread.settle((self._finish, result, reason))
 
     def _finish(self, result: object, reason: int) -> None:
@@ -92,7 +98,7 @@ class _Pending:
             self.future.set_exception(OutcomeUnknown(_UNKNOWN[reason]))
 
     def give_up(self, if_waiting: str, if_unknown: str) -> None:
-        """The caller waits no longer."""
+        """Fail the request with Unavailable if it can be withdrawn, or else with OutcomeUnknown."""
         if self.future.done():
             return
         if self.withdraw():
@@ -102,20 +108,22 @@ class _Pending:
 
 
 class PySyncObjLog:
-    """See cube.ports.log.Log for the contract of every method.
+    """A Log backed by PySyncObj. See cube.ports.log.Log for the contract of each method.
 
-    `members` are the other founders, or the members that a joining one listens to. They count only until
-    the log itself names the voters. `joining` holds until the member's own addition is committed, across
-    restarts. `cluster` and `lineage` keep members of different clusters apart, and members of different
-    histories of one cluster; `lineage` counts the first time only. `stamp` and `on_fatal` are called on
-    the Raft thread. `on_fatal` means that the replica or this adapter has a bug, and that the log is dead.
+    `members` are the other founders, or the members that a joining member listens to. They apply
+    only until the log itself lists the voters. `joining` persists across restarts until the
+    member's own addition is committed. `cluster` and `lineage` separate different clusters and
+    different histories of one cluster; `lineage` is used only on the first start. `stamp` and
+    `on_fatal` are called on the Raft thread. `on_fatal` reports that a bug in the replica or this
+    adapter has stopped the log.
 
-    With `tls` every connection is TLS 1.3 with certificates on both sides. Without it the member talks on
-    loopback only, and any process on this host can pose as a peer.
+    With `tls`, every connection uses mutual TLS 1.3. Without it, the member uses only loopback, and
+    any process on this host can pose as a peer.
 
-    `address` is the member's permanent name: the address at which it was first reachable. `at` is its
-    present address, if that differs. `listen_at` is where it listens, if others dial another address:
-    0.0.0.0, or the target of a port forwarding. `find` returns present addresses of other members.
+    `address` is the member's permanent name, which is the address it first had. `at` is its current
+    address, if different. `listen_at` is the local address to bind if peers dial another one, such
+    as 0.0.0.0 or the target of a port forward. `find` returns the current addresses of other
+    members.
     """
 
     def __init__(
@@ -129,12 +137,12 @@ class PySyncObjLog:
         settings: RaftSettings | None = None,
         joining: bool = False,
         cluster: str = "",
-        on_fatal: Callable[[BaseException], None] = end_process,
+        on_fatal: Callable[[BaseException], None] = exit_process,
         tls: PeerTls | None = None,
         listen_at: str | None = None,
         lineage: str = "",
         at: str | None = None,
-        find: Find = lambda _member: (),
+        find: AddressFinder = lambda _member: (),
     ) -> None:
         self._address = address
         self._data_dir = data_dir
@@ -163,14 +171,18 @@ class PySyncObjLog:
         )
         self._watchers: list[Callable[[LogStatus], None]] = []
         self._pending: set[_Pending] = set()
-        self._committing = 0  # callers in _commit()
+        self._committing = 0  # number of callers in _commit()
         self._barrier_next: asyncio.Task[int | None] | None = None
         self._barrier_current: asyncio.Task[int | None] | None = None
 
-    # --- life
+    # -- lifecycle ---------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Raises Unavailable (port or directory in use, full disk), BadConfig, BadPacket (damage)."""
+        """Open the log and start the Raft thread.
+
+        Raise Unavailable if the port or directory is in use or the disk is full, BadConfig for a
+        wrong configuration, and BadPacket if the data is damaged.
+        """
         try:
             await self._thread.start()
         except OSError as error:
@@ -191,7 +203,7 @@ class PySyncObjLog:
 
     @property
     def turns(self) -> int:
-        """Turns of the Raft thread so far. The thread is alive as long as they grow."""
+        """Return the Raft thread's iteration count, which grows as long as the thread is alive."""
         return self._thread.turns
 
     # --- the Log port
@@ -202,7 +214,7 @@ class PySyncObjLog:
         return await self._commit(unstamped(data), timeout_ms)
 
     async def barrier(self, timeout_ms: int) -> int:
-        """Callers that come while a barrier is on its way share the next one."""
+        """Wait for a barrier. Callers that arrive while one is in flight share the next one."""
         deadline = monotonic() + timeout_ms / 1000
         while (left_s := deadline - monotonic()) > 0:
             if self._barrier_next is None:
@@ -231,7 +243,7 @@ class PySyncObjLog:
         return self._committing > 0
 
     async def feed(self, position: LogPosition, wait_ms: int) -> bytes:
-        self._living_node()
+        self._running_node()
         return await self._feed.feed(position, wait_ms)
 
     async def take(self, source: str, answer: bytes) -> Taken:
@@ -273,23 +285,26 @@ class PySyncObjLog:
 
         await self._call(request, timeout_ms)
 
-    # --- besides the port
+    # -- additions to the Log port -----------------------------------------------------------------
 
     def recheck_peers(self) -> None:
-        """Soon closes connections to nodes that were removed or now have another address. Call it on the
-        loop that called start(), whenever that may have changed."""
-        # A restart applies the log only up to the noted index, and would admit those nodes again.
+        """Schedule the closing of connections to nodes that were removed or changed their address.
+
+        Call this on the event loop that called start(), whenever either may have happened.
+        """
+        # A restart applies the log only up to the saved commit index, and would otherwise readmit
+        # those nodes.
         self._thread.call(lambda node: node.journal.note_commit_index())
         self._thread.call(lambda node: node.transport.recheck_peers())
 
     async def compact(self) -> None:
-        """Starts a snapshot soon."""
+        """Ask the Raft thread to write a snapshot soon."""
         self._thread.call(lambda node: node.compaction.force())
 
     # --- on the caller's loop
 
     async def _commit(self, command: bytes, timeout_ms: int) -> Committed:
-        node = self._living_node()
+        node = self._running_node()
         if self.status().fault:
             raise Unavailable(self.status().fault)
         pending = self._new_pending()
@@ -299,7 +314,7 @@ class PySyncObjLog:
             self._pending.discard(pending)
             raise Unavailable(_REFUSED[Reason.QUEUE_FULL])
         node.member.wake()
-        # A third of what asyncio.timeout() costs, and this is the way of every write.
+        # Every write takes this path, and call_later() costs a third as much as asyncio.timeout().
         deadline = pending.future.get_loop().call_later(
             timeout_ms / 1000,
             pending.give_up,
@@ -325,7 +340,7 @@ class PySyncObjLog:
         await self._call(request, timeout_ms)
 
     async def _call(self, request: Callable[[RaftNode, Callback], None], timeout_ms: int) -> object:
-        self._living_node()
+        self._running_node()
         pending = self._new_pending()
         self._thread.call(lambda node: request(node, pending.settle))
         try:
@@ -337,8 +352,10 @@ class PySyncObjLog:
             self._pending.discard(pending)
 
     async def _run_barrier(self, timeout_ms: int) -> int | None:
-        """The index of a new barrier entry; None when no leader answered. A barrier changes nothing, so it
-        may be repeated at will."""
+        """Commit a barrier entry and return its index, or None if no leader responded.
+
+        A barrier changes nothing, so it is safe to retry.
+        """
         deadline = monotonic() + timeout_ms / 1000
         if self._barrier_current is not None:
             await asyncio.wait([self._barrier_current])
@@ -352,7 +369,7 @@ class PySyncObjLog:
                     return None
             await asyncio.sleep(BARRIER_RETRY_MS / 1000)
 
-    def _living_node(self) -> RaftNode:
+    def _running_node(self) -> RaftNode:
         node = self._thread.node
         if node is None or not self._thread.is_running:
             raise LogStopped("the log is not running")
@@ -368,6 +385,6 @@ class PySyncObjLog:
             watcher(status)
 
     def _on_end(self) -> None:
-        """The thread has ended: it will answer nobody."""
+        """Fail all pending requests, because the Raft thread has exited."""
         for pending in list(self._pending):
             pending.give_up("the log is stopping", "the log is stopping")

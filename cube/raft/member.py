@@ -1,8 +1,8 @@
-"""One member of the cluster: PySyncObj's object in the words of Raft's paper.
+"""A wrapper that presents PySyncObj's object in the terms of the Raft paper.
 
-This is the only module that touches private names of the library. The library keeps the rhythm of a turn,
-holds elections, counts votes and makes a leader step down. replace_methods() puts ours in the place of its
-other methods. If a new release drops one of the names, a test says which.
+This is the only module that touches PySyncObj's private names. PySyncObj still drives each
+iteration, holds elections, counts votes and makes a leader step down. replace_methods() substitutes
+Cube's code for its other methods. If a new release drops one of the names, a test reports which.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from cube.raft.transport.transport import PeerTransport
 
 
 def _private(name: str) -> Any:
-    """The library's private attribute, under a name of ours."""
+    """Return a property that exposes one of PySyncObj's private attributes."""
     mangled = f"_SyncObj__{name}"
     return property(
         attrgetter(f"_raft.{mangled}"),
@@ -50,21 +50,21 @@ def library_conf(settings: RaftSettings) -> Any:
 
 
 class Member:
-    """Belongs to the Raft thread, except wake().
+    """One Raft member's state, owned by the Raft thread. Only wake() is thread-safe.
 
-    `peers` are the other voters. `newcomers` are about to become voters: the leader sends them the log, and
-    does not count them yet. For both, Replication keeps `next_index`, `match_index` and `answered_at`. All
-    else is changed by methods of this class.
+    `peers` are the other voters. `newcomers` are about to become voters, so the leader sends them
+    the log but does not count them yet. Replication maintains `next_index`, `match_index` and
+    `answered_at` for both. All other state is changed by this class's methods.
     """
 
     term: int = _private("raftCurrentTerm")
     leader: Peer | None = _private("raftLeader")
-    # The first entry of a leader. Once it is committed, so is everything before it.
+    # Index of the leader's first entry. Once it is committed, so are all earlier entries.
     no_op_index: int | None = _private("noopIDx")
     heartbeat_due: float = _private("newAppendEntriesTime")
-    # When it campaigns, unless it hears a leader before.
+    # When this member campaigns, unless it hears from a leader first.
     election_deadline: float = _private("raftElectionDeadline")
-    # The leader has told it to campaign at once.
+    # True if the leader has asked this member to campaign immediately.
     is_transferee: bool = _private("transferInProgress")
     _role: int = _private("raftState")
 
@@ -96,7 +96,7 @@ class Member:
         self.next_index: dict[Peer, int] = self._raft._SyncObj__raftNextIndex
         self.match_index: dict[Peer, int] = self._raft._SyncObj__raftMatchIndex
         self.answered_at: dict[Peer, float] = self._raft._SyncObj__lastResponseTime
-        self.heard_at = 0.0  # when a leader was heard last
+        self.heard_at = 0.0  # when this member last heard from a leader
         self._is_woken = False
         journal.on_fault = transport.mute
         if journal.fault:
@@ -112,11 +112,11 @@ class Member:
         take_proposals: Callable[[], None],
         compact: Callable[[], None],
     ) -> None:
-        """run_turn() calls these, in this order."""
+        """Install the callbacks that run_turn() calls, in the order of the parameters."""
         raft = self._raft
         raft._SyncObj__connectedToAnyone = may_campaign
         raft._SyncObj__onLeaderChanged = on_leader_changed
-        # The library's own commit rule would count entries that are not on the leader's disk.
+        # PySyncObj's commit rule would count entries that are not yet on the leader's disk.
         raft._SyncObj__getEntries = lambda *_: []
         raft._SyncObj__applyLogEntries = apply_committed
         raft._SyncObj__sendAppendEntries = send_entries
@@ -131,31 +131,33 @@ class Member:
         return poller
 
     def before_poll(self, callback: Callable[[], None]) -> None:
-        """Calls `callback` in every turn, after the work and before the wait."""
+        """Call `callback` in every iteration, after the work and before the wait."""
         self._raft.addOnTickCallback(callback)
 
     def run_turn(self, wait_s: float, quorum_s: float) -> None:
-        """Campaigns if it is time, does the work of replace_methods(), and waits up to `wait_s`. A leader
-        steps down if no majority has answered for `quorum_s`."""
+        """Campaign if it is time, run the replace_methods() callbacks, and wait up to `wait_s`.
+
+        A leader steps down if no majority has responded for `quorum_s`.
+        """
         if self.is_leader:
             self.heard_at = monotonic()
         self._conf.leaderFallbackTimeout = quorum_s
         self._raft._onTick(wait_s)
-        self._is_woken = False  # before anybody looks for work that was left meanwhile
+        self._is_woken = False  # reset before checking for work that arrived in the meantime
 
     def wake(self) -> None:
-        """Ends the present wait, or the next one. From any thread."""
-        if not self._is_woken:  # one byte a turn: the pipe never fills
+        """Interrupt the Raft thread's current or next wait. Any thread may call this."""
+        if not self._is_woken:  # at most one byte per iteration, so the pipe never fills
             self._is_woken = True
             self._raft._SyncObj__pipeNotifier.notify()
 
     def close_pipe(self) -> None:
-        """Call it last: after it, wake() might write to another file."""
+        """Close the wake-up pipe. Call this last, since a later wake() could write to another file."""
         pipe = self._raft._SyncObj__pipeNotifier
         os.close(pipe._PipeNotifier__pipeR)
         os.close(pipe._PipeNotifier__pipeW)
 
-    # --- its role
+    # -- role --------------------------------------------------------------------------------------
 
     @property
     def is_leader(self) -> bool:
@@ -174,14 +176,14 @@ class Member:
         return len(self.configuration.current) // 2 + 1
 
     def step(self, peer: Peer, message: Message) -> None:
-        """Handles `request_vote`, `response_vote` and `timeout_now`."""
+        """Pass a `request_vote`, `response_vote` or `timeout_now` message to PySyncObj."""
         had_leader = self.leader is not None
         self._raft._SyncObj__onMessageReceived(peer, message)
         if had_leader and self.leader is None:
-            self._raft._SyncObj__onLeaderChanged()  # the library tells nobody
+            self._raft._SyncObj__onLeaderChanged()  # PySyncObj omits this call
 
     def become_follower(self, term: int, leader: Peer | None) -> None:
-        """Follows `leader`, which has just spoken, or waits for one."""
+        """Follow `leader`, which has just sent a message, or wait for a leader if it is None."""
         if term > self.term:
             self.is_transferee = False
             self._raft._SyncObj__setCurrentTerm(term, None)
@@ -191,7 +193,7 @@ class Member:
         self._raft._SyncObj__setState(_RAFT_STATE.FOLLOWER)
 
     def observe_term(self, term: int) -> None:
-        """Another member is in `term`: an older term ends here."""
+        """Become a follower if another member is in a later term."""
         if term > self.term:
             self.become_follower(term, None)
 
@@ -206,11 +208,11 @@ class Member:
         self.election_deadline = deadline
 
     def campaign_above(self, term: int) -> None:
-        """The next election is for a term above `term`."""
+        """Make the next election use a term above `term`."""
         self.term = max(self.term, term)
 
     def transfer_to(self, peer: Peer) -> bool:
-        """Tells `peer` to campaign at once. False if it lacks a part of the log."""
+        """Ask `peer` to campaign immediately. Return False if it lacks part of the log."""
         reasons: list[int] = []
         self._raft.transferLeadership(peer, lambda _result, reason: reasons.append(reason))
         return reasons == [Reason.SUCCESS]
@@ -224,10 +226,10 @@ class Member:
     def applied_to(self, index: int) -> None:
         self.applied_index = index
 
-    # --- the others
+    # -- other members -----------------------------------------------------------------------------
 
     def set_configuration(self, configuration: Configuration) -> None:
-        """Changes the voters, and the connections to them."""
+        """Change the voters and update the connections to them."""
         was_voter = self.is_voter
         self.configuration = configuration
         wanted = configuration.current - {self.address}
@@ -239,7 +241,7 @@ class Member:
             peer = known.get(address) or Peer(address)
             self.newcomers.discard(peer)
             self.peers.add(peer)
-            self._follow_up(peer)
+            self._track(peer)
         if self.is_voter != was_voter:
             for peer in self.peers:
                 if self.is_voter:
@@ -249,16 +251,16 @@ class Member:
 
     def add_newcomer(self, peer: Peer) -> None:
         self.newcomers.add(peer)
-        self._follow_up(peer)
+        self._track(peer)
 
     def keep_newcomers(self, addresses: frozenset[str]) -> None:
-        """Stops adding all others."""
+        """Drop all newcomers except those with the given addresses."""
         for peer in [peer for peer in self.newcomers if peer.id not in addresses]:
             self.newcomers.discard(peer)
             self._forget(peer)
 
-    def _follow_up(self, peer: Peer) -> None:
-        """Keeps what is known of its log, or starts at nothing."""
+    def _track(self, peer: Peer) -> None:
+        """Start tracking the peer's replication progress, keeping any progress already known."""
         self.next_index.setdefault(peer, self.journal.last_index + 1)
         self.match_index.setdefault(peer, 0)
         self.answered_at[peer] = monotonic()

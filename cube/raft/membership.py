@@ -1,10 +1,13 @@
-"""Changing the voters, one at a time.
+"""Change the set of voters, one change at a time.
 
-The library makes several changes at once. Here they queue: a change is appended when the one before it is
-committed, and so is the leader's own first entry.
-The library adds voters that are down, which can cost the quorum. Here a new voter gets the log first, and
-the vote afterwards. Meanwhile the leader sends it entries as to a follower, and does not count it.
-A leader cannot remove itself; it has to transfer leadership first.
+PySyncObj makes several changes at once. Here they are queued, and a change is appended only after
+the previous change and the leader's first entry are committed.
+
+PySyncObj also adds voters that are down, which can cost the quorum. Here a new member catches up
+before it becomes a voter. Until then, the leader sends it entries like a follower but does not
+count it.
+
+A leader cannot remove itself and must transfer leadership first.
 """
 
 from __future__ import annotations
@@ -19,14 +22,15 @@ from cube.raft.proposing import Proposals
 from cube.raft.replication import Replication
 
 CHANGES_WAITING_MAX = 64
-# A newcomer this close to the end of the log has caught up: the rest fits into a message or two.
+# A newcomer this close to the end of the log has caught up, since the rest fits in a message or
+# two.
 CATCH_UP_ENTRIES_MAX = 100
-# The thread wakes this often while changes wait.
+# The Raft thread wakes this often while changes are queued.
 STEP_S = 0.025
 
 
 class Change:
-    """Adds or removes the voter `address`. `deadline` is on the library's clock."""
+    """A request to add or remove the voter `address`. `deadline` uses PySyncObj's clock."""
 
     __slots__ = ("_settle", "address", "deadline", "is_addition", "is_appended", "is_settled")
 
@@ -47,7 +51,7 @@ class Change:
 
 
 class Membership:
-    """Makes the requested changes of the voters."""
+    """The queue of requested voter changes, which it carries out one at a time."""
 
     def __init__(self, member: Member, replication: Replication, proposals: Proposals) -> None:
         self._member = member
@@ -66,7 +70,7 @@ class Membership:
             self._changes.append(change)
 
     def step(self) -> None:
-        """Advances the first waiting change, if possible."""
+        """Advance the first queued change, if possible."""
         member, changes, now = self._member, self._changes, monotonic()
         while changes:
             change = changes[0]
@@ -112,13 +116,14 @@ class Membership:
 
     def _append_voters(self, change: Change, voters: frozenset[str]) -> None:
         change.is_appended = True
-        self._replication.hold()  # until the new voters are known: the entry goes to them, too
+        # hold until the voters are updated, so new ones also get the entry
+        self._replication.hold()
         index = self._proposals.append(encode_members(voters), change.settle)
         self._member.set_configuration(self._member.configuration.appended(index, voters))
         self._replication.release()
 
     def progress(self) -> tuple[Progress, ...]:
-        """The other members, as the leader sees them."""
+        """Return the other members' replication progress, or nothing if this is not the leader."""
         member, now = self._member, monotonic()
         if not member.is_leader:
             return ()

@@ -1,4 +1,4 @@
-"""RaftNode: the parts of a member, the order of a turn, and which part handles which message."""
+"""RaftNode, which assembles a member's components, runs its loop and dispatches its messages."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from cube.ports.log import LogStatus, RaftRole, Replica, Voter
-from cube.raft.allowed import Roles, may_speak
+from cube.raft.allowed import Roles, accepts_message
 from cube.raft.applying import Applier, Compaction
 from cube.raft.directory import (
     JOURNAL,
@@ -23,32 +23,36 @@ from cube.raft.directory import (
 )
 from cube.raft.election import Election
 from cube.raft.feeding import Office, View
-from cube.raft.learner import HEARD_S, Learner
+from cube.raft.learner import LEADER_CONFIRMATION_TIMEOUT_S, Learner
 from cube.raft.library import Message, Peer, monotonic
 from cube.raft.member import Member
 from cube.raft.membership import STEP_S, Membership
-from cube.raft.offline import carry_out
+from cube.raft.offline import apply_recovery_order
 from cube.raft.proposing import Proposals
 from cube.raft.replication import Replication
 from cube.raft.settings import LEADER_FALLBACK_MS, RaftSettings
 from cube.raft.storage.snapshots import SnapshotStore
 from cube.raft.transfer import LeadershipTransfer
 from cube.raft.transport.peer_tls import PeerTls
-from cube.raft.transport.sockets import Find
+from cube.raft.transport.sockets import AddressFinder
 from cube.raft.transport.transport import PeerTransport
 
 logger = logging.getLogger(__name__)
 
-# The journal notes the commit index, and overdue replies expire, at least this often.
+# The journal saves the commit index, and overdue replies expire, at least this often.
 POLL_S_MAX = 1.0
-# A voter that lacks more committed entries is catching up itself, and learners should not follow it.
+# A voter that lacks more committed entries than this is still catching up, so learners should not
+# follow it.
 BEHIND_ENTRIES_MAX = 10_000
-# Between two attempts to use a failed disk again.
+# Delay between attempts to use a failed disk again.
 DISK_RETRY_S = 1.0
 
 
 class RaftNode:
-    """Belongs to the Raft thread, except `proposals.queue` and `member.wake()`."""
+    """A complete Raft member, owned by the Raft thread.
+
+    Other threads may use only `proposals.queue` and `member.wake()`.
+    """
 
     def __init__(
         self,
@@ -65,17 +69,17 @@ class RaftNode:
         listen_at: str | None = None,
         lineage: str = "",
         at: str | None = None,
-        find: Find = lambda _member: (),
+        find: AddressFinder = lambda _member: (),
     ) -> None:
-        """Opens the log and applies what was committed. Call listen() next.
+        """Open the log and apply the committed entries. Call listen() next.
 
-        Raises Unavailable when the directory is in use, BadConfig when it belongs to another
-        address, BadPacket when it is damaged, OSError.
+        Raise Unavailable if the directory is in use, BadConfig if it belongs to another address,
+        BadPacket if it is damaged, and OSError for I/O errors.
         """
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         self._lock_fd = lock(directory)
         try:
-            carry_out(directory, settings)
+            apply_recovery_order(directory, settings)
             self._member_path = directory / MEMBER
             file = open_member(
                 self._member_path, address, members, joining=joining, lineage=lineage
@@ -86,22 +90,24 @@ class RaftNode:
             header = self.snapshots.header
             self.journal = open_journal(directory / JOURNAL, header, settings)
             voters = open_configuration(self.journal, header, frozenset(file.founders))
-            # Members that a recovery of the cluster has left behind must not take part.
+            # The lineage excludes members that were left out of a cluster recovery.
             cluster = f"{cluster}/{file.lineage}" if file.lineage else cluster
             self.transport = PeerTransport(address, cluster, tls, listen_at, at=at, find=find)
             self.member = Member(address, self.journal, voters, self.transport, settings)
-            self._make_parts(replica, stamp, is_joining=file.joining)
+            self._create_components(replica, stamp, is_joining=file.joining)
             self.applier.recover(data)
         except BaseException:
             os.close(self._lock_fd)
             raise
         if address in self.member.configuration.at(self.member.applied_index):
-            self.election.on_joined()  # as the snapshot says, or a log whose `member` file is older
+            self.election.on_joined()  # the snapshot or the log may be newer than the `member` file
 
-    def _make_parts(self, replica: Replica, stamp: Callable[[], int], *, is_joining: bool) -> None:
+    def _create_components(
+        self, replica: Replica, stamp: Callable[[], int], *, is_joining: bool
+    ) -> None:
         member, snapshots = self.member, self.snapshots
         self._recovered_index = member.commit_index
-        self._listened_at = 0.0  # when it read its peers' messages last
+        self._listened_at = 0.0  # when peers' messages were last read
         self._disk_retry_at = 0.0
         self.applier = Applier(member, snapshots, replica, self._on_voters_committed)
         self.compaction = Compaction(member, snapshots, replica)
@@ -140,22 +146,22 @@ class RaftNode:
             try:
                 write_member(self._member_path, file)
             except OSError as error:
-                # The next start finds in the log that it has joined.
+                # The next start will learn from the log that this member has joined.
                 self.journal.fail(error)
 
     def listen(self) -> None:
-        """Accepts connections and dials the peers. Raises BadConfig, Unavailable."""
+        """Accept connections and dial the peers. Raise BadConfig or Unavailable on failure."""
         self.transport.listen(self.member.poller)
         self.member.set_configuration(self.member.configuration)
 
-    # --- a turn
+    # -- one iteration -----------------------------------------------------------------------------
 
     def turn(self) -> None:
-        """Does all that is due, then waits for a message, a command or the next deadline.
+        """Do all work that is due, then wait for a message, a command or the next deadline.
 
-        The order protects the data. A vote is on disk before it is sent. A follower syncs its new entries
-        once a turn, then acknowledges them. The leader sends its entries first and syncs while the others
-        do, and counts itself only then.
+        The order of the steps protects the data. A vote is on disk before it is sent. A follower
+        syncs its new entries once per iteration and then acknowledges them. The leader sends its
+        entries first, syncs while the followers do, and only then counts itself.
         """
         now = monotonic()
         late_s = now - self._listened_at if self._listened_at else 0.0
@@ -172,8 +178,11 @@ class RaftNode:
         self.transport.flush()
 
     def tick(self, wait_s: float, late_s: float = 0.0) -> None:
-        """The library's part of a turn. After a pause of `late_s` the peers' messages are still unread, so
-        their silence does not count."""
+        """Run PySyncObj's part of an iteration.
+
+        After a pause of `late_s`, peers' messages are still unread, so their silence is not held
+        against them.
+        """
         is_late = late_s > self.member.settings.heartbeat_ms / 1000
         self.replication.hold()
         self.proposals.expire()
@@ -186,22 +195,23 @@ class RaftNode:
             self.election.retry_soon()
 
     def take_proposals(self) -> None:
-        """Handles waiting commands, then sends each peer one message with all news of this turn: entries, a
-        new commit index, or a heartbeat."""
+        """Handle queued commands, then send each peer one message with this iteration's updates.
+
+        The message carries entries, a new commit index, or a heartbeat.
+        """
         member = self.member
         if self._may_take_proposals:
             self.proposals.take_waiting()
         self.replication.release()
-        self.transport.flush()  # so that the others sync while this member does
+        self.transport.flush()  # so that followers sync in parallel with this member
         self.journal.sync()
         is_alone = member.quorum_size == 1 and member.is_leader
         if is_alone and self.journal.last_index > member.commit_index:
-            member.wake()  # no peer's answer will: the next turn commits it
+            member.wake()  # a sole voter gets no reply to wake it for the commit
 
     @property
     def _may_take_proposals(self) -> bool:
-        """Commands wait while leadership is being transferred, and while this member connects to a new
-        leader."""
+        """Return False during a leadership transfer or while connecting to a new leader."""
         member = self.member
         return not self.transfer.is_under_way and (
             member.is_leader
@@ -210,7 +220,7 @@ class RaftNode:
         )
 
     def _wait_s(self, now: float) -> float:
-        """How long nothing can be due."""
+        """Return how long the thread can sleep before any work is due."""
         member = self.member
         is_behind = member.commit_index > member.applied_index and not self.applier.is_loading
         if is_behind or (self.proposals.queue and self._may_take_proposals):
@@ -226,14 +236,16 @@ class RaftNode:
         return max(0.0, wake_at - now)
 
     def _step_fault(self, now: float) -> None:
-        """A member whose disk failed steps down, and stays mute until the disk works again. It can still
-        answer questions about its state."""
+        """Step down after a disk failure, and stay silent until the disk works again.
+
+        The member can still answer queries about its state.
+        """
         member = self.member
         if member.is_leader:
-            # The next leader's log decides about uncommitted entries, or their callers' deadlines pass.
+            # Uncommitted entries are settled by the next leader's log, or their callers time out.
             logger.warning("raft_stepped_down term=%d reason=%s", member.term, self.journal.fault)
             member.become_follower(member.term, None)
-            self.transport.hang_up()  # so that the others elect at once
+            self.transport.hang_up()  # so that the others hold an election immediately
             self._disk_retry_at = now + DISK_RETRY_S
         elif now >= self._disk_retry_at:
             self._disk_retry_at = now + DISK_RETRY_S
@@ -243,7 +255,7 @@ class RaftNode:
     # --- messages
 
     def on_message(self, peer: Peer, message: Message) -> None:
-        """Drops messages that `peer` is not entitled to send."""
+        """Dispatch a message, or drop it if `peer` is not allowed to send it."""
         member, election, kind = self.member, self.election, message["type"]
         roles = 0
         if peer in member.peers:
@@ -252,7 +264,7 @@ class RaftNode:
             roles |= Roles.LEARNER
         if peer == member.leader:
             roles |= Roles.LEADER
-        if not may_speak(kind, roles, heard_a_leader=election.heard_a_leader_lately()):
+        if not accepts_message(kind, roles, heard_a_leader=election.heard_a_leader_lately()):
             return
         match kind:
             case "append_entries":
@@ -280,13 +292,13 @@ class RaftNode:
     # --- status
 
     def _has_quorum(self) -> bool:
-        """Within an election timeout a majority answered the leader, or a follower heard its leader."""
+        """Return True if a majority (for a leader) or the leader (otherwise) was heard recently."""
         member, now = self.member, monotonic()
         window = member.settings.election_max_ms / 1000
         if self.journal.fault:
             return False
         if not member.is_leader:
-            window = window if member.is_voter else HEARD_S
+            window = window if member.is_voter else LEADER_CONFIRMATION_TIMEOUT_S
             return member.leader is not None and now - member.heard_at < window
         heard = sum(now - member.answered_at[peer] < window for peer in member.peers)
         return heard + 1 >= member.quorum_size
@@ -319,7 +331,7 @@ class RaftNode:
         )
 
     def view(self, status: LogStatus) -> View:
-        """The feed answers other members from it."""
+        """Return the view of the log from which the feed serves other members."""
         known = 0 if self.member.is_leader else self.replication.leader_commit_index
         is_behind = known - status.commit_index > BEHIND_ENTRIES_MAX
         office = Office(
@@ -330,10 +342,10 @@ class RaftNode:
         )
         return View(office, status.commit_index, self.journal.entries(), status.fault)
 
-    # --- the end
+    # -- shutdown ----------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Closes sockets and files; the directory can be opened again."""
+        """Close all sockets and files, so that the directory can be opened again."""
         self.transport.destroy()
         self.snapshots.close()
         try:
@@ -346,5 +358,5 @@ class RaftNode:
 
 @functools.lru_cache(maxsize=8)
 def _voters(addresses: frozenset[str]) -> tuple[Voter, ...]:
-    """Every turn needs them."""
+    """Return the sorted voters, cached because every iteration needs them."""
     return tuple(Voter(address) for address in sorted(addresses))

@@ -1,11 +1,12 @@
-"""Reading and recovering a member's directory while no agent runs.
+"""Read and recover a Raft member's directory while no agent is running.
 
-read_contents() changes nothing. A recovery writes one small file, `order`, atomically; whoever opens
-the directory next carries it out. All its steps can be repeated, so after a kill the next start
-continues. Before the file is written nothing has changed; afterwards only the copy leads back.
+read_contents() is read-only. A recovery atomically writes one small file, `order`, which is applied
+the next time the directory is opened. Every step is idempotent, so the next start resumes an
+interrupted recovery. Nothing changes before the file is written; afterwards, only the backup copy
+can undo the recovery.
 
-The order makes this member the only voter, in a term far above all earlier ones and with a new lineage.
-Members of the old lineage cannot vote here or send entries.
+The recovery order makes this member the only voter, with a new lineage and a term far above all
+earlier ones. Members of the old lineage can neither vote here nor send entries.
 """
 
 from __future__ import annotations
@@ -47,12 +48,17 @@ from cube.raft.storage.records import SegmentHead, Tail
 from cube.raft.storage.snapshots import SnapshotHeader, read_snapshot, write_snapshot
 
 ORDER = "order"
-# Added to the highest term. The members that were left behind would need a week of elections to get there.
+# Added to the highest term. The excluded members would need a week of elections to reach the
+# result.
 TERM_LEAP = 1 << 20
 
 
 class LoggedEntry(msgspec.Struct, frozen=True):
-    """`data` is None if it has no command, `voters` if it changes none."""
+    """A log entry as read from disk.
+
+    `data` is None if the entry has no command, and `voters` is None if it does not change the
+    voters.
+    """
 
     index: int
     term: int
@@ -62,9 +68,12 @@ class LoggedEntry(msgspec.Struct, frozen=True):
 
 
 class Contents(msgspec.Struct, frozen=True, kw_only=True):
-    """What a member's directory holds. `entries` follow the snapshot, in order. `commit_index` is
-    what was noted: once a second, so at least that much is committed. `term`: the newest one that
-    this member has heard of. `torn_bytes`: of a batch that was being written and told to nobody."""
+    """The contents of a member's directory.
+
+    `entries` are the entries after the snapshot, in order. `commit_index` is saved once a second,
+    so it is a lower bound. `term` is the latest term this member has seen. `torn_bytes` is the size
+    of a partly written batch that was never acknowledged.
+    """
 
     address: str
     lineage: str
@@ -82,13 +91,15 @@ class Contents(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def unproved(self) -> tuple[LoggedEntry, ...]:
-        """Entries that may or may not have been committed."""
+        """Return the entries that may or may not have been committed."""
         return tuple(entry for entry in self.entries if entry.index > self.commit_index)
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True):
-    """Makes this member the only voter of `lineage` in `term`, and appends `commands` with the time
-    `at_ms`."""
+    """A recovery instruction that makes this member the only voter of `lineage` in `term`.
+
+    It also appends `commands` with the timestamp `at_ms`.
+    """
 
     term: int
     lineage: str
@@ -98,7 +109,7 @@ class Order(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _ReadJournal(FileJournal):
-    """Never writes."""
+    """A read-only journal."""
 
     def __init__(self, directory: Path) -> None:
         if not find_segments(directory):
@@ -116,7 +127,11 @@ class _ReadJournal(FileJournal):
 
 
 def read_contents(directory: Path) -> Contents:
-    """Changes nothing. Raises BadPacket if the directory is damaged or not a member's, OSError."""
+    """Read a member's directory without modifying it.
+
+    Raise BadPacket if the directory is damaged or does not belong to a member, and OSError on I/O
+    errors.
+    """
     if not (directory / MEMBER).exists():
         raise BadPacket(f"{directory} holds no member of a cluster")
     member = read_member(directory / MEMBER)
@@ -135,7 +150,7 @@ def read_contents(directory: Path) -> Contents:
         snapshot=header,
         snapshot_data=data,
         entries=tuple(
-            _logged(command, index, term)
+            _decode_entry(command, index, term)
             for command, index, term in journal.entries()
             if index > covered
         ),
@@ -149,7 +164,7 @@ def read_contents(directory: Path) -> Contents:
     )
 
 
-def _logged(command: bytes, index: int, term: int) -> LoggedEntry:
+def _decode_entry(command: bytes, index: int, term: int) -> LoggedEntry:
     kind = kind_of(command)
     if kind == KIND_DATA:
         at_ms, data = split(command)
@@ -159,22 +174,27 @@ def _logged(command: bytes, index: int, term: int) -> LoggedEntry:
     return LoggedEntry(index, term)
 
 
-def give_order(directory: Path, order: Order, copy: Path) -> None:
-    """Copies the directory to `copy`, then carries out the order. Raises Unavailable, OSError,
-    BadPacket; if `order` is not there then, the member is unchanged."""
-    held = lock(directory)
+def start_recovery(directory: Path, order: Order, copy: Path) -> None:
+    """Back up the directory to `copy`, then apply the recovery order.
+
+    May raise Unavailable, OSError or BadPacket. If the order file does not exist after such an
+    error, the member is unchanged.
+    """
+    lock_fd = lock(directory)
     try:
         if not (directory / ORDER).exists():
             _copy(directory, copy)
             write_atomically(directory / ORDER, msgspec.msgpack.encode(order))
-        carry_out(directory, RaftSettings())
+        apply_recovery_order(directory, RaftSettings())
     finally:
-        os.close(held)
+        os.close(lock_fd)
 
 
-def carry_out(directory: Path, settings: RaftSettings) -> None:
-    """Does what `order` says, if there is one, and deletes it. The caller holds the lock. Raises BadPacket,
-    OSError."""
+def apply_recovery_order(directory: Path, settings: RaftSettings) -> None:
+    """Apply and delete the pending recovery order, if there is one.
+
+    The caller must hold the lock. May raise BadPacket or OSError.
+    """
     path = directory / ORDER
     if not path.exists():
         return
@@ -203,7 +223,10 @@ def carry_out(directory: Path, settings: RaftSettings) -> None:
 
 
 def _append(journal: FileJournal, order: Order, address: str) -> None:
-    """In one batch, so a kill leaves all or nothing. All entries are committed: there is no other voter."""
+    """Append the order's entries in one batch, so that a crash leaves all or none.
+
+    The entries are committed immediately because there is no other voter.
+    """
     commands = [encode_members(frozenset({address}))]
     commands += [stamped(unstamped(data), order.at_ms) for data in order.commands]
     for command in commands:
@@ -215,34 +238,36 @@ def _append(journal: FileJournal, order: Order, address: str) -> None:
 def make_member(
     directory: Path, address: str, index: int, term: int, state: Sequence[bytes], order: Order
 ) -> None:
-    """Creates the directory of a cluster's only voter, with `state` (in slices) as its snapshot at
-    (index, term), and carries out the order. Raises OSError."""
+    """Create the directory of a cluster's only voter and apply the recovery order.
+
+    The slices in `state` become the snapshot at (index, term). May raise OSError.
+    """
     directory.mkdir(mode=0o700)
     write_snapshot(directory / SNAPSHOT, SnapshotHeader(index, term, (address,)), iter(state))
     write_member(
         directory / MEMBER, MemberFile(address, (address,), joining=False, lineage=order.lineage)
     )
     write_atomically(directory / ORDER, msgspec.msgpack.encode(order))
-    carry_out(directory, RaftSettings())
+    apply_recovery_order(directory, RaftSettings())
 
 
 def _copy(directory: Path, copy: Path) -> None:
-    """Copies all files durably. `copy` appears once it is whole."""
-    fresh = copy.with_name(copy.name + ".partial")
-    shutil.rmtree(fresh, ignore_errors=True)
+    """Copy the directory durably. `copy` appears only when it is complete."""
+    partial_copy = copy.with_name(copy.name + ".partial")
+    shutil.rmtree(partial_copy, ignore_errors=True)
     try:
-        shutil.copytree(directory, fresh, ignore=shutil.ignore_patterns("lock"))
-        for path in _files_under(fresh):
+        shutil.copytree(directory, partial_copy, ignore=shutil.ignore_patterns("lock"))
+        for path in _files_under(partial_copy):
             sync_path(path)
-        os.rename(fresh, copy)
+        os.rename(partial_copy, copy)
         sync_path(copy.parent)
     except OSError:
-        shutil.rmtree(fresh, ignore_errors=True)
+        shutil.rmtree(partial_copy, ignore_errors=True)
         raise
 
 
 def _files_under(directory: Path) -> Iterator[Path]:
-    """All files and directories, innermost first."""
+    """Yield all files and directories, innermost first."""
     for root, _, names in os.walk(directory, topdown=False):
         yield from (Path(root) / name for name in names)
         yield Path(root)

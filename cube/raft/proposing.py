@@ -1,8 +1,8 @@
-"""Getting commands into the log.
+"""Submit commands to the Raft log.
 
-The leader stamps a command with its time and appends it. A follower forwards it to the leader and learns
-its place in the log. If the command cannot be sent, the caller hears so at once; if the leader is lost, the
-outcome is unknown. The caller's own deadline settles the rest.
+The leader timestamps a command and appends it. A follower forwards the command to the leader and
+learns its position in the log. If the command cannot be sent, the caller gets an error immediately;
+if the leader is lost, the outcome is unknown. The caller's own deadline covers all other cases.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ from cube.raft.replication import Replication
 
 QUEUE_COMMANDS_MAX = 10_000
 QUEUE_BYTES_MAX = 64 << 20
-# Taken in one turn, so that commands never delay messages and heartbeats.
+# Limits per loop iteration, so that commands never delay messages and heartbeats.
 COMMANDS_PER_TICK_MAX = 1_000
 COMMANDS_PER_TICK_S_MAX = 0.02
-# No caller waits longer for the reply to a forwarded command.
+# Upper bound on the wait for the reply to a forwarded command.
 REPLY_WAIT_S_MAX = 60.0
 
 
 class Submission:
-    """A command on its way into the log.
+    """A command waiting to be appended to the log.
 
-    The Raft thread calls `settle` once with the outcome, unless withdraw() came first. A command that a
-    peer has forwarded has `on_placed`, too: its sender waits for the place (index, term) in the leader's
-    log, not for the outcome.
+    The Raft thread calls `settle` once with the outcome, unless the command was withdrawn first. A
+    command forwarded by a peer also has `on_placed`, because the peer waits for the position
+    (index, term) in the leader's log instead of the outcome.
     """
 
     __slots__ = ("command", "is_waiting", "on_placed", "settle")
@@ -50,7 +50,10 @@ class Submission:
 
 
 class SubmissionQueue:
-    """Other threads leave commands here. The lock is held for a few instructions only."""
+    """A queue through which other threads pass commands to the Raft thread.
+
+    The lock is held for only a few instructions.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -58,7 +61,7 @@ class SubmissionQueue:
         self._bytes = 0
 
     def put(self, submission: Submission) -> bool:
-        """False when the queue is full."""
+        """Add a submission to the queue. Return False if the queue is full."""
         size = len(submission.command)
         with self._lock:
             if len(self._waiting) >= QUEUE_COMMANDS_MAX or self._bytes + size > QUEUE_BYTES_MAX:
@@ -78,7 +81,7 @@ class SubmissionQueue:
         return None
 
     def withdraw(self, submission: Submission) -> bool:
-        """True when it was still waiting: it will never reach the log."""
+        """Withdraw a submission. Return True if it was still queued and so will never be logged."""
         with self._lock:
             was_waiting, submission.is_waiting = submission.is_waiting, False
             return was_waiting
@@ -88,7 +91,7 @@ class SubmissionQueue:
 
 
 class Proposals:
-    """Commands of this member's callers, and those that peers forward to it as the leader."""
+    """The handler for commands from local callers and, on the leader, from peers."""
 
     def __init__(
         self,
@@ -104,24 +107,25 @@ class Proposals:
         self._replication = replication
         self._applier = applier
         self._stamp = stamp
-        # Random, as the leader may still answer commands of this member's previous process.
+        # Start at a random id, because the leader may still reply to this member's previous
+        # process.
         self._request_id = random.getrandbits(60)
         # Forwarded commands by request id, oldest first: (deadline, settle).
         self._forwarded: dict[int, tuple[float, Callback]] = {}
 
     def take_waiting(self) -> None:
-        """Appends waiting commands at the leader, and forwards them to it elsewhere."""
+        """Append the queued commands if this member is the leader, otherwise forward them."""
         deadline = monotonic() + COMMANDS_PER_TICK_S_MAX
-        take_one = self._append if self._member.is_leader else self._forward
+        handle = self._append if self._member.is_leader else self._forward
         for _ in range(COMMANDS_PER_TICK_MAX):
             submission = self.queue.take()
             if submission is None:
                 break
-            take_one(submission)
+            handle(submission)
             if monotonic() > deadline:
                 break
 
-    # --- at the leader
+    # -- leader side -------------------------------------------------------------------------------
 
     def _append(self, submission: Submission) -> None:
         command = submission.command
@@ -133,7 +137,7 @@ class Proposals:
             submission.on_placed(self.append(command, None), self._member.term)
 
     def append(self, command: bytes, settle: Callback | None) -> int:
-        """Returns the index of the new entry. Leader only."""
+        """Append a command and return the index of the new entry. Only the leader may call this."""
         member, journal = self._member, self._journal
         assert member.is_leader
         index, term = journal.last_index + 1, member.term
@@ -144,7 +148,7 @@ class Proposals:
         return index
 
     def on_forwarded(self, peer: Peer, message: Message) -> None:
-        """`peer` takes this member for the leader."""
+        """Handle a command forwarded by a peer that believes this member is the leader."""
         command: bytes = message["command"]
         request_id = message.get("request_id")
         if request_id is None:
@@ -154,20 +158,20 @@ class Proposals:
             reply = {"type": "apply_command_response", "request_id": request_id, **answer}
             self._transport.send(peer, reply)
 
-        def refuse(_result: object, reason: int) -> None:
+        def reject(_result: object, reason: int) -> None:
             respond({"error": reason})
 
         def place(index: int, term: int) -> None:
             respond({"log_idx": index, "log_term": term})
 
         if kind_of(command) not in (KIND_DATA, KIND_NO_OP):
-            refuse(None, Reason.REQUEST_DENIED)  # only the leader itself changes the voters
+            reject(None, Reason.REQUEST_DENIED)  # only the leader may change the voters
         elif not self._member.is_leader:
-            refuse(None, Reason.NOT_LEADER)
-        elif not self.queue.put(Submission(command, refuse, place)):
-            refuse(None, Reason.QUEUE_FULL)
+            reject(None, Reason.NOT_LEADER)
+        elif not self.queue.put(Submission(command, reject, place)):
+            reject(None, Reason.QUEUE_FULL)
 
-    # --- at the others
+    # -- follower and learner side -----------------------------------------------------------------
 
     def _forward(self, submission: Submission) -> None:
         member, leader = self._member, self._member.leader
@@ -175,10 +179,11 @@ class Proposals:
             submission.settle(None, Reason.MISSING_LEADER)
             return
         if submission.on_placed is not None:
-            submission.settle(None, Reason.NOT_LEADER)  # a peer's, which has to find the new leader
+            # The command came from a peer, which must find the new leader itself.
+            submission.settle(None, Reason.NOT_LEADER)
             return
         if not member.is_voter and not self._transport.is_heard(leader):
-            # The leader answers on a connection of its own, which it makes when it sees ours.
+            # The leader replies on its own connection, which it opens once it sees this member's.
             submission.settle(None, Reason.MISSING_LEADER)
             return
         self._request_id += 1
@@ -193,20 +198,21 @@ class Proposals:
         self._forwarded[self._request_id] = (monotonic() + REPLY_WAIT_S_MAX, submission.settle)
 
     def on_reply(self, message: Message) -> None:
-        """The leader has appended a forwarded command, or says why not."""
+        """Handle the leader's reply to a forwarded command: a log position or an error."""
         _, settle = self._forwarded.pop(message["request_id"], (0.0, None))
         if settle is None:
             return
         if "error" in message:
             settle(None, message["error"])
         elif message["log_idx"] <= self._member.applied_index:
-            # A snapshot was faster, perhaps. It does not say whose entry was at this place.
+            # A snapshot may have overtaken the reply, and it does not show which entry was at this
+            # index.
             settle(None, Reason.UNKNOWN_OUTCOME)
         else:
             self._applier.wait_for(message["log_idx"], message["log_term"], settle)
 
     def expire(self) -> None:
-        """Gives up on replies that are overdue."""
+        """Fail the forwarded commands whose replies are overdue."""
         now = monotonic()
         while self._forwarded:
             request_id, (deadline, settle) = next(iter(self._forwarded.items()))
@@ -220,7 +226,7 @@ class Proposals:
             self.on_leader_changed()
 
     def on_leader_changed(self) -> None:
-        """Forwarded commands may be in the log or not; no reply will tell."""
+        """Fail all forwarded commands, because no reply will show whether they were appended."""
         forwarded, self._forwarded = self._forwarded, {}
         for _, settle in forwarded.values():
             settle(None, Reason.LEADER_CHANGED)

@@ -1,12 +1,13 @@
-"""AppendEntries and InstallSnapshot, both sides: what the leader sends, what a follower takes.
+"""The leader and follower sides of AppendEntries and InstallSnapshot.
 
-The library's follower cuts off acknowledged entries wherever a message overlaps them, and its leader
-causes overlap: an acknowledgement moves the next index back. Here a follower skips entries that it has,
-truncates on a conflict of terms only, and acknowledges no more than it has compared. A success never moves
-the next index back. Acknowledgements carry their term, so a stale one counts for nothing.
+In the Raft library, a follower truncates acknowledged entries whenever a message overlaps them, and
+the leader causes such overlaps because an acknowledgement moves the next index back. Here, a
+follower skips entries it already has, truncates only when terms conflict, and acknowledges only the
+entries it has compared. A success never moves the next index back. Acknowledgements carry their
+term, so stale ones are ignored.
 
-One encoded message serves all receivers that need the same entries. New entries leave once a turn, and so
-do acknowledgements, after the journal is synced.
+One encoded message serves all receivers that need the same entries. New entries are sent once per
+loop iteration. So are acknowledgements, after the journal is synced.
 """
 
 from __future__ import annotations
@@ -25,35 +26,38 @@ from cube.raft.transport import wire
 
 logger = logging.getLogger(__name__)
 
-# Entries in one message: a follower handles them in one go.
+# Maximum entries per message, because a follower processes a message in one go.
 APPEND_BATCH_ENTRIES_MAX = 5_000
-# Bytes that wait for a peer's socket. Beyond it, the leader waits for the peer.
+# Maximum bytes queued for a peer's socket before the leader pauses sending.
 SEND_WINDOW_BYTES = 4 << 20
 
 _Frames = dict[int, tuple[bytes, int]]  # next index → (encoded message, number of its entries)
 
 
 class EntriesLost(AssertionError):
-    """The leader lacks entries that are committed here. Raft rules this out unless disks lose data: most
-    voters have come back with an older state."""
+    """Raised when the leader lacks entries that this member has committed.
+
+    Raft rules this out unless disks lose data and a majority of voters restarts with an older
+    state.
+    """
 
 
 class Replication:
-    """Keeps the followers' logs equal to the leader's."""
+    """The component that keeps the followers' logs identical to the leader's."""
 
     def __init__(
         self, member: Member, snapshots: SnapshotStore, install_snapshot: Callable[[], None]
     ) -> None:
-        """`install_snapshot` is called when a whole snapshot has arrived."""
+        """Set up replication. `install_snapshot` is called when a complete snapshot has arrived."""
         self._member = member
         self._journal = member.journal
         self._transport = member.transport
         self._snapshots = snapshots
         self._install_snapshot = install_snapshot
-        self.leader_commit_index = 0  # known to a follower only
+        self.leader_commit_index = 0  # only set on followers
         self._acks: dict[Peer, Message] = {}
         self._is_held = False
-        self._is_wanted = False
+        self._is_send_pending = False
 
     # --- the follower's side
 
@@ -81,7 +85,7 @@ class Replication:
             self._ack(peer, journal.last_index + 1, success=False, reset=True)
             return
         if previous < journal.first_index:
-            # What is compacted was committed, so it equals the leader's.
+            # Compacted entries were committed, so they match the leader's.
             compacted = entries[: journal.first_index - previous]
             if compacted and compacted[-1][1] == journal.first_index:
                 previous_term = compacted[-1][2]
@@ -91,7 +95,7 @@ class Replication:
             previous = journal.first_index
         if journal.term_at(previous) != previous_term:
             if previous <= committed:
-                self._refuse_contradiction(peer)
+                self._reject_contradiction(peer)
             self._ack(peer, self._first_of_term_at(previous), success=False, reset=True)
             return
         self.store(previous + 1, entries, peer)
@@ -101,16 +105,16 @@ class Replication:
             self._member.commit_to(commit_index)
 
     def _first_of_term_at(self, index: int) -> int:
-        """The leader should try there next, and so skip the whole conflicting term."""
+        """Return the index at which the leader should retry to skip the whole conflicting term."""
         journal = self._journal
         term = journal.term_at(index)
-        floor = max(self._member.commit_index, journal.first_index) + 1
-        while index > floor and journal.term_at(index - 1) == term:
+        lowest_index = max(self._member.commit_index, journal.first_index) + 1
+        while index > lowest_index and journal.term_at(index - 1) == term:
             index -= 1
         return index
 
     def store(self, index: int, entries: list[Entry], sender: Peer) -> None:
-        """Appends those of `entries`, the first one at `index`, that the journal lacks."""
+        """Append the entries that the journal lacks. The first of `entries` belongs at `index`."""
         journal, member = self._journal, self._member
         skip = 0
         while skip < len(entries) and index + skip <= journal.last_index:
@@ -129,24 +133,29 @@ class Replication:
     def _truncate_from(self, index: int, sender: Peer) -> None:
         member = self._member
         if index <= member.commit_index:
-            self._refuse_contradiction(sender)
+            self._reject_contradiction(sender)
         logger.info("raft_conflict from=%d last=%d", index, self._journal.last_index)
         self._journal.truncate_from(index)
         if member.configuration.last_index >= index:
             member.set_configuration(member.configuration.cut_from(index))
 
-    def _refuse_contradiction(self, sender: Peer) -> NoReturn:
-        """No leader may contradict a committed entry: that is Raft's central promise."""
+    def _reject_contradiction(self, sender: Peer) -> NoReturn:
+        """Raise an error for a message that contradicts a committed entry, which Raft forbids."""
         if sender in self._member.peers:
             raise EntriesLost("a leader contradicts what is committed")
         raise BadPacket("it contradicts a committed entry, and is not a voter here")
 
     def _ack(self, peer: Peer, next_index: int, *, success: bool, reset: bool) -> None:
-        """Leaves with flush_acks(). A success covers earlier ones."""
+        """Queue an acknowledgement for flush_acks(). A success also covers earlier successes."""
         term = self._member.term
-        kept = self._acks.get(peer)
-        if success and kept is not None and kept["success"] and kept["term"] == term:
-            next_index = max(next_index, kept["next_node_idx"])
+        queued_ack = self._acks.get(peer)
+        if (
+            success
+            and queued_ack is not None
+            and queued_ack["success"]
+            and queued_ack["term"] == term
+        ):
+            next_index = max(next_index, queued_ack["next_node_idx"])
         self._acks[peer] = {
             "type": "next_node_idx",
             "term": term,
@@ -157,7 +166,7 @@ class Replication:
 
     def flush_acks(self) -> None:
         if self._acks:
-            self._journal.sync()  # if that fails, the transport is mute
+            self._journal.sync()  # if this fails, the transport stops sending
             acks, self._acks = self._acks, {}
             for peer, message in acks.items():
                 self._transport.send(peer, message)
@@ -172,7 +181,7 @@ class Replication:
             self._journal.fail(error)
             return
         if index is None:
-            # The leader learns that this member is alive, and may send more.
+            # Show the leader that this member is alive, so that it sends more chunks.
             self._ack(peer, self._journal.last_index + 1, success=False, reset=False)
         else:
             self._ack(peer, index + 1, success=True, reset=False)
@@ -180,7 +189,7 @@ class Replication:
     # --- the leader's side
 
     def advance_commit(self) -> None:
-        """Commits what a majority has on disk, this leader included."""
+        """Commit the entries that a majority has on disk, counting the leader itself."""
         member, journal = self._member, self._journal
         reached = [member.match_index[peer] for peer in member.peers]
         if member.is_voter:
@@ -191,12 +200,12 @@ class Replication:
             member.commit_to(index)
 
     def on_peer_up(self, peer: Peer) -> None:
-        """The leader speaks first to a peer that is connected (again)."""
+        """Send a heartbeat to a newly connected peer if this member is the leader."""
         member = self._member
         self._snapshots.cancel_sending(peer.id)
         if peer in member.newcomers:
-            # It may have lost its disk, so the leader asks again what it has. (A voter that loses its disk
-            # does not come back under its old address.)
+            # The newcomer may have lost its disk, so probe its log again. (A voter that loses its
+            # disk never returns under its old address.)
             member.match_index[peer] = 0
             member.next_index[peer] = self._journal.last_index + 1
         if member.is_leader and peer in member.match_index:
@@ -218,20 +227,20 @@ class Replication:
             self._send_to(peer, {}, is_heartbeat=False)
 
     def hold(self) -> None:
-        """Delays sending until release(), so that new entries share a message."""
+        """Delay sending until release(), so that new entries share a message."""
         self._is_held = True
 
     def release(self) -> None:
         self._is_held = False
-        if self._is_wanted:
-            self._is_wanted = False
+        if self._is_send_pending:
+            self._is_send_pending = False
             if self._member.is_leader:
                 self.send_entries()
 
     def send_entries(self) -> None:
-        """Sends each peer the entries that it lacks, or a heartbeat."""
+        """Send each peer the entries that it lacks, or a heartbeat."""
         if self._is_held:
-            self._is_wanted = True
+            self._is_send_pending = True
             return
         member = self._member
         member.heartbeat_due = monotonic() + member.settings.heartbeat_ms / 1000
@@ -243,8 +252,10 @@ class Replication:
                 self._snapshots.cancel_sending(peer.id)
 
     def _send_to(self, peer: Peer, frames: _Frames, *, is_heartbeat: bool) -> None:
-        """Sends all that `peer` lacks and its socket takes. `frames` are the messages encoded so far in
-        this round."""
+        """Send `peer` as many of its missing entries as its socket accepts.
+
+        `frames` caches the messages already encoded in this round.
+        """
         journal, transport = self._journal, self._transport
         following = self._member.next_index
         while True:
@@ -274,7 +285,7 @@ class Replication:
                 return
 
     def _send_snapshot_to(self, peer: Peer, *, is_heartbeat: bool) -> None:
-        """Sends a window of the snapshot; each answer of the peer asks for more."""
+        """Send one window of the snapshot. Each reply from the peer triggers the next window."""
         while self._transport.pending_bytes(peer) <= SEND_WINDOW_BYTES:
             try:
                 chunk = self._snapshots.next_chunk(peer.id)
@@ -287,7 +298,8 @@ class Replication:
             if not self._transport.send(peer, self._append_message(serialized=list(chunk))):
                 return
             if chunk[2]:
-                # The peer acknowledges the snapshot once it is installed. A rejection would correct this.
+                # Assume that the peer will install and acknowledge the snapshot. A rejection
+                # corrects this index.
                 self._member.next_index[peer] = self._snapshots.sent_index(peer.id) + 1
                 return
         if is_heartbeat:

@@ -1,4 +1,4 @@
-"""Timeouts of a member, and how much of the log it keeps."""
+"""Timeouts and log retention settings of a Raft member."""
 
 from __future__ import annotations
 
@@ -7,34 +7,36 @@ import msgspec
 from cube.ports.log import ENTRY_BYTES_MAX
 from cube.raft.storage.journal import SEGMENT_BYTES
 
-# Longer than any command: the library cuts commands of this length into chunks, and may mark the last
-# one twice.
+# Must exceed the size of any command. The Raft library splits commands of this size into chunks and
+# may flag the last chunk twice.
 APPEND_BATCH_BYTES_MAX = ENTRY_BYTES_MAX + 1024
-# A leader steps down if no majority has answered for this long. (The library's 30 s would keep a leader
-# that is cut off.)
+# A leader steps down if no majority has replied for this long. The library's default of 30 s would
+# keep a partitioned leader in place for too long.
 LEADER_FALLBACK_MS = 1500
 
 
 class RaftSettings(msgspec.Struct, frozen=True):
-    """Invariant (checked): 3 × heartbeat < election_min < election_max ≤ 3 s.
+    """Timing and storage settings of a Raft member.
 
-    When a leader's process dies, its connections close, and an election starts long before the timeout.
-    The timeout is for hosts that vanish or hang. Below 0.3 s, pauses of a busy interpreter would start
-    elections.
+    The constructor checks that 3 × heartbeat < election_min < election_max ≤ 3 s.
+
+    When a leader's process dies, its connections close and an election starts long before the
+    timeout. The timeout covers hosts that vanish or hang. Below 0.3 s, pauses in a busy interpreter
+    would trigger elections.
     """
 
     heartbeat_ms: int = 150
     election_min_ms: int = 600
     election_max_ms: int = 1_200
-    # Entries between two snapshots. Each member adds up to half of it, depending on its address, so
-    # that they do not all write one at the same time.
+    # Number of entries between snapshots. Each member adds up to 50 %, depending on its address, so
+    # that members do not all write snapshots at the same time.
     snapshot_every: int = 10_000
-    # Entries that stay in the journal though a snapshot covers them: a member that was away briefly
-    # needs no snapshot.
+    # Number of entries kept in the journal although a snapshot covers them, so that a briefly
+    # absent member can catch up without a snapshot.
     snapshot_tail: int = 1_000
     # Size of a journal file. Compaction deletes whole files.
     segment_bytes: int = SEGMENT_BYTES
-    # False: the log survives kill -9, but not a power failure.
+    # Without fsync, the log survives kill -9 but not a power failure.
     fsync: bool = True
 
     def __post_init__(self) -> None:

@@ -1,4 +1,4 @@
-"""The thread that owns a RaftNode, and what it publishes for other threads."""
+"""The thread that runs a RaftNode and publishes its status to other threads."""
 
 from __future__ import annotations
 
@@ -17,15 +17,18 @@ from cube.raft.replication import EntriesLost
 
 logger = logging.getLogger(__name__)
 
-# Between two looks at the other members.
-PROGRESS_S = 0.1
+# Interval between updates of the other members' replication progress.
+PROGRESS_INTERVAL_S = 0.1
 
-# A function for the caller's loop, and its arguments: result and reason.
+# A callback to run on the caller's event loop, with its arguments (result and reason).
 Outcome = tuple[Callable[[object, int], None], object, int]
 
 
 class RaftThread:
-    """Any thread may read `status`, `position`, `progress` and `turns`."""
+    """The thread that owns a RaftNode.
+
+    Any thread may read `status`, `position`, `progress` and `turns`.
+    """
 
     def __init__(
         self,
@@ -36,7 +39,11 @@ class RaftThread:
         on_end: Callable[[], None],
         on_fatal: Callable[[BaseException], None],
     ) -> None:
-        """`on_status` and `on_end` are called on the loop that calls start(), `on_fatal` on the thread."""
+        """Set up the thread without starting it.
+
+        `on_status` and `on_end` are called on the event loop that calls start(); `on_fatal` is
+        called on the Raft thread.
+        """
         self._open_node = open_node
         self._feed = feed
         self._on_status = on_status
@@ -63,17 +70,17 @@ class RaftThread:
         self._calls: deque[Callable[[RaftNode], None]] = deque()
         self._outcomes: list[Outcome] = []
         self._watched: tuple[object, ...] = ()
-        self._fed: tuple[object, ...] = ()  # of which the feed was told last
+        self._last_feed_state: tuple[object, ...] = ()  # state last reported to the feed
         self._progress_next = 0.0
 
-    # --- on the caller's loop
+    # -- called on the caller's event loop ---------------------------------------------------------
 
     @property
     def is_running(self) -> bool:
         return self.node is not None and not self._is_stopping and not self._is_dead
 
     async def start(self) -> None:
-        """Opens the node and listens. Raises what RaftNode raises."""
+        """Open the node and start listening. Errors from RaftNode propagate to the caller."""
         assert self._thread is None, "a log is started once"
         self._loop = asyncio.get_running_loop()
         started: asyncio.Future[None] = self._loop.create_future()
@@ -84,13 +91,13 @@ class RaftThread:
         await started
 
     def call(self, function: Callable[[RaftNode], None]) -> None:
-        """Runs `function` on the thread, before its next turn."""
+        """Run `function` on the Raft thread before its next loop iteration."""
         self._calls.append(function)
         if self.node is not None:
             self.node.member.wake()
 
     async def stop(self) -> None:
-        """Waits until files and sockets are closed. May be called again."""
+        """Stop the thread and wait until its files and sockets are closed. Safe to call twice."""
         self._is_stopping = True
         if self.node is not None:
             self.node.member.wake()
@@ -98,12 +105,12 @@ class RaftThread:
             await asyncio.to_thread(self._thread.join)
         node, self.node = self.node, None
         if node is not None:
-            node.member.close_pipe()  # not earlier: this thread calls wake()
+            node.member.close_pipe()  # closed last, because wake() above uses the pipe
 
-    # --- on the Raft thread
+    # -- called on the Raft thread -----------------------------------------------------------------
 
     def settle(self, outcome: Outcome) -> None:
-        """Keeps it for the end of the turn: one call to the loop delivers all outcomes."""
+        """Queue an outcome, so that one event loop call delivers all outcomes of this iteration."""
         self._outcomes.append(outcome)
 
     def _run(self, started: asyncio.Future[None]) -> None:
@@ -117,18 +124,18 @@ class RaftThread:
                 raise
         except BaseException as error:  # noqa: BLE001 - start() raises it on the caller's side
             self._is_dead = True
-            self._post(_end, started, error)
+            self._post(_resolve_future, started, error)
             return
         self.node = node
         node.member.before_poll(lambda: self._publish(node))
         self._publish(node)
-        self._post(_end, started, None)
+        self._post(_resolve_future, started, None)
         try:
             while not self._is_stopping:
                 while self._calls:
                     self._calls.popleft()(node)
                 node.turn()
-        except Exception as error:  # a named boundary: bugs end the process
+        except Exception as error:  # deliberate catch-all: a bug terminates the process
             is_bug = not isinstance(error, (TooOld, EntriesLost))
             logger.critical("raft_died error=%r", error, exc_info=is_bug)
             self._is_dead = True
@@ -141,7 +148,10 @@ class RaftThread:
             self._post(self._on_end)
 
     def _publish(self, node: RaftNode) -> None:
-        """Status first, then outcomes: a caller that was answered sees at least the state of then."""
+        """Publish the status and then the outcomes.
+
+        This order ensures that a caller who gets a result sees a status at least as recent.
+        """
         self.turns += 1
         status = self.status = node.status()
         self.position = node.learner.position()
@@ -152,7 +162,7 @@ class RaftThread:
             self._progress_next = now
         elif now >= self._progress_next:
             self.progress = node.membership.progress()
-            self._progress_next = now + PROGRESS_S
+            self._progress_next = now + PROGRESS_INTERVAL_S
         self._publish_outcomes()
         watched = (
             status.role,
@@ -170,21 +180,21 @@ class RaftThread:
             self._post(self._on_status, status)
 
     def _publish_view(self, view: View) -> None:
-        """The feed answers other members from `view`, and wakes those that wait for news."""
+        """Give the feed the view from which it answers other members, and wake its waiters."""
         self._feed.view = view
         if self._feed.is_awaited:
-            fed = (view.commit_index, view.office, view.fault)
-            if fed != self._fed:
-                self._fed = fed
+            feed_state = (view.commit_index, view.office, view.fault)
+            if feed_state != self._last_feed_state:
+                self._last_feed_state = feed_state
                 self._post(self._feed.on_news)
 
     def _publish_outcomes(self) -> None:
         if self._outcomes:
             outcomes, self._outcomes = self._outcomes, []
-            self._post(_tell, outcomes)
+            self._post(_deliver_outcomes, outcomes)
 
     def _post(self, function: Callable[..., None], *arguments: object) -> None:
-        """Runs `function` on the caller's loop, if that is still there. Never raises."""
+        """Run `function` on the caller's event loop, unless that is closed. Never raises."""
         assert self._loop is not None
         try:
             self._loop.call_soon_threadsafe(function, *arguments)
@@ -192,12 +202,12 @@ class RaftThread:
             logger.debug("raft_loop_closed")
 
 
-def _tell(outcomes: list[Outcome]) -> None:
+def _deliver_outcomes(outcomes: list[Outcome]) -> None:
     for finish, result, reason in outcomes:
         finish(result, reason)
 
 
-def _end(future: asyncio.Future[None], error: BaseException | None) -> None:
+def _resolve_future(future: asyncio.Future[None], error: BaseException | None) -> None:
     if future.done():
         return
     if error is None:

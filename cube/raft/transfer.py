@@ -1,4 +1,7 @@
-"""Transferring leadership: commands wait until a follower has caught up; then it campaigns at once."""
+"""Transfer Raft leadership to a follower.
+
+Commands are held back until the follower has caught up; it then starts an election immediately.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,10 @@ TRANSFERS_WAITING_MAX = 16
 
 
 class Transfer(NamedTuple):
-    """A request for another leader; `to` may name it. `deadline` is on the library's clock."""
+    """A request to transfer leadership, optionally to the member `to`.
+
+    `deadline` uses the Raft library's clock.
+    """
 
     deadline: float
     settle: Callback
@@ -19,20 +25,24 @@ class Transfer(NamedTuple):
 
 
 class LeadershipTransfer:
-    """One transfer answers all requests that came until its end."""
+    """A leadership transfer, shared by all requests that arrive before it completes."""
 
     def __init__(self, member: Member) -> None:
         self._member = member
         self._waiting: list[Transfer] = []
-        self._told_at = 0.0  # when a follower was told to campaign
+        self._campaign_requested_at = 0.0  # when a follower was told to campaign
 
     @property
     def is_under_way(self) -> bool:
-        """New commands wait until the next leader is known: they would keep it from catching up."""
+        """Return True while a transfer is in progress.
+
+        New commands wait during this time, because they would keep the next leader from catching
+        up.
+        """
         return bool(self._waiting)
 
     def request(self, transfer: Transfer) -> None:
-        """The first request chooses the next leader."""
+        """Queue a transfer request. The first request determines the next leader."""
         if len(self._waiting) >= TRANSFERS_WAITING_MAX:
             transfer.settle(None, Reason.QUEUE_FULL)
         elif not self._member.is_leader:
@@ -45,34 +55,34 @@ class LeadershipTransfer:
             self._waiting.append(transfer)
 
     def step(self) -> None:
-        """The leader looks for a follower that has caught up, then waits to hear of the new leader."""
+        """Advance the transfer: find a follower that has caught up, then wait for a new leader."""
         if not self._waiting:
             return
         member, now = self._member, monotonic()
         is_too_late = now > max(transfer.deadline for transfer in self._waiting)
         if not member.is_leader:
-            # Not before the new leader is known: the caller may need it at once.
+            # Finish only once the new leader is known, because the caller may need it immediately.
             if member.leader is not None:
-                self._end(Reason.SUCCESS)
+                self._finish(Reason.SUCCESS)
             elif is_too_late:
-                self._end(Reason.MISSING_LEADER)
+                self._finish(Reason.MISSING_LEADER)
         elif is_too_late:
-            self._end(Reason.REQUEST_DENIED)
-        elif now - self._told_at > member.settings.election_min_ms / 1000:
+            self._finish(Reason.REQUEST_DENIED)
+        elif now - self._campaign_requested_at > member.settings.election_min_ms / 1000:
             transferees = self._transferees(self._waiting[0].to)
             if transferees and member.transfer_to(
                 max(transferees, key=member.match_index.__getitem__)
             ):
-                self._told_at = now
+                self._campaign_requested_at = now
 
     def _transferees(self, to: str | None) -> list[Peer]:
         is_up = self._member.transport.is_up
         return [peer for peer in self._member.peers if to in (None, peer.id) and is_up(peer)]
 
-    def _end(self, reason: int) -> None:
-        self._told_at = 0.0
+    def _finish(self, reason: int) -> None:
+        self._campaign_requested_at = 0.0
         waiting, self._waiting = self._waiting, []
         leader = self._member.leader.id if self._member.leader is not None else None
         for transfer in waiting:
-            is_another = reason == Reason.SUCCESS and transfer.to not in (None, leader)
-            transfer.settle(None, Reason.REQUEST_DENIED if is_another else reason)
+            is_wrong_leader = reason == Reason.SUCCESS and transfer.to not in (None, leader)
+            transfer.settle(None, Reason.REQUEST_DENIED if is_wrong_leader else reason)

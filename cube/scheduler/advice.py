@@ -1,23 +1,32 @@
-"""What to do about a failure, by its code: reading the output of a task that never ran helps nobody."""
+"""Troubleshooting advice for task failures, chosen by error code.
+
+For example, suggesting the logs is useless if the task never ran.
+"""
 
 from __future__ import annotations
 
 from cube.model.diagnostics.explain import Reason
-from cube.model.diagnostics.refusals import BAD_OPTION, KEYS, OF_IMAGE, PORT_TAKEN, TELLS_WHAT_TO_DO
+from cube.model.diagnostics.refusals import (
+    BAD_OPTION,
+    IMAGE_ERRORS,
+    KEYS,
+    PORT_TAKEN,
+    SELF_EXPLANATORY,
+)
 from cube.model.reasons import IMAGE_CHECK, TaskReason, task_reason_of
 
 
-def is_of_job(code: str) -> bool:
-    """Return True if the job is to blame: another node would fail in the same way."""
-    return code in OF_IMAGE or code in KEYS or code in BAD_OPTION
+def is_job_error(code: str) -> bool:
+    """Return True if the error is caused by the job, so any other node would fail the same way."""
+    return code in IMAGE_ERRORS or code in KEYS or code in BAD_OPTION
 
 
 def advice(failure: Reason | None, group: str, task: str) -> tuple[str, ...]:
-    """Return what helps, as lines to type or keys to change. `group` and `task` are names."""
+    """Return suggested commands to run or keys to change. `group` and `task` are names."""
     code = "" if failure is None else failure.code
-    known = of_refusal(code, group)
-    if known is not None:
-        return known
+    start_advice = start_failure_advice(code, group)
+    if start_advice is not None:
+        return start_advice
     if failure is not None and failure.message.startswith(f"check {IMAGE_CHECK}: "):
         return (
             f"cube logs {task}",
@@ -32,14 +41,14 @@ def advice(failure: Reason | None, group: str, task: str) -> tuple[str, ...]:
     return (f"cube logs {task}",)
 
 
-def of_refusal(code: str, group: str) -> tuple[str, ...] | None:
-    """Return what helps where the task could not be started; None: it is no such code."""
-    if code == "pull_failed":  # known to pass: the registry, or the way to it, is at fault
+def start_failure_advice(code: str, group: str) -> tuple[str, ...] | None:
+    """Return advice for a task that could not be started, or None for other error codes."""
+    if code == "pull_failed":  # a transient failure of the registry or the network
         return (
             f"check that the registry responds, and its name in groups.{group}.image",
             "cube image push NAME    sends an image that is only on your machine",
         )
-    if code in OF_IMAGE:
+    if code in IMAGE_ERRORS:
         return (
             f"check groups.{group}.image in the job file: its name and tag",
             "cube image push NAME    sends an image that is only on your machine",
@@ -59,4 +68,4 @@ def of_refusal(code: str, group: str) -> tuple[str, ...] | None:
         return (f"check groups.{group}.{KEYS[code]} in the job file",)
     if code in BAD_OPTION:
         return (f"check groups.{group} in the job file",)
-    return () if code in TELLS_WHAT_TO_DO else None
+    return () if code in SELF_EXPLANATORY else None

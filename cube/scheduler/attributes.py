@@ -1,4 +1,4 @@
-"""What constraints and affinities see of a node, and how they compare it."""
+"""Look up and compare node attributes for constraints and affinities."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from cube.model.cluster import Node
 from cube.model.job import Affinity, Constraint, Operator
 from cube.model.parsing import patterns
 
-VERSION_CHARS_MAX = 128  # longer is text: numbers of thousands of digits are no numbers
+VERSION_CHARS_MAX = 128  # longer values are compared as text, to avoid parsing huge numbers
 
 _Ordered = TypeVar("_Ordered", float, str, tuple[int, ...])
 _NUMBER = re.compile(r"[+-]?\d+(?:\.\d+)?")
@@ -18,7 +18,7 @@ _VERSION = re.compile(r"v?(?P<dotted>\d+(?:\.\d+)+)(?P<suffix>[-+~.].*)?|v(?P<ma
 
 
 def attribute(node: Node, name: str) -> str | None:
-    """The attribute's value on this node, or None when the node has no such thing."""
+    """Return the value of a node attribute, or None if the node does not have it."""
     if name.startswith("node.labels."):
         return node.label(name[len("node.labels.") :])
     if name == "node.id":
@@ -36,67 +36,87 @@ def attribute(node: Node, name: str) -> str | None:
     return node.facts.attributes.get(name)
 
 
-def matches(have: str | None, operator: Operator, value: str | tuple[str, ...]) -> bool:
-    """Whether the attribute passes. A missing attribute passes `!=`, `not_in`, `not_exists` only."""
+def matches(actual: str | None, operator: Operator, value: str | tuple[str, ...]) -> bool:
+    """Return True if the attribute value satisfies the condition.
+
+    A missing attribute satisfies only `!=`, `not_in` and `not_exists`.
+    """
     match operator:
         case Operator.EXISTS:
-            return have is not None
+            return actual is not None
         case Operator.NOT_EXISTS:
-            return have is None
+            return actual is None
         case Operator.IN:
-            return have is not None and any(_compare(have, one) == 0 for one in _several(value))
+            return actual is not None and any(
+                _compare(actual, option) == 0 for option in _as_tuple(value)
+            )
         case Operator.NOT_IN:
-            return have is None or all(_compare(have, one) != 0 for one in _several(value))
+            return actual is None or all(
+                _compare(actual, option) != 0 for option in _as_tuple(value)
+            )
         case Operator.EQ:
-            return have is not None and _compare(have, _one(value)) == 0
+            return actual is not None and _compare(actual, _as_string(value)) == 0
         case Operator.NE:
-            return have is None or _compare(have, _one(value)) != 0
+            return actual is None or _compare(actual, _as_string(value)) != 0
         case Operator.MATCHES:
-            return have is not None and patterns.found_in(_one(value), have)
+            return actual is not None and patterns.found_in(_as_string(value), actual)
         case Operator.LT:
-            return have is not None and _compare(have, _one(value)) < 0
+            return actual is not None and _compare(actual, _as_string(value)) < 0
         case Operator.LE:
-            return have is not None and _compare(have, _one(value)) <= 0
+            return actual is not None and _compare(actual, _as_string(value)) <= 0
         case Operator.GT:
-            return have is not None and _compare(have, _one(value)) > 0
+            return actual is not None and _compare(actual, _as_string(value)) > 0
         case Operator.GE:
-            return have is not None and _compare(have, _one(value)) >= 0
+            return actual is not None and _compare(actual, _as_string(value)) >= 0
 
 
-def satisfies(node: Node, wish: Constraint | Affinity) -> bool:
-    return matches(attribute(node, wish.attribute), wish.operator, wish.value)
+def satisfies(node: Node, condition: Constraint | Affinity) -> bool:
+    return matches(attribute(node, condition.attribute), condition.operator, condition.value)
 
 
-def wording(wish: Constraint | Affinity) -> str:
-    """`node.labels.disk == ssd`, for people."""
-    value = wish.value if isinstance(wish.value, str) else "[" + ", ".join(wish.value) + "]"
-    return f"{wish.attribute} {wish.operator.value} {value}".rstrip()
+def format_condition(condition: Constraint | Affinity) -> str:
+    """Format a condition for display, such as `node.labels.disk == ssd`."""
+    value = (
+        condition.value
+        if isinstance(condition.value, str)
+        else "[" + ", ".join(condition.value) + "]"
+    )
+    return f"{condition.attribute} {condition.operator.value} {value}".rstrip()
 
 
-def never_met(wish: Constraint | Affinity) -> str:
-    """Why no value can satisfy it, as the rest of a sentence; empty: one can. Older jobs have patterns that
-    are refused today."""
-    return patterns.refusal(_one(wish.value)) if wish.operator is Operator.MATCHES else ""
+def unsatisfiable_reason(condition: Constraint | Affinity) -> str:
+    """Return why the condition can never match, as a sentence fragment, or "" if it can match.
+
+    Older jobs may contain patterns that are now rejected.
+    """
+    return (
+        patterns.pattern_error(_as_string(condition.value))
+        if condition.operator is Operator.MATCHES
+        else ""
+    )
 
 
-def _one(value: str | tuple[str, ...]) -> str:
+def _as_string(value: str | tuple[str, ...]) -> str:
     return value if isinstance(value, str) else ", ".join(value)
 
 
-def _several(value: str | tuple[str, ...]) -> tuple[str, ...]:
+def _as_tuple(value: str | tuple[str, ...]) -> tuple[str, ...]:
     return (value,) if isinstance(value, str) else value
 
 
-def _compare(have: str, want: str) -> int:
-    """-1, 0, 1: as numbers when both are numbers, as versions when both are versions or numbers,
-    else as text. Of versions with equal numbers, suffixes are compared only when both have one:
-    `20.10.24+dfsg1` is 20.10.24."""
-    if have == want:
+def _compare(actual: str, expected: str) -> int:
+    """Compare two attribute values and return -1, 0 or 1.
+
+    They are compared as numbers if both are numbers, as versions if both are versions or numbers,
+    and as text otherwise. Version suffixes break a tie only if both values have one, so
+    `20.10.24+dfsg1` equals 20.10.24.
+    """
+    if actual == expected:
         return 0
-    left = _comparable(have)
-    right = None if left is None else _comparable(want)
+    left = _comparable(actual)
+    right = None if left is None else _comparable(expected)
     if left is None or right is None:
-        return _sign(have, want)
+        return _sign(actual, expected)
     if left[0] == right[0] == "number":
         return _sign(float(left[1]), float(right[1]))
     a, b = _parts(left[1]), _parts(right[1])
@@ -109,7 +129,10 @@ def _compare(have: str, want: str) -> int:
 
 @functools.lru_cache(maxsize=4096)
 def _comparable(text: str) -> tuple[str, str, str] | None:
-    """(number | version, dotted digits, suffix). A number may stand for a short version."""
+    """Parse `text` as ("number" or "version", dotted digits, suffix), or return None.
+
+    A number may also represent a short version.
+    """
     if len(text) > VERSION_CHARS_MAX:
         return None
     if _NUMBER.fullmatch(text):

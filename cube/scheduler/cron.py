@@ -1,9 +1,10 @@
-"""When a cron job is due, and what then. Pure: schedule, what is decided already and the time in, one
-step out.
+"""Pure functions that decide when a cron job is due and which step to take.
 
-Schedules mean what Debian's cron makes of them: a job at a fixed time of day runs once a day, also on
-the days on which the clock is changed (at the next minute that exists, and not a second time); one that
-runs every so many minutes or every hour goes by elapsed time.
+The inputs are the schedule, the earlier decisions and the current time.
+
+Schedules behave as in Debian's cron. A job with a fixed time of day runs once a day, even when the
+clocks change: it runs at the next minute that exists, and never twice. A job that runs every few
+minutes or every hour follows elapsed time.
 """
 
 from __future__ import annotations
@@ -26,17 +27,21 @@ from cube.model.lifecycle import TaskState
 from cube.model.task import Task
 from cube.model.units import format_duration
 from cube.scheduler import dependencies
-from cube.scheduler.restart import Next, past_of
+from cube.scheduler.restart import Next, slot_history
 
-EARLY_MS_MAX = 3 * 3_600_000  # as in Vixie cron: more is another time, not a change of the clock
-FAILED_NAMED_MAX = 5  # tasks whose exit codes a failed run's record tells
+# As in Vixie cron, a larger jump is treated as a time correction rather than a clock change.
+EARLY_MS_MAX = 3 * 3_600_000
+FAILED_NAMED_MAX = 5  # maximum number of tasks whose exit codes a failed run's record lists
 _MINUTE_MS = 60_000
 _UTC = datetime.UTC
 
 
 class Decision(msgspec.Struct, frozen=True):
-    """`step`: what is due now. `wake_at_ms` None: nothing will ever be. `problem`: the schedule
-    cannot be read on this node."""
+    """The scheduling decision for a cron job.
+
+    `step` is the step that is due now. `wake_at_ms` is None if the job will never be due again.
+    `problem` is set if the schedule cannot be evaluated on this node.
+    """
 
     step: RunStep | None = None
     wake_at_ms: int | None = None
@@ -47,7 +52,7 @@ NOTHING_DUE = Decision()
 
 
 def decide(job: Job, now_ms: int) -> Decision:
-    """Of a job of type cron."""
+    """Return the step that is due for a cron job, if any, and when to check again."""
     spec, cron = job.spec.cron, job.cron
     if spec is None or cron is None or job.stopped or job.deleted:
         return NOTHING_DUE
@@ -72,8 +77,11 @@ def decide(job: Job, now_ms: int) -> Decision:
 
 
 class Due(msgspec.Struct, frozen=True):
-    """Times of a schedule in an interval. `count` stops at DUE_COUNTED_MAX; the last two are exact.
-    `next_ms`: the first one after it, None: never again."""
+    """A summary of a schedule's due times within an interval.
+
+    `count` is capped at DUE_COUNTED_MAX, but the last two times are exact. `next_ms` is the first
+    due time after the interval, or None if there is none.
+    """
 
     count: int = 0
     last_ms: int = 0
@@ -82,21 +90,26 @@ class Due(msgspec.Struct, frozen=True):
 
 
 def due_since(spec: CronSpec, after_ms: int, now_ms: int) -> Due:
-    """Those later than `after_ms` and not later than `now_ms`. Raises where the time zone is not
-    known: KeyError, ValueError or OSError."""
+    """Summarise the due times after `after_ms`, up to and including `now_ms`.
+
+    Raise KeyError, ValueError or OSError if the time zone is unknown.
+    """
     count, last_ms, before_last_ms = 0, 0, 0
     for at_ms in times_after(spec, after_ms):
         if at_ms > now_ms:
             return Due(count, last_ms, before_last_ms, at_ms)
         count, last_ms, before_last_ms = count + 1, at_ms, last_ms
         if count == DUE_COUNTED_MAX:
-            return _many(spec, last_ms, before_last_ms, now_ms)
+            return _search_last_due_times(spec, last_ms, before_last_ms, now_ms)
     return Due(count, last_ms, before_last_ms)
 
 
-def _many(spec: CronSpec, from_ms: int, before_ms: int, now_ms: int) -> Due:
-    """The last times up to `now_ms`, looked for in ever longer intervals before it: nobody counts the
-    minutes of a year. `from_ms` and `before_ms` are the last two known."""
+def _search_last_due_times(spec: CronSpec, from_ms: int, before_ms: int, now_ms: int) -> Due:
+    """Find the last two due times up to `now_ms` by searching backwards in growing intervals.
+
+    This avoids iterating over every minute of a long gap. `from_ms` and `before_ms` are the last
+    two due times known so far.
+    """
     back_ms = 2 * _MINUTE_MS
     while True:
         since_ms = max(from_ms - 1, now_ms - back_ms)
@@ -113,12 +126,18 @@ def _many(spec: CronSpec, from_ms: int, before_ms: int, now_ms: int) -> Due:
 
 
 def next_due_ms(spec: CronSpec, after_ms: int) -> int | None:
-    """The first time after `after_ms`; None: there is none in 50 years. Raises as due_since."""
+    """Return the first due time after `after_ms`, or None if there is none within 50 years.
+
+    Raises the same errors as due_since().
+    """
     return next(times_after(spec, after_ms), None)
 
 
 def next_run_ms(job: Job) -> int:
-    """When its next run is due, or was if nobody has looked yet; 0: none is, or nobody here knows."""
+    """Return when the job's next run is due, or 0 if there is none or it cannot be computed.
+
+    The time is in the past if the scheduler has not yet processed it.
+    """
     spec, cron = job.spec.cron, job.cron
     if spec is None or cron is None or job.stopped or job.deleted:
         return 0
@@ -129,19 +148,20 @@ def next_run_ms(job: Job) -> int:
 
 
 def times_after(spec: CronSpec, after_ms: int) -> Iterator[int]:
-    """Ascending, each once."""
+    """Yield the due times after `after_ms` in ascending order, without duplicates."""
     last_ms = after_ms
     start = datetime.datetime.fromtimestamp(after_ms // 1000, _UTC)
     for at in CronSim(spec.schedule, start.astimezone(_zone(spec.timezone))):
         at_ms = int(at.timestamp()) * 1000
-        # In the hour that a clock set back repeats, cronsim begins with times of the first pass.
+        # In the hour that repeats when the clocks go back, cronsim starts with times from the first
+        # pass.
         if at_ms > last_ms:
             last_ms = at_ms
             yield at_ms
 
 
 def local_time(spec: CronSpec, at_ms: int) -> str:
-    """For people, in the schedule's own time zone: `2026-03-29 03:00 CEST`."""
+    """Format a time in the schedule's time zone, such as `2026-03-29 03:00 CEST`."""
     try:
         zone = _zone(spec.timezone)
     except (KeyError, ValueError, OSError):
@@ -155,7 +175,7 @@ def _zone(name: str) -> datetime.tzinfo:
 
 
 def explain_schedule(job: Job, now_ms: int) -> Explanation:
-    """What is next, and what the last run came to when it went wrong."""
+    """Explain when the next run is due, and why the last run failed if it did."""
     groups = sorted(job.spec.groups)
     spec, cron = job.spec.cron, job.cron
     if spec is None or cron is None:
@@ -170,8 +190,8 @@ def explain_schedule(job: Job, now_ms: int) -> Explanation:
     elif decision.wake_at_ms is None:
         summary = f"{spec.schedule} never matches again"
     else:
-        left = format_duration(max(0, decision.wake_at_ms - now_ms))
-        summary = f"the next run is due in {left}, at {local_time(spec, decision.wake_at_ms)}"
+        remaining = format_duration(max(0, decision.wake_at_ms - now_ms))
+        summary = f"the next run is due in {remaining}, at {local_time(spec, decision.wake_at_ms)}"
     active = cron.active
     if active and spec.overlap is Overlap.FORBID:
         summary += f"; skipped when run {active[0].run} has not ended by then (overlap = forbid)"
@@ -184,17 +204,27 @@ def explain_schedule(job: Job, now_ms: int) -> Explanation:
                 "run_failed", f"run {last.run} failed {ago} ago: {last.message or 'no task ran'}"
             )
         )
-    noted = cron.runs[-1] if cron.runs else None
-    if noted is not None and not noted.job_id:
-        many = f"{noted.count} due times were" if noted.count > 1 else "the last due time was"
-        reasons.append(Reason(f"run_{noted.status}", f"{many} {noted.status}: {noted.message}"))
+    latest_run = cron.runs[-1] if cron.runs else None
+    if latest_run is not None and not latest_run.job_id:
+        subject = (
+            f"{latest_run.count} due times were"
+            if latest_run.count > 1
+            else "the last due time was"
+        )
+        reasons.append(
+            Reason(
+                f"run_{latest_run.status}", f"{subject} {latest_run.status}: {latest_run.message}"
+            )
+        )
     return Explanation(job.name, groups[0], (), ExplanationKind.WAITING, summary, tuple(reasons))
 
 
-def decided_again(jobs: Iterable[Job], now_ms: int) -> tuple[JobId, ...]:
-    """The cron jobs whose last due time comes again when time returns to `now_ms`, and needs no second run.
-    As with Vixie cron: a job that ran a few hours early has had its run, unless it runs more often than
-    that. It would stand still for longer than its schedule ever lets it."""
+def jobs_that_ran_early(jobs: Iterable[Job], now_ms: int) -> tuple[JobId, ...]:
+    """Return the cron jobs that must not repeat their last run when the clock goes back to `now_ms`.
+
+    As in Vixie cron, a run that happened up to a few hours early still counts. The exception is a
+    job that runs more often than that, because it would pause for longer than its schedule allows.
+    """
     found = []
     for job in jobs:
         spec, cron = job.spec.cron, job.cron
@@ -216,8 +246,11 @@ def decided_again(jobs: Iterable[Job], now_ms: int) -> tuple[JobId, ...]:
 
 
 def waits_for(state: ClusterState, run: Job) -> str:
-    """Why nothing of the run may be placed yet: an earlier one was stopped and has not ended, also of a
-    removed job of the same name."""
+    """Return why the run's tasks cannot be placed yet, or "" if they can.
+
+    A run waits while an earlier run is still stopping, including a run of a removed job with the
+    same name.
+    """
     parent = state.jobs.get(run.parent)
     if parent is None or parent.cron is None:
         return ""
@@ -237,26 +270,28 @@ def waits_for(state: ClusterState, run: Job) -> str:
 
 
 def end_of(state: ClusterState, run: Job, tasks: Sequence[Task], now_ms: int) -> RunEnd | None:
-    """What is to be written down of a run of which nothing is left to do; None: something is, or it
-    has been. `tasks`: all of the run."""
+    """Return the result to record for a finished run, given all of its tasks.
+
+    Return None if the run is not finished or its result is already recorded.
+    """
     parent = state.jobs.get(run.parent)
     if run.deleted or parent is None or parent.cron is None:
         return None
-    if not any(one.job_id == run.id for one in parent.cron.active):
+    if not any(active_run.job_id == run.id for active_run in parent.cron.active):
         return None
     if any(not task.ended for task in tasks):
         return None
     completed = failed = 0
     lines: list[str] = []
     given_up: set[str] = set()
-    left: set[str] = set()
+    remaining: set[str] = set()
     for name, group in sorted(run.spec.groups.items()):
         slots: dict[int, list[Task]] = {}
         for task in tasks:
             if task.group == name:
                 slots.setdefault(task.slot, []).append(task)
         for slot in range(group.count):
-            past = past_of(run, group, slots.get(slot, ()), state.nodes, now_ms)
+            past = slot_history(run, group, slots.get(slot, ()), state.nodes, now_ms)
             match past.verdict:
                 case Next.DONE:
                     completed += 1
@@ -264,22 +299,22 @@ def end_of(state: ClusterState, run: Job, tasks: Sequence[Task], now_ms: int) ->
                     failed += 1
                     given_up.add(name)
                     if past.last is not None:
-                        lines.append(_how(past.last))
+                        lines.append(_describe_failure(past.last))
                 case Next.PLACE | Next.WAIT:
-                    left.add(name)
+                    remaining.add(name)
                 case _:
                     assert_never(past.verdict)
     started = {task.group for task in tasks}
-    if not run.stopped and left - (dependencies.never_met(run.spec, given_up) - started):
+    if not run.stopped and remaining - (dependencies.blocked_groups(run.spec, given_up) - started):
         return None
     more = len(lines) - FAILED_NAMED_MAX
-    told = lines[:FAILED_NAMED_MAX] + ([f"and {more} more"] if more > 0 else [])
-    told += [f"{name}: never started" for name in sorted(left - started) if given_up]
+    details = lines[:FAILED_NAMED_MAX] + ([f"and {more} more"] if more > 0 else [])
+    details += [f"{name}: never started" for name in sorted(remaining - started) if given_up]
     status = RunStatus.FAILED if failed else RunStatus.COMPLETED
-    return RunEnd(run.id, status, completed, failed, ", ".join(told))
+    return RunEnd(run.id, status, completed, failed, ", ".join(details))
 
 
-def _how(task: Task) -> str:
+def _describe_failure(task: Task) -> str:
     if task.state is not TaskState.FAILED:
         return f"{task.name}: {task.desired_reason or task.state}"
     if task.exit_code is None:

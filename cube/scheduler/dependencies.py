@@ -1,4 +1,4 @@
-"""depends_on at first start: a group that never ran waits for the groups it names."""
+"""Evaluate depends_on: a group that has never run waits for the groups that it names."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from cube.model.cluster import ClusterState, Job
 from cube.model.ids import JobId
 from cube.model.job import GroupSpec, JobSpec, JobType
 from cube.model.network.service_names import NoAddress, split
-from cube.model.parsing.tree_reader import NEAR_MAX, join, near_name
+from cube.model.parsing.tree_reader import NAME_HINTS_MAX, closest_name, join
 from cube.model.task import Task
 from cube.model.task_ids import JobTaskIds
 from cube.scheduler import filters
-from cube.scheduler.failures import BAD_ENDS, last_words
+from cube.scheduler.failures import FAILED_STATES, status_message
 from cube.scheduler.ports import WARNINGS_MAX
 from cube.scheduler.restart import completed_by_itself, has_run_once, up_to_date
 
-JOBS_KEPT = 16  # whose tasks are known by group
+CACHED_JOBS_MAX = 16  # number of jobs whose tasks are cached by group
 
 
 def unmet(state: ClusterState, job: Job, group: GroupSpec) -> list[tuple[str, str]]:
-    """(dependency, what it is like now) for each that is not there yet, in the order of the file."""
+    """Return (dependency, current status) for each unmet dependency, in job file order."""
     found = []
     for name in group.depends_on:
         problem = _problem(state, job, name)
@@ -29,8 +29,11 @@ def unmet(state: ClusterState, job: Job, group: GroupSpec) -> list[tuple[str, st
     return found
 
 
-def came_up_ms(state: ClusterState, job: Job, group: GroupSpec) -> int | None:
-    """When the last task came up that the group needs of other jobs; None: not all are up."""
+def ready_at_ms(state: ClusterState, job: Job, group: GroupSpec) -> int | None:
+    """Return when the last of the group's dependencies in other jobs became ready.
+
+    Return None if some of them are not ready yet.
+    """
     found = 0
     for name in group.depends_on:
         job_name, slash, group_name = name.rpartition("/")
@@ -46,7 +49,7 @@ def came_up_ms(state: ClusterState, job: Job, group: GroupSpec) -> int | None:
 
 
 def missing_services(state: ClusterState, job: Job, group: GroupSpec) -> list[tuple[str, str]]:
-    """(service, problem) for each whose address the group's tasks are to have, and which nobody has yet."""
+    """Return (service, problem) for each service in the group's environment that has no address."""
     found = []
     for text in dict.fromkeys(group.env_services.values()):
         service = state.service_named(text, job.name)
@@ -56,22 +59,25 @@ def missing_services(state: ClusterState, job: Job, group: GroupSpec) -> list[tu
 
 
 class _TasksByGroup:
-    """Of jobs that were asked about lately, for as long as none of their tasks has changed: a job may wait
-    for each group of another one, which has ten thousand tasks."""
+    """A cache of tasks by group for recently queried jobs.
+
+    An entry is valid until one of the job's tasks changes. The cache matters because a job may wait
+    for every group of another job that has ten thousand tasks.
+    """
 
     def __init__(self) -> None:
-        self._known: dict[JobId, tuple[JobTaskIds, dict[str, list[Task]]]] = {}
+        self._cache: dict[JobId, tuple[JobTaskIds, dict[str, list[Task]]]] = {}
 
     def of(self, state: ClusterState, job: Job, group: str) -> list[Task]:
         ids = state.ids_of_job(job.id)
-        known = self._known.get(job.id)
+        known = self._cache.get(job.id)
         if known is None or known[0] is not ids:
             found: dict[str, list[Task]] = {}
             for task in state.tasks_of_job(job.id):
                 found.setdefault(task.group, []).append(task)
-            if len(self._known) >= JOBS_KEPT:
-                self._known.clear()
-            known = self._known[job.id] = (ids, found)
+            if len(self._cache) >= CACHED_JOBS_MAX:
+                self._cache.clear()
+            known = self._cache[job.id] = (ids, found)
         return known[1].get(group, [])
 
 
@@ -90,7 +96,7 @@ def _problem(state: ClusterState, job: Job, name: str) -> str | None:
         return f"job {other.name} is stopped"
     tasks = _tasks.of(state, other, group_name)
     if other.spec.is_everywhere(spec):
-        return _everywhere(state, other, spec, tasks)
+        return _everywhere_problem(state, other, spec, tasks)
     match JobType.BATCH if spec.one_shot else other.spec.type:
         case JobType.CRON:
             return f"job {other.name} is a cron job and is never healthy"
@@ -100,16 +106,16 @@ def _problem(state: ClusterState, job: Job, name: str) -> str | None:
             }
             if spec.one_shot:
                 done = _still_done(other, tasks, done)
-            short = _short("completed", sum(slot < spec.count for slot in done), spec.count)
-            return short and short + _last_failure(other, tasks)
+            shortfall = _shortfall("completed", sum(slot < spec.count for slot in done), spec.count)
+            return shortfall and shortfall + _last_failure(other, tasks)
         case JobType.SERVICE | JobType.SYSTEM:
             slots = {task.slot for task in tasks if task.live and task.serving}
-            short = _short("healthy", sum(slot < spec.count for slot in slots), spec.count)
-            return short and short + _last_failure(other, tasks)
+            shortfall = _shortfall("healthy", sum(slot < spec.count for slot in slots), spec.count)
+            return shortfall and shortfall + _last_failure(other, tasks)
 
 
 def _still_done(job: Job, tasks: list[Task], slots: set[int]) -> set[int]:
-    """Return those of the slots in which no task of another version has completed since."""
+    """Return the slots among `slots` in which no task of another version has completed since."""
     by_slot: dict[int, list[Task]] = {}
     for task in tasks:
         by_slot.setdefault(task.slot, []).append(task)
@@ -117,20 +123,29 @@ def _still_done(job: Job, tasks: list[Task], slots: set[int]) -> set[int]:
 
 
 def _last_failure(job: Job, tasks: list[Task]) -> str:
-    """` (shop.db.0 failed: exited with code 1)`: what the newest task came to; empty: it goes on."""
+    """Describe the newest task's failure, or return "" if it has not failed.
+
+    Example: ` (shop.db.0 failed: exited with code 1)`.
+    """
     newest = max(tasks, key=lambda task: (task.created_at_ms, task.id), default=None)
-    if newest is None or newest.state not in BAD_ENDS or not up_to_date(job, newest):
+    if newest is None or newest.state not in FAILED_STATES or not up_to_date(job, newest):
         return ""
-    return f" ({newest.name} {newest.state}: {last_words(newest)})"
+    return f" ({newest.name} {newest.state}: {status_message(newest)})"
 
 
-def _everywhere(state: ClusterState, job: Job, spec: GroupSpec, tasks: list[Task]) -> str | None:
-    """On the nodes where it runs; one that ends, on all nodes that take tasks."""
+def _everywhere_problem(
+    state: ClusterState, job: Job, spec: GroupSpec, tasks: list[Task]
+) -> str | None:
+    """Return why a group that runs on every node is not ready, or None if it is ready.
+
+    All of its live tasks must be healthy. A one-shot group must have completed on every suitable
+    node that accepts tasks.
+    """
     live = [task for task in tasks if task.live]
     if not spec.one_shot:
         if not live:
             return "none of its tasks runs yet"
-        return _short("healthy", sum(task.serving for task in live), len(live))
+        return _shortfall("healthy", sum(task.serving for task in live), len(live))
     wanted = {
         node.id for node in state.nodes.values() if node.accepts_tasks and filters.suits(spec, node)
     }
@@ -139,40 +154,48 @@ def _everywhere(state: ClusterState, job: Job, spec: GroupSpec, tasks: list[Task
     }  # fmt: skip
     if not wanted:
         return "no node fits it yet"
-    return _short("completed", len(wanted & done), len(wanted))
+    return _shortfall("completed", len(wanted & done), len(wanted))
 
 
-def never_met(spec: JobSpec, given_up: Collection[str]) -> set[str]:
-    """Groups of a batch job that wait for one of `given_up`, directly or not: those that have not
-    started never will."""
+def blocked_groups(spec: JobSpec, given_up: Collection[str]) -> set[str]:
+    """Return the groups of a batch job that depend, directly or not, on a group in `given_up`.
+
+    If such a group has not started yet, it never will.
+    """
     found: set[str] = set()
     while True:
         stuck = found.union(given_up)
         more = {
             name
             for name, group in spec.groups.items()
-            if name not in stuck and any(_own(spec, one) in stuck for one in group.depends_on)
+            if name not in stuck
+            and any(_local_group_name(spec, dependency) in stuck for dependency in group.depends_on)
         }
         if not more:
             return found
         found |= more
 
 
-def _own(spec: JobSpec, dependency: str) -> str:
-    """The group of this job that is meant; empty: it is another job's."""
+def _local_group_name(spec: JobSpec, dependency: str) -> str:
+    """Return the group that a dependency refers to, or "" if it belongs to another job."""
     job_name, slash, group_name = dependency.rpartition("/")
     return group_name if not slash or job_name == spec.name else ""
 
 
 def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
-    """`path: sentence` for each group of another job that is not there or will never be up: allowed,
-    since it may come later. What is waiting for it, `cube why` says."""
+    """Return a `path: message` warning for each dependency on another job that cannot be met now.
+
+    Such a dependency is not an error, because it may appear later. `cube why` shows which groups
+    are waiting.
+    """
     found: list[str] = []
     for name, group in spec.groups.items():
         for dependency in group.depends_on:
             job_name, slash, group_name = dependency.rpartition("/")
             if slash and job_name != spec.name:
-                problem = _missing(state, job_name, group_name, names_near=len(found) < NEAR_MAX)
+                problem = _missing(
+                    state, job_name, group_name, names_near=len(found) < NAME_HINTS_MAX
+                )
                 if problem:
                     found.append(f"groups.{name}.depends_on: {problem}")
             if len(found) == WARNINGS_MAX:
@@ -194,9 +217,9 @@ def _missing(state: ClusterState, job_name: str, group_name: str, *, names_near:
     if other is None:
         return f"there is no job {job_name} yet; the group waits for it to be created"
     if group_name not in other.spec.groups:
-        near = near_name(group_name, other.spec.groups) if names_near else ""
-        meant = f" (did you mean `{job_name}/{near}`?)" if near else ""
-        return f"job {job_name} has no group {group_name}{meant}; the group waits until it has"
+        near = closest_name(group_name, other.spec.groups) if names_near else ""
+        suggestion = f" (did you mean `{job_name}/{near}`?)" if near else ""
+        return f"job {job_name} has no group {group_name}{suggestion}; the group waits until it has"
     if other.spec.type is JobType.CRON:
         return f"job {job_name} is a cron job and is never healthy, so this group never starts"
     if other.stopped:
@@ -204,10 +227,10 @@ def _missing(state: ClusterState, job_name: str, group_name: str, *, names_near:
     return ""
 
 
-def _short(word: str, have: int, want: int) -> str | None:
-    return None if have >= want else f"{have} of {want} {word}"
+def _shortfall(label: str, have: int, want: int) -> str | None:
+    return None if have >= want else f"{have} of {want} {label}"
 
 
 def started_before(tasks: Sequence[Task]) -> bool:
-    """Whether the group's first start is behind it: depends_on has no say any more."""
+    """Return True if the group has already started once, so depends_on no longer applies."""
     return any(task.live or task.started_at_ms for task in tasks)

@@ -1,5 +1,8 @@
-"""What tasks failed of. The one place that tells failures from endings and restarts that were planned:
-a task that was stopped, moved, updated or restarted on request has not failed."""
+"""Classify and describe task failures.
+
+This is the only place that distinguishes failures from planned stops and restarts. A task that was
+stopped, moved, updated or restarted on request has not failed.
+"""
 
 from __future__ import annotations
 
@@ -16,19 +19,21 @@ from cube.model.task import Task
 from cube.model.units import format_duration
 from cube.scheduler.restart import up_to_date
 
-BAD_ENDS = frozenset({TaskState.FAILED, TaskState.REJECTED})
-FAILING_MIN = 5  # failures of a group on one node within FAILING_MS: it is avoided (as in Swarm)
-FAILING_MS = 300_000  # a failure older than this is forgotten
-FLAPS = 3  # failures in a slot within FLAP_MS: once may be bad luck
-FLAP_MS = 600_000
-SETTLED_MS = 60_000  # a task that runs again for so long has got over a single failure
+FAILED_STATES = frozenset({TaskState.FAILED, TaskState.REJECTED})
+# A group avoids a node after this many failures there within `FAILING_WINDOW_MS` (as in Swarm).
+FAILING_MIN = 5
+FAILING_WINDOW_MS = 300_000  # older failures are forgotten
+# A slot is flapping after this many failures within `FLAP_WINDOW_MS`. A single failure may be bad luck.
+FLAP_FAILURES_MIN = 3
+FLAP_WINDOW_MS = 600_000
+SETTLED_MS = 60_000  # uptime after which a task has recovered from a single failure
 
 
 def is_failure(state: TaskState, reason: str) -> bool:
     """Return True if a task that is, or was, in this state with this reason has failed."""
     match state:
         case TaskState.STOPPING | TaskState.COMPLETED | TaskState.LOST:
-            return False  # the reason says why it was to end
+            return False  # here, the reason explains why the task was stopped
         case (
             TaskState.PENDING
             | TaskState.SCHEDULED
@@ -44,7 +49,7 @@ def is_failure(state: TaskState, reason: str) -> bool:
     code = task_reason_of(reason)
     match code:
         case TaskReason.NONE:
-            return state in BAD_ENDS
+            return state in FAILED_STATES
         case TaskReason.UNHEALTHY | TaskReason.DRIVER:
             return True
         case (
@@ -64,53 +69,59 @@ def is_failure(state: TaskState, reason: str) -> bool:
             assert_never(code)
 
 
-def last_words(task: Task) -> str:
-    """What the task says of itself, with its exit code."""
-    said = task.message or task.reason or task.state.value
-    return with_exit_code(said, task.exit_code, task.reason)
+def status_message(task: Task) -> str:
+    """Return the task's status message, including its exit code."""
+    message = task.message or task.reason or task.state.value
+    return with_exit_code(message, task.exit_code, task.reason)
 
 
-def present_failure(task: Task) -> Reason | None:
-    """What the task has failed of, or fails of now: of its present attempt, or of the one before while
-    the next has not begun to run."""
+def current_failure(task: Task) -> Reason | None:
+    """Return the task's current failure, or None.
+
+    The failure belongs to the current attempt, or to the previous one if the current attempt is not
+    running yet.
+    """
     if not is_failure(task.state, task.reason):
         return None
     cause = cause_in(task.message or task.reason or task.state.value)
-    said = with_exit_code(cause, task.exit_code, task.reason)
-    if task.oom_killed and "out of memory" not in said:
-        said = f"out of memory: {said}"
+    message = with_exit_code(cause, task.exit_code, task.reason)
+    if task.oom_killed and "out of memory" not in message:
+        message = f"out of memory: {message}"
     have = "" if task.exit_code is None else f"exit code {task.exit_code}"
-    return Reason(task.reason or task.state.value, said, "", have)
+    return Reason(task.reason or task.state.value, message, "", have)
 
 
 def failures_of(task: Task) -> list[Reason]:
-    """All that is remembered of the task, newest first, each once."""
-    found = [present_failure(task)]
+    """Return all recorded failures of the task, newest first and without duplicates."""
+    found = [current_failure(task)]
     found += [
         Reason(entry.reason or entry.state.value, cause_in(entry.message or entry.reason))
         for entry in reversed(task.history)
         if (entry.reason or entry.message) and is_failure(entry.state, entry.reason)
     ]
-    told: list[Reason] = []
-    for one in found:  # an entry of the history has no exit code: it may say less of the same
-        if one is not None and not any(one.message in other.message for other in told):
-            told.append(one)
-    return told
+    unique: list[Reason] = []
+    # history entries lack the exit code, so their message may be a substring of another
+    for failure in found:
+        if failure is not None and not any(failure.message in other.message for other in unique):
+            unique.append(failure)
+    return unique
 
 
-def begun_after(task: Task, earlier: Sequence[Task]) -> Reason | None:
-    """The failure because of which the task's present attempt began, or begins; None: there was another
-    cause. `earlier`: ended tasks of its slot and version, oldest first."""
+def restart_cause(task: Task, earlier: Sequence[Task]) -> Reason | None:
+    """Return the failure that caused the task's current attempt, or None if it had another cause.
+
+    `earlier` holds the finished tasks of the same slot and version, oldest first.
+    """
     if task.attempt == 1:
-        if not earlier or earlier[-1].state not in BAD_ENDS:
+        if not earlier or earlier[-1].state not in FAILED_STATES:
             return None
-        return present_failure(earlier[-1])
+        return current_failure(earlier[-1])
     own = [entry for entry in task.history if entry.attempt == task.attempt and entry.reason]
     if own and not is_failure(own[0].state, own[0].reason):
         return None
     if own:
         return Reason(own[0].reason, cause_in(own[0].message or own[0].reason))
-    # Its node has merged the reports: the newest failure that is remembered will be like it.
+    # The node merged its reports, so assume that the newest recorded failure is similar.
     found = failures_of(task)
     return found[0] if found else None
 
@@ -121,12 +132,16 @@ def begun_after(task: Task, earlier: Sequence[Task]) -> Reason | None:
 def failing_nodes(
     job: Job, group: GroupSpec, tasks: Sequence[Task], now_ms: int
 ) -> dict[NodeId, int]:
-    """The nodes on which the group keeps failing, by id, with the number of failures there. It goes there
-    only when it fits nowhere else. `tasks`: all that are remembered of the group.
+    """Return the failure count by node id, for nodes on which the group keeps failing.
 
-    Restarts in place count, and rejections; what an older container did says nothing about the newest.
-    Source: moby/swarmkit manager/scheduler/nodeinfo.go, taskFailed and countRecentFailures."""
-    since_ms = now_ms - FAILING_MS
+    The group is placed on these nodes only if it fits nowhere else. `tasks` holds all retained
+    tasks of the group.
+
+    In-place restarts and rejections count. Failures of older versions do not, because they say
+    nothing about the newest one. Source: moby/swarmkit manager/scheduler/nodeinfo.go, taskFailed
+    and countRecentFailures.
+    """
+    since_ms = now_ms - FAILING_WINDOW_MS
     counted: dict[NodeId, int] = {}
     for task in tasks:
         if task.restarts == 0 and not failed_since(task, since_ms):
@@ -138,44 +153,50 @@ def failing_nodes(
 
 
 def failed_since(task: Task, since_ms: int) -> bool:
-    """It ended as failed or rejected after `since_ms`."""
-    return task.state in BAD_ENDS and task.state_at_ms > since_ms
+    """Return True if the task failed or was rejected after `since_ms`."""
+    return task.state in FAILED_STATES and task.state_at_ms > since_ms
 
 
 def failures_since(task: Task, since_ms: int) -> int:
-    """Attempts of the task that failed after `since_ms`; those restarted by hand did not. Reports may
-    have been merged, so attempts are counted by their numbers; a history keeps the last six or so."""
+    """Count the task's attempts that failed after `since_ms`, excluding manual restarts.
+
+    Reports may have been merged, so the count is based on attempt numbers. The history covers
+    roughly the last six attempts.
+    """
     count = 0
     for before, entry in zip(task.history, task.history[1:], strict=False):
         if entry.at_ms > since_ms:
-            by_hand = entry.reason in NO_FAILURES
-            has_ended = entry.state in BAD_ENDS and is_failure(entry.state, entry.reason)
-            count += max(0, entry.attempt - before.attempt - by_hand) + has_ended
+            is_manual = entry.reason in NO_FAILURES
+            has_ended = entry.state in FAILED_STATES and is_failure(entry.state, entry.reason)
+            count += max(0, entry.attempt - before.attempt - is_manual) + has_ended
     return count
 
 
-# Tasks that run now, and fail again and again
+# Running tasks that fail repeatedly
 
 
 def flaps(job: Job, group: GroupSpec, tasks: Sequence[Task], now_ms: int) -> str | None:
-    """What is said of one slot whose tasks, oldest first, are these; None: it does not flap."""
+    """Describe how a slot is flapping, or return None if it is not.
+
+    `tasks` holds the slot's tasks, oldest first.
+    """
     live = next((task for task in reversed(tasks) if task.live), None)
     if live is None or not live.serving:
-        return None  # that is told otherwise
-    # A rejected task never ran: what kept it from starting, such as a port in use, is over now.
+        return None  # a slot that is not serving is reported elsewhere
+    # A rejected task never ran, and its problem (such as a port in use) has since been resolved.
     counted = [
         task
         for task in tasks
         if up_to_date(job, task, live.version) and task.state is not TaskState.REJECTED
     ]
-    lately = sum(failures_since(task, now_ms - FLAP_MS) for task in counted)
+    recent_failures = sum(failures_since(task, now_ms - FLAP_WINDOW_MS) for task in counted)
     up_ms = max(0, now_ms - live.started_at_ms)
-    if lately < FLAPS:
+    if recent_failures < FLAP_FAILURES_MIN:
         earlier = [task for task in counted if task.ended]
-        if up_ms >= SETTLED_MS or begun_after(live, earlier) is None:
+        if up_ms >= SETTLED_MS or restart_cause(live, earlier) is None:
             return None
-    lately = max(1, lately)
-    parts = [f"failed {_times(lately)} in the last {format_duration(FLAP_MS)}"]
+    recent_failures = max(1, recent_failures)
+    parts = [f"failed {_times(recent_failures)} in the last {format_duration(FLAP_WINDOW_MS)}"]
     if live.restarts > 1:
         parts.append(f"restarted {_times(live.restarts)} on its node")
     if live.reschedules > 1:

@@ -1,10 +1,10 @@
-"""Whether a node can take one more task of a group; each filter checks and explains itself.
+"""Filters that decide whether a node can take one more task of a group, and explain why not.
 
-A filter returns None or its Reason. The scan over all nodes (mirror.py) asks the STANDING filters, once for
-each kind of group. The others it has as columns (Mirror.checks, candidates.py), and
-tests/property/test_scheduler_walks.py compares those with these.
+A filter returns None or a Reason. The scan over all nodes (mirror.py) calls the `STANDING` filters
+once per kind of group. It implements the other filters as columns (Mirror.checks, candidates.py),
+and tests/property/test_scheduler_walks.py checks that both implementations agree.
 
-Source of the shape: moby/swarmkit manager/scheduler/filter.go.
+The design follows moby/swarmkit manager/scheduler/filter.go.
 """
 
 from __future__ import annotations
@@ -22,15 +22,24 @@ from cube.model.job import Constraint, DriverName, GroupSpec, Protocol
 from cube.model.lifecycle import NodeStatus
 from cube.model.resources import Resources
 from cube.model.restarts import restarting
-from cube.model.security.privileges import ALLOW, asks, asks_as_process, lacking, refusal
+from cube.model.security.privileges import (
+    ALLOW,
+    denial_message,
+    missing_privileges,
+    required_privileges,
+    required_process_privileges,
+)
 from cube.model.units import format_cores, format_duration, format_size
-from cube.scheduler.attributes import attribute, never_met, satisfies, wording
+from cube.scheduler.attributes import attribute, format_condition, satisfies, unsatisfiable_reason
 from cube.scheduler.ports import awaited_port
 
 
 class Context(msgspec.Struct, frozen=True):
-    """What a filter may look at besides the node. `on_node`: unended tasks of the group there.
-    `avoid_until_ms`: nodes that have just rejected this very task."""
+    """The inputs of a filter, apart from the node.
+
+    `on_node` counts the group's unfinished tasks by node. `avoid_until_ms` lists the nodes that
+    recently rejected this task.
+    """
 
     state: ClusterState
     group: GroupSpec
@@ -40,20 +49,23 @@ class Context(msgspec.Struct, frozen=True):
 
 
 class NodeSelector(msgspec.Struct, frozen=True):
-    """What a group needs its node to be. Standing filters see nothing else of the group, so that groups
-    which need the same share the answers."""
+    """The requirements that a group places on its node.
+
+    The `STANDING` filters see nothing else of the group, so groups with equal requirements share
+    their results.
+    """
 
     driver: str
-    permissions: tuple[str, ...]  # words that the driver's attribute ALLOW must have
+    permissions: tuple[str, ...]  # values that the driver's ALLOW attribute must contain
     constraints: tuple[Constraint, ...]
 
 
 def selector_of(group: GroupSpec) -> NodeSelector:
     permissions: tuple[str, ...] = ()
     if group.driver is DriverName.PROCESS:
-        permissions = asks_as_process(group.user)
+        permissions = required_process_privileges(group.user)
     elif group.driver is DriverName.DOCKER:
-        permissions = asks(group.docker, group.mounts)
+        permissions = required_privileges(group.docker, group.mounts)
     return NodeSelector(group.driver.value, permissions, group.placement.constraints)
 
 
@@ -62,12 +74,12 @@ StandingFilter = Callable[[NodeSelector, Node], Reason | None]
 
 
 def status(context: Context, node: Node) -> Reason | None:
-    """A node is given tasks while it is ready."""
+    """Reject a node that is not ready."""
     if node.status is NodeStatus.READY:
         return None
     if node.restarting_until_ms:
-        told = restarting(node.restarting_until_ms, context.now_ms)
-        return Reason(Obstacle.NOT_READY, f"node is {told}", "ready", "restarting")
+        description = restarting(node.restarting_until_ms, context.now_ms)
+        return Reason(Obstacle.NOT_READY, f"node is {description}", "ready", "restarting")
     why = f" ({node.status_reason})" if node.status_reason else ""
     return Reason(
         Obstacle.NOT_READY, f"node is {node.status.value}{why}", "ready", node.status.value
@@ -87,7 +99,7 @@ def draining(context: Context, node: Node) -> Reason | None:
 
 
 def driver(selector: NodeSelector, node: Node) -> Reason | None:
-    """The node has the group's driver, and it works."""
+    """Reject a node on which the group's driver is missing or unhealthy."""
     name = selector.driver
     info = node.facts.drivers.get(name)
     if info is None:
@@ -101,28 +113,30 @@ def driver(selector: NodeSelector, node: Node) -> Reason | None:
 
 
 def allowed(selector: NodeSelector, node: Node) -> Reason | None:
-    """What the group asks of its host is what the node's operator allows."""
+    """Reject a node whose operator does not grant the host permissions that the group needs."""
     info = node.facts.drivers.get(selector.driver)
-    missing = lacking(selector.permissions, None if info is None else info.attributes.get(ALLOW))
+    missing = missing_privileges(
+        selector.permissions, None if info is None else info.attributes.get(ALLOW)
+    )
     if not missing:
         return None
-    return Reason(Obstacle.NOT_ALLOWED, f"node {refusal(missing, selector.driver)}")
+    return Reason(Obstacle.NOT_ALLOWED, f"node {denial_message(missing, selector.driver)}")
 
 
 def constraints(selector: NodeSelector, node: Node) -> Reason | None:
-    """The first of the group's constraints that the node does not satisfy."""
+    """Reject a node that violates one of the group's constraints, naming the first violation."""
     return _unmet(node, selector.constraints)
 
 
-def _unmet(node: Node, wishes: Iterable[Constraint]) -> Reason | None:
-    for wish in wishes:
-        if not satisfies(node, wish):
-            have, never = attribute(node, wish.attribute), never_met(wish)
+def _unmet(node: Node, conditions: Iterable[Constraint]) -> Reason | None:
+    for constraint in conditions:
+        if not satisfies(node, constraint):
+            have, never = attribute(node, constraint.attribute), unsatisfiable_reason(constraint)
             return Reason(
                 Obstacle.CONSTRAINT,
-                f"constraint {wording(wish)} "
+                f"constraint {format_condition(constraint)} "
                 + (f"is never met: its value {never}" if never else "is not met"),
-                wording(wish),
+                format_condition(constraint),
                 "not set" if have is None else have,
             )
     return None
@@ -139,23 +153,34 @@ def rejected_here(context: Context, node: Node) -> Reason | None:
 
 
 def unsuited(group: GroupSpec, node: Node) -> Reason | None:
-    """Why the node may have no task of the group, not even one that runs there. None also where the driver
-    is merely unwell, or the node takes nothing at the moment."""
+    """Return why the node must not run the group's tasks, even existing ones, or None.
+
+    An unhealthy driver or a node that temporarily accepts no tasks is not such a reason.
+    """
     selector = selector_of(group)
     if selector.driver not in node.facts.drivers:
         return driver(selector, node)
     return allowed(selector, node) or _unmet(
-        node, [wish for wish in selector.constraints if _is_known(node, wish.attribute)]
+        node,
+        [
+            constraint
+            for constraint in selector.constraints
+            if _is_known(node, constraint.attribute)
+        ],
     )
 
 
 def suits(group: GroupSpec, node: Node) -> bool:
-    """A group that runs everywhere has a task there."""
+    """Return True if a group that runs everywhere should have a task on this node."""
     return unsuited(group, node) is None
 
 
 def _is_known(node: Node, name: str) -> bool:
-    """A driver tells its attributes while it works: an engine that restarts has lost none of them."""
+    """Return True if the attribute's value is currently known.
+
+    A driver reports its attributes only while healthy, so they are unknown, not lost, while an
+    engine restarts.
+    """
     if not name.startswith("driver."):
         return True
     info = node.facts.drivers.get(name.split(".")[1])
@@ -163,33 +188,37 @@ def _is_known(node: Node, name: str) -> bool:
 
 
 def may_ever_take(group: GroupSpec, node: Node, since_ms: int) -> bool:
-    """The node takes tasks, or has not been away for longer, and would have room for one of the group were
-    it empty."""
-    has_room = group.resources.fits_in(node.facts.capacity)
+    """Return True if the node could run a task of the group if it were empty.
+
+    The node must accept tasks, or have become unavailable only after `since_ms`.
+    """
+    has_capacity = group.resources.fits_in(node.facts.capacity)
     is_away = node.status in (NodeStatus.SUSPECT, NodeStatus.DOWN) and node.status_at_ms > since_ms
-    return (node.accepts_tasks or is_away) and has_room and suits(group, node)
+    return (node.accepts_tasks or is_away) and has_capacity and suits(group, node)
 
 
 def max_per_node(context: Context, node: Node) -> Reason | None:
-    most = context.group.placement.max_per_node
+    limit = context.group.placement.max_per_node
     have = context.on_node.get(node.id, 0)
-    if most == 0 or have < most:
+    if limit == 0 or have < limit:
         return None
     return Reason(
-        Obstacle.MAX_PER_NODE, f"already runs {have} of this group", f"at most {most}", str(have)
+        Obstacle.MAX_PER_NODE, f"already runs {have} of this group", f"at most {limit}", str(have)
     )
 
 
 def _has_enough(
-    code: Obstacle, amount: Callable[[Resources], int], written: Callable[[int], str]
+    code: Obstacle, amount: Callable[[Resources], int], format_amount: Callable[[int], str]
 ) -> Filter:
-    """A filter for one kind of resource."""
+    """Return a filter for one kind of resource."""
 
     def check(context: Context, node: Node) -> Reason | None:
         need, have = amount(context.group.resources), amount(context.state.free(node))
         if need == 0 or need <= have:
             return None
-        return Reason(code, f"not enough {code}", written(need), f"{written(max(have, 0))} free")
+        return Reason(
+            code, f"not enough {code}", format_amount(need), f"{format_amount(max(have, 0))} free"
+        )
 
     return check
 
@@ -208,9 +237,11 @@ def static_ports(context: Context, node: Node) -> Reason | None:
         holder = used.get(port_key(port.host, port.protocol)) if port.host else None
         if holder is not None:
             task = context.state.tasks.get(holder)
-            whose = task.name if task is not None else holder
+            holder_name = task.name if task is not None else holder
             wanted = f"{port.host}/{port.protocol.value}"
-            return Reason(Obstacle.PORT, f"port {wanted} is in use by {whose}", wanted, whose)
+            return Reason(
+                Obstacle.PORT, f"port {wanted} is in use by {holder_name}", wanted, holder_name
+            )
     found = awaited_port(context.state, node, context.group)
     if found is None:
         return None
@@ -226,7 +257,8 @@ def dynamic_ports(context: Context, node: Node) -> Reason | None:
     for protocol in Protocol:
         ports = [port for port in context.group.ports.values() if port.protocol is protocol]
         wanted = sum(port.host == 0 for port in ports)
-        own = {port.host for port in ports if port.host in span}  # static ones in the same range
+        # static ports inside the dynamic range
+        own = {port.host for port in ports if port.host in span}
         taken = len(own) + len(used or ()) + len(published)
         if wanted == 0 or len(span) - taken >= wanted:
             continue
@@ -244,12 +276,12 @@ def dynamic_ports(context: Context, node: Node) -> Reason | None:
     return None
 
 
-# Whether the node takes anything at all.
+# Filters for whether the node accepts any tasks.
 ACCEPTING: tuple[Filter, ...] = (status, eligibility, draining)
-# What a node is: it changes only when somebody changes the node.
+# Filters for node properties that change only when the node is reconfigured.
 STANDING: tuple[StandingFilter, ...] = (driver, allowed, constraints)
-# What is left of it.
-ROOM: tuple[Filter, ...] = (
+# Filters for the node's remaining capacity.
+CAPACITY_FILTERS: tuple[Filter, ...] = (
     rejected_here,
     max_per_node,
     cpu,
@@ -264,9 +296,9 @@ def reasons(
     context: Context,
     node: Node,
     accepting: tuple[Filter, ...] = ACCEPTING,
-    room: tuple[Filter, ...] = ROOM,
+    room: tuple[Filter, ...] = CAPACITY_FILTERS,
 ) -> Iterator[Reason]:
-    """Every reason against the node, in the order of the filters. None: it takes one more task."""
+    """Yield every reason why the node cannot take one more task, in filter order."""
     selector = selector_of(context.group)
     found = itertools.chain(
         (check(context, node) for check in accepting),
@@ -281,7 +313,7 @@ def fits(context: Context, node: Node) -> bool:
 
 
 def summary(code: Obstacle, count: int, total: int) -> str:
-    """What is said of the many nodes that have this against them: `not enough memory on 2 of 3 nodes`."""
+    """Summarise an obstacle across nodes, such as `not enough memory on 2 of 3 nodes`."""
     nodes = f"{count} of {total} nodes"
     are = "is" if count == 1 else "are"
     match code:

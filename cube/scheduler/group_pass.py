@@ -1,4 +1,4 @@
-"""One group of a job: what each of its slots holds, and what that asks for. Shared by all job types."""
+"""Examine each slot of one group and decide what it needs. Shared by all job types."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
 from cube.scheduler import cron, dependencies, rollout, singleton
 from cube.scheduler.failures import failing_nodes
-from cube.scheduler.misplaced import Misfits
-from cube.scheduler.restart import Next, SlotPast, past_of, up_to_date
-from cube.scheduler.rollout import Backlog, How
+from cube.scheduler.misplaced import MisplacedTasks
+from cube.scheduler.restart import Next, SlotPast, slot_history, up_to_date
+from cube.scheduler.rollout import Backlog, StepAction
 from cube.scheduler.slots import Slot, reap_surplus
 from cube.scheduler.work import GroupProgress, PlacementRequest, WaitCause, Waiting, WorkDraft
 
-NEW = SlotPast(Next.PLACE)  # of a slot that never had a task
+NEW = SlotPast(Next.PLACE)  # the history of a slot that never had a task
 _PLACED_REASON = {
     TaskState.LOST: StopReason.LOST,
     TaskState.FAILED: StopReason.FAILED,
@@ -32,14 +32,17 @@ _PLACED_REASON = {
 
 
 class Vacancy(msgspec.Struct, frozen=True):
-    """A slot that may be filled, and with which version."""
+    """A slot that may be filled, and the version to fill it with."""
 
     past: SlotPast
     version: int
 
 
 class GroupPass:
-    """The pass over one group whose slots are known: look_at each wanted one, then finish."""
+    """One reconciliation pass over the slots of a group.
+
+    Call `classify_slot` for each desired slot, then `finish`.
+    """
 
     def __init__(
         self,
@@ -56,36 +59,38 @@ class GroupPass:
         self.tasks = tasks
         self.phase = rollout.phase_of(draft.job, name)
         self._is_everywhere = draft.job.spec.is_everywhere(group)
-        self.canaries: Collection[int] = range(group.canaries)  # slots
+        self.canaries: Collection[int] = range(group.canaries)  # slot numbers
         self.fresh: Sequence[int] = []  # slots that never had a task
         self.empty: dict[int, Vacancy] = {}  # slots that get a task now
         self.progress = GroupProgress()
-        self.given_up: list[Task] = []  # of the newest version, and not tried again
+        # failed tasks of the newest version that will not be retried
+        self.given_up: list[Task] = []
         self._vacant: list[int] = []  # slots whose tasks have all ended
         self._waiting: dict[tuple[WaitCause, int], list[int]] = {}  # (cause, until) → slots
         self._backlog = Backlog()
-        self._misfits = Misfits(draft, name, group)
-        self._homeless = 0  # slots without a task that is to run
+        self._misfits = MisplacedTasks(draft, name, group)
+        self._unfilled_count = 0  # number of slots without a task that should run
         self._in_transit = 0
-        self._moving = 0  # slots on their way to the newest version
+        self._moving = 0  # number of slots being updated to the newest version
 
-    def look_at(self, number: int) -> None:
-        """One wanted slot is sorted into what it needs."""
+    def classify_slot(self, number: int) -> None:
+        """Classify one desired slot by the action that it needs."""
         slot = self.slots[number]
         if len(slot.ended) > 1:
             reap_surplus(self.draft, slot)
         if slot.live:
-            kept = slot.live[0] if len(slot.live) == 1 else self._let_go_of_others(slot)
+            survivor = slot.live[0] if len(slot.live) == 1 else self._stop_duplicates(slot)
             if len(slot.live) > 1 or slot.stopping:
-                is_settled = self._note_kept(kept)
-                # A canary that waits for a person is no reason for a drain to wait.
+                is_settled = self._record_progress(survivor)
+                # A canary that awaits manual promotion must not hold up a drain.
                 self._in_transit += not (self.phase.is_gated and is_settled)
                 self._moving += 1
             else:
-                self._kept(kept)
+                self._handle_live_task(survivor)
         elif slot.stopping:
-            self._in_transit += 1  # never two of one slot at a time: wait for its end
-            self._homeless += 1
+            # wait for the task to stop, so that the slot never runs two at once
+            self._in_transit += 1
+            self._unfilled_count += 1
             self._moving += slot.stopping[-1].stop_reason is StopReason.UPDATE
             self.progress.unsettled += 1
         else:
@@ -93,9 +98,12 @@ class GroupPass:
 
     # Slots with a live task
 
-    def _let_go_of_others(self, slot: Slot) -> Task:
-        """The live task that is to hold the slot. The others stop as soon as it can be relied on. At the
-        deadline of its node's drain each stops, also beside a canary that nobody promotes."""
+    def _stop_duplicates(self, slot: Slot) -> Task:
+        """Choose and return the live task that keeps the slot.
+
+        The other tasks are stopped as soon as the chosen one is reliable. Every task is stopped at
+        its node's drain deadline, even if its replacement is an unpromoted canary.
+        """
         draft, staying = self.draft, []
         for task in slot.live:
             node = draft.state.nodes.get(task.node_id)
@@ -104,15 +112,18 @@ class GroupPass:
                 draft.stops.append((task.id, StopReason.DRAIN_DEADLINE))
             else:
                 staying.append(task)
-        kept = min(staying or slot.live, key=lambda task: self._keep_key(slot, task))
+        survivor = min(staying or slot.live, key=lambda task: self._keep_key(slot, task))
         for task in staying:
-            if task is not kept and self._may_let_go(kept, task):
-                draft.stops.append((task.id, self._reason_to_go(kept, task)))
-        return kept
+            if task is not survivor and self._may_stop_other(survivor, task):
+                draft.stops.append((task.id, self._stop_reason(survivor, task)))
+        return survivor
 
     def _keep_key(self, slot: Slot, task: Task) -> tuple[bool, bool, bool, bool, int, TaskId]:
-        """The least stays. Of tasks that are up to date the one that another takes over from goes;
-        of those that are not, whatever serves is kept until there is a better one."""
+        """Return a sort key by which the smallest task keeps the slot.
+
+        Among up-to-date tasks, a task that is being replaced loses. Among outdated tasks, a serving
+        task is kept until there is a better one.
+        """
         job = self.draft.job
         is_draining = rollout.is_draining(self.draft.state.nodes.get(task.node_id))
         is_draining = is_draining or self._obstacle(task) is not None
@@ -127,33 +138,33 @@ class GroupPass:
         base = self.phase.base_version
         return base > 0 and up_to_date(self.draft.job, task, base)
 
-    def _may_let_go(self, kept: Task, other: Task) -> bool:
+    def _may_stop_other(self, survivor: Task, other: Task) -> bool:
         job = self.draft.job
-        is_update = up_to_date(job, kept) and not up_to_date(job, other)
+        is_update = up_to_date(job, survivor) and not up_to_date(job, other)
         if is_update and (self.phase.is_held or (self.phase.is_gated and self._is_base(other))):
-            return False  # canaries leave alone what a failure would go back to
-        if self.is_settled(kept):
+            return False  # canaries do not replace the version that a rollback would restore
+        if self.is_settled(survivor):
             return True
-        self.draft.wake(rollout.settled_at_ms(self.group, kept))
-        return not other.serving and (kept.serving or not up_to_date(job, kept))
+        self.draft.wake(rollout.settled_at_ms(self.group, survivor))
+        return not other.serving and (survivor.serving or not up_to_date(job, survivor))
 
     def is_settled(self, task: Task) -> bool:
         at_ms = rollout.settled_at_ms(self.group, task)
         return at_ms is not None and at_ms <= self.draft.now_ms
 
-    def _reason_to_go(self, kept: Task, other: Task) -> StopReason:
+    def _stop_reason(self, survivor: Task, other: Task) -> StopReason:
         if not up_to_date(self.draft.job, other):
             return StopReason.UPDATE
         if rollout.is_draining(self.draft.state.nodes.get(other.node_id)):
             return StopReason.DRAIN
-        reason = stop_reason_of(kept.placed_reason)
-        # A drain that is over ends nobody.
-        if kept.replaces != other.id or reason is StopReason.DRAIN:
+        reason = stop_reason_of(survivor.placed_reason)
+        # A drain that has finished is no longer a reason to stop a task.
+        if survivor.replaces != other.id or reason is StopReason.DRAIN:
             return StopReason.DUPLICATE
         return reason
 
-    def _note_kept(self, task: Task) -> bool:
-        """Whether it is up to date and settled; the group's progress knows it."""
+    def _record_progress(self, task: Task) -> bool:
+        """Record the task in the group's progress. Return True if it is up to date and settled."""
         if not up_to_date(self.draft.job, task):
             self.progress.unsettled += 1
             return False
@@ -165,19 +176,19 @@ class GroupPass:
         self.progress.unsettled += 1
         return False
 
-    def _kept(self, task: Task) -> None:
-        """The slot's one live task."""
+    def _handle_live_task(self, task: Task) -> None:
+        """Decide what to do with a slot's only live task."""
         draft, backlog = self.draft, self._backlog
         node = draft.state.nodes.get(task.node_id)
         is_current = up_to_date(draft.job, task)
-        is_settled = self._note_kept(task)
+        is_settled = self._record_progress(task)
         if not (is_settled if is_current else task.serving):
             backlog.shaky.add(task.id)
         if rollout.is_draining(node):
             assert node is not None
             draft.wake(node.drain_deadline_ms)
-            # Batch tasks may end by themselves; those of groups that run everywhere, or with volumes,
-            # have no other node: all of them stay until the deadline.
+            # Some tasks stay until the drain deadline: batch tasks may finish by themselves, and
+            # tasks that run everywhere or use volumes cannot move to another node.
             moves = (
                 draft.job.spec.type is JobType.SERVICE
                 and not self._is_everywhere
@@ -191,7 +202,7 @@ class GroupPass:
                 return
         if not is_current:
             is_kept_version = self.phase.is_held or self.phase.is_gated
-            if not (is_kept_version and self._moves(task)) and not self._failed_before(task):
+            if not (is_kept_version and self._will_move(task)) and not self._failed_before(task):
                 backlog.outdated.append(task)
             return
         if task.version != draft.job.version and not self.phase.is_held:
@@ -200,21 +211,21 @@ class GroupPass:
                 self.progress.unsettled += is_settled
                 return
             draft.updates.append((task.id, draft.job.version))
-        if not draft.is_well_placed and self._moves(task):
+        if not draft.is_well_placed and self._will_move(task):
             return
         if not is_settled:
-            backlog.shaky.discard(task.id)  # no candidate, and counted here
+            backlog.shaky.discard(task.id)  # not a rollout candidate; counted as in transit instead
             self._in_transit += 1
             self._moving += self.phase.base is not None
 
     def _obstacle(self, task: Task) -> Reason | None:
-        """Why the task may not be where it is, by the version that it runs as."""
+        """Return why the task may not stay on its node, judged by the version that it runs."""
         if self._is_everywhere:
             return None
         return self._misfits.obstacle(task, 0 if up_to_date(self.draft.job, task) else task.version)
 
-    def _moves(self, task: Task) -> bool:
-        """It may not be where it is, and goes when it is its turn."""
+    def _will_move(self, task: Task) -> bool:
+        """Return True if the task is misplaced and will be moved when its turn comes."""
         obstacle = self._obstacle(task)
         if obstacle is None and not self._is_everywhere:
             obstacle = self._misfits.crowding(task)
@@ -226,30 +237,36 @@ class GroupPass:
             self._backlog.misplaced.append(task)
         return True
 
-    def _keep_stuck(self) -> None:
-        """Those misplaced tasks stay backlog for which there is room elsewhere. One that is stuck speaks
-        against the newest version if that has brought it about."""
+    def _filter_misplaced(self) -> None:
+        """Keep only the misplaced tasks that fit elsewhere in the backlog.
+
+        A stuck task counts against the newest version if that version caused the misplacement.
+        """
         deployment, backlog = self.draft.job.deployment, self._backlog
         found = backlog.misplaced
-        homeless = self._homeless + len(self._vacant) + len(self.fresh)
-        going = self._misfits.with_room(found, homeless, count_by_node(self.tasks))
+        homeless = self._unfilled_count + len(self._vacant) + len(self.fresh)
+        movable = self._misfits.movable_tasks(found, homeless, count_by_node(self.tasks))
         base = 0 if deployment is None else deployment.from_version
-        for number, task in enumerate(found):  # those that go are the first
-            is_versions = base > 0 and self._misfits.obstacle(task, base) is None
-            if number < len(going) or is_versions:
+        for number, task in enumerate(found):  # the tasks that can move come first
+            is_caused_by_version = base > 0 and self._misfits.obstacle(task, base) is None
+            if number < len(movable) or is_caused_by_version:
                 self.progress.unsettled += self.is_settled(task)
-            if number >= len(going):
+            if number >= len(movable):
                 backlog.shaky.discard(task.id)
-        backlog.misplaced = going
+        backlog.misplaced = movable
 
     def _failed_before(self, task: Task) -> bool:
-        """The newest version failed beside this task already: it is not tried again at once."""
+        """Return True if the newest version already failed in this task's slot and must not be
+        retried yet.
+        """
         ended, job = self.slots[task.slot].ended, self.draft.job
         if not ended or not up_to_date(job, ended[-1]):
             return False
         if up_to_date(job, task) and ended[-1].created_at_ms < task.created_at_ms:
-            return False  # that was before this one
-        past = past_of(self.draft.job, self.group, ended, self.draft.state.nodes, self.draft.now_ms)
+            return False  # the failure predates this task
+        past = slot_history(
+            self.draft.job, self.group, ended, self.draft.state.nodes, self.draft.now_ms
+        )
         if past.verdict not in (Next.WAIT, Next.OVER):
             return False
         self._wait(task.slot, past)
@@ -257,7 +274,7 @@ class GroupPass:
         return True
 
     def _wait(self, number: int, past: SlotPast) -> None:
-        """The slot gets nothing for now, or for good: `past` says which."""
+        """Record that the slot gets no new task, temporarily or permanently depending on `past`."""
         cause = WaitCause.OVER
         if past.verdict is Next.OVER and past.last is not None:
             self.given_up.append(past.last)
@@ -273,10 +290,10 @@ class GroupPass:
         made_from = self.draft.job.spec_of(task.version)
         return made_from is not None and made_from.groups[self.name].checks != self.group.checks
 
-    # Slots without one
+    # Slots without a live task
 
     def _fill(self) -> None:
-        """Each vacant slot gets its version, and waits, is done, or is empty."""
+        """Choose a version for each vacant slot, and classify the slot as waiting, done or empty."""
         vacant = [(number, self.slots[number].ended[-1]) for number in self._vacant]
         vacant.sort(key=lambda item: (item[1].stop_reason is not StopReason.UPDATE, item[0]))
         for number, last in vacant:
@@ -285,10 +302,10 @@ class GroupPass:
                 self.progress.unsettled += 1
                 self._waiting.setdefault((WaitCause.ROLLOUT, 0), []).append(number)
             else:
-                self._look_at_past(number, version)
+                self._apply_slot_history(number, version)
         self.progress.unsettled += len(self.fresh)
         self._in_transit += len(self.fresh)
-        if self.phase.base is None:  # nothing to go back to: all of them get the newest version
+        if self.phase.base is None:  # no rollback target, so all slots get the newest version
             return
         fresh = []
         for number in self.fresh:
@@ -302,12 +319,15 @@ class GroupPass:
         self.fresh = fresh
 
     def _version_for(self, number: int, last: Task | None) -> int | None:
-        """None: not yet. A slot that is not its turn goes back to what was healthy: it lost its
-        task for another reason than the rollout."""
+        """Return the version to place in a slot, or None if the slot must wait.
+
+        If the rollout has not reached the slot yet, it lost its task for another reason and gets
+        the last healthy version.
+        """
         newest, phase = self.draft.job.version, self.phase
         if phase.base is None or (last is not None and up_to_date(self.draft.job, last)):
             return newest
-        if self._is_everywhere:  # a node that has just come waits for nothing
+        if self._is_everywhere:  # a newly joined node does not wait for the rollout
             is_free = last is None and not (phase.is_held or phase.is_gated)
             base = None if is_free else phase.base_version
         else:
@@ -328,9 +348,9 @@ class GroupPass:
             return self.group
         return self.phase.base
 
-    def _look_at_past(self, number: int, version: int) -> None:
+    def _apply_slot_history(self, number: int, version: int) -> None:
         draft = self.draft
-        past = past_of(
+        past = slot_history(
             draft.job, self.template(version), self.slots[number].ended, draft.state.nodes,
             draft.now_ms, version,
         )  # fmt: skip
@@ -346,15 +366,17 @@ class GroupPass:
             case _:
                 assert_never(past.verdict)
 
-    # What follows
+    # Resulting actions
 
     def finish(self, is_behind: bool = False) -> None:
-        """Stops, updates and start-first replacements of the next step, and what waits, are in the
-        draft. `is_behind`: a group that this one depends on is not up to date yet."""
+        """Add the next step's stops, updates, start-first replacements and waiting slots to the draft.
+
+        `is_behind` is True if a group that this group depends on is not up to date yet.
+        """
         draft = self.draft
         self._fill()
         if self._backlog.misplaced:
-            self._keep_stuck()
+            self._filter_misplaced()
         if draft.job.spec.type is JobType.BATCH:
             draft.stops.extend((task.id, StopReason.UPDATE) for task in self._backlog.outdated)
             draft.stops.extend(
@@ -397,11 +419,11 @@ class GroupPass:
             self.canaries,
         )
         for step in steps:
-            if step.how is How.STOP:
+            if step.how is StepAction.STOP:
                 draft.stops.append((step.task.id, step.reason))
                 if step.reason is StopReason.NOT_ELIGIBLE:
                     self._misfits.promise(step.task)
-            elif step.how is How.UPDATE:
+            elif step.how is StepAction.UPDATE:
                 draft.updates.append((step.task.id, draft.job.version))
         for reason, tasks in rollout.replacements(steps).items():
             self._replace(reason, tasks)
@@ -410,8 +432,10 @@ class GroupPass:
             draft.wake(None if node is None else node.drain_deadline_ms)
 
     def _replace(self, reason: StopReason, tasks: Sequence[Task]) -> None:
-        """Tasks that get another beside them. Where the old one is does not count against a node:
-        it is about to leave."""
+        """Request replacements that start while the given tasks are still running.
+
+        The old tasks do not count against their nodes, because they are about to stop.
+        """
         leaving = {task.id for task in tasks}
         on_node = count_by_node([task for task in self.tasks if task.id not in leaving])
         failing = tuple(failing_nodes(self.draft.job, self.group, self.tasks, self.draft.now_ms))
@@ -421,15 +445,15 @@ class GroupPass:
             if reason is not StopReason.UPDATE and not up_to_date(self.draft.job, task):
                 version = self.phase.base_version or version
             by_kind.setdefault((version, self._failed_on(task)), []).append(task)
-        for (version, failed_on), alike in sorted(by_kind.items()):
+        for (version, failed_on), similar_tasks in sorted(by_kind.items()):
             self.draft.requests.append(
                 PlacementRequest(
                     job=self.draft.job,
                     group=self.name,
                     spec=self.template(version),
-                    slots=tuple(task.slot for task in alike),
+                    slots=tuple(task.slot for task in similar_tasks),
                     version=version,
-                    replaces=tuple(task.id for task in alike),
+                    replaces=tuple(task.id for task in similar_tasks),
                     failing_nodes=failing,
                     failed_on=failed_on,
                     on_node=on_node,
@@ -438,14 +462,14 @@ class GroupPass:
             )
 
     def _failed_on(self, task: Task) -> tuple[NodeId, ...]:
-        """Where the newest version failed, or was refused, beside this task."""
+        """Return the node on which this task's replacement failed or was rejected, if any."""
         ended = self.slots[task.slot].ended
         if not ended or ended[-1].state not in (TaskState.FAILED, TaskState.REJECTED):
             return ()
         return (ended[-1].node_id,) if up_to_date(self.draft.job, ended[-1]) else ()
 
     def may_start(self) -> bool:
-        """There are empty slots, and depends_on and leases allow to fill them."""
+        """Return True if there are empty slots that depends_on and leases allow to be filled."""
         draft, numbers = self.draft, tuple(sorted((*self.fresh, *self.empty)))
         if not numbers:
             return False
@@ -459,7 +483,7 @@ class GroupPass:
             draft.waiting.append(Waiting(self.name, numbers, WaitCause.RUN, 0, detail))
             return False
         tasks = [
-            *singleton.namesakes(draft.state, draft.job, self.name, self.group),
+            *singleton.predecessor_tasks(draft.state, draft.job, self.name, self.group),
             *self.tasks,
         ]
         held = singleton.leased_slots(
@@ -477,14 +501,14 @@ class GroupPass:
 
 
 def count_by_node(tasks: Sequence[Task]) -> Mapping[NodeId, int]:
-    """Unended tasks."""
+    """Count the unfinished tasks on each node."""
     return Counter(task.node_id for task in tasks if not task.ended)
 
 
 def placed_reason(past: SlotPast) -> StopReason:
-    """What Task.placed_reason says of the new task's cause."""
+    """Return the Task.placed_reason for a new task in a slot with this history."""
     if past.last is None:
         return StopReason.NONE
     if past.is_refused:
-        return StopReason.FAILED  # with that the task's node counts another refusal as a failure
+        return StopReason.FAILED  # makes the task's node count another rejection as a failure
     return _PLACED_REASON.get(past.last.state, StopReason.REPLACED)

@@ -1,9 +1,9 @@
-"""What a task writes on its host is another's once it has ended, whichever job the two belong to.
+"""Make a new task wait until stopping tasks of other jobs release its volumes and directories.
 
-Only tasks that are to go are waited for: jobs that live may share a directory or a volume. Of one job
-the slots (group_pass) and its groups (removed_groups) see to that themselves. Nothing that ends waits
-for anything, so there is no deadlock. Cost: a shared directory delays a new task by the stop_timeout of
-an unrelated one.
+Only tasks that are being stopped are waited for, because running jobs may share a directory or a
+volume. Within one job, group_pass handles this for slots and removed_groups for groups. A stopping
+task never waits for anything, so there is no deadlock. The cost is that a shared directory can
+delay a new task by the stop_timeout of an unrelated task.
 """
 
 from __future__ import annotations
@@ -22,20 +22,23 @@ from cube.scheduler.work import PlacementRequest
 
 
 class Writer(msgspec.Struct, frozen=True):
-    """A task that has yet to end, and what it writes: a volume's name, or a path."""
+    """A task that has yet to stop, and the volume name or path that it writes to."""
 
     task: Task
     source: str
 
     @property
     def sentence(self) -> str:
-        what = "directory" if self.source.startswith("/") else "volume"
-        return f"{what} {self.source} is in use until {self.task.name} ({self.task.id}) has stopped"
+        kind = "directory" if self.source.startswith("/") else "volume"
+        return f"{kind} {self.source} is in use until {self.task.name} ({self.task.id}) has stopped"
 
 
 class Writers:
-    """Those of one state. `silent_ms`: see singleton.leased_slots. Many requests may share a directory, so
-    its writers are looked up once."""
+    """An index of the stopping tasks that write to each volume or directory in one cluster state.
+
+    Many requests may share a directory, so its writers are looked up only once. For `silent_ms`,
+    see singleton.leased_slots.
+    """
 
     def __init__(
         self, state: ClusterState, now_ms: int, silent_ms: Mapping[NodeId, int] | None = None
@@ -43,45 +46,48 @@ class Writers:
         self._state = state
         self._now_ms = now_ms
         self._silent_ms = silent_ms
-        self._found: dict[str, dict[str, list[Writer]]] = {}  # by source and host
-        self._jobs: dict[str, set[JobId]] = {}  # by source: whose tasks those are
+        self._writers: dict[str, dict[str, list[Writer]]] = {}  # by source and host
+        self._jobs: dict[str, set[JobId]] = {}  # ids of the writers' jobs, by source
         self._nodes: dict[str, list[NodeId]] = {}  # by host
-        # What `near` has found: alike for all jobs but those that write there themselves.
+        # Cached results of `near`. They are the same for all jobs that are not writers themselves.
         self._near: dict[tuple[tuple[str, ...], JobId | None], dict[NodeId, Writer]] = {}
 
     def near(self, request: PlacementRequest) -> dict[NodeId, Writer]:
-        """By node: whom a task of the request has to wait for there."""
+        """Return, for each node, the writer that a task of the request must wait for there."""
         sources = written_by(request.spec) if self._state.ending else ()
-        if not any([self._of(source) for source in sources]):
+        if not any([self._writers_of(source) for source in sources]):
             return {}
-        is_among = any([request.job.id in self._jobs[source] for source in sources])
-        key = (sources, request.job.id if is_among else None)
+        is_writer = any([request.job.id in self._jobs[source] for source in sources])
+        key = (sources, request.job.id if is_writer else None)
         found = self._near.get(key)
         if found is None:
             found = self._near[key] = {}
             for source in sources:
-                for host, writers in self._of(source).items():
+                for host, writers in self._writers_of(source).items():
                     other = next(
-                        (one for one in writers if one.task.job_id != request.job.id), None
+                        (writer for writer in writers if writer.task.job_id != request.job.id), None
                     )
                     if other is not None:
                         found |= dict.fromkeys(self._nodes_of(host), other)
         return found
 
     def closed(self, request: PlacementRequest) -> PlacementRequest:
-        """The request, with the nodes closed to it on which it has to wait."""
+        """Return the request, changed to avoid the nodes on which it would have to wait."""
         found = self.near(request)
         if not found:
             return request
         avoid = {**request.avoid, **dict.fromkeys(sorted(found), HELD_UNTIL_MS)}
         return msgspec.structs.replace(request, avoid=avoid)
 
-    def _of(self, source: str) -> dict[str, list[Writer]]:
-        """On each host, the first tasks of two jobs: one of them is not the request's own."""
-        known = self._found.get(source)
+    def _writers_of(self, source: str) -> dict[str, list[Writer]]:
+        """Return up to two writers of `source` per host, from different jobs.
+
+        Two are enough, because at least one of them does not belong to the requesting job.
+        """
+        known = self._writers.get(source)
         if known is not None:
             return known
-        state, found = self._state, self._found.setdefault(source, {})
+        state, found = self._state, self._writers.setdefault(source, {})
         jobs = self._jobs.setdefault(source, set())
         for task_id in sorted(state.ending.get(source, ())):
             task = state.tasks[task_id]
@@ -90,7 +96,9 @@ class Writers:
                 node = state.nodes.get(task.node_id)
                 address = task.address if node is None else node.facts.advertise
                 writers = found.setdefault(_host_of(address), [])
-                if len(writers) < 2 and all(one.task.job_id != task.job_id for one in writers):
+                if len(writers) < 2 and all(
+                    writer.task.job_id != task.job_id for writer in writers
+                ):
                     writers.append(Writer(task, source))
         return found
 
@@ -102,5 +110,5 @@ class Writers:
 
 
 def _host_of(address: str) -> str:
-    """Nodes with one address are on one host, and so are those that have only loopback addresses."""
+    """Return a key for the host at `address`. All loopback addresses are treated as one host."""
     return "127" if address.startswith("127.") else address

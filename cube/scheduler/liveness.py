@@ -1,23 +1,24 @@
-"""The leader's judgement of which nodes are up (docs/architecture.md#when-a-node-fails). Pure; monotonic
-times.
+"""Decide on the leader which nodes are up (docs/architecture.md#when-a-node-fails).
 
-Two witnesses: heartbeats to the leader, and gossip. One alone can make a node suspect. Both together are
-needed to take it down soon, because that restarts its tasks elsewhere:
+This module does no I/O and uses monotonic time. It has two sources of evidence: heartbeats to the
+leader, and gossip. Either can make a node suspect. Both are needed to declare a node down quickly,
+because that restarts its tasks elsewhere.
 
-    suspect   gossip suspects it, or two heartbeats are missing
-    down      gossip does not see it alive, and no heartbeat came for node_grace; or none came for
-              HEARD_BY_GOSSIP_ONLY_MS: its disk may be full. A node that follows the log in spite of
-              that reports what it runs, and is suspect again
-    ready     heartbeats come, and gossip sees it alive; or heartbeats have come without a gap for
-              GOSSIP_LAG_MS and gossip says nothing or dead: it may be cut off (a firewall on UDP)
-              where HTTP is not
+- Suspect: gossip suspects the node, or two heartbeats are missing.
+- Down: gossip does not see the node alive and no heartbeat has arrived for node_grace, or no
+  heartbeat has arrived for `HEARD_BY_GOSSIP_ONLY_MS` (the node's disk may be full). A node that
+  still follows the log then reports its running tasks and becomes suspect again.
+- Ready: heartbeats arrive and gossip sees the node alive, or heartbeats have arrived without a gap
+  for GOSSIP_LAG_MS while gossip reports nothing or dead (a firewall may block UDP but not HTTP).
 
-A node that restarts as planned (AnnounceRestart) stays suspect until it has registered again or its time is
-over, whatever is heard of it: its last heartbeats look like those of one that is back.
+A node in a planned restart (AnnounceRestart) stays suspect until it registers again or its time
+runs out. Its heartbeats are ignored, because the last ones before the restart look like those of a
+returned node.
 
-Silence counts from the later of the last heartbeat and the start of this leader's term: a new leader
-knows nothing of the past. The leader itself is ready. `left` in gossip counts as dead: an agent that
-is shut down says goodbye too, and stays a member; membership ends by command only.
+Silence is measured from the last heartbeat or the start of this leader's term, whichever is later,
+because a new leader has no history. The leader itself is always ready. `left` in gossip counts as
+dead, because an agent also announces it on shutdown and remains a member. Only a command ends
+membership.
 """
 
 from __future__ import annotations
@@ -32,29 +33,28 @@ from cube.model.ids import NodeId
 from cube.model.lifecycle import BRAKED, REVIVED, GossipStatus, NodeStatus
 from cube.model.units import format_duration, listed
 
-HEARTBEATS_MISSING_MAX = 2  # then it is suspect
-GOSSIP_LAG_MS = (
-    10_000  # of heartbeats without a gap that outweigh gossip which does not see the node
-)
-# Time for a person to free some space. Kubernetes also moves the pods of a silent node after that time.
+HEARTBEATS_MISSING_MAX = 2  # missed heartbeats after which a node is suspect
+GOSSIP_LAG_MS = 10_000  # uninterrupted heartbeats for this long override gossip
+# Gives an operator time to free disk space. Kubernetes evicts the pods of a silent node after the
+# same time.
 HEARD_BY_GOSSIP_ONLY_MS = 300_000
 BRAKE_WINDOW_MS = 60_000
-NAMES_TOLD_MAX = 5
-BRAKE_NODES_MIN = 2  # one node may always go down: with two nodes, one is half of them
+NAMES_SHOWN_MAX = 5
+BRAKE_NODES_MIN = 2  # a single node may always go down, even in a two-node cluster
 
 
 def braked(nodes: Mapping[NodeId, Node]) -> list[Node]:
-    """Those whom the brake keeps from being declared down, by name."""
+    """Return the nodes that the mass-failure brake keeps from being declared down, sorted by name."""
     found = [node for node in nodes.values() if node.is_braked]
     return sorted(found, key=lambda node: (node.name, node.id))
 
 
-def brake_of(nodes: Mapping[NodeId, Node]) -> str | None:
-    """What is to be said of the brake, by whoever has the state."""
+def brake_warning(nodes: Mapping[NodeId, Node]) -> str | None:
+    """Return a warning if the mass-failure brake is engaged, based only on the cluster state."""
     held = braked(nodes)
     if not held:
         return None
-    names = listed([node.name for node in held], NAMES_TOLD_MAX)
+    names = listed([node.name for node in held], NAMES_SHOWN_MAX)
     return (
         f"{len(held)} of {len(nodes)} nodes are not responding ({names}). More than half would go "
         f"down within {format_duration(BRAKE_WINDOW_MS)}, which points to the network or the leader, so "
@@ -64,9 +64,11 @@ def brake_of(nodes: Mapping[NodeId, Node]) -> str | None:
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """`changes`: statuses that differ from the state's, or whose reason has to do with the brake and
-    does, by node id. `brake`: why nodes that look dead
-    are not declared down, or None."""
+    """The result of a liveness check.
+
+    `changes` lists, sorted by node id, the nodes whose status or brake-related reason differs from
+    the state. `brake` explains why apparently dead nodes are not declared down, or is None.
+    """
 
     changes: tuple[tuple[NodeId, NodeStatus, str], ...]
     brake: str | None
@@ -78,7 +80,7 @@ def _down(nodes: Mapping[NodeId, Node]) -> list[NodeId]:
 
 
 class Liveness:
-    """One leadership's memory of heartbeats."""
+    """A tracker of node heartbeats during one leadership term."""
 
     def __init__(self, node_grace_ms: int = 5000) -> None:
         self._grace_ms = node_grace_ms
@@ -87,14 +89,19 @@ class Liveness:
         self._leader: NodeId | None = None
         self._last_ms: dict[NodeId, int] = {}
         self._known_ms: dict[NodeId, int] = {}  # when this leader began to expect its heartbeats
-        self._expected: Mapping[NodeId, Node] | None = None  # whose; never written to
-        self._steady_ms: dict[NodeId, int] = {}  # heartbeats have come without a gap since
-        self._downed_ms: dict[NodeId, int] = {}  # when this leader took it down
+        # nodes from which heartbeats are expected; never modified
+        self._expected: Mapping[NodeId, Node] | None = None
+        # start of each node's uninterrupted run of heartbeats
+        self._steady_ms: dict[NodeId, int] = {}
+        self._downed_ms: dict[NodeId, int] = {}  # when this leader declared each node down
         self._down = Derived(_down)
 
     def leader_since(self, mono_ms: int, leader: NodeId | None = None) -> None:
-        """This node, `leader`, leads from now on; what was heard in an earlier term is forgotten.
-        Without a name it is judged like the others, and must feed itself heartbeats."""
+        """Start a new term as leader, and forget the heartbeats of earlier terms.
+
+        `leader` is this node's id. If it is omitted, this node is judged like any other and must
+        record its own heartbeats.
+        """
         self._since_ms = mono_ms
         self._leader = leader
         self._last_ms.clear()
@@ -110,8 +117,10 @@ class Liveness:
         self._last_ms[node_id] = max(mono_ms, last_ms or mono_ms)
 
     def silent_ms(self, nodes: Mapping[NodeId, Node], mono_ms: int) -> dict[NodeId, int]:
-        """For how long this leader is sure that no leader has acknowledged a heartbeat, of each node
-        that is down."""
+        """Return, for each down node, how long no leader has acknowledged a heartbeat from it.
+
+        The durations are lower bounds.
+        """
         return {
             node_id: mono_ms - max(self._last_ms.get(node_id, 0), self._since_ms)
             for node_id in self._down.of(nodes)
@@ -119,8 +128,10 @@ class Liveness:
 
     @property
     def _gap_ms(self) -> int:
-        """Longer than this between two heartbeats: some are missing. Half an interval of slack,
-        because they are never quite on time."""
+        """Return the longest interval between two heartbeats that does not count as a gap.
+
+        It includes half an interval of slack, because heartbeats are never exactly on time.
+        """
         return HEARTBEATS_MISSING_MAX * self._heartbeat_ms + self._heartbeat_ms // 2
 
     def decide(
@@ -130,14 +141,16 @@ class Liveness:
         mono_ms: int,
         time_ms: int = 0,
     ) -> Verdict:
-        """`gossip`: a node that it does not know is not seen alive. `time_ms`: the cluster's.
-        Verdicts are assumed to be carried out."""
+        """Return the node status changes that are due. The caller is assumed to apply them.
+
+        A node missing from `gossip` counts as not seen alive. `time_ms` is the cluster time.
+        """
         if self._expected is not nodes or len(self._last_ms) > len(nodes):
             self._expect(nodes, mono_ms)
-        wanted: list[tuple[NodeId, NodeStatus, str]] = []
+        changes: list[tuple[NodeId, NodeStatus, str]] = []
         heard_ms, gap_ms = self._last_ms.get, self._gap_ms
         for node_id, node in nodes.items():
-            if (  # nearly all of them: `_judge` would find what is known
+            if (  # fast path for healthy nodes, which `_judge` would leave unchanged
                 node.status is NodeStatus.READY
                 and not node.is_braked
                 and gossip.get(node_id) is GossipStatus.ALIVE
@@ -147,62 +160,70 @@ class Liveness:
             if time_ms < node.restarting_until_ms:
                 continue
             status, reason = self._judge(node, gossip.get(node_id), mono_ms)
-            # A new leader takes its predecessor's word until it has a view of its own.
-            knows = node_id in self._last_ms or mono_ms - self._since_ms >= self._grace_ms
-            if status is not node.status or (node.is_braked and knows):
-                wanted.append((node_id, status, reason))
-        wanted.sort(key=lambda change: change[0])
-        return self._braked(nodes, wanted, mono_ms)
+            # A new leader trusts its predecessor's verdict until it has evidence of its own.
+            has_evidence = node_id in self._last_ms or mono_ms - self._since_ms >= self._grace_ms
+            if status is not node.status or (node.is_braked and has_evidence):
+                changes.append((node_id, status, reason))
+        changes.sort(key=lambda change: change[0])
+        return self._apply_brake(nodes, changes, mono_ms)
 
     def _expect(self, nodes: Mapping[NodeId, Node], mono_ms: int) -> None:
-        """Heartbeats of these nodes, and of no others."""
-        for gone in [one for one in {**self._known_ms, **self._last_ms} if one not in nodes]:
-            self._known_ms.pop(gone, None)
-            self._last_ms.pop(gone, None)
-            self._steady_ms.pop(gone, None)
-        known_ms = mono_ms if self._known_ms else self._since_ms  # a newcomer is not late
+        """Expect heartbeats from exactly these nodes, and forget all other nodes."""
+        for removed_id in [
+            known_id for known_id in {**self._known_ms, **self._last_ms} if known_id not in nodes
+        ]:
+            self._known_ms.pop(removed_id, None)
+            self._last_ms.pop(removed_id, None)
+            self._steady_ms.pop(removed_id, None)
+        # a newly joined node is not overdue
+        known_ms = mono_ms if self._known_ms else self._since_ms
         for node_id in nodes:
             self._known_ms.setdefault(node_id, known_ms)
         self._expected = nodes
 
-    def _judge(self, node: Node, seen: GossipStatus | None, mono_ms: int) -> tuple[NodeStatus, str]:
+    def _judge(
+        self, node: Node, gossip_status: GossipStatus | None, mono_ms: int
+    ) -> tuple[NodeStatus, str]:
         if node.id == self._leader:
             return NodeStatus.READY, ""
         is_down = node.status in (NodeStatus.DOWN, NodeStatus.LEFT)
         last_ms = self._last_ms.get(node.id)
         silent_ms = mono_ms - (self._known_ms[node.id] if last_ms is None else last_ms)
         if last_ms is not None and silent_ms <= self._gap_ms:
-            if seen is GossipStatus.ALIVE:
+            if gossip_status is GossipStatus.ALIVE:
                 return NodeStatus.READY, ""
             if (
-                seen is not GossipStatus.SUSPECT
+                gossip_status is not GossipStatus.SUSPECT
                 and mono_ms - self._steady_ms[node.id] >= GOSSIP_LAG_MS
             ):
                 return NodeStatus.READY, ""
-            if is_down or seen is None:
-                return node.status, node.status_reason  # gossip has not heard of it yet
-            return NodeStatus.SUSPECT, f"gossip says {seen}"
+            if is_down or gossip_status is None:
+                return node.status, node.status_reason  # gossip has not seen the node yet
+            return NodeStatus.SUSPECT, f"gossip says {gossip_status}"
         if is_down:
             return node.status, node.status_reason
-        is_alive = seen is GossipStatus.ALIVE
+        is_alive = gossip_status is GossipStatus.ALIVE
         if is_alive and node.status_reason == REVIVED:
             return node.status, node.status_reason
         grace_ms = max(self._grace_ms, HEARD_BY_GOSSIP_ONLY_MS) if is_alive else self._grace_ms
         if silent_ms >= grace_ms:
             return NodeStatus.DOWN, f"no heartbeat for {format_duration(silent_ms)}"
-        if seen not in (GossipStatus.ALIVE, None):
-            return NodeStatus.SUSPECT, f"gossip says {seen}"
+        if gossip_status not in (GossipStatus.ALIVE, None):
+            return NodeStatus.SUSPECT, f"gossip says {gossip_status}"
         if silent_ms > self._gap_ms:
             return NodeStatus.SUSPECT, f"no heartbeat for {format_duration(silent_ms)}"
-        return node.status, node.status_reason  # too early to tell
+        return node.status, node.status_reason  # too early to decide
 
-    def _braked(
+    def _apply_brake(
         self,
         nodes: Mapping[NodeId, Node],
-        wanted: list[tuple[NodeId, NodeStatus, str]],
+        changes: list[tuple[NodeId, NodeStatus, str]],
         mono_ms: int,
     ) -> Verdict:
-        """Down is not said of more than half of the registered nodes within the window."""
+        """Return the verdict, holding back changes that would take too many nodes down.
+
+        At most half of the registered nodes may be declared down within BRAKE_WINDOW_MS.
+        """
         self._downed_ms = {
             node_id: at_ms
             for node_id, at_ms in self._downed_ms.items()
@@ -210,7 +231,7 @@ class Liveness:
             and node_id in nodes
             and nodes[node_id].status is not NodeStatus.READY
         }
-        down = [change for change in wanted if change[1] is NodeStatus.DOWN]
+        down = [change for change in changes if change[1] is NodeStatus.DOWN]
         registered = sum(node.status is not NodeStatus.LEFT for node in nodes.values())
         recent = set(self._downed_ms) | {node_id for node_id, _, _ in down}
         brake: str | None = None
@@ -221,18 +242,18 @@ class Liveness:
                 f"{format_duration(BRAKE_WINDOW_MS)} ({names}): this points to the network or "
                 "this node, so their tasks are not replaced until half of them are back"
             )
-            wanted = [
+            changes = [
                 (node_id, NodeStatus.SUSPECT, BRAKED)
                 if status is NodeStatus.DOWN
                 else (node_id, status, reason)
-                for node_id, status, reason in wanted
+                for node_id, status, reason in changes
             ]
-        wanted = [
+        changes = [
             (node_id, status, reason)
-            for node_id, status, reason in wanted
+            for node_id, status, reason in changes
             if (status, reason) != (nodes[node_id].status, nodes[node_id].status_reason)
         ]
-        for node_id, status, _ in wanted:
+        for node_id, status, _ in changes:
             if status is NodeStatus.DOWN:
                 self._downed_ms[node_id] = mono_ms
-        return Verdict(tuple(wanted), brake)
+        return Verdict(tuple(changes), brake)

@@ -1,7 +1,9 @@
-"""Slots whose next task can go to one node only: where its volumes are, or the task whose network it uses.
+"""Pin slots to the node that holds their volumes or the task whose network they share.
 
-Data does not move: the state says where volumes are (ClusterState.volumes), and apply refuses any other
-place. Groups that run everywhere have a task, and a volume, on each node, and need none of this."""
+Data never moves: ClusterState.volumes records where each volume is, and apply rejects any other
+placement. Groups that run everywhere have a task and a volume on each node, so they need no
+pinning.
+"""
 
 from __future__ import annotations
 
@@ -22,36 +24,55 @@ from cube.scheduler.work import PlacementRequest, WaitCause, Waiting, WorkDraft
 def local_volumes(
     state: ClusterState, job: Job, name: str, group: GroupSpec, slot: int
 ) -> tuple[Volume, ...]:
-    """The volumes that the slot's next task mounts, or those that have its network, where they have a
-    place, in the order of the mounts."""
+    """Return the existing volumes that tie a slot's next task to a node, in mount order.
+
+    This includes the volumes of groups that share the task's network.
+    """
     if job.volumes_id not in state.volumes or job.spec.is_everywhere(group):
         return ()
     found: dict[tuple[str, NodeId], Volume] = {}
-    # Those that have its network come with it, and their volumes do not move either.
-    followers = [(one, its) for one, its in job.spec.groups.items() if its.partner == name]
-    for of_group, its in ((name, group), *followers):
-        for record in records_of(of_group, slot, its):
+    # Groups that share this group's network run on the same node, and their volumes cannot move
+    # either.
+    followers = [
+        (other_name, group_spec)
+        for other_name, group_spec in job.spec.groups.items()
+        if group_spec.partner == name
+    ]
+    for group_name, group_spec in ((name, group), *followers):
+        for record in records_of(group_name, slot, group_spec):
             if (volume := state.volume(job.volumes_id, *record)) is not None:
                 found.setdefault((volume.name, volume.node_id), volume)
-    if not found:  # the first place of a shared volume is beside those that it is mounted with
-        linked = (state.volume(job.volumes_id, "", 0, one) for one in shared_with(job.spec, group))
+    # a new shared volume is created on the node of the volumes that it is mounted with
+    if not found:
+        linked = (
+            state.volume(job.volumes_id, "", 0, other_name)
+            for other_name in shared_with(job.spec, group)
+        )
         return tuple(filter(None, linked))[:1]
     return tuple(found.values())
 
 
 def pin_to_volumes(draft: WorkDraft) -> None:
-    """Wants of slots that have a home are for that node only. Slots that can go nowhere wait, and so do
-    those that share a volume with one that is to give it its place now."""
+    """Restrict the placement of each slot that has volumes to the node that holds them.
+
+    A slot waits if it has no possible node, or if it shares a new volume with another slot whose
+    placement in this plan decides the volume's node.
+    """
     has_homes = draft.job.volumes_id in draft.state.volumes
     if has_homes or any(shared_by(request.spec) for request in draft.requests):
-        begun: set[str] = set()
+        claimed_volumes: set[str] = set()
         draft.requests = [
-            part for request in draft.requests for part in _pinned(draft, request, begun)
+            part for request in draft.requests for part in _pinned(draft, request, claimed_volumes)
         ]
 
 
-def _pinned(draft: WorkDraft, request: PlacementRequest, begun: set[str]) -> list[PlacementRequest]:
-    """`begun`: shared volumes that have no place yet, and get one with a slot of this plan."""
+def _pinned(
+    draft: WorkDraft, request: PlacementRequest, claimed_volumes: set[str]
+) -> list[PlacementRequest]:
+    """Split a request into pinned and unpinned parts, and record the slots that must wait.
+
+    `claimed_volumes` collects the new shared volumes whose node is decided by a slot in this plan.
+    """
     if draft.job.spec.is_everywhere(request.spec):
         return [request]
     id_ = draft.job.volumes_id
@@ -68,20 +89,20 @@ def _pinned(draft: WorkDraft, request: PlacementRequest, begun: set[str]) -> lis
         if any(volume.lost_with for volume in homes):
             lost.append(slot)
             continue
-        if not begun.isdisjoint(shared):
-            names = ", ".join(name for name in shared if name in begun)
+        if not claimed_volumes.isdisjoint(shared):
+            names = ", ".join(name for name in shared if name in claimed_volumes)
             draft.waiting.append(Waiting(request.group, (slot,), WaitCause.SHARED, 0, names))
             continue
-        begun.update(shared)
+        claimed_volumes.update(shared)
         if not nodes:
             free.append(slot)
             continue
         node_id = next(iter(nodes))
         until_ms = request.avoid.get(node_id, 0)
         if len(nodes) > 1:
-            detail = "its volumes are on different nodes: " + places(draft.state, homes)
+            detail = "its volumes are on different nodes: " + format_locations(draft.state, homes)
             draft.waiting.append(Waiting(request.group, (slot,), WaitCause.VOLUME, 0, detail))
-        elif until_ms > draft.now_ms:  # there is no other node for it
+        elif until_ms > draft.now_ms:  # the slot cannot use any other node
             draft.waiting.append(Waiting(request.group, (slot,), WaitCause.BACKOFF, until_ms))
             draft.wake(until_ms)
         else:
@@ -90,14 +111,14 @@ def _pinned(draft: WorkDraft, request: PlacementRequest, begun: set[str]) -> lis
         draft.waiting.append(Waiting(request.group, tuple(lost), WaitCause.VOLUME_LOST))
     found = []
     if pinned:
-        found.append(_only_at(request, pinned))
+        found.append(_pin_request(request, pinned))
     if free:
         found.append(msgspec.structs.replace(request, slots=tuple(free)))
     return found
 
 
-def _only_at(request: PlacementRequest, at: Sequence[tuple[int, NodeId]]) -> PlacementRequest:
-    """For these slots, each of which has one node that it can go to."""
+def _pin_request(request: PlacementRequest, at: Sequence[tuple[int, NodeId]]) -> PlacementRequest:
+    """Return a copy of the request in which each of the given slots is pinned to its node."""
     return msgspec.structs.replace(
         request,
         slots=tuple(slot for slot, _ in at),
@@ -108,24 +129,27 @@ def _only_at(request: PlacementRequest, at: Sequence[tuple[int, NodeId]]) -> Pla
     )
 
 
-def places(state: ClusterState, volumes: Sequence[Volume]) -> str:
-    """`shop-data on n2, shop-logs on n3`"""
-    return ", ".join(f"{one.name} on {state.name_of_node(one.node_id)}" for one in volumes)
+def format_locations(state: ClusterState, volumes: Sequence[Volume]) -> str:
+    """List volumes with their nodes, such as `shop-data on n2, shop-logs on n3`."""
+    return ", ".join(f"{volume.name} on {state.name_of_node(volume.node_id)}" for volume in volumes)
 
 
-def sentence(state: ClusterState, volumes: Sequence[Volume]) -> str:
-    """`its volume shop-data is on n2, which is down`. `volumes`: on one node, at least one."""
+def describe_location(state: ClusterState, volumes: Sequence[Volume]) -> str:
+    """Describe where volumes are, such as `its volume shop-data is on n2, which is down`.
+
+    `volumes` must not be empty, and all of them must be on the same node.
+    """
     node = state.nodes.get(volumes[0].node_id)
     names = ", ".join(volume.name for volume in volumes)
     subject = f"its volume {names} is" if len(volumes) == 1 else f"its volumes {names} are"
-    trouble = "" if node is None else _trouble(node)
+    trouble = "" if node is None else _unavailable_reason(node)
     return f"{subject} on {state.name_of_node(volumes[0].node_id)}" + (
         f", which {trouble}" if trouble else ""
     )
 
 
-def _trouble(node: Node) -> str:
-    """What keeps the node from taking anything; empty when it does."""
+def _unavailable_reason(node: Node) -> str:
+    """Return why the node accepts no tasks, or "" if it does."""
     if node.status is NodeStatus.LEFT:
         return "has left"
     if node.status is not NodeStatus.READY:
@@ -138,8 +162,11 @@ def _trouble(node: Node) -> str:
 def pin_to_partners(
     draft: WorkDraft, groups: Mapping[str, GroupSpec], by_group: Mapping[str, Sequence[Task]]
 ) -> None:
-    """Tasks stop whose partner is on another node now, or is wanted no more; and empty slots are for the
-    node of theirs."""
+    """Keep tasks on the same node as the partner task whose network they share.
+
+    Stop tasks whose partner has moved or is no longer needed, and pin empty slots to their
+    partner's node.
+    """
     if draft.job.stopped:
         return
     stopping = {task_id for task_id, _ in draft.stops}
@@ -156,21 +183,23 @@ def pin_to_partners(
         draft.requests = [
             part
             for request in draft.requests
-            for part in (_beside(draft, request, partners) if request.group == name else [request])
+            for part in (
+                _pin_to_partner(draft, request, partners) if request.group == name else [request]
+            )
         ]
 
 
 def _running(tasks: Sequence[Task]) -> dict[int, Task]:
-    """By slot, the newest that runs and is to go on."""
+    """Return the newest running task of each slot, excluding tasks that are being stopped."""
     running = [task for task in tasks if task.live and task.state is TaskState.RUNNING]
     return {task.slot: task for task in sorted(running, key=lambda task: task.fence)}
 
 
-def _beside(
+def _pin_to_partner(
     draft: WorkDraft, request: PlacementRequest, partners: Mapping[int, Task]
 ) -> list[PlacementRequest]:
     partner = request.spec.partner
-    if not partner:  # an older version had a network of its own
+    if not partner:  # the request is for an older version with its own network
         return [request]
     at = []
     homes = dict(zip(request.slots, request.only_on, strict=True)) if request.only_on else {}
@@ -185,4 +214,4 @@ def _beside(
             draft.waiting.append(Waiting(request.group, (slot,), WaitCause.VOLUME, 0, detail))
         else:
             at.append((slot, other.node_id))
-    return [_only_at(request, at)] if at else []
+    return [_pin_request(request, at)] if at else []

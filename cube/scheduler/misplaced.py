@@ -1,9 +1,11 @@
-"""Running tasks on nodes that no longer suit their group: its constraints have changed, or the node's
-labels, name, drivers or permissions. They are replaced elsewhere, as an update replaces tasks.
+"""Find and move running tasks whose nodes no longer suit their group.
 
-A task that has nowhere better to go is not stopped. `cube why` says what keeps it. So new constraints
-that no node meets stop nothing: the version fails at its deadline. A driver that is merely unwell moves
-nothing either.
+This happens when the group's constraints change, or the node's labels, name, drivers or
+permissions. Such tasks are replaced on other nodes in the same way as during an update.
+
+A task that has nowhere better to go keeps running, and `cube why` shows the reason. New constraints
+that no node meets therefore stop nothing; the version fails at its deadline instead. An unhealthy
+driver does not cause a move either.
 """
 
 from __future__ import annotations
@@ -24,19 +26,19 @@ from cube.model.units import format_duration
 from cube.scheduler import filters
 from cube.scheduler.handover import Writers
 from cube.scheduler.locality import local_volumes
-from cube.scheduler.removed_groups import in_the_way
+from cube.scheduler.removed_groups import blocking_tasks
 from cube.scheduler.work import Misplaced, PlacementRequest, WorkDraft
 
-# Before a slot is moved once more because its node has changed; doubles, so that a label that flaps does
-# not keep a service on the move. A new version is followed at once.
-REST_MS = 10_000
-REST_MAX_MS = 600_000
-# Until it is looked again whether another node fits: nothing tells when one has room.
-RELOOK_MS = 30_000
-ASKED_MAX = 1_000  # kinds of groups of which it is remembered which nodes suit them
+# Delay before a slot is moved again because its node changed. It doubles each time, so that a
+# flapping label does not keep a service moving. A new job version takes effect without this delay.
+MOVE_COOLDOWN_MS = 10_000
+MOVE_COOLDOWN_MAX_MS = 600_000
+# Interval for checking again whether another node fits, because no event signals free capacity.
+RECHECK_INTERVAL_MS = 30_000
+CACHED_SELECTORS_MAX = 1_000  # number of node selectors whose matching nodes are cached
 
 
-class Misfits:
+class MisplacedTasks:
     """The misplaced tasks of one group, found in one pass over its slots."""
 
     def __init__(self, draft: WorkDraft, name: str, group: GroupSpec) -> None:
@@ -44,19 +46,19 @@ class Misfits:
         self._name = name
         self._group = group
         self._obstacles: dict[tuple[NodeId, int], Reason | None] = {}
-        self._kept_on: dict[NodeId, int] = {}  # tasks that stay there
+        self._kept_on: dict[NodeId, int] = {}  # number of tasks that stay, by node
         self._moving: dict[TaskId, Reason] = {}
-        self._places: list[NodeId] = []  # elsewhere, one for each task that may go
+        self._places: list[NodeId] = []  # target nodes, one for each task that may move
 
     def obstacle(self, task: Task, version: int = 0) -> Reason | None:
-        """Why the task may not be where it is, as one of `version` (0: the newest); None: it may."""
+        """Return why `version` (0 for the newest) forbids the task's node, or None if it is allowed."""
         key = (task.node_id, version)
         if key not in self._obstacles:
             self._obstacles[key] = self._look(task.node_id, version)
         return self._obstacles[key]
 
     def crowding(self, task: Task) -> Reason | None:
-        """Why the task may not stay beside those of its group that do; None: it may."""
+        """Return a reason if keeping the task on its node would exceed max_per_node, else None."""
         count = self._kept_on.get(task.node_id, 0) + 1
         most = self._group.placement.max_per_node
         if most and count > most:
@@ -74,22 +76,24 @@ class Misfits:
         return filters.unsuited(group, node)
 
     def may_move(self, task: Task, obstacle: Reason, ended: Sequence[Task]) -> bool:
-        """Whether the task is to go once it is its turn; if not, the draft says what keeps it. `ended`: of
-        its slot."""
-        draft, stays = self._draft, self._bond(task, obstacle)
-        if not stays:
-            until_ms = _rests_until_ms(draft.job, ended)
+        """Return True if the task may move when its turn comes; otherwise record why it stays.
+
+        `ended` holds the finished tasks of its slot.
+        """
+        draft, stay_reason = self._draft, self._pin_reason(task, obstacle)
+        if not stay_reason:
+            until_ms = _cooldown_until_ms(draft.job, ended)
             if until_ms <= draft.now_ms:
                 self._moving[task.id] = obstacle
                 return True
             left = format_duration(until_ms - draft.now_ms)
-            stays = f"moved a moment ago; the next move is possible in {left}"
+            stay_reason = f"moved a moment ago; the next move is possible in {left}"
             draft.wake(until_ms)
-        draft.misplaced.append(Misplaced(task, obstacle, stays))
+        draft.misplaced.append(Misplaced(task, obstacle, stay_reason))
         return False
 
-    def _bond(self, task: Task, obstacle: Reason) -> str:
-        """What ties the task to its node; empty: nothing."""
+    def _pin_reason(self, task: Task, obstacle: Reason) -> str:
+        """Return the reason why the task is tied to its node, or "" if it is not."""
         draft, group = self._draft, self._group
         if draft.job.spec.type is not JobType.SERVICE or group.one_shot:
             return "tasks that end by themselves are not moved"
@@ -104,37 +108,41 @@ class Misfits:
             return "it cannot be stopped there, and must not run twice"
         return ""
 
-    def with_room(
-        self, tasks: Sequence[Task], homeless: int, on_node: Mapping[NodeId, int]
+    def movable_tasks(
+        self, tasks: Sequence[Task], unfilled: int, on_node: Mapping[NodeId, int]
     ) -> list[Task]:
-        """Those of the tasks for which other nodes have room, beside `homeless` slots of the group that are
-        still to get a task. The others stay where they are."""
+        """Return the tasks for which other nodes have free capacity. The rest stay where they are.
+
+        Capacity is first set aside for the `unfilled` slots of the group that still need a task.
+        """
         draft = self._draft
         context = filters.Context(draft.state, self._group, draft.now_ms, on_node)
-        self._places = self._free_places(context, tasks, homeless + len(tasks))[homeless:]
-        going = list(tasks[: len(self._places)])
+        self._places = self._free_places(context, tasks, unfilled + len(tasks))[unfilled:]
+        movable = list(tasks[: len(self._places)])
         for number, task in enumerate(tasks):
-            is_stuck = number >= len(going)
-            stays = "no other node fits" if is_stuck else ""
-            draft.misplaced.append(Misplaced(task, self._moving[task.id], stays, is_stuck))
-        if len(going) < len(tasks):
-            draft.wake(draft.now_ms + RELOOK_MS)
-        return going
+            is_stuck = number >= len(movable)
+            stay_reason = "no other node fits" if is_stuck else ""
+            draft.misplaced.append(Misplaced(task, self._moving[task.id], stay_reason, is_stuck))
+        if len(movable) < len(tasks):
+            draft.wake(draft.now_ms + RECHECK_INTERVAL_MS)
+        return movable
 
     def promise(self, task: Task) -> None:
-        """The task is told to go, and gets one of those places after its end."""
+        """Reserve one of the target nodes for the replacement of a task that is being stopped."""
         self._draft.promised.add(task, self._places.pop(0))
 
     def _free_places(
         self, context: filters.Context, leaving: Sequence[Task], most: int
     ) -> list[NodeId]:
-        """The nodes that take more tasks of the group, each as often as it does, up to `most` in all. A
-        port that one of `leaving` has will be free."""
+        """Return up to `most` node ids, one for each additional task of the group that a node can take.
+
+        Ports held by the tasks in `leaving` count as free.
+        """
         found: list[NodeId] = []
         need, state = context.group.resources, context.state
         has_fixed = any(port.host or port.publish for port in context.group.ports.values())
         limit = context.group.placement.max_per_node
-        addresses: set[str] = set()  # nodes that share one share its ports
+        addresses: set[str] = set()  # nodes with the same address share their ports
         request = PlacementRequest(
             job=self._draft.job, group=self._name, spec=context.group, slots=()
         )
@@ -147,7 +155,9 @@ class Misfits:
                 continue
             if not filters.fits(context, node) and not (
                 has_fixed
-                and in_the_way(context, node, [one for one in leaving if one.address == address])
+                and blocking_tasks(
+                    context, node, [one for one in leaving if one.address == address]
+                )
             ):
                 continue
             free = state.free(node) - self._draft.promised.on(
@@ -168,8 +178,8 @@ class Misfits:
         return found
 
 
-def _rests_until_ms(job: Job, ended: Sequence[Task]) -> int:
-    """Until when a slot stays that was moved since the newest version came."""
+def _cooldown_until_ms(job: Job, ended: Sequence[Task]) -> int:
+    """Return until when a slot must stay put, given its moves since the newest version."""
     since_ms = job.versions[-1].created_at_ms
     moved = [
         task
@@ -178,22 +188,27 @@ def _rests_until_ms(job: Job, ended: Sequence[Task]) -> int:
     ]
     if not moved:
         return 0
-    return moved[-1].finished_at_ms + doubling_ms(len(moved), REST_MS, REST_MAX_MS)
+    return moved[-1].finished_at_ms + doubling_ms(
+        len(moved), MOVE_COOLDOWN_MS, MOVE_COOLDOWN_MAX_MS
+    )
 
 
 class WellPlaced:
-    """Which jobs have all their tasks where they may be: known for as long as neither the job, nor which
-    tasks it has, nor what their nodes are has changed. So an event costs no look at each task."""
+    """A cache of the jobs whose tasks are all on suitable nodes.
+
+    An entry stays valid until the job, its set of tasks or the properties of their nodes change, so
+    an event does not require checking every task.
+    """
 
     def __init__(self) -> None:
         self._known: dict[JobId, tuple[Job, JobTaskIds]] = {}
         self._nodes: immutables.Map[NodeId, Node] = immutables.Map()
-        # Whether nodes suit groups, by what those ask of them: many groups ask for the same.
+        # Node suitability by selector, because many groups have the same requirements.
         self._suits: dict[filters.NodeSelector, dict[NodeId, bool]] = {}
-        self._drivers: set[str] = set()  # that all nodes have
+        self._drivers: set[str] = set()  # drivers that every node has
 
     def has(self, state: ClusterState, job: Job) -> bool:
-        """Whether the job is among them. Also where misplaced tasks stay anyway."""
+        """Return True if all of the job's tasks are well placed, or would never be moved anyway."""
         if job.spec.type is not JobType.SERVICE or job.stopped or job.deleted:
             return True
         ids, known = state.ids_of_job(job.id), self._known.get(job.id)
@@ -202,12 +217,14 @@ class WellPlaced:
         if ids and not self._are_well_placed(state, job, ids):
             return False
         if len(self._known) > 2 * len(state.jobs):
-            self._known.clear()  # most of them are gone
+            self._known.clear()  # most cached jobs no longer exist
         self._known[job.id] = (job, ids)
         return True
 
     def _are_well_placed(self, state: ClusterState, job: Job, ids: JobTaskIds) -> bool:
-        groups = {name: one for name, one in job.spec.groups.items() if self._is_choosy(one)}
+        groups = {
+            name: one for name, one in job.spec.groups.items() if self._has_node_requirements(one)
+        }
         if not groups:
             return True
         suits = {name: self._suits_of(group) for name, group in groups.items()}
@@ -234,8 +251,8 @@ class WellPlaced:
                     return False
         return True
 
-    def _is_choosy(self, group: GroupSpec) -> bool:
-        """Some node may not suit it."""
+    def _has_node_requirements(self, group: GroupSpec) -> bool:
+        """Return True if some node might be unsuitable for the group."""
         if group.everywhere:
             return False
         selector = filters.selector_of(group)
@@ -247,18 +264,18 @@ class WellPlaced:
         )
 
     def _suits_of(self, group: GroupSpec) -> dict[NodeId, bool]:
-        if len(self._suits) > ASKED_MAX:
+        if len(self._suits) > CACHED_SELECTORS_MAX:
             self._suits.clear()
         return self._suits.setdefault(filters.selector_of(group), {})
 
     def see(self, state: ClusterState) -> set[JobId]:
-        """Return the jobs that have tasks on nodes which are not what they were at the last call."""
+        """Return the jobs that have tasks on nodes whose properties changed since the last call."""
         before, self._nodes = self._nodes, state.nodes
         found: set[JobId] = set()
         is_new = False
         for node_id, node in state.nodes.items():
             old = before.get(node_id)
-            if old is node or (old is not None and _kind(old) == _kind(node)):
+            if old is node or (old is not None and _node_properties(old) == _node_properties(node)):
                 continue
             is_new = True
             for known in self._suits.values():
@@ -274,7 +291,7 @@ class WellPlaced:
         return found
 
 
-def _kind(node: Node) -> tuple[object, ...]:
-    """All that filters.suits looks at."""
+def _node_properties(node: Node) -> tuple[object, ...]:
+    """Return all node properties that `filters.suits` depends on."""
     facts = node.facts
     return node.name, node.labels, facts.labels, facts.attributes, facts.drivers

@@ -1,4 +1,7 @@
-"""The scheduler: the whole state in, one bounded plan out. Pure; what it remembers are caches."""
+"""The scheduler, which turns the cluster state into one plan of bounded size.
+
+It does no I/O, and its only state consists of caches.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +19,10 @@ from cube.model.reasons import PREEMPTED
 from cube.scheduler.agenda import Agenda
 from cube.scheduler.handover import Writers
 from cube.scheduler.placement import rebalance
-from cube.scheduler.placement.preempt import Preemption, respecting
+from cube.scheduler.placement.preempt import Preemption, avoid_reserved_nodes
 from cube.scheduler.plan_draft import Plan, PlanDraft
 from cube.scheduler.reconcile import reconcile
-from cube.scheduler.work import PlacementRequest, Promised
+from cube.scheduler.work import PlacementRequest, ReservedCapacity
 
 if TYPE_CHECKING:
     from cube.scheduler.placement.mirror import Mirror
@@ -28,22 +31,27 @@ if TYPE_CHECKING:
 
 
 class Scheduler:
-    """What it remembers are caches: the agenda, a mirror of the nodes, and what found no place.
+    """A planner that caches the job queue, a mirror of the nodes and the demands that did not fit.
 
-    A plan depends on its arguments only; two schedulers with different pasts make the same one, but for
-    two things. One may come to jobs beyond the agenda's bounds a plan later, and only the one that has
-    moved a task knows the room that is meant for it."""
+    A plan depends only on its arguments, so two schedulers with different histories produce the
+    same plan, with two exceptions. A scheduler may reach jobs beyond the agenda's limits one plan
+    later. And only the scheduler that moved a task knows which capacity is reserved for it.
+    """
 
     def __init__(self) -> None:
         self._agenda = Agenda()
         self._mirror: Mirror | None = None
-        self._promised = Promised()
-        self._blocked: set[Demand] = set()  # found no place; nothing has become free since
+        self._promised = ReservedCapacity()
+        # demands that did not fit; cleared when capacity is freed
+        self._blocked: set[Demand] = set()
 
     def note(self, before: ClusterState, after: ClusterState, events: Sequence[Event]) -> None:
-        """`after` came from `before` with these events, all of them. Optional, and only a short
-        cut: while the notes make an unbroken chain from the last planned state to the next one,
-        states need not be compared. Called for each applied entry in order, by plan's caller."""
+        """Record that `events`, a complete list, turned the state `before` into `after`.
+
+        This is an optional optimisation. If the calls form an unbroken chain from one planned state
+        to the next, the states need not be compared. The caller of plan() calls this for each
+        applied entry, in order.
+        """
         self._agenda.note(before, after, events)
         if self._mirror is not None:
             self._mirror.note(before, after, events)
@@ -57,11 +65,14 @@ class Scheduler:
         silent_ms: Mapping[NodeId, int] | None = None,
         ahead: ApplyPlan | None = None,
     ) -> Plan:
-        """What to propose now. `seed` makes the ids of new tasks and where dynamic ports begin; it
-        must be new for each plan that is proposed. `silent_ms`: of nodes that are down, Liveness's;
-        None: of who does not lead, and plans for show. `ahead`: the plan before, when it is not known
-        to have been applied. Its jobs have to wait, and what it places takes its room."""
-        self._promised.keep(state, () if ahead is None else {one.task_id for one in ahead.stops})
+        """Return the plan to propose now.
+
+        `seed` determines the ids of new tasks and the first dynamic ports, and must be new for each
+        proposed plan. `silent_ms` comes from Liveness and covers the down nodes; it is None on
+        non-leaders and for previews. `ahead` is the previous plan if it may not have been applied
+        yet. Its jobs are skipped, and its placements count as using capacity.
+        """
+        self._promised.keep(state, () if ahead is None else {stop.task_id for stop in ahead.stops})
         draft = PlanDraft(term, seed, state.index)
         placer, preemption = None, None
         writers = Writers(state, now_ms, silent_ms)
@@ -77,20 +88,21 @@ class Scheduler:
                     self._place(placer, draft, writers.closed(request), preemption)
             self._agenda.done(job, work, self._compared - compared)
         if ahead is not None:
-            self._blocked.clear()  # what is ahead may be refused, and leave its room
+            # the previous plan may be rejected, which would free its capacity
+            self._blocked.clear()
         elif state.rebalance_since_ms and draft.is_empty:
             self._rebalance(state, now_ms, seed, draft, placer)
         return draft.done()
 
     @property
     def _compared(self) -> int:
-        """Nodes with conditions, ever."""
+        """Return the running total of node-to-condition comparisons."""
         return 0 if self._mirror is None else self._mirror.compared
 
     def _rebalance(
         self, state: ClusterState, now_ms: int, seed: str, draft: PlanDraft, placer: Placer | None
     ) -> None:
-        """When nothing else is to be done: second thoughts, until there are none."""
+        """Add rebalancing moves to an otherwise empty plan, or mark the cluster as balanced."""
         moves, is_over = rebalance.step(state, now_ms)
         if is_over:
             draft.is_balanced = True
@@ -103,7 +115,7 @@ class Scheduler:
             )
 
     def _placer(self, state: ClusterState, seed: str, ahead: ApplyPlan | None = None) -> Placer:
-        from cube.scheduler.placement.mirror import Mirror  # numpy: only where a node plans
+        from cube.scheduler.placement.mirror import Mirror  # lazy, because it imports numpy
         from cube.scheduler.placement.place import Placer
 
         if self._mirror is None:
@@ -120,7 +132,7 @@ class Scheduler:
     def _preemption(
         self, state: ClusterState, now_ms: int, placer: Placer, seed: str
     ) -> Preemption | None:
-        """None: nobody preempts, and nothing is reserved for anybody."""
+        """Return this plan's Preemption, or None if it is disabled and no node is reserved."""
         if not (state.settings.preemption or state.preempted):
             return None
         ids = placer.node_ids
@@ -128,7 +140,7 @@ class Scheduler:
         first %= max(1, len(ids))
         return Preemption(state, now_ms, placer.free, [*ids[first:], *ids[:first]])
 
-    # Placing
+    # Placement
 
     def _place(
         self,
@@ -137,14 +149,14 @@ class Scheduler:
         request: PlacementRequest,
         preemption: Preemption | None,
     ) -> None:
-        """What fits is placed; for what does not, others may have to go."""
+        """Place the slots that fit, and preempt other tasks for the rest if that is enabled."""
         if preemption is None:
             self._fit(placer, draft, request)
             return
-        left = self._fit(placer, draft, respecting(request, preemption.reserved))
-        if left is None or draft.full or not preemption.enabled:
+        remaining = self._fit(placer, draft, avoid_reserved_nodes(request, preemption.reserved))
+        if remaining is None or draft.full or not preemption.enabled:
             return
-        for task in preemption.make_room(left, len(left.slots)):
+        for task in preemption.choose_victims(remaining, len(remaining.slots)):
             draft.stop(task.id, f"{PREEMPTED}{request.job.name}.{request.group}")
         if preemption.incomplete:
             draft.wake(preemption.retry_at_ms)
@@ -152,40 +164,45 @@ class Scheduler:
     def _fit(
         self, placer: Placer, draft: PlanDraft, request: PlacementRequest
     ) -> PlacementRequest | None:
-        """Returns what fits nowhere; None: nothing is left, or the plan is full."""
+        """Place the slots that fit and return a request for the rest.
+
+        Return None if all slots were placed or the plan is full.
+        """
         if request.only_on:
-            picks = placer.place_only_on(request, draft.room_for(request))
+            picks = placer.place_only_on(request, draft.slot_capacity(request))
             draft.place(request, picks, placer.node_ids)
             if len(picks.slots) < len(request.slots) and not draft.full:
                 placed = set(picks.slots)
-                left_out = [at for at, slot in enumerate(request.slots) if slot not in placed]
+                unplaced = [at for at, slot in enumerate(request.slots) if slot not in placed]
                 return msgspec.structs.replace(
                     request,
-                    slots=tuple(request.slots[at] for at in left_out),
-                    only_on=tuple(request.only_on[at] for at in left_out),
+                    slots=tuple(request.slots[at] for at in unplaced),
+                    only_on=tuple(request.only_on[at] for at in unplaced),
                 )
             return None
         demand = placer.demand_of(request)
-        # Nothing else decides whether it fits: what is like it need not be tried again.
-        is_all = not (request.avoid or request.spec.ports or request.spec.placement.max_per_node)
-        if is_all and demand in self._blocked:
+        # If the demand alone decides whether a task fits, an equal demand need not be tried again.
+        is_cacheable = not (
+            request.avoid or request.spec.ports or request.spec.placement.max_per_node
+        )
+        if is_cacheable and demand in self._blocked:
             return request
-        left = request
-        while left.slots and not draft.full:
-            most = draft.room_for(left)
-            picks = placer.place(left, most)
-            draft.place(left, picks, placer.node_ids)
+        remaining = request
+        while remaining.slots and not draft.full:
+            most = draft.slot_capacity(remaining)
+            picks = placer.place(remaining, most)
+            draft.place(remaining, picks, placer.node_ids)
             count = len(picks.slots)
-            if count < min(most, len(left.slots)):
-                if is_all:
+            if count < min(most, len(remaining.slots)):
+                if is_cacheable:
                     self._blocked.add(demand)
                 return msgspec.structs.replace(
-                    left,
-                    slots=left.slots[count:],
-                    replaces=left.replaces[count:],
-                    on_node=placer.on_node(left),
+                    remaining,
+                    slots=remaining.slots[count:],
+                    replaces=remaining.replaces[count:],
+                    on_node=placer.on_node(remaining),
                 )
-            left = msgspec.structs.replace(
-                left, slots=left.slots[count:], replaces=left.replaces[count:]
+            remaining = msgspec.structs.replace(
+                remaining, slots=remaining.slots[count:], replaces=remaining.replaces[count:]
             )
         return None

@@ -1,4 +1,4 @@
-"""The plan so far, and how much of its bounds is left."""
+"""Build a plan incrementally while keeping it within its size limits."""
 
 from __future__ import annotations
 
@@ -15,24 +15,29 @@ from cube.scheduler.work import JobWork, PlacementRequest
 if TYPE_CHECKING:
     from cube.scheduler.placement.place import Picks
 
-PLAN_BYTES_MAX = 256 * 1024  # of an encoded ApplyPlan: one log entry, a quarter of the longest
-# Placements of one plan: they bound how long a leader is held up.
+# limit for an encoded ApplyPlan: a quarter of the maximum log entry size
+PLAN_BYTES_MAX = 256 * 1024
+# Maximum placements per plan, which bounds how long planning blocks the leader.
 PLANNED_MAX = 3_000
-_HEAD_BYTES = 512  # term, seed, the structure itself
-_GROUP_BYTES = 64  # of a GroupPlacement besides its slots and texts
-_SLOT_BYTES = 5 + 3 + 1  # slot, node_at, head of its ports
+_HEAD_BYTES = 512  # term, seed and structural overhead
+_GROUP_BYTES = 64  # GroupPlacement overhead, excluding slots and strings
+_SLOT_BYTES = 5 + 3 + 1  # slot, node_at and the header of its port list
 _PORT_BYTES = 3
-_ID_BYTES = 3  # head of a text; the text itself is added
-_UPDATE_BYTES = 6  # head of the pair, version
-_RUN_BYTES = 64  # of a RunStep or RunEnd besides its texts
-_NODE_ID_BYTES = 64  # a UUID is 36; ids are bounded by what registration accepts
-_VERDICT_BYTES = 32  # of a DeploymentStep besides its texts
-_LEAST = 16  # slots: a plan with less room than this is full rather than crumbled
+_ID_BYTES = 3  # string header; the string's length is added separately
+_UPDATE_BYTES = 6  # pair header and version
+_RUN_BYTES = 64  # RunStep or RunEnd overhead, excluding strings
+_NODE_ID_BYTES = 64  # a UUID takes 36; node registration limits the length of ids
+_VERDICT_BYTES = 32  # DeploymentStep overhead, excluding strings
+_LEAST = 16  # a plan with space for fewer slots counts as full, to avoid tiny fragments
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """`command` None: nothing to do. `wake_at_ms`: when another plan could differ though nothing has
-    happened. `more`: the plan was full; make the next one as soon as this one is applied."""
+    """The result of one scheduling pass.
+
+    `command` is None if there is nothing to do. `wake_at_ms` is when the passage of time alone
+    could change the plan. `more` is True if the plan was full, so the next one should be made as
+    soon as this one is applied.
+    """
 
     command: ApplyPlan | None
     wake_at_ms: int | None = None
@@ -40,7 +45,7 @@ class Plan(msgspec.Struct, frozen=True):
 
 
 class PlanDraft:
-    """The plan so far, and how much of its bounds is left."""
+    """A plan under construction, together with its remaining size budget."""
 
     def __init__(self, term: int, seed: str, seen_index: int) -> None:
         self._term = term
@@ -70,7 +75,7 @@ class PlanDraft:
         return self._wake_at_ms
 
     def cut(self) -> None:
-        """Something is left to look at, in the next plan."""
+        """Mark the plan as full, so that the remaining jobs are examined in the next plan."""
         self.full = True
 
     def _spend(self, size: int) -> bool:
@@ -81,7 +86,7 @@ class PlanDraft:
         return True
 
     def add(self, job: Job, work: JobWork) -> None:
-        """The job's stops, updates and reaps."""
+        """Add a job's stops, updates, reaps, deployment verdict and cron steps to the plan."""
         for task_id, reason in work.stops:
             self.stop(task_id, reason)
         for task_id, version in work.updates:
@@ -111,21 +116,21 @@ class PlanDraft:
         if at_ms is not None:
             self._wake_at_ms = at_ms if self._wake_at_ms is None else min(self._wake_at_ms, at_ms)
 
-    def room_for(self, request: PlacementRequest) -> int:
-        """How many of the request's slots surely still fit, every one on a node of its own."""
-        each = (
+    def slot_capacity(self, request: PlacementRequest) -> int:
+        """Return how many of the request's slots fit in the plan, even if each needs a different node."""
+        bytes_per_slot = (
             _replace_bytes(request)
             + _SLOT_BYTES
             + _PORT_BYTES * len(request.spec.ports)
             + _ID_BYTES
             + _NODE_ID_BYTES
         )
-        room = (self._bytes - self._group_bytes(request)) // each
-        room = min(room, PLANNED_MAX - self._placed)
-        if room < min(len(request.slots), _LEAST):
+        capacity = (self._bytes - self._group_bytes(request)) // bytes_per_slot
+        capacity = min(capacity, PLANNED_MAX - self._placed)
+        if capacity < min(len(request.slots), _LEAST):
             self.full = True
             return 0
-        return room
+        return capacity
 
     def _group_bytes(self, request: PlacementRequest) -> int:
         texts = (request.job.id, request.group, request.reason)

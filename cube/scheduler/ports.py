@@ -1,8 +1,9 @@
-"""Host ports by domain: what the state has given, and what the plan in hand gives besides.
+"""Allocate host ports, tracking those in the cluster state and those in the current plan.
 
-Nodes with one advertise address share their ports. Host ports that jobs ask for by number are given
-to others last, and then in order: else a plan's seed would have a say in where those jobs fit. Ports that
-jobs have published lead elsewhere, and are given to nobody.
+Nodes with the same advertise address form a domain and share their ports. Ports that a job requests
+by number are allocated to other jobs last, and in ascending order; otherwise a plan's seed would
+affect where that job fits. Published ports route elsewhere and are never allocated as dynamic
+ports.
 """
 
 from __future__ import annotations
@@ -18,12 +19,15 @@ from cube.model.job import GroupSpec, JobSpec, PortSpec
 from cube.model.lifecycle import NodeStatus
 from cube.model.task import Task
 
-WARNINGS_MAX = 100  # of one job: who reads more mends some first
+WARNINGS_MAX = 100  # per job; a user must fix some warnings to see more
 
 
 def awaited_port(state: ClusterState, node: Node, group: GroupSpec) -> tuple[PortSpec, Task] | None:
-    """A port that the group publishes and that a task on the node would have itself, and who has it and
-    is about to let it go: the next task waits for it. A port that somebody keeps is not waited for."""
+    """Return a published port that a stopping task still holds on this node, with that task.
+
+    This applies only where the group's next task would bind the port itself, and that task waits
+    for the port. A port held by a live task is not waited for.
+    """
     used = state.ports.get(node.facts.advertise)
     if used is None or in_mesh(state.settings, node):
         return None
@@ -36,8 +40,10 @@ def awaited_port(state: ClusterState, node: Node, group: GroupSpec) -> tuple[Por
 
 
 def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
-    """`path: sentence` for ports that will not be on every node, or not lead to every task, because nodes
-    have no network between tasks."""
+    """Return `path: message` warnings about published ports on nodes without a task network.
+
+    Such ports are not available on every node, or do not reach every task.
+    """
     hosts = {
         node.facts.advertise
         for node in state.nodes.values()
@@ -62,101 +68,117 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
     return found
 
 
-def has_published(task: Task, group: GroupSpec) -> bool:
-    """The task has a port itself that the group publishes. Beside it, its replacement would not get it."""
+def binds_published_port(task: Task, group: GroupSpec) -> bool:
+    """Return True if the task itself binds a port that the group publishes.
+
+    A replacement that runs alongside the task could not get that port.
+    """
     wanted = {(port.publish, port.protocol) for port in group.ports.values() if port.publish}
     return bool(wanted) and any((port.host, port.protocol) in wanted for port in task.ports)
 
 
-class PortBook:
-    """Gives each (domain, protocol, port) once. `begin` forgets what was given and not committed."""
+class PortAllocator:
+    """An allocator that hands out each (domain, protocol, port) only once.
+
+    `begin` discards the uncommitted allocations.
+    """
 
     def __init__(self) -> None:
         self._state = ClusterState()
         self._seed = ""
-        self._given: dict[str, set[int]] = {}
+        self._allocated: dict[str, set[int]] = {}
         self._cursor: dict[str, int] = {}
-        self._asked: frozenset[int] = frozenset()
-        self._asked_of: immutables.Map[JobId, Job] | None = None  # the jobs `_asked` is about
+        self._requested: frozenset[int] = frozenset()
+        # the jobs from which `_requested` was computed
+        self._requested_source: immutables.Map[JobId, Job] | None = None
 
     def sync(self, state: ClusterState) -> None:
         self._state = state
-        self._given = {}
+        self._allocated = {}
         self._cursor = {}
 
     def begin(self, seed: str) -> None:
-        """Dynamic ports start at an offset of the plan's seed, so that a port that has just been
-        freed is not the next one given: peers may still hold its old address."""
+        """Start allocating ports for a new plan.
+
+        Dynamic ports start at an offset derived from the seed, so that a port that was just freed
+        is not reused at once. Peers may still have its old address.
+        """
         self._seed = seed
-        self._given = {}
+        self._allocated = {}
         self._cursor = {}
 
     def any_taken(self, domain: str, keys: Iterable[int]) -> bool:
         used = self._state.ports.get(domain)
-        given = self._given.get(domain)
+        allocated = self._allocated.get(domain)
         return any(
-            (used is not None and key in used) or (given is not None and key in given)
+            (used is not None and key in used) or (allocated is not None and key in allocated)
             for key in keys
         )
 
     def awaits(self, node: Node, group: GroupSpec) -> bool:
-        """A port that the group publishes is about to be free there: see awaited_port()."""
+        """Return True if a port that the group publishes is about to be freed. See awaited_port()."""
         return awaited_port(self._state, node, group) is not None
 
     def give(self, node: Node, group: GroupSpec) -> tuple[int, ...] | None:
-        """One host port per port of the group in order of name, now given; None, and nothing given,
-        when one is taken or the node's range is used up."""
+        """Allocate a host port for each of the group's ports, and return them sorted by name.
+
+        Allocate nothing and return None if a port is taken or the node's range is exhausted.
+        """
         domain = node.facts.advertise
-        given = self._given.setdefault(domain, set())
+        allocated = self._allocated.setdefault(domain, set())
         chosen: dict[str, int] = {}
         keys: list[int] = []
         for name in sorted(group.ports, key=lambda name: (group.ports[name].host == 0, name)):
             port = group.ports[name]
             if port.host:
                 key = port_key(port.host, port.protocol)
-                host = None if key in given or self._used(domain, key) else port.host
+                host = None if key in allocated or self._used(domain, key) else port.host
             else:
-                host = self._published(node, given, port)
+                host = self._published(node, allocated, port)
                 if host is None:
-                    host = self._free_port(node, given, port.protocol == "udp")
+                    host = self._free_port(node, allocated, port.protocol == "udp")
                 key = -1 if host is None else port_key(host, port.protocol)
             if host is None:
-                given.difference_update(keys)
+                allocated.difference_update(keys)
                 return None
-            given.add(key)
+            allocated.add(key)
             keys.append(key)
             chosen[name] = host
         return tuple(chosen[name] for name in sorted(chosen))
 
     def take(self, node: Node, group: GroupSpec, hosts: tuple[int, ...]) -> None:
-        """These are given already, in order of the ports' names."""
-        given = self._given.setdefault(node.facts.advertise, set())
+        """Mark `hosts`, which are sorted by port name, as already allocated."""
+        allocated = self._allocated.setdefault(node.facts.advertise, set())
         for name, host in zip(sorted(group.ports), hosts, strict=True):
-            given.add(port_key(host, group.ports[name].protocol))
+            allocated.add(port_key(host, group.ports[name].protocol))
 
     def take_back(self, node: Node, group: GroupSpec, hosts: tuple[int, ...]) -> None:
-        """The ports of a `give` that came to nothing."""
-        given = self._given.get(node.facts.advertise, set())
+        """Release the ports of an allocation that was not used."""
+        allocated = self._allocated.get(node.facts.advertise, set())
         for name, host in zip(sorted(group.ports), hosts, strict=True):
-            given.discard(port_key(host, group.ports[name].protocol))
+            allocated.discard(port_key(host, group.ports[name].protocol))
 
-    def _published(self, node: Node, given: set[int], port: PortSpec) -> int | None:
-        """The port's number on every node, where nothing but a task can have it, and none has."""
+    def _published(self, node: Node, allocated: set[int], port: PortSpec) -> int | None:
+        """Return the published port number if the task must bind it directly and it is free."""
         if not port.publish or in_mesh(self._state.settings, node):
             return None
         key = port_key(port.publish, port.protocol)
-        return None if key in given or self._used(node.facts.advertise, key) else port.publish
+        return None if key in allocated or self._used(node.facts.advertise, key) else port.publish
 
     def _used(self, domain: str, key: int) -> bool:
         used = self._state.ports.get(domain)
         return used is not None and key in used
 
-    def _free_port(self, node: Node, given: set[int], udp: bool) -> int | None:
+    def _free_port(self, node: Node, allocated: set[int], udp: bool) -> int | None:
         facts = node.facts
         size = facts.port_last - facts.port_first + 1
         if size <= 0:
             return None
-        domain, asked, published = facts.advertise, self._asked_for(), self._state.published
+        domain, requested, published = (
+            facts.advertise,
+            self._requested_keys(),
+            self._state.published,
+        )
         used = self._state.ports.get(domain)
         at = self._cursor.get(domain)
         if at is None:
@@ -165,29 +187,29 @@ class PortBook:
         for step in range(size):
             port = facts.port_first + (at + step) % size
             key = port * 2 + udp
-            if key in published or key in asked:
+            if key in published or key in requested:
                 continue
-            if key not in given and (used is None or key not in used):
+            if key not in allocated and (used is None or key not in used):
                 self._cursor[domain] = (at + step + 1) % size
                 return port
-        for key in sorted(asked):
+        for key in sorted(requested):
             port = key // 2
             if (
                 key % 2 == udp
                 and facts.port_first <= port <= facts.port_last
-                and key not in given
+                and key not in allocated
                 and key not in published
                 and (used is None or key not in used)
             ):
                 return port
         return None
 
-    def _asked_for(self) -> frozenset[int]:
-        """Keys of the ports that some job asks for by number."""
+    def _requested_keys(self) -> frozenset[int]:
+        """Return the keys of the ports that any job requests by number."""
         jobs = self._state.jobs
-        if self._asked_of is not jobs:
-            self._asked_of = jobs
-            self._asked = frozenset(
+        if self._requested_source is not jobs:
+            self._requested_source = jobs
+            self._requested = frozenset(
                 [
                     port_key(number, port.protocol)
                     for job in jobs.values()
@@ -197,4 +219,4 @@ class PortBook:
                     if number
                 ]
             )
-        return self._asked
+        return self._requested

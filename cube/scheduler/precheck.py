@@ -1,8 +1,8 @@
-"""A quick look at a job: is there anything to do for it now?
+"""A fast check of whether a job needs any work now.
 
-The usual job has one live task of its newest version in each slot, and no other task. That is told from
-the tallies of its tasks, or from one glance at each. `reconcile` finds the same, and takes several
-times as long; tests/property/test_rollout_properties.py compares the two.
+A typical job has one live task of its newest version in each slot, and no other tasks. That can be
+verified from the task tallies or in a single pass over the tasks. `reconcile` reaches the same
+result but takes several times as long; tests/property/test_rollout_properties.py compares the two.
 """
 
 from __future__ import annotations
@@ -20,17 +20,19 @@ from cube.scheduler import rollout
 from cube.scheduler.deployments import deadline_ms, progress_ms
 from cube.scheduler.work import JobWork
 
-TALLIED_MIN = 32  # tasks: fewer are looked at sooner than they are counted
+TALLIED_MIN = 32  # with fewer tasks, checking each is faster than building a tally
 
-Look = tuple[JobWork, int]  # and how many tasks were looked at for it
+QuickResult = tuple[JobWork, int]  # the work to do, and the number of tasks examined
 
 
-def quick_look(
+def quick_check(
     state: ClusterState, job: Job, now_ms: int, draining: frozenset[NodeId]
-) -> Look | None:
-    """What there is to do: nothing, or nothing before a time. None: only `reconcile` can tell.
+) -> QuickResult | None:
+    """Return empty work, possibly with a wake-up time, or None if the job needs a full reconcile.
 
-    The tasks are known to be well placed (misplaced.WellPlaced). `draining`: nodes."""
+    The job's tasks must be known to be well placed (misplaced.WellPlaced). `draining` holds the ids
+    of the draining nodes.
+    """
     ids, groups, deployment = state.ids_of_job(job.id), job.spec.groups, job.deployment
     is_rolling = deployment is not None and deployment.may_be_decided
     if (
@@ -45,29 +47,31 @@ def quick_look(
     if is_rolling and not _may_wait(job):
         return None
     if not draining and (ids.tally is not None or len(ids) >= TALLIED_MIN):
-        looks = len(ids) if ids.tally is None else 0
-        tallies = one_task_a_slot(state, job)
+        examined = len(ids) if ids.tally is None else 0
+        tallies = tally_if_one_task_per_slot(state, job)
         if tallies is None or any(
-            [one.versions.keys() != {job.version} for one in tallies.values()]
+            [tally.versions.keys() != {job.version} for tally in tallies.values()]
         ):
             return None
         if not is_rolling:
-            return JobWork(), looks
-        # No task has made progress before the rollout began: it has at least until then.
+            return JobWork(), examined
+        # Progress cannot predate the rollout, so this is the earliest possible deadline.
         fails_ms = deadline_ms(job, 0)
-        is_up = all([one.healthy == one.tasks for one in tallies.values()])
+        is_up = all([tally.healthy == tally.tasks for tally in tallies.values()])
         if fails_ms is not None and fails_ms > now_ms and not is_up:
-            return JobWork(wake_at_ms=fails_ms), looks
-    tasks = _one_each(state, job, draining)
+            return JobWork(wake_at_ms=fails_ms), examined
+    tasks = _one_task_per_slot(state, job, draining)
     if tasks is None:
         return None
     work = _until_settled(state, job, now_ms, tasks) if is_rolling else JobWork()
     return None if work is None else (work, len(ids))
 
 
-def one_task_a_slot(state: ClusterState, job: Job) -> JobTally | None:
-    """The job's tasks in numbers, if all of them are live and each has a slot of the job to itself.
-    Slots may be empty, and versions old."""
+def tally_if_one_task_per_slot(state: ClusterState, job: Job) -> JobTally | None:
+    """Return the job's task tally if all tasks are live and each has its own slot, else None.
+
+    Slots may be empty, and versions may be outdated.
+    """
     groups, found = job.spec.groups, state.tally_of_job(job.id)
     for name, tally in found.items():
         if name not in groups or not tally.is_one_each(groups[name].count):
@@ -82,7 +86,7 @@ def draining_nodes(state: ClusterState) -> frozenset[NodeId]:
 
 
 def _may_wait(job: Job) -> bool:
-    """Nothing but time and its tasks can carry the rollout on."""
+    """Return True if the rollout depends only on time and its tasks, not on manual actions."""
     deployment = job.deployment
     return (
         deployment is not None
@@ -92,8 +96,10 @@ def _may_wait(job: Job) -> bool:
     )
 
 
-def _one_each(state: ClusterState, job: Job, draining: frozenset[NodeId]) -> list[Task] | None:
-    """The job's tasks, if each slot has a live one of the newest version, on a node that stays."""
+def _one_task_per_slot(
+    state: ClusterState, job: Job, draining: frozenset[NodeId]
+) -> list[Task] | None:
+    """Return the job's tasks if each slot has a live, up-to-date task on a non-draining node."""
     tasks, groups, version = state.tasks, job.spec.groups, job.version
     found: list[Task] = []
     slots: set[tuple[str, int]] = set()
@@ -117,12 +123,15 @@ def _one_each(state: ClusterState, job: Job, draining: frozenset[NodeId]) -> lis
 def _until_settled(
     state: ClusterState, job: Job, now_ms: int, tasks: Sequence[Task]
 ) -> JobWork | None:
-    """A rollout whose tasks come up: until the next one has settled, or the deadline passes."""
+    """Return work that sleeps until the rollout's next task settles or its deadline passes.
+
+    Return None if the rollout needs a full reconcile now.
+    """
     if any(task.health is Health.UNHEALTHY for task in tasks):
         return None  # the update may have failed
     settled = [rollout.settled_at_ms(job.spec.groups[task.group], task) for task in tasks]
-    coming = [at_ms for at_ms in settled if at_ms is None or at_ms > now_ms]
-    fails_ms = deadline_ms(job, progress_ms(state, job, tasks)) if coming else None
+    unsettled = [at_ms for at_ms in settled if at_ms is None or at_ms > now_ms]
+    fails_ms = deadline_ms(job, progress_ms(state, job, tasks)) if unsettled else None
     if fails_ms is None or fails_ms <= now_ms:
         return None
-    return JobWork(wake_at_ms=min([fails_ms, *[at_ms for at_ms in coming if at_ms is not None]]))
+    return JobWork(wake_at_ms=min([fails_ms, *[at_ms for at_ms in unsettled if at_ms is not None]]))

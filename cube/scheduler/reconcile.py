@@ -1,7 +1,9 @@
-"""Wanted against actual, one job at a time: which slots need a node, which tasks stop, change version
-or are forgotten. No placing here, and no numpy: every node can ask for the sake of `why`.
+"""Compare the desired and actual state of one job.
 
-Source of the shape: hashicorp/nomad scheduler/reconciler.
+The result lists the slots that need a node and the tasks to stop, update or forget. This module
+does no placement and does not import numpy, so that every node can use it for `cube why`.
+
+The design follows hashicorp/nomad scheduler/reconciler.
 """
 
 from __future__ import annotations
@@ -19,8 +21,15 @@ from cube.scheduler.deployments import judge
 from cube.scheduler.failures import failing_nodes
 from cube.scheduler.group_pass import NEW, GroupPass, Vacancy, count_by_node, placed_reason
 from cube.scheduler.locality import pin_to_partners, pin_to_volumes
-from cube.scheduler.slots import Slot, reap_beyond, reap_surplus, slots_of
-from cube.scheduler.work import JobWork, PlacementRequest, Promised, WaitCause, Waiting, WorkDraft
+from cube.scheduler.slots import Slot, reap_surplus, reap_unwanted_slot, slots_of
+from cube.scheduler.work import (
+    JobWork,
+    PlacementRequest,
+    ReservedCapacity,
+    WaitCause,
+    Waiting,
+    WorkDraft,
+)
 
 
 def reconcile(
@@ -28,49 +37,54 @@ def reconcile(
     job: Job,
     now_ms: int,
     silent_ms: Mapping[NodeId, int] | None = None,
-    promised: Promised | None = None,
+    promised: ReservedCapacity | None = None,
     is_well_placed: bool = False,
 ) -> JobWork:
-    """What is to do for the job. `silent_ms`: see singleton.leased_slots. `promised`: by the plans before;
-    what this one promises is added."""
+    """Return the work needed to bring the job to its desired state.
+
+    For `silent_ms`, see singleton.leased_slots. `promised` holds the capacity reserved by earlier
+    plans; new reservations are added to it.
+    """
     draft = WorkDraft(state, job, now_ms, silent_ms, promised, is_well_placed)
     by_group: dict[str, list[Task]] = {}
     tasks_of_job = state.tasks_of_job(job.id)
     for task in tasks_of_job:
         by_group.setdefault(task.group, []).append(task)
     if job.spec.type is JobType.CRON:
-        _scheduled(draft)
+        _reconcile_cron(draft)
         return draft.done()
     groups: Mapping[str, GroupSpec] = {} if job.deleted else job.spec.groups
     passes: list[GroupPass] = []
-    for name in in_order(groups, by_group):
+    for name in dependency_order(groups, by_group):
         tasks = by_group.get(name, [])
         group = groups.get(name)
-        if group is None:  # behind those that there are
+        if group is None:  # removed groups come after the existing ones
             removed_groups.stop_unneeded(draft, tasks)
         elif job.stopped:
-            _resting(draft, tasks)
+            _reconcile_stopped(draft, tasks)
         else:
             is_behind = any(
                 draft.progress[other].unsettled > 0
                 for other in group.depends_on
                 if other in draft.progress
             )
-            look = _everywhere if job.spec.is_everywhere(group) else _counted
-            passes.append(look(draft, name, group, tasks, is_behind))
+            reconcile_group = (
+                _reconcile_everywhere if job.spec.is_everywhere(group) else _reconcile_counted
+            )
+            passes.append(reconcile_group(draft, name, group, tasks, is_behind))
     pin_to_volumes(draft)
     pin_to_partners(draft, groups, by_group)
-    removed_groups.make_room(draft)
+    removed_groups.free_capacity(draft)
     judge(draft, passes, any(task.live for task in tasks_of_job if task.group not in groups))
     if job.parent:
-        over = cron.end_of(state, job, tasks_of_job, now_ms)
-        if over is not None:
-            draft.run_ends.append(over)
+        run_end = cron.end_of(state, job, tasks_of_job, now_ms)
+        if run_end is not None:
+            draft.run_ends.append(run_end)
     return draft.done()
 
 
-def _scheduled(draft: WorkDraft) -> None:
-    """cron: its runs are jobs of their own."""
+def _reconcile_cron(draft: WorkDraft) -> None:
+    """Reconcile a cron job, whose runs are separate jobs."""
     decision = cron.decide(draft.job, draft.now_ms)
     if decision.step is not None:
         draft.run_steps.append(decision.step)
@@ -79,15 +93,15 @@ def _scheduled(draft: WorkDraft) -> None:
     draft.wake(decision.wake_at_ms)
 
 
-def in_order(groups: Mapping[str, GroupSpec], others: Iterable[str]) -> list[str]:
-    """Groups by name, but what one depends on before it; then what is no group any more."""
+def dependency_order(groups: Mapping[str, GroupSpec], others: Iterable[str]) -> list[str]:
+    """Return the group names sorted with dependencies first, followed by the removed groups."""
     ordered: dict[str, None] = {}
-    under_way: set[str] = set()
+    visiting: set[str] = set()
 
     def visit(name: str) -> None:
-        if name in ordered or name in under_way:
+        if name in ordered or name in visiting:
             return
-        under_way.add(name)
+        visiting.add(name)
         for other in groups[name].depends_on:
             if other in groups:
                 visit(other)
@@ -99,8 +113,8 @@ def in_order(groups: Mapping[str, GroupSpec], others: Iterable[str]) -> list[str
     return list(ordered)
 
 
-def _resting(draft: WorkDraft, tasks: Sequence[Task]) -> None:
-    """Nothing is to run (apply has said so to the tasks)."""
+def _reconcile_stopped(draft: WorkDraft, tasks: Sequence[Task]) -> None:
+    """Reap the surplus tasks of a stopped job. Apply has already told its tasks to stop."""
     for slot in slots_of(tasks).values():
         reap_surplus(draft, slot)
 
@@ -108,43 +122,43 @@ def _resting(draft: WorkDraft, tasks: Sequence[Task]) -> None:
 _Kind = tuple[tuple[tuple[NodeId, int], ...], NodeId | None, int]
 
 
-def _counted(
+def _reconcile_counted(
     draft: WorkDraft, name: str, group: GroupSpec, tasks: Sequence[Task], is_behind: bool
 ) -> GroupPass:
-    """service and batch: slots 0..count-1."""
+    """Reconcile a service or batch group, which has the slots 0 to count - 1."""
     slots = slots_of(tasks)
-    one = GroupPass(draft, name, group, slots, tasks)
+    group_pass = GroupPass(draft, name, group, slots, tasks)
     for number, slot in slots.items():
         if number < group.count:
-            one.look_at(number)
+            group_pass.classify_slot(number)
         else:
             draft.stops.extend((task.id, StopReason.SCALE_DOWN) for task in slot.live)
-            one.progress.unsettled += bool(slot.live)
-            reap_beyond(draft, slot)
-    one.fresh = range(group.count)
+            group_pass.progress.unsettled += bool(slot.live)
+            reap_unwanted_slot(draft, slot)
+    group_pass.fresh = range(group.count)
     if slots:
-        one.fresh = [number for number in one.fresh if number not in slots]
-    one.finish(is_behind)
-    if not one.may_start():
-        return one
+        group_pass.fresh = [number for number in group_pass.fresh if number not in slots]
+    group_pass.finish(is_behind)
+    if not group_pass.may_start():
+        return group_pass
     on_node = count_by_node(tasks)
     failing = tuple(failing_nodes(draft.job, group, tasks, draft.now_ms))
-    # Slots that are closed to the same nodes are placed together.
-    alike: dict[_Kind, tuple[Vacancy, list[int]]] = {}
-    if one.fresh:
+    # Slots that avoid the same nodes are placed together.
+    batches: dict[_Kind, tuple[Vacancy, list[int]]] = {}
+    if group_pass.fresh:
         newest = draft.job.version
-        alike[(), None, newest] = (Vacancy(NEW, newest), list(one.fresh))
-    for number, vacancy in one.empty.items():
+        batches[(), None, newest] = (Vacancy(NEW, newest), list(group_pass.fresh))
+    for number, vacancy in group_pass.empty.items():
         past = vacancy.past
         kind = (tuple(past.avoid.items()), past.failed_on, vacancy.version)
-        alike.setdefault(kind, (vacancy, []))[1].append(number)
-    for vacancy, numbers in alike.values():
+        batches.setdefault(kind, (vacancy, []))[1].append(number)
+    for vacancy, numbers in batches.values():
         past = vacancy.past
         draft.requests.append(
             PlacementRequest(
                 job=draft.job,
                 group=name,
-                spec=one.template(vacancy.version),
+                spec=group_pass.template(vacancy.version),
                 version=vacancy.version,
                 slots=tuple(sorted(numbers)),
                 avoid=past.avoid,
@@ -156,18 +170,18 @@ def _counted(
         )
         for until_ms in past.avoid.values():
             draft.wake(until_ms)
-    return one
+    return group_pass
 
 
-def _everywhere(
+def _reconcile_everywhere(
     draft: WorkDraft, name: str, group: GroupSpec, tasks: Sequence[Task], is_behind: bool
 ) -> GroupPass:
-    """system, and groups that run everywhere: one task on each node that is of the right kind."""
+    """Reconcile a group that runs one task on every suitable node, as in a system job."""
     slots = slots_of(tasks)
     nodes = [node for node in draft.state.nodes.values() if filters.suits(group, node)]
     nodes.sort(key=lambda node: (node.name, node.id))
     numbers = _slots_of_nodes(tasks, nodes)
-    one = GroupPass(draft, name, group, slots, tasks)
+    group_pass = GroupPass(draft, name, group, slots, tasks)
     known: list[int] = []
     fresh: list[int] = []
     for node in nodes:
@@ -177,24 +191,27 @@ def _everywhere(
                 fresh.append(number)
         elif node.accepts_tasks or slots[number].live:
             known.append(number)
-    one.canaries = frozenset(sorted([*known, *fresh])[: group.canaries])
+    group_pass.canaries = frozenset(sorted([*known, *fresh])[: group.canaries])
     for number in known:
-        one.look_at(number)
-    one.fresh = sorted(fresh)
+        group_pass.classify_slot(number)
+    group_pass.fresh = sorted(fresh)
     node_of = {number: node_id for node_id, number in numbers.items()}
     for number, slot in slots.items():
         if number not in node_of:
             _stop_elsewhere(draft, slot, numbers)
-            reap_beyond(draft, slot)
-    one.finish(is_behind)
-    if one.may_start():
-        _place_everywhere(draft, one, node_of)
-    return one
+            reap_unwanted_slot(draft, slot)
+    group_pass.finish(is_behind)
+    if group_pass.may_start():
+        _place_everywhere(draft, group_pass, node_of)
+    return group_pass
 
 
 def _slots_of_nodes(tasks: Sequence[Task], nodes: Sequence[Node]) -> dict[NodeId, int]:
-    """A node keeps its slot number while the job remembers a task of it there; a new node gets the
-    smallest number that nobody has."""
+    """Return the slot number of each node.
+
+    A node keeps its number as long as the job retains a task on it. A new node gets the smallest
+    unused number.
+    """
     known: dict[NodeId, int] = {}
     taken: set[int] = set()
     for task in sorted(tasks, key=lambda task: (task.ended, -task.created_at_ms, task.id)):
@@ -206,8 +223,11 @@ def _slots_of_nodes(tasks: Sequence[Task], nodes: Sequence[Node]) -> dict[NodeId
 
 
 def _stop_elsewhere(draft: WorkDraft, slot: Slot, numbers: Mapping[NodeId, int]) -> None:
-    """Tasks on nodes that are no longer of the right kind; a node that is merely out of reach or
-    cordoned keeps its own. Of several on one node, from when the group had a count, one stays."""
+    """Stop the tasks of a slot that no suitable node owns.
+
+    A node that is merely unreachable or cordoned keeps its task. If a node has several tasks from
+    when the group had a count, only one stays.
+    """
     for task in slot.live:
         if task.node_id in numbers:
             draft.stops.append((task.id, StopReason.SCALE_DOWN))
@@ -216,18 +236,18 @@ def _stop_elsewhere(draft: WorkDraft, slot: Slot, numbers: Mapping[NodeId, int])
 
 
 def _place_everywhere(draft: WorkDraft, one: GroupPass, node_of: Mapping[int, NodeId]) -> None:
-    alike: dict[tuple[int, StopReason], list[int]] = {}
+    batches: dict[tuple[int, StopReason], list[int]] = {}
     if one.fresh:
-        alike[draft.job.version, StopReason.NONE] = list(one.fresh)
+        batches[draft.job.version, StopReason.NONE] = list(one.fresh)
     for number, vacancy in sorted(one.empty.items()):
         until_ms = vacancy.past.avoid.get(node_of[number], 0)
-        if until_ms > draft.now_ms:  # there is no other node for it
+        if until_ms > draft.now_ms:  # the slot cannot use any other node
             draft.waiting.append(Waiting(one.name, (number,), WaitCause.BACKOFF, until_ms))
             draft.wake(until_ms)
         else:
             kind = vacancy.version, placed_reason(vacancy.past)
-            alike.setdefault(kind, []).append(number)
-    for (version, reason), numbers in sorted(alike.items()):
+            batches.setdefault(kind, []).append(number)
+    for (version, reason), numbers in sorted(batches.items()):
         draft.requests.append(
             PlacementRequest(
                 job=draft.job,

@@ -1,7 +1,8 @@
-"""Groups that a job's newest version does not have: their tasks stop once the new version is healthy.
+"""Stop the tasks of groups that a job's newest version has removed, once that version is healthy.
 
-As with a stop-first update, a task stops before that when its place is needed: a group of the new version
-has the same fixed host port, volume, host directory, or role of a singleton, or no node has room for it.
+As in a stop-first update, a task stops earlier if it is in the way: a group of the new version
+needs the same fixed host port, volume, host directory or singleton role, or no node has free
+capacity for that group.
 """
 
 from __future__ import annotations
@@ -18,24 +19,26 @@ from cube.model.reasons import StopReason
 from cube.model.storage.volumes import shared_by, volumes_of, written_by
 from cube.model.task import Task
 from cube.scheduler import filters, rollout
-from cube.scheduler.ports import has_published
-from cube.scheduler.slots import reap_beyond, slots_of
+from cube.scheduler.ports import binds_published_port
+from cube.scheduler.slots import reap_unwanted_slot, slots_of
 from cube.scheduler.work import PlacementRequest, WaitCause, Waiting, WorkDraft
 
-# What a node lacks only because of the tasks that it has.
-_ROOM = frozenset({Obstacle.CPU, Obstacle.MEMORY, Obstacle.DISK, Obstacle.PORT})
+# Obstacles that are caused only by the tasks already on a node.
+_CAPACITY_OBSTACLES = frozenset({Obstacle.CPU, Obstacle.MEMORY, Obstacle.DISK, Obstacle.PORT})
 
 
 def stop_unneeded(draft: WorkDraft, tasks: Sequence[Task]) -> None:
-    """Stop those tasks of a removed group that are not needed any more. The draft knows how far the groups
-    are that the job has."""
+    """Stop the tasks of a removed group that are no longer needed.
+
+    The draft must already contain the progress of the job's remaining groups.
+    """
     slots = slots_of(tasks)
     for slot in slots.values():
-        reap_beyond(draft, slot)
+        reap_unwanted_slot(draft, slot)
     live = [task for slot in slots.values() for task in slot.live]
     if not live:
         return
-    if _is_over(draft):
+    if _is_replacement_done(draft):
         draft.stops.extend((task.id, StopReason.GROUP_REMOVED) for task in live)
         return
     kept = []
@@ -43,7 +46,7 @@ def stop_unneeded(draft: WorkDraft, tasks: Sequence[Task]) -> None:
         node = draft.state.nodes.get(task.node_id)
         if rollout.drain_due(node, draft.now_ms):
             draft.stops.append((task.id, StopReason.DRAIN_DEADLINE))
-        elif _is_worthless(draft.job, task):
+        elif _is_dispensable(draft.job, task):
             draft.stops.append((task.id, StopReason.GROUP_REMOVED))
         else:
             draft.wake(None if node is None else node.drain_deadline_ms)
@@ -55,19 +58,19 @@ def stop_unneeded(draft: WorkDraft, tasks: Sequence[Task]) -> None:
         draft.stops.extend((task.id, StopReason.GROUP_REMOVED) for task in kept[may_stay:])
 
 
-def _is_over(draft: WorkDraft) -> bool:
-    """Nobody needs the old tasks: the new version is healthy, or there is none."""
+def _is_replacement_done(draft: WorkDraft) -> bool:
+    """Return True if the old tasks are not needed because the new version is healthy or absent."""
     job, deployment = draft.job, draft.job.deployment
     if deployment is None or job.stopped or job.deleted:
         return True
     if deployment.status is DeploymentStatus.SUCCESSFUL:
         return True
-    is_settled = all(one.unsettled == 0 for one in draft.progress.values())
+    is_settled = all(progress.unsettled == 0 for progress in draft.progress.values())
     return is_settled and not deployment.holds and not any(map(job.is_gated, job.spec.groups))
 
 
-def _is_worthless(job: Job, task: Task) -> bool:
-    """It does not serve, and is not of the version that a failure would bring back."""
+def _is_dispensable(job: Job, task: Task) -> bool:
+    """Return True if the task is not serving and is not of the version that a rollback restores."""
     if task.serving or job.deployment is None:
         return False
     base = job.deployment.from_version
@@ -75,7 +78,10 @@ def _is_worthless(job: Job, task: Task) -> bool:
 
 
 def _may_stay(draft: WorkDraft, tasks: Sequence[Task]) -> int:
-    """How many of the old tasks. Those whose place is needed go as a stop-first update takes them."""
+    """Return how many old tasks may keep running.
+
+    Tasks that are in the way stop at the pace of a stop-first update.
+    """
     may_stay = len(tasks)
     spec = draft.job.spec_of(tasks[0].version)
     old = None if spec is None else spec.groups.get(tasks[0].group)
@@ -95,34 +101,45 @@ def _may_stay(draft: WorkDraft, tasks: Sequence[Task]) -> int:
 
 
 def _excludes(old: GroupSpec, new: GroupSpec, before: GroupSpec | None) -> bool:
-    """They must not run side by side: both write the same data, or are the same singleton. `before`: the
-    new group as it was in the old one's version; what those two had in common they may go on to have."""
+    """Return True if the groups cannot run together, because they share data or a singleton role.
+
+    `before` is the new group's spec in the old group's version. Anything that the groups shared
+    then may stay shared.
+    """
     if old.at_most_one and new.at_most_one and before is None:
         return True
-    return bool(_alone(old) & _alone(new) - (set() if before is None else _alone(before)))
+    return bool(
+        _exclusive_storage(old)
+        & _exclusive_storage(new) - (set() if before is None else _exclusive_storage(before))
+    )
 
 
-def _alone(group: GroupSpec) -> set[str]:
-    """What one task at a time is to write: volumes, and of a group with one task on a host also the host's
-    directories, unless it wants its updates side by side."""
+def _exclusive_storage(group: GroupSpec) -> set[str]:
+    """Return the volumes and directories that only one task at a time may write to.
+
+    Host directories are included only for a single-task group that does not use start-first
+    updates.
+    """
     found = set(written_by(group)) - set(shared_by(group))
-    is_beside = group.count > 1 or group.update.order is UpdateOrder.START_FIRST
-    return found & set(volumes_of(group)) if is_beside else found
+    runs_side_by_side = group.count > 1 or group.update.order is UpdateOrder.START_FIRST
+    return found & set(volumes_of(group)) if runs_side_by_side else found
 
 
 def _shares_port(tasks: Sequence[Task], old: GroupSpec, new: GroupSpec) -> bool:
-    """So that the new group's tasks may find no node before the old ones have stopped."""
+    """Return True if a port conflict may block the new group until the old tasks have stopped."""
     fixed = {(port.host, port.protocol) for port in old.ports.values() if port.host}
     if any((port.host, port.protocol) in fixed for port in new.ports.values()):
         return True
-    return any(has_published(task, new) for task in tasks)
+    return any(binds_published_port(task, new) for task in tasks)
 
 
-def make_room(draft: WorkDraft) -> None:
-    """Where no node has room for a task of the new version, and one would without old tasks, those stop.
-    So many at a time as an update takes, and none while the room of others is on its way."""
+def free_capacity(draft: WorkDraft) -> None:
+    """Stop old tasks if that is the only way to free capacity for a task of the new version.
+
+    Tasks stop at the pace of an update, and not while other tasks are about to free capacity.
+    """
     job, state = draft.job, draft.state
-    _wait_for_ends(draft)
+    _defer_blocked_requests(draft)
     if not draft.requests or (job.deployment is not None and job.deployment.holds):
         return
     stopping = {task_id for task_id, _ in draft.stops}
@@ -132,35 +149,38 @@ def make_room(draft: WorkDraft) -> None:
         for task in tasks
         if task.live and task.group not in job.spec.groups and task.id not in stopping
     ]
-    if not old or stopping or any(_is_going(state, task) for task in tasks):
+    if not old or stopping or any(_is_stopping(state, task) for task in tasks):
         return
-    places: dict[str, list[Task]] = {}  # by address: nodes that share one share its ports
+    # by address, because nodes with the same address share their ports
+    places: dict[str, list[Task]] = {}
     for task in old:
         places.setdefault(task.address, []).append(task)
     for request in draft.requests:
         if request.version not in (0, job.version) or _is_busy(draft, request, tasks):
             continue
-        context, nodes = _where(draft, request)
+        context, nodes = _context_and_nodes(draft, request)
         if _has_place(context, nodes):
             continue
-        least: list[Task] = []
+        fewest: list[Task] = []
         for node in sorted(nodes, key=lambda node: node.id):
-            found = in_the_way(context, node, places.get(node.facts.advertise, ()))
-            if found and (not least or len(found) < len(least)):
-                least = found
-                if len(least) == 1:
+            found = blocking_tasks(context, node, places.get(node.facts.advertise, ()))
+            if found and (not fewest or len(found) < len(fewest)):
+                fewest = found
+                if len(fewest) == 1:
                     break
-        if least:
-            draft.stops.extend((task.id, StopReason.GROUP_REMOVED) for task in least)
+        if fewest:
+            draft.stops.extend((task.id, StopReason.GROUP_REMOVED) for task in fewest)
             return
 
 
 def has_place(draft: WorkDraft, request: PlacementRequest) -> bool:
-    """Some node takes a task of the request now."""
-    return _has_place(*_where(draft, request))
+    """Return True if some node can take a task of the request now."""
+    return _has_place(*_context_and_nodes(draft, request))
 
 
-def _where(draft: WorkDraft, request: PlacementRequest) -> tuple[filters.Context, list[Node]]:
+def _context_and_nodes(
+    draft: WorkDraft, request: PlacementRequest
+) -> tuple[filters.Context, list[Node]]:
     context = filters.Context(
         draft.state, request.spec, draft.now_ms, request.on_node, request.avoid
     )
@@ -173,20 +193,24 @@ def _has_place(context: filters.Context, nodes: Sequence[Node]) -> bool:
     return any(need.fits_in(state.free(node)) and filters.fits(context, node) for node in nodes)
 
 
-def _wait_for_ends(draft: WorkDraft) -> None:
-    """What a task has alone is had by no other group's before its end: a volume, the role of a singleton,
-    if the task stops or its group was removed. A port that a group publishes, and whatever else it writes,
-    is waited for once its owner stops, and not before."""
-    job, going = draft.job, {task_id for task_id, _ in draft.stops}
+def _defer_blocked_requests(draft: WorkDraft) -> None:
+    """Defer the requests that need something that another group's task still holds exclusively.
+
+    A request waits for a volume or singleton role if the holder is stopping or its group was
+    removed. It waits for a published port or other written data only once the holder is stopping.
+    """
+    job, to_stop = draft.job, {task_id for task_id, _ in draft.stops}
     ending = [
         task
         for task in draft.state.tasks_of_job(job.id)
         if not task.ended
-        and (task.id in going or not task.live or task.group not in job.spec.groups)
+        and (task.id in to_stop or not task.live or task.group not in job.spec.groups)
     ]
     requests = []
     for request in draft.requests if ending else ():
-        other = next((task for task in ending if _is_before(job, task, request, going)), None)
+        other = next(
+            (task for task in ending if _blocks_request(job, task, request, to_stop)), None
+        )
         if other is None:
             requests.append(request)
         else:
@@ -198,39 +222,44 @@ def _wait_for_ends(draft: WorkDraft) -> None:
         draft.requests = requests
 
 
-def _is_before(job: Job, task: Task, request: PlacementRequest, going: Container[TaskId]) -> bool:
+def _blocks_request(
+    job: Job, task: Task, request: PlacementRequest, to_stop: Container[TaskId]
+) -> bool:
     spec = job.spec_of(task.version)
     if spec is None or task.group == request.group or task.group not in spec.groups:
         return False
     old, before = spec.groups[task.group], spec.groups.get(request.group)
-    is_ending = task.id in going or not task.live
+    is_ending = task.id in to_stop or not task.live
     had = () if before is None else written_by(before)
     if is_ending and set(written_by(old)).intersection(written_by(request.spec)).difference(had):
         return True
     if task.group in job.spec.groups:
         return False
-    has_port = task.id in going and has_published(task, request.spec)
+    has_port = task.id in to_stop and binds_published_port(task, request.spec)
     return has_port or _excludes(old, request.spec, before)
 
 
-def _is_going(state: ClusterState, task: Task) -> bool:
-    """Its room will soon be free."""
+def _is_stopping(state: ClusterState, task: Task) -> bool:
+    """Return True if the task is stopping and its resources will soon be free."""
     node = state.nodes.get(task.node_id)
     return not (task.live or task.released) and node is not None and node.status is NodeStatus.READY
 
 
 def _is_busy(draft: WorkDraft, request: PlacementRequest, tasks: Sequence[Task]) -> bool:
-    """As many new tasks as may be in transit have not settled yet."""
-    coming = 0
+    """Return True if the number of unsettled new tasks has reached the update's parallelism."""
+    unsettled = 0
     for task in tasks:
         if task.live and task.group == request.group and task.version == draft.job.version:
             at_ms = rollout.settled_at_ms(request.spec, task)
-            coming += at_ms is None or at_ms > draft.now_ms
-    return coming >= max(1, request.spec.update.parallelism)
+            unsettled += at_ms is None or at_ms > draft.now_ms
+    return unsettled >= max(1, request.spec.update.parallelism)
 
 
-def in_the_way(context: filters.Context, node: Node, old: Sequence[Task]) -> list[Task]:
-    """Those without which the node would take the task. Empty: it would not, whoever left."""
+def blocking_tasks(context: filters.Context, node: Node, old: Sequence[Task]) -> list[Task]:
+    """Return the tasks in `old` that must stop for the node to fit a new task.
+
+    Return an empty list if stopping them would not be enough.
+    """
     need, free = context.group.resources, context.state.free(node)
     ports = {(port.host, port.protocol) for port in context.group.ports.values() if port.host}
     used = context.state.ports.get(node.facts.advertise)
@@ -241,16 +270,20 @@ def in_the_way(context: filters.Context, node: Node, old: Sequence[Task]) -> lis
     }
     if not holders <= {task.id for task in old}:
         return []
-    going = [task for task in old if task.id in holders]
-    for task in going:
-        if task.node_id == node.id:  # others may have the same address
+    to_stop = [task for task in old if task.id in holders]
+    for task in to_stop:
+        if task.node_id == node.id:  # the task may be on another node with the same address
             free += task.resources
     rest = [task for task in old if task.node_id == node.id and task.id not in holders]
     for task in sorted(rest, key=lambda task: (task.serving, task.slot, task.id)):
         if need.fits_in(free):
             break
         free += task.resources
-        going.append(task)
+        to_stop.append(task)
     if not need.fits_in(free):
         return []
-    return going if all(one.code in _ROOM for one in filters.reasons(context, node)) else []
+    return (
+        to_stop
+        if all(reason.code in _CAPACITY_OBSTACLES for reason in filters.reasons(context, node))
+        else []
+    )

@@ -1,7 +1,7 @@
-"""What a slot's past allows: place now, wait, or never again. A function of the tasks alone.
+"""Decide from a slot's finished tasks whether to place a new task now, later or never.
 
-Restarts in place are the worker's. Here: rescheduling of failed tasks with doubling delays, nodes to
-stay away from after a rejection, lost tasks whose node has come back.
+In-place restarts are the worker's job. This module covers rescheduling failed tasks with
+exponential backoff, avoiding nodes after a rejection, and lost tasks whose node has returned.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import msgspec
 
 from cube.model.backoff import doubling_ms
 from cube.model.cluster import Job, Node
-from cube.model.diagnostics.refusals import PASSING, PORT_TAKEN
+from cube.model.diagnostics.refusals import PORT_TAKEN, TRANSIENT
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobType, RestartCondition
 from cube.model.lifecycle import PARTITIONED, UNHEALTHY, Desired, NodeStatus, TaskState
@@ -22,39 +22,45 @@ from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
 from cube.scheduler import filters
 
-REJECTED_DELAY_MS = 30_000  # a node that has just refused a task is not asked again at once
+REJECTED_DELAY_MS = 30_000  # delay before retrying a node that has just rejected a task
 REJECTED_DELAY_MAX_MS = 900_000
-PORT_DELAY_MS = 2_000  # likewise where a port was taken: the task starts soon after it is free
-PORT_DELAY_MAX_MS = 10_000  # as rarely as crash loops are replaced
-# Nodes that have refused a task for good: so many cannot all be wrong (reap keeps ten).
-ASKED_MAX = 8
-REJECTED_AT_ONCE = 5  # in a row, each elsewhere at once; then, on many nodes, with pauses
-REJECTED_PAUSE_MS = 1_000  # doubles
+# shorter delay for a port conflict, so the task starts soon after the port is free
+PORT_DELAY_MS = 2_000
+PORT_DELAY_MAX_MS = 10_000  # same rate as replacements in a crash loop
+# Once this many nodes have permanently rejected a task, assume that the task is at fault. (Reaping
+# retains ten tasks.)
+REJECTING_NODES_MAX = 8
+# consecutive rejections retried immediately on another node, before pauses begin
+IMMEDIATE_RETRIES_MAX = 5
+REJECTED_PAUSE_MS = 1_000  # doubles with each rejection
 REJECTED_PAUSE_MAX_MS = 30_000
 LOOP_DELAY_MS = (
-    100  # least delay of a replacement, whatever the job says; doubles with each failure
+    100  # minimum replacement delay, regardless of the job's settings; doubles per failure
 )
-LOOP_DELAY_MAX_MS = 10_000  # six replacements a minute at most, in the long run
-LOOP_GRID_MS = 1_000  # slots that fail again and again are replaced by one plan a second
-BACK_MS = 600_000  # a node that is away for less may be back, and take what others refuse
-RETURNED_WAIT_MS = 5_000  # a node that is back says within this what became of its lost tasks
-GOOD_RUN_MS = (
-    600_000  # a task that ran so long and then failed is a first failure (Kubernetes: 10 min)
-)
+LOOP_DELAY_MAX_MS = 10_000  # at most six replacements a minute in the long run
+LOOP_GRID_MS = 1_000  # round up retry times, so that crash-looping slots share one plan per second
+# a node absent for less time may return and accept a task that others rejected
+NODE_RETURN_WINDOW_MS = 600_000
+RETURNED_WAIT_MS = 5_000  # time for a returning node to report on its lost tasks
+GOOD_RUN_MS = 600_000  # a failure after running this long resets the backoff (Kubernetes: 10 min)
 
 
 class Next(enum.Enum):
-    """What a slot's past allows."""
+    """The next action for a slot, given its history."""
 
     PLACE = "place"
     WAIT = "wait"  # until `until_ms`
-    DONE = "done"  # it completed
-    OVER = "over"  # attempts used up, or it was stopped for good
+    DONE = "done"  # the slot's task completed
+    OVER = "over"  # attempts are exhausted, or the task was stopped permanently
 
 
 class SlotPast(msgspec.Struct, frozen=True):
-    """`failed_on`: where it failed last. `avoid`: nodes that rejected it, until when. `is_refused`: no node
-    is left that may take it; the next refusal is a failure."""
+    """The scheduling consequences of a slot's history.
+
+    `failed_on` is the node of the last failure. `avoid` maps the nodes that rejected the task to
+    the time until which they are avoided. `is_refused` is True if no suitable node is left, so the
+    next rejection counts as a failure.
+    """
 
     verdict: Next
     until_ms: int = 0
@@ -68,17 +74,17 @@ _FRESH = SlotPast(Next.PLACE)
 
 
 def up_to_date(job: Job, task: Task, version: int = 0) -> bool:
-    """The task may go on (or count as done) as one of `version`; 0: the newest."""
+    """Return True if the task is valid for `version` (0 for the newest) without being replaced."""
     return job.same_container(task.group, task.version, version or job.version)
 
 
 def completed_by_itself(task: Task) -> bool:
-    """It ended well and not because it was asked to."""
+    """Return True if the task completed successfully without being asked to stop."""
     if task.state is not TaskState.COMPLETED:
         return False
     if task.desired is Desired.RUN:
         return True
-    # The wish came after the end when nothing shows that the task ever began to stop.
+    # If the task never entered the stopping state, the stop request arrived after it had exited.
     stopping = any(
         entry.state is TaskState.STOPPING and entry.attempt == task.attempt
         for entry in task.history
@@ -87,17 +93,18 @@ def completed_by_itself(task: Task) -> bool:
 
 
 def has_run_once(job: Job, tasks: Iterable[Task], version: int = 0) -> bool:
-    """Check whether a slot of a one-shot group is done for `version` (0: the newest).
+    """Return True if a slot of a one-shot group is done for `version` (0 for the newest).
 
-    Only the task that completed last counts. After a failed migration the previous one is therefore not
-    run again, but going back past a successful one runs the older one, and its dependents wait for it.
+    Only the task that completed last counts. So the previous migration is not rerun after a failed
+    one, but rolling back past a successful migration reruns the older one, and its dependents wait
+    for it.
     """
     completed = [task for task in tasks if completed_by_itself(task)]
     last = max(completed, key=lambda task: (task.fence, task.created_at_ms), default=None)
     return last is not None and up_to_date(job, last, version)
 
 
-def past_of(
+def slot_history(
     job: Job,
     group: GroupSpec,
     ended: Sequence[Task],
@@ -105,8 +112,10 @@ def past_of(
     now_ms: int,
     version: int = 0,
 ) -> SlotPast:
-    """What the slot's ended tasks, oldest first, mean for a new one of `version` (0: the newest),
-    whose template `group` is."""
+    """Decide what a slot's finished tasks, oldest first, mean for a new task of `version`.
+
+    Version 0 means the newest. `group` is the group's spec in that version.
+    """
     if not ended:
         return _FRESH
     last = ended[-1]
@@ -119,7 +128,7 @@ def past_of(
     if not up_to_date(job, last, version):
         if group.one_shot and has_run_once(job, ended, version):
             return SlotPast(Next.DONE, last=last)
-        return SlotPast(Next.PLACE, last=last)  # what failed before was something else
+        return SlotPast(Next.PLACE, last=last)  # earlier failures belong to a different version
     match last.state:
         case TaskState.LOST:
             return _after_loss(last, nodes.get(last.node_id), now_ms)
@@ -128,36 +137,40 @@ def past_of(
         case TaskState.FAILED if last.desired is Desired.RUN:
             return _after_failure(group, last, now_ms)
         case TaskState.REJECTED:
-            again = _refused_again(job, group, ended, nodes, now_ms)
-            if again:
-                return _after_refusal(group, last, again, now_ms)
+            rejections = _count_final_rejections(job, group, ended, nodes, now_ms)
+            if rejections:
+                return _after_final_rejection(group, last, rejections, now_ms)
             return _after_rejection(ended, last, now_ms)
         case TaskState.COMPLETED if last.desired is Desired.RUN:
             if group.restart.policy is RestartCondition.ALWAYS:
-                return _after_failure(group, last, now_ms)  # must not spin
+                return _after_failure(group, last, now_ms)  # back off to avoid a busy loop
             return SlotPast(Next.DONE, last=last)
     return SlotPast(Next.PLACE, avoid=_avoid(ended, now_ms), last=last)
 
 
 def stays_ended(group: GroupSpec, failed: Task) -> bool:
-    """With restart.policy = "never" a program that ended is not started again, here or elsewhere. One that
-    never ran is, and one that was stopped because its checks failed."""
+    """Return True if restart.policy = "never" forbids starting the task again on any node.
+
+    A task that never ran, or that was stopped for failing its checks, is still replaced.
+    """
     has_run = bool(failed.started_at_ms) or failed.exit_code is not None
     is_never = group.restart.policy is RestartCondition.NEVER
     return is_never and has_run and failed.reason != UNHEALTHY
 
 
 def retry_at_ms(group: GroupSpec, failed: Task) -> int | None:
-    """When a failed task's replacement is due; None: never, its attempts are used up, or the group's
-    restart policy says so."""
+    """Return when a failed task's replacement is due.
+
+    Return None if its attempts are exhausted or the group's restart policy forbids a replacement.
+    """
     if stays_ended(group, failed):
         return None
     policy = group.reschedule
     is_over = policy.attempts and failed.reschedules >= policy.attempts
-    if is_over and failed.reason not in PASSING:
+    if is_over and failed.reason not in TRANSIENT:
         return None
-    good = failed.started_at_ms and failed.finished_at_ms - failed.started_at_ms >= GOOD_RUN_MS
-    number = 1 if good else failed.reschedules + 1
+    ran_long = failed.started_at_ms and failed.finished_at_ms - failed.started_at_ms >= GOOD_RUN_MS
+    number = 1 if ran_long else failed.reschedules + 1
     due_ms = failed.finished_at_ms + _delay_ms(group, number)
     return due_ms if number == 1 else -(-due_ms // LOOP_GRID_MS) * LOOP_GRID_MS
 
@@ -179,40 +192,45 @@ def _after_failure(group: GroupSpec, last: Task, now_ms: int) -> SlotPast:
     return SlotPast(Next.PLACE, failed_on=last.node_id, last=last)
 
 
-def _refused_again(
+def _count_final_rejections(
     job: Job,
     group: GroupSpec,
     ended: Sequence[Task],
     nodes: Mapping[NodeId, Node],
     now_ms: int,
 ) -> int:
-    """How often the slot's task was refused since no node is left that may take it: each has refused it,
-    and not for what passes. 0: some node may."""
-    if ended[-1].reason in PASSING:
+    """Count the slot's rejections since it ran out of suitable nodes, or return 0 if some remain.
+
+    A node is ruled out once it has rejected the task with a non-transient error.
+    """
+    if ended[-1].reason in TRANSIENT:
         return 0
-    asked: set[NodeId] = set()
+    rejecting_nodes: set[NodeId] = set()
     count = 1
     for task in reversed(ended):
         if task.state is not TaskState.REJECTED or not up_to_date(job, task):
             break
-        if task.reason not in PASSING:
-            count += task.node_id in asked
-            asked.add(task.node_id)
+        if task.reason not in TRANSIENT:
+            count += task.node_id in rejecting_nodes
+            rejecting_nodes.add(task.node_id)
     if (
-        len(asked) >= ASKED_MAX
+        len(rejecting_nodes) >= REJECTING_NODES_MAX
         or volumes_of(group)
         or group.partner
         or job.spec.is_everywhere(group)
     ):
-        return count  # the last ones: it has no other node
-    since_ms = now_ms - BACK_MS
-    others = [node for node in nodes.values() if node.id not in asked]
+        return count  # in the last three cases, the task cannot use another node
+    since_ms = now_ms - NODE_RETURN_WINDOW_MS
+    others = [node for node in nodes.values() if node.id not in rejecting_nodes]
     return 0 if any(filters.may_ever_take(group, node, since_ms) for node in others) else count
 
 
-def _after_refusal(group: GroupSpec, last: Task, count: int, now_ms: int) -> SlotPast:
-    """As after a failure: what the group's policy allows is tried, then it is over. Beside a task that
-    serves it is never over, and tried ever more rarely."""
+def _after_final_rejection(group: GroupSpec, last: Task, count: int, now_ms: int) -> SlotPast:
+    """Back off as after a failure, once all suitable nodes have rejected the task.
+
+    Retries continue as far as the group's policy allows. While another task serves the slot, they
+    continue indefinitely with growing delays.
+    """
     due_ms = last.state_at_ms + _delay_ms(group, count)
     verdict = Next.WAIT if due_ms > now_ms else Next.PLACE
     until_ms = due_ms if verdict is Next.WAIT else 0
@@ -220,14 +238,14 @@ def _after_refusal(group: GroupSpec, last: Task, count: int, now_ms: int) -> Slo
 
 
 def _after_rejection(ended: Sequence[Task], last: Task, now_ms: int) -> SlotPast:
-    """Elsewhere at once. But where every one of many nodes refuses it, the way round is not run."""
+    """Retry on another node immediately, but back off after several rejections in a row."""
     in_a_row = 0
     for task in reversed(ended):
         if task.state is not TaskState.REJECTED:
             break
         in_a_row += 1
-    if in_a_row >= REJECTED_AT_ONCE:
-        number = in_a_row - REJECTED_AT_ONCE + 1
+    if in_a_row >= IMMEDIATE_RETRIES_MAX:
+        number = in_a_row - IMMEDIATE_RETRIES_MAX + 1
         most_ms = PORT_DELAY_MAX_MS if last.reason == PORT_TAKEN else REJECTED_PAUSE_MAX_MS
         pause_ms = doubling_ms(number, REJECTED_PAUSE_MS, most_ms)
         until_ms = last.state_at_ms + pause_ms
@@ -237,7 +255,7 @@ def _after_rejection(ended: Sequence[Task], last: Task, now_ms: int) -> SlotPast
 
 
 def _after_loss(last: Task, node: Node | None, now_ms: int) -> SlotPast:
-    """At once, unless its node is back and may still say that the task never stopped."""
+    """Replace a lost task at once, unless its node is back and may report it as still running."""
     if last.released or last.desired is not Desired.RUN or node is None:
         return SlotPast(Next.PLACE, last=last)
     if node.status in (NodeStatus.DOWN, NodeStatus.LEFT):
@@ -249,8 +267,10 @@ def _after_loss(last: Task, node: Node | None, now_ms: int) -> SlotPast:
 
 
 def _avoid(ended: Sequence[Task], now_ms: int) -> dict[NodeId, int]:
-    """Nodes that rejected this slot's tasks: 30 s after the first time, then doubling; sooner where a port
-    was taken."""
+    """Return the nodes that rejected this slot's tasks, and until when to avoid each.
+
+    The delay starts at 30 s and doubles with each rejection. It is shorter for port conflicts.
+    """
     rejections: dict[NodeId, list[Task]] = {}
     for task in ended:
         if task.state is TaskState.REJECTED:

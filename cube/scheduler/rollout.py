@@ -1,11 +1,13 @@
-"""How tasks are replaced: the next safe step only, of a rollout or of a drain.
+"""Choose the next safe step for replacing tasks in a rollout or a drain.
 
-Stop-first: a task is stopped, its slot is empty once it has ended, and a new one is placed.
-Start-first: a new task is placed beside it, and the old one stops once the new one has served for
-min_healthy. A slot is in transit while it is in neither state. No step begins while as many slots are
-in transit as the policy allows, so a version that does not come up stops the rollout. Tasks that do not
-serve are replaced at once, outside of that, unless they run the version that a failure would go back
-to: nobody depends on them.
+With stop-first, a task is stopped and a new one is placed once it has exited. With start-first, a
+new task is placed alongside the old one, which stops once the new one has served for min_healthy. A
+slot is in transit until its replacement is complete.
+
+No step starts while the policy's maximum number of slots is in transit, so a version that never
+becomes healthy halts the rollout. Tasks that are not serving are replaced immediately and
+regardless of that limit, because nothing depends on them, unless they run the version that a
+rollback would restore.
 """
 
 from __future__ import annotations
@@ -21,16 +23,19 @@ from cube.model.ids import NodeId, TaskId
 from cube.model.job import GroupSpec, UpdateOrder
 from cube.model.reasons import StopReason
 from cube.model.task import Task
-from cube.scheduler.ports import has_published
+from cube.scheduler.ports import binds_published_port
 
 DRAIN_PARALLELISM = 1  # per group
 
 
 class RolloutPhase(msgspec.Struct, frozen=True):
-    """What the job's deployment allows for one group. `base`, `base_version`: what a failure would
-    go back to; until the deployment is decided, slots that are not its turn are filled from that.
-    `is_judged`: the group has changed, and what fails now speaks against the version. `is_held`: no step
-    at all. `is_gated`: canaries only. `is_open`: it is still to be decided."""
+    """The actions that the job's deployment allows for one group.
+
+    `base` and `base_version` are the rollback target. Until the deployment is decided, they also
+    fill the slots that the rollout has not reached. `is_judged` means that the group has changed,
+    so its failures count against the new version. `is_held` allows no steps, and `is_gated` allows
+    only canaries. `is_open` means that the deployment is still undecided.
+    """
 
     is_open: bool = False
     is_held: bool = False
@@ -40,13 +45,13 @@ class RolloutPhase(msgspec.Struct, frozen=True):
     is_judged: bool = False
 
 
-_FREE = RolloutPhase()
+_UNRESTRICTED = RolloutPhase()
 
 
 def phase_of(job: Job, name: str) -> RolloutPhase:
     deployment = job.deployment
     if deployment is None or deployment.status is DeploymentStatus.SUCCESSFUL:
-        return _FREE
+        return _UNRESTRICTED
     is_held = deployment.holds
     is_open = deployment.status is DeploymentStatus.RUNNING
     if not deployment.may_go_back or job.same_container(
@@ -58,7 +63,7 @@ def phase_of(job: Job, name: str) -> RolloutPhase:
     is_renamed = spec is not None and bool(spec.groups.keys() - job.spec.groups.keys())
     is_judged = base is not None or is_renamed
     if base is not None and base.everywhere != job.spec.groups[name].everywhere:
-        base = None  # its slots meant something else
+        base = None  # the old version's slot numbers had a different meaning
     return RolloutPhase(
         is_open=is_open,
         is_held=is_held,
@@ -70,15 +75,19 @@ def phase_of(job: Job, name: str) -> RolloutPhase:
 
 
 def lives_alone(job: Job, group: GroupSpec) -> bool:
-    """Every replacement is stop-first, whatever the order: a slot of a group that runs everywhere belongs
-    to one node, and some groups cannot have two tasks side by side."""
+    """Return True if the group's replacements must be stop-first, regardless of its update order.
+
+    In a group that runs everywhere, each slot belongs to one node. Some other groups cannot run two
+    tasks side by side.
+    """
     return job.spec.is_everywhere(group) or group.lives_alone
 
 
 def settled_at_ms(group: GroupSpec, task: Task) -> int | None:
     """Return when the task will have served long enough to be relied on.
 
-    Return None if it does not serve, or is a one-shot task: that counts only once it has completed.
+    Return None if the task is not serving, or if it is a one-shot task, which counts only once it
+    has completed.
     """
     if not task.serving or group.one_shot:
         return None
@@ -86,7 +95,7 @@ def settled_at_ms(group: GroupSpec, task: Task) -> int | None:
 
 
 def drain_due(node: Node | None, now_ms: int) -> bool:
-    """The drain's deadline has passed: whatever is left on the node stops."""
+    """Return True if the node's drain deadline has passed, so its remaining tasks must stop."""
     return (
         node is not None
         and node.drain_deadline_ms is not None
@@ -98,22 +107,25 @@ def is_draining(node: Node | None) -> bool:
     return node is not None and node.drain_deadline_ms is not None
 
 
-class How(enum.Enum):
+class StepAction(enum.Enum):
     STOP = "stop"
-    REPLACE = "replace"  # a new task beside it
-    UPDATE = "update"  # the same task, with the new version's checks
+    REPLACE = "replace"  # start a new task alongside the old one
+    UPDATE = "update"  # keep the task, but apply the new version's checks
 
 
 class RolloutStep(msgspec.Struct, frozen=True):
     task: Task
     reason: StopReason
-    how: How
+    how: StepAction
 
 
 class Backlog(msgspec.Struct):
-    """Live tasks that are to be replaced, each in one list. `rechecked`: up to date but for checks
-    that have changed, which may show that they do not serve. `shaky`: those that cannot be relied
-    on anyway; their slots are as good as in transit."""
+    """The live tasks that are waiting to be replaced. Each task is in exactly one list.
+
+    Tasks in `rechecked` are up to date except for changed health checks, which they may fail.
+    `shaky` marks the tasks that are already unreliable, so their slots effectively count as in
+    transit.
+    """
 
     outdated: list[Task] = []
     drained: list[Task] = []
@@ -136,36 +148,41 @@ def next_steps(
     is_waiting: bool = False,
     canaries: Container[int] = (),
 ) -> list[RolloutStep]:
-    """`in_transit`: slots in which nothing settled serves, or two tasks live. `is_waiting`: for what
-    the group depends on; then only moves off a node go on. `canaries`: the slots that go first."""
+    """Return the replacement steps that are safe to start now for one group.
+
+    `in_transit` counts the slots that have no settled serving task or have two live tasks. If
+    `is_waiting`, the group's dependencies are unmet, so only moves off a node proceed. `canaries`
+    are the slots that are updated first.
+    """
     group = job.spec.groups[name]
-    is_alone = lives_alone(job, group)
-    is_start_first = group.update.order is UpdateOrder.START_FIRST and not is_alone
+    needs_stop_first = lives_alone(job, group)
+    is_start_first = group.update.order is UpdateOrder.START_FIRST and not needs_stop_first
     chosen: list[RolloutStep] = []
-    left: list[tuple[Task, StopReason, bool]] = []  # the last: only its checks have changed
+    # the flag is True if only the task's checks have changed
+    pending: list[tuple[Task, StopReason, bool]] = []
     for task in backlog.drained:
         if drain_due(nodes.get(task.node_id), now_ms):
-            chosen.append(RolloutStep(task, StopReason.DRAIN_DEADLINE, How.STOP))
+            chosen.append(RolloutStep(task, StopReason.DRAIN_DEADLINE, StepAction.STOP))
         else:
-            left.append((task, StopReason.DRAIN, False))
-    left.extend((task, StopReason.NOT_ELIGIBLE, False) for task in backlog.misplaced)
+            pending.append((task, StopReason.DRAIN, False))
+    pending.extend((task, StopReason.NOT_ELIGIBLE, False) for task in backlog.misplaced)
     if not phase.is_held and not is_waiting:
         for task in backlog.outdated:
             if phase.is_gated:
                 if task.slot not in canaries:
                     continue
-                if is_alone or has_published(task, group):
-                    left.append((task, StopReason.UPDATE, False))
-                else:  # canaries run beside the others, whatever the order
+                if needs_stop_first or binds_published_port(task, group):
+                    pending.append((task, StopReason.UPDATE, False))
+                else:  # canaries run alongside the old tasks, regardless of the update order
                     chosen.append(_step(task, StopReason.UPDATE, is_start_first=True))
             elif drain_due(nodes.get(task.node_id), now_ms):
-                chosen.append(RolloutStep(task, StopReason.DRAIN_DEADLINE, How.STOP))
-            elif _is_worthless(job, phase, task):
-                chosen.append(RolloutStep(task, StopReason.UPDATE, How.STOP))
+                chosen.append(RolloutStep(task, StopReason.DRAIN_DEADLINE, StepAction.STOP))
+            elif _is_dispensable(job, phase, task):
+                chosen.append(RolloutStep(task, StopReason.UPDATE, StepAction.STOP))
             else:
-                left.append((task, StopReason.UPDATE, False))
-        left.extend((task, StopReason.UPDATE, True) for task in backlog.rechecked)
-    left.sort(
+                pending.append((task, StopReason.UPDATE, False))
+        pending.extend((task, StopReason.UPDATE, True) for task in backlog.rechecked)
+    pending.sort(
         key=lambda item: (
             item[0].serving,
             item[1] is StopReason.DRAIN,
@@ -174,25 +191,25 @@ def next_steps(
         )
     )
     moving = in_transit + len(chosen)
-    away = moving + len(backlog.shaky - {step.task.id for step in chosen})
-    for task, reason, is_recheck in left:
+    unavailable = moving + len(backlog.shaky - {step.task.id for step in chosen})
+    for task, reason, is_recheck in pending:
         is_drain = reason is StopReason.DRAIN
         allowed = max(1, DRAIN_PARALLELISM if is_drain else group.update.parallelism)
         is_shaky = task.id in backlog.shaky
-        if (moving if is_shaky else away) >= allowed:
+        if (moving if is_shaky else unavailable) >= allowed:
             continue
         if is_recheck:
-            chosen.append(RolloutStep(task, reason, How.UPDATE))
+            chosen.append(RolloutStep(task, reason, StepAction.UPDATE))
         else:
-            is_beside = is_start_first and not has_published(task, group)
-            chosen.append(_step(task, reason, is_beside))
+            runs_alongside = is_start_first and not binds_published_port(task, group)
+            chosen.append(_step(task, reason, runs_alongside))
         moving += 1
-        away += not is_shaky
+        unavailable += not is_shaky
     return chosen
 
 
-def _is_worthless(job: Job, phase: RolloutPhase, task: Task) -> bool:
-    """It does not serve, and is not of the version that was healthy: nobody misses it."""
+def _is_dispensable(job: Job, phase: RolloutPhase, task: Task) -> bool:
+    """Return True if the task is not serving and is not of the last healthy version."""
     if task.serving:
         return False
     return not (phase.base_version and job.same_container(
@@ -201,15 +218,15 @@ def _is_worthless(job: Job, phase: RolloutPhase, task: Task) -> bool:
 
 
 def _step(task: Task, reason: StopReason, is_start_first: bool) -> RolloutStep:
-    """What does not serve is not worth waiting for."""
-    how = How.REPLACE if is_start_first and task.serving else How.STOP
+    """Return the step that replaces a task. A task that is not serving is always stopped first."""
+    how = StepAction.REPLACE if is_start_first and task.serving else StepAction.STOP
     return RolloutStep(task, reason, how)
 
 
 def replacements(steps: Sequence[RolloutStep]) -> dict[StopReason, list[Task]]:
-    """Tasks that get another beside them, by reason, in order of slot."""
+    """Return the tasks that get a start-first replacement, grouped by reason and sorted by slot."""
     found: dict[StopReason, list[Task]] = {}
     for step in sorted(steps, key=lambda step: step.task.slot):
-        if step.how is How.REPLACE:
+        if step.how is StepAction.REPLACE:
             found.setdefault(step.reason, []).append(step.task)
     return found

@@ -1,18 +1,22 @@
-"""What a placement costs: smaller is better. Integers once they are compared.
+"""Formulas for the cost of a placement, where smaller is better.
 
-A node's key is `points ‖ cost ‖ rank` in one int64:
-- points: wishes that go before the policy. A matching affinity subtracts its weight, each task of the
-  group that is already there adds SAME_GROUP_POINTS, having just failed there adds FAILED_HERE_POINTS.
+Costs are compared as integers. A node's key packs three fields into one int64, most significant
+first:
+
+- points: preferences that outrank the policy. A matching affinity subtracts its weight, each task
+  of the group already on the node adds SAME_GROUP_POINTS, and a recent failure there adds
+  FAILED_HERE_POINTS.
 - cost: the policy's own measure, quantised.
-- rank: a permutation of the nodes seeded by the job's name, so that equal nodes do not all mean the first.
+- rank: a permutation of the nodes seeded by the job's name, so that ties do not always go to the
+  first node.
 
-Both the vectorised scan and a plain loop use these formulas, in the same order of operations, so
-that they agree to the last bit: IEEE 754 additions and multiplications are the same in both. `power`
-is a table and a polynomial because libm's and numpy's pow differ in the last bit.
+The vectorised scan and the plain loop use these formulas with the same order of operations, so IEEE
+754 arithmetic makes them agree bit for bit. `power` uses a table and a polynomial because pow in
+libm and numpy differs in the last bit.
 
-Source of epvm: Amir et al., "An Opportunity Cost Approach for Job Assignment in a Scalable Computing
-Cluster", IEEE TPDS 11(7), 2000: the cost of a resource is BASE^utilisation, and a job goes where it
-makes the sum of costs grow least. (The book's version cancels its cpu term and checks only disk.)
+The epvm policy is from Amir et al., "An Opportunity Cost Approach for Job Assignment in a Scalable
+Computing Cluster", IEEE TPDS 11(7), 2000: a resource costs BASE^utilisation, and a job goes where
+the total cost grows least. (The book's version cancels out its CPU term and checks only disk.)
 """
 
 from __future__ import annotations
@@ -31,24 +35,25 @@ if TYPE_CHECKING:
 
 N = TypeVar("N", float, "npt.NDArray[np.float64]")
 
-BASE = 100.0  # how much dearer a full resource is than an empty one; the paper takes the node count
+BASE = 100.0  # cost ratio of a full resource to an empty one; the paper uses the node count
 STEPS = 1024  # table entries per unit of utilisation
-SHARE_MAX = 2.0  # utilisation is cut here: a node may shrink below what it holds
+SHARE_MAX = 2.0  # cap on utilisation, which can exceed 1 if a node's capacity shrinks
 
 RANK_BITS = 17
 COST_BITS = 26
 POINT_BITS = 20
 NODES_MAX = 1 << RANK_BITS
 COST_MAX = (1 << COST_BITS) - 1
-POINTS_MAX = (1 << (POINT_BITS - 1)) - 2  # one less than fits: mirror.NO_PLACE is above them
-COST_UNITS = float(1 << 24)  # per unit of a cost that is at most 2 or so
+# one below the maximum, so that mirror.NO_PLACE is always greater
+POINTS_MAX = (1 << (POINT_BITS - 1)) - 2
+COST_UNITS = float(1 << 24)  # scale factor for costs of at most about 2
 MARGINAL_UNITS = float(
     1 << 19
-)  # per normalised marginal cost: at most BASE of them, below COST_MAX
+)  # scale factor for normalised marginal costs (at most BASE); stays below COST_MAX
 
 SAME_GROUP_POINTS = 50  # the default weight of one affinity
-SAME_GROUP_MAX = 4_000  # counted tasks: keeps points in their bits
-FAILED_HERE_POINTS = 100_000  # more than any affinities: elsewhere, if there is an elsewhere
+SAME_GROUP_MAX = 4_000  # cap on counted tasks, so that the points fit in their bits
+FAILED_HERE_POINTS = 100_000  # outweighs all affinities, so any other node is preferred
 
 _LOG = math.log(BASE) / STEPS
 C1, C2, C3 = _LOG, _LOG * _LOG / 2, _LOG * _LOG * _LOG / 6
@@ -56,14 +61,14 @@ TABLE: tuple[float, ...] = tuple(BASE ** (i / STEPS) for i in range(int(SHARE_MA
 
 
 def share(used: int, capacity: int) -> float:
-    """Utilisation, 0 when there is no such resource to use."""
+    """Return a resource's utilisation, or 0 if the node has none of that resource."""
     if capacity <= 0:
         return 0.0
     return min(max(used / capacity, 0.0), SHARE_MAX)
 
 
 def power(utilisation: float) -> float:
-    """BASE^utilisation to 11 digits, and the very same digits as mirror.power gives."""
+    """Return BASE^utilisation to 11 digits, bit for bit equal to the vectorised version."""
     scaled = utilisation * STEPS
     whole = int(scaled)
     rest = scaled - whole
@@ -71,10 +76,12 @@ def power(utilisation: float) -> float:
 
 
 def counts_same_group(policy: PlacementPolicy, job_type: JobType) -> bool:
-    """Whether tasks of the group that are already on a node make it less wanted.
+    """Return True if a node is penalised for already running tasks of the same group.
 
-    A service's replicas are there to survive a node, so epvm spreads them; batch work only wants
-    room; binpack and greedy are asked for by people who mean it (max_per_node bounds them)."""
+    A service's replicas exist to survive a node failure, so epvm spreads them, whereas batch work
+    only needs capacity. Users who choose binpack or greedy want dense placement, and can limit it
+    with max_per_node.
+    """
     match policy:
         case PlacementPolicy.SPREAD | PlacementPolicy.ROUNDROBIN:
             return True
@@ -85,10 +92,12 @@ def counts_same_group(policy: PlacementPolicy, job_type: JobType) -> bool:
 
 
 class Load(Generic[N]):
-    """What a policy may weigh: of one node as numbers, or of many as columns. Each pair is cpu and memory.
+    """The inputs of a placement policy, as numbers for one node or as arrays for many.
 
-    `share`: how much is used; `more`: how much one more task adds. `power` and `growth` are BASE to these.
-    They are functions, because no policy needs them all."""
+    Each pair is (CPU, memory). `share` is the current utilisation and `more` is the increase from
+    one more task. `power` and `growth` are BASE raised to those values. All four are functions,
+    because no policy needs all of them.
+    """
 
     def __init__(
         self,
@@ -104,8 +113,11 @@ class Load(Generic[N]):
 
 
 def formula(policy: PlacementPolicy, load: Load[N], unit: float) -> N:
-    """What one more task costs, not yet cut to COST_MAX. `unit`: see Mirror.scan. Written once, so that one
-    node and many get the same numbers to the last bit."""
+    """Return the cost of one more task, before capping it at COST_MAX.
+
+    The scalar and vectorised code share this function so that their results are identical. For
+    `unit`, see Mirror.scan.
+    """
     match policy:
         case PlacementPolicy.EPVM:
             (x, y), (a, b) = load.power(), load.growth()
@@ -130,16 +142,19 @@ def cost(
     unit: float,
     active: int,
 ) -> int:
-    """The policy's cost of one more task that needs `need`. `active`: tasks on the node (roundrobin)."""
+    """Return the policy's cost of placing one more task of size `need` on a node.
+
+    `active` is the number of tasks on the node, which only roundrobin uses.
+    """
     if policy is PlacementPolicy.ROUNDROBIN:
         return min(active, COST_MAX)
 
-    def shares(of: Resources) -> tuple[float, float]:
-        cpu = share(of.cpu_milli, capacity.cpu_milli)
-        return cpu, share(of.memory_bytes, capacity.memory_bytes)
+    def shares(resources: Resources) -> tuple[float, float]:
+        cpu = share(resources.cpu_milli, capacity.cpu_milli)
+        return cpu, share(resources.memory_bytes, capacity.memory_bytes)
 
-    def powers(of: Resources) -> tuple[float, float]:
-        cpu, memory = shares(of)
+    def powers(resources: Resources) -> tuple[float, float]:
+        cpu, memory = shares(resources)
         return power(cpu), power(memory)
 
     load = Load(
@@ -149,9 +164,12 @@ def cost(
 
 
 def permutation(job: str, group: str) -> tuple[int, int]:
-    """(offset, odd factor): node number i has rank ((i + offset) · factor) mod NODES_MAX, a
-    one-to-one map that differs from job to job. Of the job's name: its id is random, and a dry run
-    must foresee what ties come to."""
+    """Return the (offset, odd factor) that define a group's tie-breaking order of nodes.
+
+    Node i has rank ((i + offset) · factor) mod NODES_MAX, a one-to-one mapping that differs between
+    jobs. It is derived from the job's name instead of its random id, so that a dry run can predict
+    how ties are broken.
+    """
     digest = hashlib.blake2b(f"{job}/{group}".encode(), digest_size=8).digest()
     offset = int.from_bytes(digest[:4], "big") % NODES_MAX
     return offset, (int.from_bytes(digest[4:], "big") % NODES_MAX) | 1

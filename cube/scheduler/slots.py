@@ -1,26 +1,28 @@
-"""The slots of a group, and which of their ended tasks are forgotten: a crash loop must not grow the state,
-nor the nodes' disks."""
+"""Group tasks into slots, and decide which finished tasks to forget.
+
+A crash loop must not grow the cluster state or fill the nodes' disks.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
 from cube.model.task import Task
-from cube.scheduler.failures import FAILING_MS, failed_since
+from cube.scheduler.failures import FAILING_WINDOW_MS, failed_since
 from cube.scheduler.restart import completed_by_itself
 from cube.scheduler.work import WorkDraft
 
-FAILED_PER_SLOT_MAX = 10  # kept while they may make their nodes avoided: 5 on each of two nodes
+FAILED_PER_SLOT_MAX = 10  # failed tasks kept to detect failing nodes: 5 on each of two nodes
 
 
 class Slot:
-    """One slot's tasks, each list oldest first."""
+    """The tasks of one slot, with each list sorted oldest first."""
 
     __slots__ = ("ended", "live", "stopping")
 
     def __init__(self) -> None:
         self.live: list[Task] = []
-        self.stopping: list[Task] = []  # not ended, not wanted
+        self.stopping: list[Task] = []  # asked to stop but not yet finished
         self.ended: list[Task] = []
 
     def serves(self) -> bool:
@@ -28,7 +30,7 @@ class Slot:
 
 
 def slots_of(tasks: Sequence[Task]) -> dict[int, Slot]:
-    """By number. `tasks` in order of slot and age."""
+    """Group tasks by slot number. `tasks` must be sorted by slot and age."""
     slots: dict[int, Slot] = {}
     for task in tasks:
         slot = slots.get(task.slot)
@@ -44,9 +46,11 @@ def slots_of(tasks: Sequence[Task]) -> dict[int, Slot]:
 
 
 def reap_surplus(draft: WorkDraft, slot: Slot) -> None:
-    """Of a wanted slot's ended tasks, those go that are too many or too old. The newest stays, and the
-    newest that completed by itself: they say what the slot waits for, or that it is done. So do those
-    that failed lately."""
+    """Reap a desired slot's finished tasks if there are too many or they are too old.
+
+    The newest task and the newest successfully completed one are kept, because they show whether
+    the slot is waiting or done. Recently failed tasks are also kept.
+    """
     ended, settings, now_ms = slot.ended, draft.state.settings, draft.now_ms
     if len(ended) <= 1:
         return
@@ -54,7 +58,7 @@ def reap_surplus(draft: WorkDraft, slot: Slot) -> None:
     completed = next((task for task in reversed(ended) if completed_by_itself(task)), None)
     extra = len(ended) - settings.finished_per_slot
     too_many = len(ended) - max(FAILED_PER_SLOT_MAX, settings.finished_per_slot)
-    since_ms = now_ms - FAILING_MS
+    since_ms = now_ms - FAILING_WINDOW_MS
     keep_ms = settings.finished_for_ms
     for at, task in enumerate(ended):
         if not task.released or task is completed or task is last:
@@ -67,8 +71,8 @@ def reap_surplus(draft: WorkDraft, slot: Slot) -> None:
             draft.wake(old_at_ms)
 
 
-def reap_beyond(draft: WorkDraft, slot: Slot) -> None:
-    """Of a slot that is no longer wanted, all go after a while."""
+def reap_unwanted_slot(draft: WorkDraft, slot: Slot) -> None:
+    """Reap all finished tasks of a slot that is no longer needed, after a retention period."""
     for task in slot.ended:
         if task.released:
             at_ms = _ended_at_ms(task) + draft.state.settings.finished_beyond_ms

@@ -1,4 +1,4 @@
-"""What one job's pass finds to do: placements, stops, updates, and what waits."""
+"""The results of reconciling one job: placements, stops, updates and waiting slots."""
 
 from __future__ import annotations
 
@@ -19,14 +19,17 @@ from cube.model.task import Task
 
 
 class PlacementRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """Slots that are alike: the same nodes are closed to them. `slots` ascend.
+    """A request to place slots of one group that must avoid the same nodes.
 
-    `avoid`: nodes that rejected these tasks lately, and until when. `failed_on`: nodes these tasks
-    failed on last; taken only when there is no other. `failing_nodes`: nodes the group keeps failing on;
-    taken only for what fits nowhere else. `on_node`: unended tasks of the group by
-    node. `only_on`: of system jobs, and of slots with volumes: slots[i] goes to node only_on[i] or
-    nowhere. `version`: what they are placed as, 0: the job's newest. `replaces`: the live task that
-    slots[i] takes over from.
+    - `slots`: the slot numbers, in ascending order.
+    - `avoid`: nodes that recently rejected these tasks, and until when to avoid them.
+    - `failed_on`: nodes on which these tasks last failed; used only as a last resort.
+    - `failing_nodes`: nodes on which the group keeps failing; used only for tasks that fit nowhere
+      else.
+    - `on_node`: the number of the group's unfinished tasks on each node.
+    - `only_on`: for system jobs and slots with volumes, slots[i] can go only to node only_on[i].
+    - `version`: the job version to place, or 0 for the newest.
+    - `replaces`: the live task that slots[i] takes over from.
     """
 
     job: Job
@@ -44,24 +47,24 @@ class PlacementRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WaitCause(enum.StrEnum):
-    """Why slots get nothing now. BACKOFF and OVER follow failures; the others are no fault of theirs."""
+    """The reason why slots get no task now. Only BACKOFF and OVER are caused by failures."""
 
     DEPENDS_ON = "depends_on"
     BACKOFF = "backoff"
-    RETURNING = "returning"  # the node of a lost task is back, and may still say that it runs
+    RETURNING = "returning"  # a lost task's node is back and may still report it running
     ON_PARTITION = "on_partition"
     OVER = "over"
-    RUN = "run"  # an earlier run has not ended
-    SCHEDULE = "schedule"  # no run begins: the schedule cannot be read here
+    RUN = "run"  # an earlier run has not finished
+    SCHEDULE = "schedule"  # this node cannot evaluate the cron schedule
     ROLLOUT = "rollout"
     VOLUME = "volume"
     VOLUME_LOST = "volume_lost"
-    SHARED = "shared"  # another slot gives their volume its place
-    PARTNER = "partner"  # the task whose network they have does not run
+    SHARED = "shared"  # another slot is deciding the node of their shared volume
+    PARTNER = "partner"  # the task whose network they share is not running
 
 
 class Waiting(msgspec.Struct, frozen=True):
-    """Slots of a group that get nothing now. `until_ms` 0: no timer ends it."""
+    """Slots of a group that get no task now. `until_ms` is 0 if the wait has no time limit."""
 
     group: str
     slots: tuple[int, ...]
@@ -71,8 +74,11 @@ class Waiting(msgspec.Struct, frozen=True):
 
 
 class Misplaced(msgspec.Struct, frozen=True):
-    """A running task on a node that no longer suits its group. `stays`: what keeps it there, for people;
-    empty: it moves. `is_stuck`: no other node fits."""
+    """A running task on a node that no longer suits its group.
+
+    `stays` is a readable reason why the task stays, or empty if it moves. `is_stuck` is True if no
+    other node fits.
+    """
 
     task: Task
     obstacle: Reason
@@ -81,8 +87,11 @@ class Misplaced(msgspec.Struct, frozen=True):
 
 
 class JobWork(msgspec.Struct, frozen=True):
-    """All that is to do for one job at one moment. `wake_at_ms`: when that may change by itself.
-    `misplaced`: for people; those that can go are among the requests and stops when it is their turn."""
+    """All the work that one job needs at one point in time.
+
+    `wake_at_ms` is when the passage of time alone may change that. `misplaced` is informational;
+    tasks that can move appear in the requests and stops when their turn comes.
+    """
 
     requests: tuple[PlacementRequest, ...] = ()
     stops: tuple[tuple[TaskId, StopReason], ...] = ()
@@ -97,7 +106,7 @@ class JobWork(msgspec.Struct, frozen=True):
 
     @property
     def sleeps(self) -> bool:
-        """Nothing to do and nothing to tell until `wake_at_ms`."""
+        """Return True if there is nothing to do or report before `wake_at_ms`."""
         return not (
             self.requests
             or self.stops
@@ -111,13 +120,16 @@ class JobWork(msgspec.Struct, frozen=True):
 
     @property
     def idle(self) -> bool:
-        """Nothing to do, and nothing that waits for anything but a change of the job itself."""
+        """Return True if there is nothing to do until the job itself changes."""
         return self.wake_at_ms is None and self.sleeps
 
 
 class GroupProgress(msgspec.Struct):
-    """How far the group is with the newest version. `unsettled`: slots that are not as wanted. `due_ms`:
-    when a slot may settle."""
+    """A group's progress towards the newest version.
+
+    `unsettled` counts the slots that are not in their desired state. `due_ms` is when the next slot
+    may settle.
+    """
 
     unsettled: int = 0
     due_ms: int | None = None
@@ -126,9 +138,12 @@ class GroupProgress(msgspec.Struct):
         self.due_ms = at_ms if self.due_ms is None else min(self.due_ms, at_ms)
 
 
-class Promised:
-    """Room on nodes that is meant for tasks which are placed there once they have ended elsewhere. The
-    leader that moves them remembers it, so that it does not stop others for the sake of the same room."""
+class ReservedCapacity:
+    """Node capacity reserved for tasks that will move there once they have stopped elsewhere.
+
+    The leader that moves the tasks keeps these reservations, so that it does not stop other tasks
+    on the strength of the same capacity.
+    """
 
     def __init__(self) -> None:
         self._on: dict[NodeId, dict[TaskId, Task]] = {}
@@ -137,7 +152,7 @@ class Promised:
         self._on.setdefault(node_id, {})[task.id] = task
 
     def on(self, node_id: NodeId, job_id: JobId, group: str) -> Resources:
-        """What is meant for others than this group."""
+        """Return the resources reserved on the node for groups other than this one."""
         found = NOTHING
         for task in self._on.get(node_id, {}).values():
             if (task.job_id, task.group) != (job_id, group):
@@ -145,17 +160,25 @@ class Promised:
         return found
 
     def keep(self, state: ClusterState, stopped: Container[str] = ()) -> None:
-        """Forget those whose slots have a task again, or are not wanted any more. `stopped`: by a plan that
-        the state does not know yet."""
+        """Drop the reservations of slots that have a task again or are no longer needed.
+
+        `stopped` holds the tasks stopped by a plan that has not been applied to the state yet.
+        """
         self._on = {
             node_id: kept
             for node_id, tasks in self._on.items()
-            if (kept := {id_: old for id_, old in tasks.items() if _is_due(state, old, stopped)})
+            if (
+                kept := {
+                    id_: old
+                    for id_, old in tasks.items()
+                    if _awaits_replacement(state, old, stopped)
+                }
+            )
         }
 
 
-def _is_due(state: ClusterState, old: Task, stopped: Container[str]) -> bool:
-    """Another task is to take its slot."""
+def _awaits_replacement(state: ClusterState, old: Task, stopped: Container[str]) -> bool:
+    """Return True if the old task's slot is still waiting for a replacement."""
     job = state.jobs.get(old.job_id)
     if job is None or job.stopped or job.deleted or old.id not in state.tasks:
         return False
@@ -166,7 +189,7 @@ def _is_due(state: ClusterState, old: Task, stopped: Container[str]) -> bool:
 
 
 class WorkDraft:
-    """What one job's pass has found so far."""
+    """The work found so far while reconciling one job."""
 
     def __init__(
         self,
@@ -174,12 +197,13 @@ class WorkDraft:
         job: Job,
         now_ms: int,
         silent_ms: Mapping[NodeId, int] | None = None,
-        promised: Promised | None = None,
+        promised: ReservedCapacity | None = None,
         is_well_placed: bool = False,
     ) -> None:
-        # see misplaced.WellPlaced; False: it is to be found out
+        # True if already known to hold (see misplaced.WellPlaced); False means that it must be
+        # checked.
         self.is_well_placed = is_well_placed
-        self.promised = Promised() if promised is None else promised
+        self.promised = ReservedCapacity() if promised is None else promised
         self.state = state
         self.silent_ms = silent_ms  # see singleton.leased_slots
         self.job = job

@@ -1,7 +1,7 @@
-"""On the leader: every site has a public certificate, ordered by one node for all.
+"""The leader's loop that orders a public certificate for every site.
 
-What an order needs on its way is in the cluster's state before the authority hears of it, so whoever leads
-next goes on with the very same order.
+An order's intermediate data is stored in the cluster state before it is sent to the authority, so
+the next leader can resume the same order.
 """
 
 from __future__ import annotations
@@ -26,33 +26,34 @@ from cube.sites.core import certificates as machine
 from cube.sites.core.acme_interface import (
     CertificateAuthority,
     CertificateOrder,
-    NameLooks,
+    NameChecker,
     OrderRefused,
     Reached,
     Revocation,
 )
 from cube.sites.core.certified_names import certified_names
 
-TICK_S = 0.5  # whether this node still leads
-TOGETHER_S = 1.0  # between two decisions: jobs may change all the time
-REST_S = 60.0  # the longest: a leader's clock may be set
-# For a name to answer what the state has: before an order, and within one.
-PROBE_S, ANSWERS_S, LOOK_AGAIN_S = 3.0, 20.0, 0.25
-PROBE_LEFT_MS = 60_000  # the look's own challenge lasts at least this much longer
+TICK_S = 0.5  # interval for checking that this node is still the leader
+DECISION_INTERVAL_S = 1.0  # pause between decisions, because jobs may change constantly
+SLEEP_MAX_S = 60.0  # maximum sleep, because the leader's clock may be adjusted
+# How long to wait for a name to serve a challenge before an order and during one, and the polling
+# interval.
+PROBE_S, ANSWERS_S, POLL_INTERVAL_S = 3.0, 20.0, 0.25
+PROBE_LEFT_MS = 60_000  # minimum remaining lifetime of the probe challenge
 
 _log = logging.getLogger(__name__)
 
 
 class Secrets(Protocol):
-    """cube.trust.stored_values.StoredValues."""
+    """The subset of cube.trust.stored_values.StoredValues that this loop uses."""
 
     def seal(self, name: str, value: bytes) -> tuple[bytes, bytes]: ...
 
     def kept(self, name: str) -> bytes | None: ...
 
 
-class _KeptOrder(msgspec.Struct, frozen=True):
-    """The secret `acme/order`."""
+class _StoredOrder(msgspec.Struct, frozen=True):
+    """An order in progress, as stored in the secret `acme/order`."""
 
     name: str
     directory: str
@@ -60,69 +61,76 @@ class _KeptOrder(msgspec.Struct, frozen=True):
     key: str
 
 
-class _Astray(Unavailable):
-    """In the middle of an order, its name leads elsewhere: the authority is not to ask now."""
+class _PointsElsewhereError(Unavailable):
+    """Raised when a name points elsewhere during an order, so validation must be postponed."""
 
 
-class Means(NamedTuple):
-    """What orders need. `now_ms`: the leader's clock. `new_token`: random, for nobody to guess."""
+class CertificateDependencies(NamedTuple):
+    """The dependencies of the certificate loop.
+
+    `now_ms` reads the leader's clock. `new_token` returns an unguessable random token.
+    """
 
     states: States
     propose: Propose
     secrets: Secrets
     authority: CertificateAuthority
-    names: NameLooks
+    names: NameChecker
     now_ms: Callable[[], int]
     clock: Clock
     new_token: Callable[[], str]
 
 
-async def keep_certificates(means: Means, term: Callable[[], int | None]) -> None:
-    """For ever, on every node. `term`: in which this node leads, and has all that was committed before;
-    None: it does not. An order ends with the term, so that no two leaders are at it."""
+async def keep_certificates(deps: CertificateDependencies, term: Callable[[], int | None]) -> None:
+    """Order certificates whenever this node is the leader. Runs forever on every node.
+
+    `term` returns the current term if this node is the leader and has applied all earlier commits,
+    and None otherwise. An order is cancelled when the term ends, so that two leaders never work on
+    it at once.
+    """
     while True:
-        present = term()
-        if present is None:
+        current_term = term()
+        if current_term is None:
             await asyncio.sleep(TICK_S)
             continue
-        working = asyncio.create_task(_lead(means, present), name="certificates of a term")
+        working = asyncio.create_task(_lead(deps, current_term), name="certificates of a term")
         try:
-            while term() == present and not working.done():
+            while term() == current_term and not working.done():
                 await asyncio.wait({working}, timeout=TICK_S)
         finally:
             working.cancel()
             await asyncio.wait({working})
         if not working.cancelled():
-            working.result()  # a bug, for whoever keeps this running
+            working.result()  # re-raise a bug to the caller that supervises this loop
 
 
-async def _lead(means: Means, term: int) -> None:
-    leading = Leading(means, term)
+async def _lead(deps: CertificateDependencies, term: int) -> None:
+    orderer = CertificateOrderer(deps, term)
     while True:
-        await leading.step()
-        await asyncio.sleep(TOGETHER_S)
+        await orderer.step()
+        await asyncio.sleep(DECISION_INTERVAL_S)
 
 
-class Leading:
-    """The orders of one term."""
+class CertificateOrderer:
+    """The certificate ordering logic for one leadership term."""
 
-    def __init__(self, means: Means, term: int) -> None:
-        self._means = means
+    def __init__(self, deps: CertificateDependencies, term: int) -> None:
+        self._deps = deps
         self._term = term
-        self._looked_ms: dict[str, int] = {}
+        self._checked_at_ms: dict[str, int] = {}
         self._jobs: object = None
         self._names: tuple[str, ...] = ()
-        # No authority's challenge: a name that answers it leads here.
-        self._probe = (f"cube-{means.new_token()}", means.new_token())
+        # Cube's own probe challenge. A name that serves it points to this cluster.
+        self._probe = (f"cube-{deps.new_token()}", deps.new_token())
 
     async def step(self) -> None:
-        """One order, or a rest."""
-        state, now_ms = self._means.states.state, self._means.now_ms()
+        """Process one order, or sleep until there may be work."""
+        state, now_ms = self._deps.states.state, self._deps.now_ms()
         if state.jobs is not self._jobs:
             self._jobs, self._names = state.jobs, certified_names(state.jobs)
             wanted = set(self._names)
-            self._looked_ms = {n: at for n, at in self._looked_ms.items() if n in wanted}
-        decision = machine.decide(state, self._names, now_ms, self._looked_ms)
+            self._checked_at_ms = {n: at for n, at in self._checked_at_ms.items() if n in wanted}
+        decision = machine.decide(state, self._names, now_ms, self._checked_at_ms)
         try:
             match decision:
                 case machine.RestUntil(at_ms=at_ms):
@@ -130,28 +138,28 @@ class Leading:
                 case machine.ForgetNames(names=names):
                     await self._agree(ForgetCertificates(self._term, names))
                 case machine.OrderNext(name=name, goes_on=goes_on):
-                    self._looked_ms[name] = now_ms
+                    self._checked_at_ms[name] = now_ms
                     if goes_on or await self._leads_here(name):
                         await self._order(name)
         except Unavailable as error:
             _log.info("certificate_waits cause=%s", error)
 
     async def _rest(self, index: int, at_ms: int | None) -> None:
-        """Until the state has moved past `index`, or the time has come."""
-        wait_s = REST_S if at_ms is None else (at_ms - self._means.now_ms()) / 1000
-        await within(max(0, min(wait_s, REST_S)), self._means.states.changed(index))
+        """Sleep until the state advances past `index` or the time `at_ms` is reached."""
+        wait_s = SLEEP_MAX_S if at_ms is None else (at_ms - self._deps.now_ms()) / 1000
+        await within(max(0, min(wait_s, SLEEP_MAX_S)), self._deps.states.changed(index))
 
-    # The cluster
+    # Access to the cluster state
 
     def _known(self, name: str) -> SiteCertificate | None:
-        return self._means.states.state.certificates.get(name)
+        return self._deps.states.state.certificates.get(name)
 
     def _kept(self, name: str) -> str:
-        return (self._means.secrets.kept(name) or b"").decode()
+        return (self._deps.secrets.kept(name) or b"").decode()
 
     def _stolen(self, name: str) -> str:
         """Return the value of a secret that is marked as exposed, or an empty string."""
-        secret = self._means.states.state.stored.get(StoredRef(StoredKind.SECRET, name).key)
+        secret = self._deps.states.state.stored.get(StoredRef(StoredKind.SECRET, name).key)
         return self._kept(name) if secret is not None and secret.newest.is_exposed else ""
 
     async def advance(
@@ -160,40 +168,45 @@ class Leading:
         secrets: Mapping[str, str] | None = None,
         challenges: tuple[tuple[str, str], ...] = (),
     ) -> None:
-        """The cluster has agreed. Raises Unavailable, also when it refuses."""
+        """Commit a certificate's new state, secrets and challenges to the cluster.
+
+        Raise Unavailable if the command fails or is rejected.
+        """
         sealed = []
         for name, text in (secrets or {}).items():
             value = text.encode()
-            data, fingerprint = self._means.secrets.seal(name, value)
+            data, fingerprint = self._deps.secrets.seal(name, value)
             sealed.append(OwnSecret(name, data, len(value), fingerprint))
         await self._agree(AdvanceCertificate(self._term, certificate, tuple(sealed), challenges))
 
     async def _agree(self, body: Body) -> None:
         try:
-            outcome = (await self._means.propose(body, actor="leader")).outcome
+            outcome = (await self._deps.propose(body, actor="leader")).outcome
         except OutcomeUnknown as error:
             raise Unavailable(str(error)) from error
         if isinstance(outcome, Rejected):
             raise Unavailable(outcome.message)
 
-    # One name
+    # Ordering a certificate for one name
 
     async def _leads_here(self, name: str) -> bool:
-        """Whether an order may begin. If not, the state says why."""
-        now_ms, state = self._means.now_ms(), self._means.states.state
+        """Return True if an order for the name may start; otherwise record the reason in the state."""
+        now_ms, state = self._deps.now_ms(), self._deps.states.state
         before = self._known(name)
-        one = machine.waiting(before, name, "" if before is None else before.message, now_ms)
+        certificate = machine.waiting(
+            before, name, "" if before is None else before.message, now_ms
+        )
         known = state.acme_challenges.get(self._probe[0])
-        if one != before or known is None or known.until_ms - now_ms < PROBE_LEFT_MS:
-            await self.advance(one, challenges=(self._probe,))
+        if certificate != before or known is None or known.until_ms - now_ms < PROBE_LEFT_MS:
+            await self.advance(certificate, challenges=(self._probe,))
         reached = await self._until_answered(name, *self._probe, limit_s=PROBE_S)
-        now_ms = self._means.now_ms()
+        now_ms = self._deps.now_ms()
         if machine.may_order(
-            one, now_ms, leads_here=reached.leads_here, is_answered=reached.is_answered
+            certificate, now_ms, leads_here=reached.leads_here, is_answered=reached.is_answered
         ):
             return True
-        after = machine.waiting(one, name, reached.message, now_ms)
-        if after != one:
+        after = machine.waiting(certificate, name, reached.message, now_ms)
+        if after != certificate:
             _log.info("certificate_waits name=%s cause=%s", name, reached.message)
             await self.advance(after)
         return False
@@ -201,56 +214,67 @@ class Leading:
     async def _until_answered(
         self, name: str, token: str, answer: str, *, limit_s: float
     ) -> Reached:
-        """Proxies have a new challenge a moment after the state, on the slowest node too."""
-        clock = self._means.clock
+        """Poll the name until it serves the challenge or `limit_s` has passed.
+
+        Proxies get a new challenge shortly after it is committed, and some nodes are slower than
+        others.
+        """
+        clock = self._deps.clock
         give_up_at_ms = clock.monotonic_ms() + int(limit_s * 1000)
         while True:
-            reached = await self._means.names.look(name, token, answer)
+            reached = await self._deps.names.look(name, token, answer)
             if reached.leads_here or clock.monotonic_ms() >= give_up_at_ms:
                 return reached
-            await asyncio.sleep(LOOK_AGAIN_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _order(self, name: str) -> None:
-        means, settings = self._means, self._means.states.state.settings.certificates
+        deps, settings = self._deps, self._deps.states.state.settings.certificates
         before = self._known(name)
-        one = machine.ordering(before, name, means.now_ms())
-        if one != before:
-            await self.advance(one)
-        order = self._what_to_order(name, settings)
+        certificate = machine.ordering(before, name, deps.now_ms())
+        if certificate != before:
+            await self.advance(certificate)
+        order = self._build_order(name, settings)
         _log.info("certificate_ordering name=%s goes_on=%s", name, bool(order.order_url))
         secrets, stolen = {}, self._stolen(f"{CERT}{name}")
         try:
-            issued = await means.authority.order(order, _Desk(self, one, settings.acme))
+            issued = await deps.authority.order(
+                order, _ClusterOrderStore(self, certificate, settings.acme)
+            )
         except OrderRefused as refusal:
-            after = machine.failed(one, str(refusal), refusal.retry_after_ms, means.now_ms())
+            after = machine.failed(certificate, str(refusal), refusal.retry_after_ms, deps.now_ms())
             _log.warning("certificate_failed name=%s cause=%s", name, refusal)
-        except _Astray as error:  # the order stays as it is, for when the name leads here again
-            after = machine.waiting(one, name, str(error), means.now_ms())
+        # keep the order, to resume it when the name points here again
+        except _PointsElsewhereError as error:
+            after = machine.waiting(certificate, name, str(error), deps.now_ms())
             _log.warning("certificate_waits name=%s cause=%s", name, error)
         except Unavailable as error:
-            after = machine.disturbed(one, str(error), means.now_ms())
+            after = machine.disturbed(certificate, str(error), deps.now_ms())
             _log.warning("certificate_disturbed name=%s cause=%s", name, error)
         else:
-            after = machine.valid(one, issued.from_ms, issued.until_ms, settings, means.now_ms())
+            after = machine.valid(
+                certificate, issued.from_ms, issued.until_ms, settings, deps.now_ms()
+            )
             secrets = {f"{CERT}{name}": issued.key + issued.chain}
             _log.info("certificate_valid name=%s", name)
-        if after != one:
+        if after != certificate:
             await self.advance(after, secrets)
         if secrets and stolen:
-            revocation = Revocation(directory=one.authority, ca_pem=settings.acme_ca, pem=stolen)
+            revocation = Revocation(
+                directory=certificate.authority, ca_pem=settings.acme_ca, pem=stolen
+            )
             await self._revoke(name, revocation)
 
     async def _revoke(self, name: str, revocation: Revocation) -> None:
         """Try once to revoke a certificate that has been replaced."""
         try:
-            await self._means.authority.revoke(revocation)
+            await self._deps.authority.revoke(revocation)
         except (OrderRefused, Unavailable) as error:
             _log.warning("certificate_not_revoked name=%s cause=%s", name, error)
         else:
             _log.info("certificate_revoked name=%s", name)
 
-    def _what_to_order(self, name: str, settings: CertificateSettings) -> CertificateOrder:
-        """With what an order for this name has come to, under whichever leader."""
+    def _build_order(self, name: str, settings: CertificateSettings) -> CertificateOrder:
+        """Build the order for a name, resuming one that any leader has already started."""
         order = CertificateOrder(
             name=name,
             directory=settings.acme,
@@ -261,35 +285,38 @@ class Leading:
         if stolen := self._stolen(ACCOUNT):
             return msgspec.structs.replace(order, account_key="", stolen_account_key=stolen)
         try:
-            kept = msgspec.json.decode(self._kept(ORDER), type=_KeptOrder)
-        except msgspec.DecodeError:  # there is none
+            stored = msgspec.json.decode(self._kept(ORDER), type=_StoredOrder)
+        except msgspec.DecodeError:  # no order is stored
             return order
-        if (kept.name, kept.directory) != (name, settings.acme):
+        if (stored.name, stored.directory) != (name, settings.acme):
             return order
-        return msgspec.structs.replace(order, order_url=kept.url, certificate_key=kept.key)
+        return msgspec.structs.replace(order, order_url=stored.url, certificate_key=stored.key)
 
     async def answer(self, one: SiteCertificate, token: str, answer: str) -> None:
-        """The name answers so, or nobody does who could say that it does not. Raises Unavailable."""
+        """Publish a challenge response and wait until the name serves it.
+
+        Raise Unavailable if the name returns a wrong response. No response at all is not an error.
+        """
         await self.advance(one, challenges=((token, answer),))
         reached = await self._until_answered(one.name, token, answer, limit_s=ANSWERS_S)
         if reached.is_answered and not reached.leads_here:
-            raise _Astray(reached.message)
+            raise _PointsElsewhereError(reached.message)
 
 
-class _Desk:
-    """cube.sites.core.acme_interface.OrderStore."""
+class _ClusterOrderStore:
+    """The cluster-backed implementation of cube.sites.core.acme_interface.OrderStore."""
 
-    def __init__(self, leading: Leading, one: SiteCertificate, directory: str) -> None:
-        self._leading = leading
+    def __init__(self, orderer: CertificateOrderer, one: SiteCertificate, directory: str) -> None:
+        self._orderer = orderer
         self._one = one
         self._directory = directory
 
     async def keep_account(self, key_pem: str) -> None:
-        await self._leading.advance(self._one, {ACCOUNT: key_pem})
+        await self._orderer.advance(self._one, {ACCOUNT: key_pem})
 
     async def keep_order(self, url: str, key_pem: str) -> None:
-        kept = _KeptOrder(self._one.name, self._directory, url, key_pem)
-        await self._leading.advance(self._one, {ORDER: msgspec.json.encode(kept).decode()})
+        stored = _StoredOrder(self._one.name, self._directory, url, key_pem)
+        await self._orderer.advance(self._one, {ORDER: msgspec.json.encode(stored).decode()})
 
     async def answer(self, token: str, answer: str) -> None:
-        await self._leading.answer(self._one, token, answer)
+        await self._orderer.answer(self._one, token, answer)

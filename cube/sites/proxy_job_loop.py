@@ -1,4 +1,4 @@
-"""On the leader: there is a job that serves sites for as long as there are sites."""
+"""The leader's loop that keeps the proxy job running as long as there are sites."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from cube.ports.clock import Clock
 from cube.sites.core.proxy_config import owners
 from cube.sites.core.proxy_job import ACTOR, next_step
 
-LOOK_S = 1.0
-RETRY_S = 5.0  # after a refusal: another job may have the ports
+POLL_INTERVAL_S = 1.0
+RETRY_S = 5.0  # delay after a rejection, for example because another job holds the ports
 
 _log = logging.getLogger(__name__)
 
@@ -29,12 +29,15 @@ async def keep_ingress(
     new_id: Callable[[], str],
     clock: Clock,
 ) -> None:
-    """For ever. `leads`: this node does, and its state is the cluster's."""
+    """Create, update or delete the proxy job as needed. Runs forever.
+
+    `leads` returns True if this node is the leader and its state is up to date.
+    """
     jobs, has_sites = None, False
     idle_since_ms = clock.monotonic_ms()
-    refusal = ""
+    last_rejection = ""
     while True:
-        await within(LOOK_S, states.changed(states.state.index))
+        await within(POLL_INTERVAL_S, states.changed(states.state.index))
         state, now_ms = states.state, clock.monotonic_ms()
         if state.jobs is not jobs:
             jobs, has_sites = state.jobs, bool(owners(state.jobs))
@@ -44,16 +47,16 @@ async def keep_ingress(
             continue
         step = next_step(state, now_ms - idle_since_ms, JobId(new_id()))
         if step is None:
-            refusal = ""
+            last_rejection = ""
             continue
         try:
             outcome = (await propose(step, actor=ACTOR)).outcome
         except (Unavailable, OutcomeUnknown):
-            continue  # propose() has waited
+            continue  # no pause needed, because propose() has already waited
         if isinstance(outcome, Rejected):
-            if outcome.message != refusal:
+            if outcome.message != last_rejection:
                 _log.warning("ingress_refused cause=%s", outcome.message)
-            refusal = outcome.message
+            last_rejection = outcome.message
             await asyncio.sleep(RETRY_S)
         else:
             _log.info("ingress_changed command=%s", type(step).__name__)

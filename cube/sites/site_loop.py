@@ -1,4 +1,4 @@
-"""This node's proxy serves the cluster's sites as the state has them now."""
+"""Keep this node's proxy configured with the sites in the current cluster state."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ from cube.sites.core.proxy_config import Certificate, SitePlanner, challenges_of
 from cube.sites.core.proxy_interface import SiteCertificates, SiteProxy
 from cube.trust.stored_values import StoredValues
 
-TOGETHER_S = 0.05  # changes within this time are one document
+TOGETHER_S = 0.05  # changes within this time are batched into one configuration
 DAY_MS = 86_400_000
-LOOK_S = 1.0  # whether there is a new proxy, or a certificate is to be renewed
+LOOK_S = 1.0  # how often to check for a new proxy or a certificate to renew
 
 _log = logging.getLogger(__name__)
 
 
 class SiteLoop:
-    """Owner of the node's proxy, as far as what it serves is concerned; that it runs is the worker's."""
+    """A loop that manages the configuration of this node's proxy. The worker keeps it running."""
 
     def __init__(
         self,
@@ -46,7 +46,11 @@ class SiteLoop:
         clock: Clock,
         why_not: Callable[[], str],
     ) -> None:
-        """`why_not`: why no container of this node can have a directory of this host; empty: it can."""
+        """Set up the loop.
+
+        `why_not` returns why this node's containers cannot mount host directories, or "" if they
+        can.
+        """
         self._node_id = node_id
         self._states = states
         self._proxy = proxy
@@ -55,21 +59,24 @@ class SiteLoop:
         self._clock = clock
         self._why_not = why_not
         self._planner = SitePlanner(node_id)
-        self._may_begin = asyncio.Event()
-        self._read: dict[str, tuple[Stored | None, Certificate | None]] = {}  # secrets, by host
-        self._made_of: tuple[object, ...] = ()
-        self._made = b""  # the last document
-        self._sent: tuple[object, bytes] = (None, b"")  # the proxy's mark, and what it was told
-        self._answered: dict[str, str] | None = None  # None: what an agent before this one has left
-        self._trouble = ""
+        self._caught_up = asyncio.Event()
+        # parsed certificate secrets, by host
+        self._parsed_secrets: dict[str, tuple[Stored | None, Certificate | None]] = {}
+        self._document_inputs: tuple[object, ...] = ()
+        self._made = b""  # the last configuration built
+        # the proxy's identity and the configuration sent to it
+        self._sent: tuple[object, bytes] = (None, b"")
+        # None while a previous agent's challenges may still be there
+        self._served_challenges: dict[str, str] | None = None
+        self._last_error = ""
 
     def on_caught_up(self) -> None:
-        """The state is to be relied on: until then the proxy goes on as it is."""
-        self._may_begin.set()
+        """Start following the state now that it is up to date. Until then, the proxy is left alone."""
+        self._caught_up.set()
 
     async def run(self) -> None:
-        """For ever."""
-        await self._may_begin.wait()
+        """Keep the proxy's configuration up to date. Runs forever."""
+        await self._caught_up.wait()
         while True:
             state = self._states.state
             mark = self._proxy.mark()
@@ -79,48 +86,51 @@ class SiteLoop:
             await asyncio.sleep(TOGETHER_S)
 
     async def _follow(self, state: ClusterState, mark: object) -> None:
-        """The proxy has the document of now, or has refused it, which is tried again with another one."""
+        """Send the current challenges and configuration to the proxy.
+
+        A rejected configuration is not retried until the configuration or the proxy changes.
+        """
         wanted, challenges = self.document(state), dict(challenges_of(state))
         try:
-            if challenges != self._answered:
+            if challenges != self._served_challenges:
                 self._proxy.answer(challenges)
-                self._answered = challenges
+                self._served_challenges = challenges
             if self._sent == (mark, wanted):
                 return
             refusal = await self._proxy.load(wanted)
         except Unavailable as error:
-            self._note(str(error))
+            self._log_error(str(error))
             return
         self._sent = (mark, wanted)
-        self._note(f"it refuses its document: {refusal}" if refusal else "")
+        self._log_error(f"it refuses its document: {refusal}" if refusal else "")
         if not refusal:
             _log.info("sites_served bytes=%d", len(wanted))
 
-    def _note(self, trouble: str) -> None:
-        if trouble and trouble != self._trouble:
-            _log.warning("sites_not_served cause=%s", trouble)
-        self._trouble = trouble
+    def _log_error(self, error: str) -> None:
+        if error and error != self._last_error:
+            _log.warning("sites_not_served cause=%s", error)
+        self._last_error = error
 
     def document(self, state: ClusterState) -> bytes:
-        """The very same bytes while nothing of it has changed."""
+        """Return the proxy's configuration, cached until its inputs change."""
         sites = self._planner.plan(state)
-        day = self._clock.now_ms() // DAY_MS  # on which certificates may be renewed
-        made_of = (sites, state.stored, self._values.site_key(), day)
-        if made_of != self._made_of:  # by identity first, as a rule
+        day = self._clock.now_ms() // DAY_MS  # certificates may be renewed once a day
+        inputs = (sites, state.stored, self._values.site_key(), day)
+        if inputs != self._document_inputs:  # usually a cheap identity comparison
             found = {host: self._certificate(state, host) for host in {site.host for site in sites}}
-            made = document(sites, found)
-            self._made_of, self._made = made_of, msgspec.json.encode(made, order="sorted")
+            config = document(sites, found)
+            self._document_inputs, self._made = inputs, msgspec.json.encode(config, order="sorted")
         return self._made
 
     def _certificate(self, state: ClusterState, host: str) -> Certificate:
-        """The secret's, where there is one that can be used; else the cluster's own."""
+        """Return the certificate from the host's secret if usable, otherwise the cluster's own."""
         stored = secret_of(state, host)
-        seen = self._read.get(host)
-        if seen is None or seen[0] is not stored:
+        cached = self._parsed_secrets.get(host)
+        if cached is None or cached[0] is not stored:
             read = None if stored is None else self._open(stored.name)
-            seen = self._read[host] = (stored, read)
-        if seen[1] is not None:
-            return seen[1]
+            cached = self._parsed_secrets[host] = (stored, read)
+        if cached[1] is not None:
+            return cached[1]
         return self._certificates.make(self._values.site_key(), host, self._clock.now_ms())
 
     def _open(self, name: str) -> Certificate | None:
@@ -135,7 +145,7 @@ class SiteLoop:
             return None
 
     def ready(self, launch: Launch) -> Launch:
-        """Add the proxy's directories and user to a launch of the proxy. Raises DriverFailed."""
+        """Add the proxy's directories and user to its launch. May raise DriverFailed."""
         if launch.job != INGRESS_JOB:
             return launch
         if reason := self._why_not():
@@ -154,9 +164,10 @@ class SiteLoop:
     async def replace_outdated(self, propose: Propose) -> None:
         """Restart this node's proxy if an earlier release started it. Runs until cancelled.
 
-        Such a proxy is root and owns its directory. It serves its last document until it is replaced.
+        Such a proxy runs as root and owns its directory. It serves its last configuration until it
+        is replaced.
         """
-        await self._may_begin.wait()
+        await self._caught_up.wait()
         restarted: set[TaskId] = set()
         while True:
             state = self._states.state

@@ -1,2 +1,4 @@
-"""The cluster state machine: (state, entry) → (state', outcome, events). Pure, total,
-deterministic. See DESIGN.md."""
+"""The cluster state machine: (state, entry) → (new state, outcome, events).
+
+It is pure and deterministic, and handles every entry without raising. See DESIGN.md.
+"""

@@ -1,4 +1,4 @@
-"""Events of the cluster as a whole, which say who did it."""
+"""Emit cluster-wide events that name the actor who caused them."""
 
 from __future__ import annotations
 
@@ -9,37 +9,40 @@ from cube.model.ids import NodeId
 from cube.statemachine.draft import Draft
 
 
-def named(actor: str, *words: str) -> str:
-    """`token:3fa9c1d2 (operator, for CI)`; empty words are left out."""
-    told = ", ".join(word for word in words if word)
-    return f"{actor} ({told})" if told else actor
+def named(actor: str, *details: str) -> str:
+    """Format an actor with its non-empty details, such as `token:3fa9c1d2 (operator, for CI)`."""
+    joined = ", ".join(detail for detail in details if detail)
+    return f"{actor} ({joined})" if joined else actor
 
 
 def announce(draft: Draft, kind: str, name: str = "", what: str = "") -> None:
-    """An event by the actor of the entry's command. See ClusterEvent; `what`: more for its message."""
-    by = f"by {_who(draft)}" if draft.actor else ""
+    """Emit a ClusterEvent attributed to the command's actor. `what` adds detail to its message."""
+    by = f"by {_describe_actor(draft)}" if draft.actor else ""
     message = ", ".join(part for part in (what, by) if part)
     draft.events.append(ClusterEvent(kind, name, message))
 
 
 def change_trust(
-    draft: Draft, kind: str, name: str = "", what: str = "", /, **changes: object
+    draft: Draft, kind: str, name: str = "", detail: str = "", /, **changes: object
 ) -> None:
-    """See announce() for all but the changes of the TrustState."""
+    """Apply `changes` to the TrustState and emit an event as in announce()."""
     draft.trust = msgspec.structs.replace(draft.trust, **changes)
-    announce(draft, kind, name, what)
+    announce(draft, kind, name, detail)
 
 
 def announce_leader(draft: Draft) -> None:
-    """The first that a new leader writes changes nothing, so that every node hears of it."""
+    """Emit a leader event if the actor is a leader.
+
+    A new leader first writes a no-op, so that every node learns of the change.
+    """
     kind, _, id_ = draft.actor.partition(":")
     node = draft.node(NodeId(id_))
     if kind == "leader" and node is not None:
         draft.events.append(ClusterEvent("leader", node.name, f"{node.name} became leader"))
 
 
-def _who(draft: Draft) -> str:
-    """With what the state has of the token or node."""
+def _describe_actor(draft: Draft) -> str:
+    """Describe the command's actor, using the token or node details in the state."""
     kind, _, id_ = draft.actor.partition(":")
     token = draft.trust.tokens.get(id_)
     if kind == "token" and token is not None:

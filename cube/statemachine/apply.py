@@ -1,7 +1,8 @@
-"""apply(state, entry): the one way cluster state changes.
+"""Apply log entries to the cluster state. This is the only way in which the state changes.
 
-Total: never raises for an entry that decodes. Deterministic: no clock, no dice, no order of sets or
-Maps. What cannot be done is a Rejected value, and then nothing but the memory of it has changed.
+apply() never raises for an entry that decodes. It is deterministic: it uses no clock, no randomness
+and no iteration order of sets or Maps. A command that cannot be carried out yields a Rejected value
+and changes nothing but the record of its outcome.
 """
 
 from __future__ import annotations
@@ -41,14 +42,19 @@ from cube.statemachine.handlers import (
     trust,
     volumes,
 )
-from cube.statemachine.handlers.audit import audited
+from cube.statemachine.handlers.audit import audit_events
 
-# That a spec takes more with another `count`: above the limit jobs can be scaled.
+# How much a spec may grow when `count` changes, so that jobs can be scaled even above the size
+# limit.
 COUNT_BYTES_MAX = 16
 
 
 class Step(msgspec.Struct, frozen=True):
-    """`index` is where the outcome was first reached: below the entry's own for a repetition."""
+    """The result of applying one entry.
+
+    `index` is the entry that first produced the outcome, which is an earlier one for a repeated
+    command.
+    """
 
     state: ClusterState
     outcome: Outcome
@@ -57,7 +63,7 @@ class Step(msgspec.Struct, frozen=True):
 
 
 def apply(state: ClusterState, entry: c.Entry) -> Step:
-    """The state after the entry. Entries are given in index order, each once."""
+    """Apply an entry and return the result. Each entry must be passed once, in index order."""
     command = entry.command
     now_ms = max(state.now_ms, entry.at_ms)
     remembered = state.outcomes.get(command.id)
@@ -76,7 +82,7 @@ def apply(state: ClusterState, entry: c.Entry) -> Step:
     body = command.body
     outcome = apps.admit(draft, body) or proxy_job.refusal(draft, body) or _dispatch(draft, body)
     if not isinstance(outcome, Rejected) and not isinstance(body, c.ApplyPlan):
-        refused = apps.check_job(draft, body) or _specs_refusal(draft)
+        refused = apps.check_job(draft, body) or _check_specs_size(draft)
         outcome = refused or proxy_job.approve(draft, body) or outcome
     if isinstance(outcome, Rejected):
         events: tuple[Event, ...] = ()
@@ -84,11 +90,11 @@ def apply(state: ClusterState, entry: c.Entry) -> Step:
     else:
         events = tuple(draft.events)
     if command.notes:
-        events = (*events, *audited(state, command, outcome))
+        events = (*events, *audit_events(state, command, outcome))
     return Step(_remember(draft.finish(), command, outcome), outcome, events, entry.index)
 
 
-_OfCluster = c.InitCluster | c.ChangeSettings | c.RaiseLevel | c.StartRebalance | c.Noop
+_ClusterCommand = c.InitCluster | c.ChangeSettings | c.RaiseLevel | c.StartRebalance | c.Noop
 
 
 def _dispatch(draft: Draft, body: c.Body) -> Outcome:
@@ -116,7 +122,7 @@ def _dispatch(draft: Draft, body: c.Body) -> Outcome:
         case c.DeleteJob():
             return jobs.delete(draft, body)
         case c.RestartTask() | c.StopTask() | c.NoteExec():
-            return tasks.by_hand(draft, body)
+            return tasks.handle_user_command(draft, body)
         case c.CorrectTime():
             return timekeeping.announce_correction(draft, body)
         case c.RegisterNode():
@@ -126,7 +132,7 @@ def _dispatch(draft: Draft, body: c.Body) -> Outcome:
         case AnnounceRestart():
             return nodes.announce_restart(draft, body)
         case c.SetEligibility() | c.SetDrain() | c.SetLabels():
-            return nodes.by_hand(draft, body)
+            return nodes.configure_node(draft, body)
         case c.RemoveNode():
             return nodes.remove(draft, body)
         case RelocateVolume():
@@ -156,10 +162,10 @@ def _dispatch(draft: Draft, body: c.Body) -> Outcome:
         case c.PushImage() | c.RemoveImage():
             return repositories.change(draft, body)
         case _:
-            return _of_cluster(draft, body)
+            return _dispatch_cluster_command(draft, body)
 
 
-def _of_cluster(draft: Draft, body: _OfCluster) -> Outcome:
+def _dispatch_cluster_command(draft: Draft, body: _ClusterCommand) -> Outcome:
     match body:
         case c.InitCluster():
             return _init(draft, body)
@@ -176,15 +182,17 @@ def _of_cluster(draft: Draft, body: _OfCluster) -> Outcome:
             assert_never(body)
 
 
-def _specs_refusal(draft: Draft) -> Rejected | None:
-    """Of a command that adds to the specs of all jobs and leaves them above their limit. A leader's plan is
-    not asked: a rollback must not fail for it."""
-    have, limit = draft.base.specs_bytes, draft.specs_bytes_max
-    if not limit or draft.specs_bytes <= max(limit, have + COUNT_BYTES_MAX):
+def _check_specs_size(draft: Draft) -> Rejected | None:
+    """Reject a command that grows the total size of all job specs beyond the limit.
+
+    The leader's plans are exempt, because a rollback must not fail for this reason.
+    """
+    current_bytes, limit = draft.base.specs_bytes, draft.specs_bytes_max
+    if not limit or draft.specs_bytes <= max(limit, current_bytes + COUNT_BYTES_MAX):
         return None
     return Rejected(
         RejectReason.LIMIT,
-        f"the specs of all jobs and their versions have {format_size(have)}, and would have "
+        f"the specs of all jobs and their versions have {format_size(current_bytes)}, and would have "
         f"{format_size(draft.specs_bytes)}; {format_size(limit)} is the limit: remove jobs that are not "
         "needed, or make their specs smaller",
     )
@@ -214,7 +222,7 @@ def _change_settings(draft: Draft, body: c.ChangeSettings) -> Outcome:
     if known and settings.network.range != known:
         return Rejected(RejectReason.REFUSED, f"the network's range is {known}, and never changes")
     if settings.certificates != draft.settings.certificates:
-        certificates.try_again(draft)
+        certificates.reset_failures(draft)
     draft.settings = settings
     if settings.network.enabled:
         network.number_all(draft)
@@ -231,7 +239,7 @@ def _start_rebalance(draft: Draft) -> Outcome:
 
 
 def _remember(state: ClusterState, command: c.Command, outcome: Outcome) -> ClusterState:
-    """The outcome is kept under the command's id; the oldest one goes when there are too many."""
+    """Record the outcome under the command's id, evicting the oldest if there are too many."""
     sequence = state.outcome_next
     first = state.outcome_first
     outcomes = state.outcomes.set(

@@ -1,6 +1,7 @@
-"""The digest of what a state contains: see model.encoding.content. The bytes of a snapshot are
-no witness, since a
-release that has a field more writes it.
+"""Compute a digest of a cluster state's content (see model.encoding.content).
+
+Snapshot bytes cannot be compared directly, because a release with an extra field writes different
+bytes.
 """
 
 from __future__ import annotations
@@ -14,9 +15,9 @@ from cube.statemachine.snapshot import dump_slices
 
 
 def content_digest(state: ClusterState, pause: Callable[[], object] = lambda: None) -> str:
-    """32 hex digits. `pause` is called after each millisecond's work or two."""
-    found = DigestOf()
+    """Return the state's digest as 32 hex digits. `pause` is called every millisecond or two."""
+    digest = DigestOf()
     for data in dump_slices(state, encode_content):
-        found.add(data)
+        digest.add(data)
         pause()
-    return found.hex
+    return digest.hex

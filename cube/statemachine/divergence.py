@@ -1,8 +1,8 @@
-"""Which nodes have another state than most voters, by the digests that nodes tell of it; pure.
+"""Pure functions that use reported digests to find nodes whose state differs from the majority.
 
-Every node applies the same entries, so a difference is a bug, damaged memory, or two releases that apply
-an entry differently. Most voters are right. One voter is no evidence, nor is half of them: nothing is
-replaced then, and a person has to look.
+Every node applies the same entries, so a difference means a bug, faulty memory, or two releases
+that apply an entry differently. A majority of voters is taken to be right. A single voter or half
+of the voters is not enough evidence; nothing is replaced then, and an operator must investigate.
 """
 
 from __future__ import annotations
@@ -18,58 +18,67 @@ from cube.model.ids import NodeId
 from cube.model.launch import STATE_FACT
 from cube.model.units import listed
 
-# Entries from one digest to the next: as rare as snapshots, which cost the same.
-DIGEST_EVERY = 10_000
-AGREEING_MIN = 2  # nodes: one agrees with itself, whatever it has
-# Nodes that have not told their digest by then are slow or away: what the others tell is all there is.
+# Number of entries between digests. They cost as much as snapshots, so they are equally rare.
+DIGEST_INTERVAL = 10_000
+AGREEING_MIN = 2  # a single node trivially agrees with itself
+# Nodes that have not reported a digest by then are slow or offline, so decide without them.
 SPLIT_AFTER_MS = 60_000
-NAMED_MAX = 5  # nodes that a warning names
+NAMED_MAX = 5  # maximum number of nodes listed in a warning
 
-KEPT_FILE = "replaced-state"  # in the data directory: the last state that was replaced
+# file in the data directory that holds the last replaced state
+REPLACED_STATE_FILE = "replaced-state"
 
 
 class Verdict(enum.StrEnum):
-    """On a node's state. Also what STATE_FACT says, but for SAME."""
+    """The verdict on a node's state. All values except SAME also appear in STATE_FACT."""
 
     SAME = "same"
-    ODD = "differs"  # from that of most voters
+    ODD = "differs"  # differs from the majority of voters
     SPLIT = "disputed"  # nodes differ, and there is no majority
-    REPLACED = "replaced"  # it was odd, and is the leader's now: a node's own word
+    REPLACED = "replaced"  # the node reports that it replaced its divergent state with the leader's
 
 
 class StateDigest(msgspec.Struct, frozen=True):
-    """Of what the entries before `index` have made."""
+    """The digest of the state produced by the entries before `index`."""
 
     index: int
     digest: str
 
 
 class Judged(msgspec.Struct, frozen=True):
-    """`verdict`: a Verdict on the digest at `index`; empty: none yet. Any text, so that another release may
-    have more of them."""
+    """The verdict on a node's digest at `index`.
+
+    `verdict` is a Verdict value, or empty if there is none yet. It is a plain string so that other
+    releases can add values.
+    """
 
     index: int = 0
     verdict: str = ""
 
 
 def judge(
-    own: NodeId, voters: Collection[NodeId], told: Mapping[NodeId, StateDigest], waited_ms: int
+    own: NodeId, voters: Collection[NodeId], digests: Mapping[NodeId, StateDigest], waited_ms: int
 ) -> dict[NodeId, Verdict]:
-    """By the leader, `own`, of the nodes whose digest is of the same index as its own. Empty: it is too
-    early. `waited_ms`: since it has its own.
+    """Return a verdict for each node whose digest has the same index as that of the leader `own`.
 
-    A leader that is odd itself hears only that: the others are told by one whose state is right."""
-    mine = told.get(own)
-    if mine is None:
+    The result is empty if it is too early to decide. `waited_ms` is the time since the leader
+    computed its digest. If the leader itself diverges, only it gets a verdict; a leader with the
+    correct state judges the other nodes later.
+    """
+    own_digest = digests.get(own)
+    if own_digest is None:
         return {}
-    found = {node: one.digest for node, one in told.items() if one.index == mine.index}
+    found = {
+        node: report.digest for node, report in digests.items() if report.index == own_digest.index
+    }
     votes = Counter(found[voter] for voter in voters if voter in found)
-    right, count = max(votes.items(), key=lambda item: item[1], default=("", 0))
+    majority_digest, count = max(votes.items(), key=lambda item: item[1], default=("", 0))
     if count >= AGREEING_MIN and 2 * count > len(voters):
-        if mine.digest != right:
+        if own_digest.digest != majority_digest:
             return {own: Verdict.ODD}
         return {
-            node: Verdict.SAME if digest == right else Verdict.ODD for node, digest in found.items()
+            node: Verdict.SAME if digest == majority_digest else Verdict.ODD
+            for node, digest in found.items()
         }
     if len(found) < AGREEING_MIN:
         return {}
@@ -79,22 +88,24 @@ def judge(
 
 
 def replica_warnings(nodes: Mapping[NodeId, Node]) -> list[str]:
-    """What their STATE_FACT says, as sentences."""
+    """Return warnings about divergent state, based on the nodes' STATE_FACT attributes."""
     names: dict[tuple[str, str], list[str]] = {}
     for node in nodes.values():
-        word, _, index = node.facts.attributes.get(STATE_FACT, "").partition(" ")
-        names.setdefault((word, index), []).append(node.name)
-    told = (
-        _SENTENCES.get(word, "").format(nodes=listed(sorted(found), NAMED_MAX), index=index)
-        for (word, index), found in sorted(names.items())
+        verdict, _, index = node.facts.attributes.get(STATE_FACT, "").partition(" ")
+        names.setdefault((verdict, index), []).append(node.name)
+    messages = (
+        _WARNING_TEMPLATES.get(verdict, "").format(
+            nodes=listed(sorted(found), NAMED_MAX), index=index
+        )
+        for (verdict, index), found in sorted(names.items())
     )
-    return [sentence for sentence in told if sentence]
+    return [sentence for sentence in messages if sentence]
 
 
-_SENTENCES: dict[str, str] = {
+_WARNING_TEMPLATES: dict[str, str] = {
     Verdict.REPLACED: (
         "the cluster state on {nodes} differed at log entry {index} and was replaced by the leader's; "
-        f"please report it, and keep {KEPT_FILE} of that node's data directory"
+        f"please report it, and keep {REPLACED_STATE_FILE} of that node's data directory"
     ),
     Verdict.ODD: (
         "the cluster state on {nodes} differs from the leader's at log entry {index}, again within a day; "

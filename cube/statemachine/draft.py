@@ -1,7 +1,8 @@
-"""A state while one entry is applied to it: mutations of persistent maps, folded once at the end.
+"""A mutable view of the cluster state while one entry is applied.
 
-Rules: nobody outside this package sees a draft; every change to a task goes through put_task and
-drop_task, which keep all indexes; a draft that is thrown away has changed nothing.
+Changes to the persistent maps are collected and folded into a new state at the end. A draft never
+leaves this package. Every change to a task goes through put_task or drop_task, which maintain all
+indexes. A discarded draft has no effect.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ from cube.statemachine.tables import JobIds, MapDraft, NestedMapDraft, NodeIds
 
 
 class Draft:
-    """See the module. `now_ms`, `index`, `term` are the entry's, `actor` its command's."""
+    """The pending changes that one log entry makes to the cluster state.
+
+    `now_ms`, `index` and `term` come from the entry, and `actor` from its command.
+    """
 
     def __init__(
         self, state: ClusterState, index: int, term: int, now_ms: int, actor: str = ""
@@ -81,7 +85,7 @@ class Draft:
         return len(self._nodes)
 
     def every_node(self) -> list[Node]:
-        """By id."""
+        """Return all nodes, sorted by id."""
         return sorted(self._nodes.values(), key=lambda node: node.id)
 
     def put_node(self, node: Node, kind: str) -> None:
@@ -129,29 +133,39 @@ class Draft:
         return None if job_id is None else self._jobs[job_id]
 
     def jobs_using(self, key: str) -> list[Job]:
-        """Those that have this secret or config in some version, runs and deleted ones too; by id."""
-        found = [job for job in self._jobs.values() if any(key in one.uses for one in job.versions)]
+        """Return the jobs that use this secret or config in any version, sorted by id.
+
+        Cron runs and deleted jobs are included.
+        """
+        found = [
+            job for job in self._jobs.values() if any(key in entry.uses for entry in job.versions)
+        ]
         return sorted(found, key=lambda job: job.id)
 
     def jobs_with_images(self) -> list[Job]:
-        """Those whose tasks may yet be started in one of their versions: neither deleted ones nor runs that
-        are over. By id."""
+        """Return the jobs that may still start tasks, sorted by id.
+
+        Deleted jobs and finished cron runs are excluded.
+        """
         found = [
             job for job in self._jobs.values() if not (job.deleted or (job.parent and job.stopped))
         ]
         return sorted(found, key=lambda job: job.id)
 
     def jobs_in_order(self) -> list[Job]:
-        """Those that have their names, by id."""
+        """Return the listed jobs (not cron runs or deleted jobs), sorted by id."""
         return sorted((job for job in self._jobs.values() if job.listed), key=lambda job: job.id)
 
     def job_count(self) -> int:
-        """Those that users submitted and have not deleted."""
+        """Return the number of jobs that users have submitted and not deleted."""
         return len(self._job_names)
 
     def put_job(self, job: Job, kind: str) -> None:
-        """Stored with the entry's index and time as its last change. An empty `kind`: an event that
-        says more has been noted already, or only its deployments have changed."""
+        """Store a job, stamped with the entry's index and time, and emit its events.
+
+        Pass an empty `kind` to skip the job event, if a more detailed one was already emitted or
+        only the deployments changed.
+        """
         old = self._jobs.get(job.id)
         self.specs_bytes += specs.growth(() if old is None else old.versions, job.versions)
         job = msgspec.structs.replace(job, modified_at_ms=self.now_ms, modified_index=self.index)
@@ -166,18 +180,18 @@ class Draft:
             self._job_names[job.name] = job.id
         if kind:
             self.events.append(JobEvent(job.id, job.name, kind, job.version, job.run))
-        before = {} if old is None else {one.version: one for one in old.deployments}
-        self.events.extend(  # of those that have changed; that one began, the version's event says
-            DeploymentEvent(job.id, job.name, one.version, one.status, one.message)
-            for one in job.deployments
-            if before.get(one.version, one) != one
+        before = {} if old is None else {entry.version: entry for entry in old.deployments}
+        self.events.extend(  # only changed deployments; the version's event announces a new one
+            DeploymentEvent(job.id, job.name, entry.version, entry.status, entry.message)
+            for entry in job.deployments
+            if before.get(entry.version, entry) != entry
         )
 
     def service_holder(self, number: int) -> JobId | None:
         return self._service_numbers.get(number)
 
     def publisher(self, key: int) -> Job | None:
-        """The job that has this port (port_key) on every node."""
+        """Return the job that publishes this port (a port_key) on every node."""
         job_ids = self._published.get(key)
         return self._jobs[job_ids[0]] if job_ids else None
 
@@ -188,7 +202,7 @@ class Draft:
         before = frozenset() if old is None else published_keys(old)
         after = published_keys(job)
         for key in sorted(before ^ after):
-            others = [one for one in self._published.get(key) or () if one != job.id]
+            others = [entry for entry in self._published.get(key) or () if entry != job.id]
             wanted = tuple(sorted([*others, job.id] if key in after else others))
             if wanted:
                 self._published[key] = wanted
@@ -215,35 +229,37 @@ class Draft:
         return self._tasks.get(task_id)
 
     def tasks_of_job(self, job_id: JobId) -> list[Task]:
-        """As they stand in this draft, by group, slot, age, id."""
+        """Return the job's tasks in this draft, sorted by group, slot, age and id."""
         found = [self._tasks[task_id] for task_id in self._by_job.of(job_id)]
         found.sort(key=lambda task: (task.group, task.slot, task.created_at_ms, task.id))
         return found
 
     def tasks_of_group(self, job_id: JobId, name: str) -> list[Task]:
-        """As they stand in this draft, by slot, age, id."""
-        every = [self._tasks[task_id] for task_id in self._by_job.of(job_id)]
-        found = [task for task in every if task.group == name]
+        """Return the group's tasks in this draft, sorted by slot, age and id."""
+        job_tasks = [self._tasks[task_id] for task_id in self._by_job.of(job_id)]
+        found = [task for task in job_tasks if task.group == name]
         found.sort(key=lambda task: (task.slot, task.created_at_ms, task.id))
         return found
 
     def tasks_of_node(self, node_id: NodeId) -> list[Task]:
-        """As they stand in this draft, by id."""
+        """Return the node's tasks in this draft, sorted by id."""
         return [self._tasks[task_id] for task_id in sorted(self._by_node.of(node_id))]
 
     def reserved(self, node_id: NodeId) -> Resources:
         return self._reserved.get(node_id) or NOTHING
 
     def task_numbers(self, node_id: NodeId) -> int:
-        """A bit for each that is taken there."""
+        """Return a bit mask of the task numbers in use on the node."""
         return self._task_numbers.get(node_id) or 0
 
     def port_holder(self, address: str, key: int) -> TaskId | None:
         return self._ports.get(address, key)
 
     def hold(self, task: Task, reserved: Resources) -> None:
-        """Its room, on a node of which so much is reserved, and its ports are taken. add_tasks must
-        follow."""
+        """Reserve a new task's resources, number and ports. add_tasks must be called afterwards.
+
+        `reserved` is the amount already reserved on the task's node.
+        """
         if task.resources != NOTHING:
             self._reserved[task.node_id] = reserved + task.resources
         if task.number:
@@ -252,8 +268,10 @@ class Draft:
             self._ports.set(task.address, port_key(port.host, port.protocol), task.id)
 
     def add_tasks(self, job_id: JobId, tasks: Collection[Task]) -> None:
-        """Those of a job that were just placed and hold their room: what put_task would do, in one
-        go, for it is nearly all of a plan."""
+        """Add a job's newly placed tasks, whose resources must already be reserved with hold().
+
+        This is a bulk version of put_task, because adding tasks is most of the work in a plan.
+        """
         if not tasks:
             return
         all_tasks, by_node = self._tasks.open(), self._by_node.add
@@ -265,16 +283,18 @@ class Draft:
         self._by_job.place(job_id, tasks)
 
     def put_task(self, task: Task, kind: str) -> None:
-        """Stored, indexed and announced; it was there before. Node, job, slot, resources and ports
-        of an id never change; its address does (moving.py). The last task of a deleted job takes the
-        job's record with it when released."""
+        """Update an existing task, maintain the indexes and emit an event.
+
+        A task's node, job, slot, resources and ports never change, but its address can (moving.py).
+        When the last task of a deleted job is released, the job's record is removed too.
+        """
         old = self._tasks[task.id]
         self._tasks[task.id] = task
         self._by_job.change(task.job_id, old, task)
         if old.address != task.address:
             for port in task.ports:
                 key = port_key(port.host, port.protocol)
-                if self._ports.get(old.address, key) == task.id:  # two may change places
+                if self._ports.get(old.address, key) == task.id:  # two nodes may swap addresses
                     self._ports.discard(old.address, key)
                 self._ports.set(task.address, key, task.id)
         if old.state is not task.state:
@@ -283,7 +303,7 @@ class Draft:
             if task.state not in UNINDEXED:
                 self._by_state.set(task.state, task.id, None)
         if task.released and not old.released:
-            self._let_go(task)
+            self._release_resources(task)
         if task.ending is not old.ending:
             self._index_ending(task, is_ending=task.ending)
         assert task.released or not old.released, "a released task cannot hold again"
@@ -298,15 +318,18 @@ class Draft:
                 self.drop_task(task)
 
     def note_task(self, task: Task) -> None:
-        """Stored; nothing of it has changed but what is noted of it, which has an event of its own."""
+        """Store a task without emitting an event.
+
+        Only its annotations may have changed, and those have their own event.
+        """
         self._by_job.change(task.job_id, self._tasks[task.id], task)
         self._tasks[task.id] = task
 
     def drop_task(self, task: Task) -> None:
-        """Reaped: no record of it is left. It is as it stands in this draft."""
+        """Remove a reaped task entirely. `task` must be the draft's current record."""
         assert self._tasks[task.id] is task, "an older one was counted otherwise"
         if not task.released:
-            self._let_go(task)
+            self._release_resources(task)
         if task.ending:
             self._index_ending(task, is_ending=False)
         self._tasks.discard(task.id)
@@ -319,13 +342,16 @@ class Draft:
         self.drop_job_if_over(task.job_id)
 
     def drop_job_if_over(self, job_id: JobId) -> None:
-        """A deleted job without tasks is forgotten."""
+        """Remove a deleted job once it has no tasks left."""
         job = self._jobs.get(job_id)
         if job is not None and job.deleted and not self._by_job.of(job_id):
             self._drop_job(job)
 
     def _index_ending(self, task: Task, *, is_ending: bool) -> None:
-        """The version that it was made from is known for as long as its node has not let it go."""
+        """Update the index of stopping tasks by the volumes and directories that they write to.
+
+        The task's job version is retained until its node has released it.
+        """
         job = self._jobs.get(task.job_id)
         group = None if job is None else job.group_of(task)
         for source in () if group is None else written_by(group):
@@ -334,7 +360,7 @@ class Draft:
             else:
                 self._ending.discard(source, task.id)
 
-    def _let_go(self, task: Task) -> None:
+    def _release_resources(self, task: Task) -> None:
         left = self.reserved(task.node_id) - task.resources
         if left == NOTHING:
             self._reserved.discard(task.node_id)
@@ -361,7 +387,7 @@ class Draft:
         self._volumes.discard(volume.job_id, volume.key)
 
     def volumes_under(self, job_id: JobId) -> list[Volume]:
-        """Return the records that are stored under this id, sorted by key."""
+        """Return the volume records stored under this job id, sorted by key."""
         return sorted(self._volumes.fold(job_id).values(), key=lambda volume: volume.key)
 
     # Secrets and configs
@@ -370,7 +396,7 @@ class Draft:
         return self._stored.get(key)
 
     def every_stored(self) -> list[Stored]:
-        """By kind and name."""
+        """Return all secrets and configs, sorted by kind and name."""
         return sorted(self._stored.values(), key=lambda stored: stored.ref)
 
     def put_stored(self, stored: Stored) -> None:
@@ -400,7 +426,7 @@ class Draft:
         )
 
     def finish(self) -> ClusterState:
-        """The new state, but for the memory of outcomes."""
+        """Return the new state. The caller still has to record the command's outcome."""
         return msgspec.structs.replace(
             self.base,
             cluster_id=self.cluster_id,

@@ -1,4 +1,7 @@
-"""A state as bytes and back. Equal states give equal bytes on every replica."""
+"""Serialise the cluster state to bytes and back.
+
+Equal states produce equal bytes on every replica.
+"""
 
 from __future__ import annotations
 
@@ -40,9 +43,10 @@ from cube.statemachine.specs import growth
 
 
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
-    """What is not derived of a ClusterState. Lists are sorted by id; outcomes by sequence.
+    """The fields of a ClusterState that cannot be derived from other fields.
 
-    Tasks are decoded one by one: a call that decoded all of them would hold up every other thread.
+    Lists are sorted by id, and outcomes by sequence number. Tasks are decoded one by one, because
+    decoding all of them in one call would block every other thread.
     """
 
     cluster_id: ClusterId
@@ -67,7 +71,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     outcomes: list[tuple[CommandId, RememberedOutcome]]
 
 
-# What is at its default is left out: another release that has a field more gives the same bytes.
+# Fields with default values are omitted, so a release with an extra field produces the same bytes.
 _DEFAULTS = {
     field.name: default_of(field)
     for field in msgspec.structs.fields(Snapshot)
@@ -77,21 +81,21 @@ _DECODER = msgspec.msgpack.Decoder(Snapshot)
 _TASK_DECODER = msgspec.msgpack.Decoder(Task)
 
 
-DIFFERENCES_NAMED_MAX = 5  # of each kind
+DIFFERENCES_NAMED_MAX = 5  # maximum number of differing keys listed per field
 
-# Values encoded in one go: about a millisecond of work, after which others may run.
+# Number of values encoded at once: about a millisecond of work, after which other threads can run.
 SLICE_VALUES = 250
 
 
 def dump(state: ClusterState) -> bytes:
-    """All of the state; load() of it is equal to the state."""
+    """Serialise the whole state. load() restores an equal state from the result."""
     return b"".join(dump_slices(state))
 
 
 def dump_slices(
     state: ClusterState, encode: Callable[[object], bytes] = codec.encode_part
 ) -> Iterator[bytes]:
-    """What dump() returns, in pieces of a millisecond's work or so; some are empty."""
+    """Yield the output of dump() in chunks that take about a millisecond each. Some are empty."""
     heads: dict[str, object] = {
         "cluster_id": state.cluster_id,
         "cluster_name": state.cluster_name,
@@ -143,8 +147,10 @@ def dump_slices(
 def _sort_in_slices(
     values: Iterable[object], key: Callable[[Any], Any], in_order: list[object]
 ) -> Iterator[bytes]:
-    """`in_order` holds the sorted values afterwards. Yields nothing, often: sorting all of them in
-    one go would keep every other thread waiting."""
+    """Sort the values into `in_order`, yielding empty chunks along the way.
+
+    Sorting everything in one call would block every other thread.
+    """
     runs: list[list[object]] = []
     left = iter(values)
     while run := sorted(islice(left, SLICE_VALUES), key=key):
@@ -157,13 +163,17 @@ def _sort_in_slices(
 
 
 def load(data: bytes) -> ClusterState:
-    """The state that was dumped. Raises TooOld, and BadPacket for other bytes."""
+    """Restore a state from the output of dump().
+
+    Raise TooOld if this version of Cube is too old for the state, and BadPacket if the data is
+    invalid.
+    """
     try:
         snapshot = codec.decode(data, _DECODER)
     except BadPacket:
-        _check(codec.decode(data, _LEVEL_DECODER))
+        _check_level(codec.decode(data, _LEVEL_DECODER))
         raise
-    _check(snapshot)
+    _check_level(snapshot)
     tasks = [codec.decode_part(raw, _TASK_DECODER) for raw in snapshot.tasks]
     first = snapshot.outcomes[0][1].sequence if snapshot.outcomes else 0
     state = ClusterState(
@@ -190,7 +200,7 @@ def load(data: bytes) -> ClusterState:
         acme_challenges=immutables.Map((one.token, one) for one in snapshot.acme_challenges),
         repositories=immutables.Map((one.name, one) for one in snapshot.repositories),
         outcomes=immutables.Map(snapshot.outcomes),
-        outcome_order=immutables.Map((kept.sequence, id_) for id_, kept in snapshot.outcomes),
+        outcome_order=immutables.Map((outcome.sequence, id_) for id_, outcome in snapshot.outcomes),
         outcome_first=first,
         outcome_next=first + len(snapshot.outcomes),
     )
@@ -198,7 +208,7 @@ def load(data: bytes) -> ClusterState:
 
 
 class _Level(msgspec.Struct, frozen=True):
-    """What can be read of the state of any version."""
+    """The part of a snapshot that can be read whichever version of Cube wrote it."""
 
     level: int = 1
 
@@ -206,7 +216,7 @@ class _Level(msgspec.Struct, frozen=True):
 _LEVEL_DECODER = msgspec.msgpack.Decoder(_Level)
 
 
-def _check(saved: _Level | Snapshot) -> None:
+def _check_level(saved: _Level | Snapshot) -> None:
     if saved.level > LEVEL:
         raise TooOld(too_old(saved.level))
 
@@ -284,29 +294,32 @@ _Key = TypeVar("_Key")
 def _map_of_sets(
     sets: dict[_Key, dict[TaskId, None]],
 ) -> immutables.Map[_Key, immutables.Map[TaskId, None]]:
-    """From iterators, not from the dicts themselves: that would be one call for 100,000 ids, in which
-    no other thread runs."""
+    """Convert nested dicts of task ids to immutable maps.
+
+    The maps are built from generators. Passing a dict of 100,000 ids directly would block all other
+    threads.
+    """
     return immutables.Map(
         (key, immutables.Map((id_, None) for id_ in ids)) for key, ids in sets.items()
     )
 
 
 def digest(state: ClusterState) -> str:
-    """Equal for equal states, in every process. 32 hex digits."""
+    """Return a hash of the state as 32 hex digits, equal for equal states in any process."""
     return hashlib.blake2b(dump(state), digest_size=16).hexdigest()
 
 
 def differences(state: ClusterState, other: ClusterState) -> list[str]:
-    """What digest() would show, by name: `tasks 5f3a…, 77c0…`. Empty: they are equal."""
+    """List the fields and keys in which two states differ, such as `tasks 5f3a…, 77c0…`."""
     found: list[str] = []
     for name in Snapshot.__struct_fields__:
-        mine, others = getattr(state, name), getattr(other, name)
-        if not isinstance(mine, immutables.Map):
-            found += [name] if mine != others else []
+        value_here, others = getattr(state, name), getattr(other, name)
+        if not isinstance(value_here, immutables.Map):
+            found += [name] if value_here != others else []
             continue
-        # In steps of the interpreter, not in one call: other threads have to run.
-        keys = [key for key, value in others.items() if mine.get(key) != value]
-        keys += [key for key in mine if key not in others]
+        # Compare key by key instead of in one call, so that other threads can run.
+        keys = [key for key, value in others.items() if value_here.get(key) != value]
+        keys += [key for key in value_here if key not in others]
         if keys:
             found.append(f"{name} {listed(sorted(keys), DIFFERENCES_NAMED_MAX)}")
     return found

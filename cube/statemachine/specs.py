@@ -1,10 +1,13 @@
-"""How much the specs of all jobs take together: they are in every node's memory, on its disk, and in each
-snapshot. Each version counts, those of deleted jobs and of runs as well, with what is not at its default:
-so releases agree.
+"""Measure the total size of all job specs.
 
-At the limit, a new version drops the oldest ones of its job that nothing needs, and a run of a cron job
-its finished predecessors; what then still adds to the sum is refused. A leader's plan is not. The limit
-comes in SubmitJob and is kept in the state, so an older log is replayed without one.
+The size is limited because the specs are in every node's memory, on its disk and in each snapshot.
+Every version counts, including those of deleted jobs and of cron runs. Fields with default values
+are left out, so that all releases compute the same size.
+
+At the limit, a new job version drops the job's oldest unused versions, and a cron run drops earlier
+finished runs. A command that still increases the total is rejected, but a leader's plan never is.
+The limit arrives in SubmitJob and is kept in the state, so an older log is replayed without a
+limit.
 """
 
 from __future__ import annotations
@@ -21,13 +24,13 @@ def size_of(spec: JobSpec) -> int:
 
 
 def growth(before: Iterable[JobVersion], after: Iterable[JobVersion]) -> int:
-    """By how many bytes the specs of the versions differ. Those that both have are not looked at."""
+    """Return the change in total spec size in bytes, skipping specs that both sides share."""
     if before is after:
         return 0
     counts: dict[int, int] = {}
     specs: dict[int, JobSpec] = {}
     for sign, versions in ((-1, before), (1, after)):
-        for one in versions:
-            specs[id(one.spec)] = one.spec
-            counts[id(one.spec)] = counts.get(id(one.spec), 0) + sign
+        for version in versions:
+            specs[id(version.spec)] = version.spec
+            counts[id(version.spec)] = counts.get(id(version.spec), 0) + sign
     return sum(count * size_of(specs[key]) for key, count in counts.items() if count)

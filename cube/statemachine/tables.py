@@ -1,4 +1,4 @@
-"""Parts of a state under change, and folded at the end: maps, maps of maps, and sets of ids."""
+"""Mutable drafts of the state's immutable maps, nested maps and id sets."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ S = TypeVar("S", bound=Collection[TaskId])
 
 
 class NestedMapDraft(Generic[K, IK, V]):
-    """A map of maps under change. An inner map that becomes empty is dropped.
+    """A mutable draft of an immutable map of maps. Inner maps that become empty are dropped.
 
-    An inner map is either open (being mutated) or folded (immutable, and may be iterated).
+    An inner map is either open (being mutated) or folded (immutable and safe to iterate).
     """
 
     def __init__(self, base: immutables.Map[K, immutables.Map[IK, V]]) -> None:
@@ -30,7 +30,7 @@ class NestedMapDraft(Generic[K, IK, V]):
         self._folded: dict[K, immutables.Map[IK, V]] = {}
 
     def fold(self, key: K) -> immutables.Map[IK, V]:
-        """The inner map as it stands, to be read."""
+        """Return the current inner map for `key` as an immutable map."""
         mutation = self._open.pop(key, None)
         if mutation is not None:
             self._folded[key] = mutation.finish()
@@ -51,7 +51,9 @@ class NestedMapDraft(Generic[K, IK, V]):
             inner[inner_key] = value
         elif key in self._folded:
             self.open(key)[inner_key] = value
-        else:  # most inner maps of an entry are written to once: a mutation costs more than it saves
+        # A log entry writes to most inner maps only once, so a mutation would cost more than it
+        # saves.
+        else:
             base = self._base.get(key)
             self._folded[key] = (immutables.Map() if base is None else base).set(inner_key, value)
 
@@ -79,8 +81,11 @@ class NestedMapDraft(Generic[K, IK, V]):
 
 
 class MapDraft(Generic[K, V]):
-    """A map under change. Untouched, it ends as the very map that it began as: readers compare
-    maps by identity before they look inside."""
+    """A mutable draft of an immutable map.
+
+    An unchanged draft returns the original map object, because readers compare maps by identity
+    first.
+    """
 
     def __init__(self, base: immutables.Map[K, V]) -> None:
         self._base = base
@@ -111,7 +116,7 @@ class MapDraft(Generic[K, V]):
             del self.open()[key]
 
     def values(self) -> Iterable[V]:
-        """As they stand, in no order: sort before it can reach an output."""
+        """Return the current values, unordered. Sort them before they affect any output."""
         return self.finish().values()
 
     def finish(self) -> immutables.Map[K, V]:
@@ -121,18 +126,20 @@ class MapDraft(Generic[K, V]):
 
 
 class _IdSets(Generic[K, S]):
-    """Sets of task ids by key, under change. A set that becomes empty is dropped. What is added and
-    what is gone are gathered, and folded into a key's set once."""
+    """A mutable draft of a map from keys to sets of task ids. Empty sets are dropped.
 
-    def __init__(self, base: immutables.Map[K, S], nothing: S) -> None:
+    Additions and removals are collected and applied to each set in one batch.
+    """
+
+    def __init__(self, base: immutables.Map[K, S], empty: S) -> None:
         self._base = base
-        self._nothing = nothing
+        self._empty = empty
         self._changed: dict[K, S] = {}
-        self._added: dict[K, list[TaskId]] = {}  # not in `_changed` yet
-        self._gone: dict[K, set[TaskId]] = {}  # still in `_changed`, or in the base
+        self._added: dict[K, list[TaskId]] = {}  # additions not yet applied to `_changed`
+        self._removed: dict[K, set[TaskId]] = {}  # removals not yet applied to `_changed`
 
     def add(self, key: K, id_: TaskId) -> None:
-        """It was not among them."""
+        """Add an id that is not in the key's set yet."""
         added = self._added.get(key)
         if added is None:
             self._added[key] = [id_]
@@ -145,25 +152,25 @@ class _IdSets(Generic[K, S]):
     def discard(self, key: K, id_: TaskId) -> None:
         if key in self._added:
             self.of(key)
-        self._gone.setdefault(key, set()).add(id_)
+        self._removed.setdefault(key, set()).add(id_)
 
     def of(self, key: K) -> S:
-        """As it stands."""
+        """Return the key's current set, applying any pending changes."""
         found = self._changed.get(key)
         if found is None:
-            found = self._base.get(key, self._nothing)
-        gone, added = self._gone.pop(key, None), self._added.pop(key, None)
-        if gone is None and added is None:
+            found = self._base.get(key, self._empty)
+        removed, added = self._removed.pop(key, None), self._added.pop(key, None)
+        if removed is None and added is None:
             return found
-        # Gone first: one that is added after it went is there again.
-        found = self._changed[key] = self._folded(found, gone or set(), added or [])
+        # Apply removals first, so that an id that was removed and then added again is present.
+        found = self._changed[key] = self._folded(found, removed or set(), added or [])
         return found
 
-    def _folded(self, found: S, gone: set[TaskId], added: list[TaskId]) -> S:
+    def _folded(self, found: S, removed: set[TaskId], added: list[TaskId]) -> S:
         raise NotImplementedError
 
     def finish(self) -> immutables.Map[K, S]:
-        for key in [*self._gone, *self._added]:
+        for key in [*self._removed, *self._added]:
             self.of(key)
         if not self._changed:
             return self._base
@@ -177,15 +184,17 @@ class _IdSets(Generic[K, S]):
 
 
 class JobIds(_IdSets[K, JobTaskIds]):
-    """Of few keys that many ids change of at a time, and that are read often: jobs. Their tallies are
-    carried on, where there are any."""
+    """Task id sets by job, optimised for few keys, large changes and frequent reads.
+
+    A job's tally is updated incrementally if it has one.
+    """
 
     def __init__(self, base: immutables.Map[K, JobTaskIds]) -> None:
         super().__init__(base, NO_JOB_TASKS)
         self._changes: dict[K, list[Change]] = {}
 
     def change(self, key: K, old: Task, new: Task) -> None:
-        """One of its tasks has changed."""
+        """Record a change to one of the job's tasks."""
         changes = self._changes.get(key)
         if changes is None:
             changes = self._changes[key] = []
@@ -213,17 +222,17 @@ class JobIds(_IdSets[K, JobTaskIds]):
                 ids.tally = tally_after(before.tally, changes)
         return outer.finish()
 
-    def _folded(self, found: JobTaskIds, gone: set[TaskId], added: list[TaskId]) -> JobTaskIds:
-        return found.changed(gone, added)
+    def _folded(self, found: JobTaskIds, removed: set[TaskId], added: list[TaskId]) -> JobTaskIds:
+        return found.changed(removed, added)
 
 
 class NodeIds(_IdSets[K, TaskIdSet]):
-    """Of many keys that a few ids change of at a time: nodes."""
+    """Task id sets by node, optimised for many keys with small changes."""
 
     def __init__(self, base: immutables.Map[K, TaskIdSet]) -> None:
         super().__init__(base, NO_TASKS)
 
-    def _folded(self, found: TaskIdSet, gone: set[TaskId], added: list[TaskId]) -> TaskIdSet:
-        if gone:
-            found = found.without(gone)
+    def _folded(self, found: TaskIdSet, removed: set[TaskId], added: list[TaskId]) -> TaskIdSet:
+        if removed:
+            found = found.without(removed)
         return found.with_(added)

@@ -1,1 +1,1 @@
-"""Keys at work: the cluster's CA, TLS between nodes, the seal around gossip. See DESIGN.md."""
+"""The cluster's CA, TLS between nodes and gossip encryption. See DESIGN.md."""

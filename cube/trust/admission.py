@@ -1,6 +1,7 @@
-"""Whether a join token lets a node in, as the whole cluster sees it: what EnrolDesk asks first.
+"""Decide whether a join token admits a node. EnrolDesk checks this first.
 
-A use is an entry of the log: two nodes that are asked at once cannot both give away the last one.
+Each use is a log entry, so two nodes that handle requests at once cannot both grant a token's last
+use.
 """
 
 from __future__ import annotations
@@ -19,35 +20,40 @@ from cube.ports.clock import Clock
 from cube.ports.cluster import Proposed
 from cube.ports.trust import EnrolRefusal, RefusalCode
 
-WRONG_MAX = 5  # secrets in a row from one host: a person pastes wrong twice
-WRONG_FORGET_MS = 10_000  # one wrong secret is forgotten in so long
-HOSTS_MAX = 1_024  # remembered; the one longest silent is forgotten
-# Each of the two questions to the leader: together less than the joiner waits (http_join).
-ASK_LEADER_MS = 2_000
+WRONG_MAX = 5  # wrong secrets in a row from one host; allows for a few paste errors
+WRONG_FORGET_MS = 10_000  # time after which one wrong secret stops counting
+HOSTS_MAX = 1_024  # hosts tracked; the least recently seen is dropped first
+# Timeout for each of the two requests to the leader. Together they must take less than the joining
+# node's timeout (see http_join).
+LEADER_TIMEOUT_MS = 2_000
 
-_AGAIN = "`cube cluster join-token` creates a new one"
+_NEW_TOKEN_HINT = "`cube cluster join-token` creates a new one"
 
 
 class Consensus(Protocol):
-    """The part of ports.cluster.Cluster that is needed here."""
+    """The part of ports.cluster.Cluster that admission needs."""
 
     def state(self) -> ClusterState: ...
 
     async def propose(self, body: Body, *, actor: str, timeout_ms: int | None = None) -> Proposed:
-        """Raises Unavailable, OutcomeUnknown."""
+        """Propose a command to the cluster. May raise Unavailable or OutcomeUnknown."""
         ...
 
     async def barrier(self, timeout_ms: int) -> int:
-        """Raises Unavailable."""
+        """Wait until the local state has caught up with the leader. May raise Unavailable."""
         ...
 
 
-class WrongSecrets:
-    """Who guesses is told to wait, whether the next guess is right or not. A leaky bucket per host,
-    of wrong secrets only: any number of hosts may join from behind one address."""
+class WrongSecretLimiter:
+    """A per-host rate limiter (a leaky bucket) for wrong join secrets.
+
+    A host over the limit must wait even if its next secret is right. Only wrong secrets count, so
+    any number of hosts can join from behind one address.
+    """
 
     def __init__(self) -> None:
-        self._hosts: OrderedDict[str, tuple[float, int]] = OrderedDict()  # level, when
+        # bucket level and time of last update, by host
+        self._hosts: OrderedDict[str, tuple[float, int]] = OrderedDict()
 
     def _level(self, host: str, now_ms: int) -> float:
         level, at_ms = self._hosts.get(host, (0.0, now_ms))
@@ -57,7 +63,7 @@ class WrongSecrets:
         return self._level(host, now_ms) > WRONG_MAX - 1
 
     def note(self, host: str, now_ms: int, count: int = 1) -> None:
-        """`count` -1: one that was noted was not wrong."""
+        """Count a wrong secret from the host. Pass -1 as `count` to undo an earlier call."""
         if host not in self._hosts and len(self._hosts) >= HOSTS_MAX:
             self._hosts.popitem(last=False)
         self._hosts[host] = (max(0.0, self._level(host, now_ms) + count), now_ms)
@@ -65,17 +71,20 @@ class WrongSecrets:
 
 
 class Admission:
-    """One node's door: what it knows of the tokens itself, and then what the leader says."""
+    """A checker of join tokens that consults the local state first and then the leader."""
 
     def __init__(self, cluster: Consensus, actor: str, clock: Clock) -> None:
-        """`actor`: this node, for the cluster's history."""
+        """Create the checker. `actor` identifies this node in the cluster's history."""
         self._cluster = cluster
         self._actor = actor
         self._clock = clock
-        self._wrong = WrongSecrets()
+        self._wrong = WrongSecretLimiter()
 
     async def check(self, host: str, secret: bytes, node_id: NodeId) -> EnrolRefusal | None:
-        """None: the secret is a join token's that would let the node in. Nothing is counted yet."""
+        """Return a rejection, or None if the secret belongs to a token that admits the node.
+
+        This does not count as a use of the token.
+        """
         now_ms = self._clock.monotonic_ms()
         if self._wrong.must_wait(host, now_ms):
             return EnrolRefusal(
@@ -83,30 +92,35 @@ class Admission:
             )
         token = self._find(secret)
         if token is None:
-            self._wrong.note(host, now_ms)  # before others of this host are heard
+            # Count it before waiting, so that concurrent requests from this host are limited too.
+            self._wrong.note(host, now_ms)
             try:
-                await self._cluster.barrier(ASK_LEADER_MS)  # made a moment ago, perhaps
+                # The token may have been created a moment ago.
+                await self._cluster.barrier(LEADER_TIMEOUT_MS)
             except Unavailable as error:
-                return _later(error)
+                return _not_ready(error)
             token = self._find(secret)
             if token is None:
-                return _wrong(f"the join token is invalid or has expired; {_AGAIN}")
+                return _wrong_secret(f"the join token is invalid or has expired; {_NEW_TOKEN_HINT}")
             self._wrong.note(host, now_ms, -1)
         refusal = token.refusal(node_id, self._cluster.state().now_ms)
-        return _wrong(f"{refusal}; {_AGAIN}") if refusal else None
+        return _wrong_secret(f"{refusal}; {_NEW_TOKEN_HINT}") if refusal else None
 
     async def count(self, hash_: bytes, node_id: NodeId) -> EnrolRefusal | None:
-        """None: the cluster has agreed that the token lets this node in."""
+        """Record a use of the token in the log. Return None on success, otherwise a rejection."""
         use = UseJoinToken(hash_, node_id)
         try:
-            proposed = await self._cluster.propose(use, actor=self._actor, timeout_ms=ASK_LEADER_MS)
+            proposed = await self._cluster.propose(
+                use, actor=self._actor, timeout_ms=LEADER_TIMEOUT_MS
+            )
         except (Unavailable, OutcomeUnknown) as error:
-            return _later(error)  # a use that was counted all the same is this node's
+            # If the use was counted anyway, it belongs to this node, so a retry succeeds.
+            return _not_ready(error)
         outcome = proposed.outcome
         if not isinstance(outcome, Rejected):
             return None
         if outcome.reason in (RejectReason.REFUSED, RejectReason.NOT_FOUND):
-            return _wrong(f"{outcome.message}; {_AGAIN}")
+            return _wrong_secret(f"{outcome.message}; {_NEW_TOKEN_HINT}")
         return EnrolRefusal(RefusalCode.NOT_READY, outcome.message)
 
     def _find(self, secret: bytes) -> JoinTokenRecord | None:
@@ -114,9 +128,9 @@ class Admission:
         return next((token for token in tokens if secret_matches(secret, token.hash)), None)
 
 
-def _wrong(message: str) -> EnrolRefusal:
+def _wrong_secret(message: str) -> EnrolRefusal:
     return EnrolRefusal(RefusalCode.WRONG_SECRET, message)
 
 
-def _later(error: Exception) -> EnrolRefusal:
+def _not_ready(error: Exception) -> EnrolRefusal:
     return EnrolRefusal(RefusalCode.NOT_READY, f"cannot check join tokens at the moment: {error}")

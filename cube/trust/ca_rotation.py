@@ -1,9 +1,8 @@
-"""The cluster goes over to another CA and another cluster key: this node's part, and the leader's.
+"""Rotate the cluster's CA and cluster key, both on each node and as the leader.
 
-`cube.statemachine.handlers.rotation` says what each phase waits for. The new cluster key is in
-no log: nodes that
-have it hand it to those that have not, at the address where the node is registered, once it has shown
-that it is this node. Nobody is given it for asking.
+`cube.statemachine.handlers.rotation` defines what each phase waits for. The new cluster key is
+never in the log. Nodes that have it push it to the others at their registered addresses, after
+verifying their identity. The key cannot be requested.
 """
 
 from __future__ import annotations
@@ -31,69 +30,76 @@ from cube.model.security.trust import NodeKeys, TrustState, key_id
 from cube.model.storage.stored_values import Stored, StoredVersion
 from cube.ports.clock import Clock
 from cube.ports.cluster import Proposed
-from cube.statemachine.handlers.rotation import behind, sealed_otherwise
+from cube.statemachine.handlers.rotation import behind, sealed_with_other_key
 from cube.trust.joining.certificates import CA_KEY_PURPOSE
 from cube.trust.joining.keyring import Keyring, OpenEnvelope
 from cube.trust.joining.token_issuer import KeyringTokenIssuer
 from cube.trust.stored_values import StoredValues
 
-LOOK_S = 0.5  # between looks at a rotation, while there is one: a phase may take one look
-IDLE_S = 2.0  # while there is none
-RETRY_S = 2.0  # after a failure of this node's disk
-LOST_S = 15.0  # who has the new key hands it to the leader at once: after this, nobody has it
-RESEAL_BYTES_MAX = 512 << 10  # in one entry, which may have twice as many
+POLL_INTERVAL_S = 0.5  # poll interval during a rotation; a phase may take just one poll
+IDLE_INTERVAL_S = 2.0  # poll interval when no rotation is in progress
+RETRY_S = 2.0  # delay after a disk error on this node
+# Nodes send the new key to the leader at once, so after this long the key counts as lost.
+KEY_LOST_AFTER_S = 15.0
+RESEAL_BYTES_MAX = 512 << 10  # per log entry; half of the maximum entry size
 
 _log = logging.getLogger(__name__)
 
 
 class NodeFiles(Protocol):
-    """The certificates in this node's data directory. All raise Unavailable, BadPacket."""
+    """The certificates in this node's data directory.
+
+    All methods may raise Unavailable or BadPacket.
+    """
 
     def trusted_cas(self) -> tuple[str, ...]: ...
 
     def trust_cas(self, certificate_pems: tuple[str, ...]) -> None:
-        """Durable, and who connects from now on is judged by them."""
+        """Save the trusted CAs to disk, and verify new connections against them."""
         ...
 
     def is_certified_by(self, ca_certificate_pem: str) -> bool: ...
 
     def certify(self) -> None:
-        """The node shows a new certificate of the CA that signs now."""
+        """Replace the node's certificate with a new one from the current signing CA."""
         ...
 
 
-# What follows from the state
+# Decisions derived from the state
 
 
 def keys_to_keep(trust: TrustState, keys: NodeKeys, offered: Iterable[bytes] = ()) -> NodeKeys:
-    """The cluster keys that a node has from now on, of those it has and those it was `offered`."""
+    """Return the cluster keys that a node should keep, from its current and `offered` keys."""
     by_id = {key_id(key): key for key in (*keys.cluster_keys, *offered)}
     rotation = trust.rotation
-    coming = None if rotation is None else by_id.get(rotation.cluster_key_id)
-    staying = [key for key in keys.cluster_keys if key != coming]
+    new_key = None if rotation is None else by_id.get(rotation.cluster_key_id)
+    staying = [key for key in keys.cluster_keys if key != new_key]
     if trust.cluster_key_id:
         staying = [key for key in staying if key_id(key) == trust.cluster_key_id]
     kept = staying[:1]
-    if rotation is not None and coming is not None:
+    if rotation is not None and new_key is not None:
         is_next = rotation.phase is RotationPhase.SPREAD
-        kept = [*kept, coming] if is_next else [coming, *kept]
-    if not kept:  # a data directory of another time: whatever it has is better than nothing
+        kept = [*kept, new_key] if is_next else [new_key, *kept]
+    if not kept:  # The data directory does not match the state, but its keys are better than none.
         return keys
     return msgspec.structs.replace(
         keys, cluster_key=kept[0], other_cluster_key=kept[1] if len(kept) > 1 else None
     )
 
 
-def to_be_given_the_key(
+def key_recipients(
     nodes: Iterable[Node], rotation: CaRotation, here: NodeId, leader: NodeId | None
 ) -> list[Node]:
-    """Whom a node that has the new key hands it to: the leader to all, others to the leader only. Who is
-    down gets it when it is back."""
+    """Return the nodes that this node should send the new cluster key to.
+
+    The leader sends it to all nodes, and other nodes only to the leader. A node that is down gets
+    it when it returns.
+    """
     return [
         node
         for node in nodes
         if rotation.cluster_key_id not in node.facts.keys.cluster_keys
-        and node.facts.keys.certificate_key  # else nobody can tell whether it is the node
+        and node.facts.keys.certificate_key  # needed to verify the node's identity
         and node.id != here
         and node.status is not NodeStatus.DOWN
         and leader in (here, node.id)
@@ -101,7 +107,7 @@ def to_be_given_the_key(
 
 
 class CaRotations:
-    """One for each node."""
+    """The service that carries out CA rotations. Each node has one instance."""
 
     def __init__(
         self,
@@ -115,7 +121,7 @@ class CaRotations:
         clock: Clock,
         on_followed: Callable[[], None] = lambda: None,
     ) -> None:
-        """`on_followed`: the facts of this node may have changed."""
+        """Create the service. `on_followed` is called when this node's facts may have changed."""
         self._node_id = node_id
         self._state = state
         self._keyring = keyring
@@ -124,14 +130,17 @@ class CaRotations:
         self._tokens = tokens
         self._open_envelope = open_envelope
         self._clock = clock
-        self._unreadable: set[tuple[str, int]] = set()  # told already
+        # secret versions already logged as unreadable
+        self._unreadable: set[tuple[str, int]] = set()
         self._on_followed = on_followed
 
-    # This node's part
+    # Steps on every node
 
     def take(self, cluster_key: bytes) -> None:
-        """Another node hands over the new cluster key: it is on disk, and both CAs are trusted. Raises
-        Unavailable, BadPacket."""
+        """Accept the new cluster key from another node, save it, and trust both CAs.
+
+        May raise Unavailable or BadPacket.
+        """
         rotation = self._state().trust.rotation
         if rotation is None or rotation.cluster_key_id != key_id(cluster_key):
             raise Unavailable("this node has no rotation to this cluster key")
@@ -140,29 +149,35 @@ class CaRotations:
         self._follow()
 
     def _follow(self) -> None:
-        """This node has done what the state asks of it. A crash in between leaves what the next start goes
-        on with: others are trusted before anything is said, and certificates come last. Raises
-        Unavailable, BadPacket."""
+        """Update this node's trusted CAs, keys and certificate to match the state.
+
+        The next start can resume after a crash at any point, because CAs are trusted first and the
+        certificate is replaced last. May raise Unavailable or BadPacket.
+        """
         trust = self._state().trust
         if trust.rotation is None and not trust.cluster_key_id:
-            return  # never begun
-        if self._files.trusted_cas() != trust.believed_cas:
-            self._files.trust_cas(trust.believed_cas)
-        present = self._keyring.known
-        keys = keys_to_keep(trust, present, self._keyring.offered)
-        if keys != present:
+            return  # no rotation has ever started
+        if self._files.trusted_cas() != trust.trusted_cas:
+            self._files.trust_cas(trust.trusted_cas)
+        current = self._keyring.known
+        keys = keys_to_keep(trust, current, self._keyring.offered)
+        if keys != current:
             self._keyring.take(keys)
         if not self._files.is_certified_by(trust.signing_ca[0]):
             self._files.certify()
         self._on_followed()
 
     async def follow(self, feed: StateFeed) -> None:
-        """For ever; to be begun once the state is the present one: an old one would bring old keys back."""
-        index, seen = -1, None
+        """Keep this node's CAs, keys and certificate in sync with the state until cancelled.
+
+        Start this only when the state is up to date, because a stale state would bring old keys
+        back.
+        """
+        index, last_trust = -1, None
         while True:
             state = await feed.changed(index)
             index = state.index
-            if state.trust is seen:
+            if state.trust is last_trust:
                 continue
             try:
                 self._follow()
@@ -171,9 +186,9 @@ class CaRotations:
                 await asyncio.sleep(RETRY_S)
                 index = -1
                 continue
-            seen = state.trust
+            last_trust = state.trust
 
-    # The leader's part
+    # Steps on the leader
 
     async def lead(
         self,
@@ -181,34 +196,36 @@ class CaRotations:
         hand: Callable[[Node, bytes], Awaitable[None]],
         propose: Callable[[Body], Awaitable[Proposed]],
     ) -> None:
-        """For ever: a rotation that somebody has begun goes on, whoever leads. `hand` gives a node the new
-        cluster key; it raises Unavailable."""
-        lacking_since_ms = 0  # the leader lacks the key since then; 0: it does not
+        """Advance any rotation in progress until cancelled, even across leader changes.
+
+        `hand` sends the new cluster key to a node and may raise Unavailable.
+        """
+        lacking_since_ms = 0  # when the leader first lacked the key; 0 if it has the key
         while True:
             rotation = self._state().trust.rotation
-            await asyncio.sleep(IDLE_S if rotation is None else LOOK_S)
+            await asyncio.sleep(IDLE_INTERVAL_S if rotation is None else POLL_INTERVAL_S)
             rotation = self._state().trust.rotation
             if rotation is None:
                 continue
             key = self._key_of(rotation)
             if key is not None:
                 lacking_since_ms = 0
-                await self._hand_out(rotation, key, leader(), hand)
+                await self._distribute_key(rotation, key, leader(), hand)
             if leader() != self._node_id:
                 lacking_since_ms = 0
                 continue
             now_ms = self._clock.monotonic_ms()
             lacking_since_ms = lacking_since_ms or now_ms
-            is_lost = key is None and now_ms - lacking_since_ms > LOST_S * 1000
+            is_lost = key is None and now_ms - lacking_since_ms > KEY_LOST_AFTER_S * 1000
             step = self._lost(rotation) if is_lost else self._step()
             if step is not None:
-                await _try(step, propose)
+                await _propose_step(step, propose)
 
     def _key_of(self, rotation: CaRotation) -> bytes | None:
         keys = self._keyring.known.cluster_keys
         return next((key for key in keys if key_id(key) == rotation.cluster_key_id), None)
 
-    async def _hand_out(
+    async def _distribute_key(
         self,
         rotation: CaRotation,
         key: bytes,
@@ -223,26 +240,27 @@ class CaRotations:
                 _log.debug("cluster_key_not_given node=%s cause=%s", node.name, error)
 
         nodes = self._state().nodes.values()
-        await asyncio.gather(
-            *map(give, to_be_given_the_key(nodes, rotation, self._node_id, leader))
-        )
+        await asyncio.gather(*map(give, key_recipients(nodes, rotation, self._node_id, leader)))
 
     def _lost(self, rotation: CaRotation) -> Body | None:
-        """Whoever had the new key is gone, and nothing depends on it yet: another one is made."""
+        """Return a command that restarts the rotation after the new key was lost.
+
+        Return None if it is too late because something already depends on the key.
+        """
         if rotation.phase is not RotationPhase.SPREAD:
             return None
         _log.warning("ca_rotation_begun_anew key=%s", rotation.cluster_key_id)
         return self._tokens.new_ca(replaces=rotation.cluster_key_id)
 
     def _step(self) -> Body | None:
-        """What the leader proposes next; None while it waits for a node."""
+        """Return the leader's next command, or None while it is waiting for a node."""
         state = self._state()
         rotation = state.trust.rotation
         if rotation is None:
             return None
         id_ = rotation.cluster_key_id
         if rotation.phase is RotationPhase.RESEAL:
-            left = sealed_otherwise(state.stored.values(), id_)
+            left = sealed_with_other_key(state.stored.values(), id_)
             if left and key_id(self._keyring.known.cluster_key) == id_:
                 values = self._reseal(left)
                 return ResealSecrets(id_, values) if values else None
@@ -257,7 +275,7 @@ class CaRotations:
         return EndRotationPhase(id_, rotation.phase)
 
     def _reseal(self, values: list[tuple[Stored, StoredVersion]]) -> tuple[ResealedValue, ...]:
-        """As many as one entry takes."""
+        """Reseal as many secret versions as fit into one log entry."""
         found: list[ResealedValue] = []
         left = RESEAL_BYTES_MAX
         for stored, version in values:
@@ -266,21 +284,24 @@ class CaRotations:
             try:
                 found.append(self._values.reseal(stored, version))
             except BadPacket:
-                self._tell_unreadable(stored, version)
+                self._log_unreadable(stored, version)
                 continue
             left -= len(version.data)
         return tuple(found)
 
-    def _tell_unreadable(self, stored: Stored, version: StoredVersion) -> None:
-        """Once. The rotation waits until somebody has removed it: to pass it over could lose a value."""
+    def _log_unreadable(self, stored: Stored, version: StoredVersion) -> None:
+        """Log, only once, that a secret version cannot be decrypted.
+
+        The rotation waits until the secret is removed, because skipping it could lose a value.
+        """
         key = (stored.name, version.version)
         if key not in self._unreadable:
             self._unreadable.add(key)
             _log.error("secret_opens_with_no_key name=%s version=%d", *key)
 
 
-async def _try(step: Body, propose: Callable[[Body], Awaitable[Proposed]]) -> None:
-    """What fails or is refused is looked at again."""
+async def _propose_step(step: Body, propose: Callable[[Body], Awaitable[Proposed]]) -> None:
+    """Propose a rotation step and log the result. A failed step is retried on the next poll."""
     name = type(step).__name__
     try:
         outcome = (await propose(step)).outcome

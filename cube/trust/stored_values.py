@@ -1,5 +1,6 @@
-"""Secrets and configs between the log and who needs them: sealed on the way in, opened on the way to a
-driver, on the node that runs the task and nowhere else.
+"""Encrypt secrets for the log, and resolve secrets and configs for task launches.
+
+A task's secrets are only decrypted on the node that runs it, just before they go to the driver.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ from cube.trust.joining.keyring import Keyring, OpenEnvelope, SealEnvelope, open
 
 
 class StoredValues:
-    """A secret is sealed for its name: an envelope that is moved to another name does not open."""
+    """Access to the values of stored secrets and configs.
+
+    A secret's encryption is bound to its name, so it cannot be decrypted under another name.
+    """
 
     def __init__(
         self,
@@ -44,26 +48,32 @@ class StoredValues:
         self._seal_envelope = seal_envelope
 
     def seal(self, name: str, value: bytes) -> tuple[bytes, bytes]:
-        """What the log may have of a secret, and its fingerprint: equal for equal values of the name,
-        without the cluster key no help in guessing. Raises Unavailable while there are no keys."""
+        """Return the encrypted secret and its fingerprint, for storing in the log.
+
+        Equal values of the same secret have equal fingerprints. Without the cluster key, a
+        fingerprint does not help to guess the value. Raise Unavailable if the node has no keys yet.
+        """
         keys, ref = self._keyring.known, StoredRef(StoredKind.SECRET, name)
         known = self._state().stored.get(ref.key)
         if known is not None and keys.other_cluster_key is not None:
             newest = known.newest
             if newest.fingerprint == _fingerprint(keys.other_cluster_key, name, value):
-                # While keys are renewed, the same value must not look like another one.
+                # During a key rotation, an unchanged value must keep its fingerprint.
                 return newest.data, newest.fingerprint
         sealed = self._seal_envelope(keys.cluster_key, ref.key, value)
         return sealed, _fingerprint(keys.cluster_key, name, value)
 
     def site_key(self) -> bytes:
-        """What the cluster's own certificates of sites are made of: the same on all nodes, which have the
-        same cluster key. Raises Unavailable while there is none."""
+        """Return the key from which the cluster's self-issued site certificates are derived.
+
+        It comes from the cluster key, so it is the same on all nodes. Raise Unavailable if the node
+        has no keys yet.
+        """
         key = self._keyring.known.cluster_key
         return hashlib.blake2b(key=key, digest_size=KEY_BYTES, person=b"cube-sites").digest()
 
     def reseal(self, stored: Stored, version: StoredVersion) -> ResealedValue:
-        """With the key that seals now. Raises BadPacket for what no key of this node opens."""
+        """Re-encrypt a secret version with the current key. Raise BadPacket if no key opens it."""
         keys, name = self._keyring.known, stored.name
         value = open_sealed(keys, self._open_envelope, stored.ref.key, version.data)
         return ResealedValue(
@@ -75,7 +85,7 @@ class StoredValues:
         )
 
     def kept(self, name: str) -> bytes | None:
-        """The newest value of a secret that Cube keeps for itself; None: there is none that can be read."""
+        """Return the newest value of a secret that Cube manages, or None if it cannot be read."""
         ref = StoredRef(StoredKind.SECRET, name)
         stored = self._state().stored.get(ref.key)
         if stored is None:
@@ -87,32 +97,37 @@ class StoredValues:
             return None
 
     def login(self, secret: str) -> str:
-        """What this secret says, for an image's registry. Raises DriverFailed."""
+        """Return the registry credentials stored in this secret. May raise DriverFailed."""
         return self._text(LaunchValue(StoredRef(StoredKind.SECRET, secret), 0), "registry_secret")
 
     def with_login(self, launch: Launch) -> Launch:
-        """The launch with the login of its registry. Raises DriverFailed."""
+        """Return the launch with its registry credentials filled in. May raise DriverFailed."""
         if launch.login_from is None:
             return launch
         login = self._text(launch.login_from, "registry_secret")
         return msgspec.structs.replace(launch, login=login, login_from=None)
 
     def complete(self, launch: Launch) -> Launch:
-        """The launch with all values in it. Raises DriverFailed."""
+        """Return the launch with all secrets and configs filled in. May raise DriverFailed."""
         launch = self.with_login(launch)
         if not launch.env_from and not launch.files:
             return launch
-        given = {key: self._text(value, f"env {key}") for key, value in launch.env_from.items()}
+        resolved_env = {
+            key: self._text(value, f"env {key}") for key, value in launch.env_from.items()
+        }
         files = tuple(
             msgspec.structs.replace(file, data=self._value(file.value)) for file in launch.files
         )
-        # What Cube sets wins, and no group can name it: the order does not matter.
-        return msgspec.structs.replace(launch, env=given | launch.env, env_from={}, files=files)
+        # Cube's own variables win, but a group cannot use their names, so the order does not
+        # matter.
+        return msgspec.structs.replace(
+            launch, env=resolved_env | launch.env, env_from={}, files=files
+        )
 
     def hide(self, task_id: TaskId, text: str) -> str:
-        """Return the text without any stored version of the task's secrets.
+        """Return the text with all stored versions of the task's secrets redacted.
 
-        If the state no longer has the task's group, all secrets count.
+        If the state no longer has the task's group, all secrets are redacted.
         """
         if not text:
             return text
@@ -160,7 +175,7 @@ class StoredValues:
             keys = self._keyring.known
             return open_sealed(keys, self._open_envelope, value.ref.key, version.data)
         except (BadPacket, Unavailable):
-            # Not the cause: it would say nothing more, and nothing of this may quote a value.
+            # Drop the original exception: it adds nothing, and must never reveal a value.
             raise DriverFailed(
                 "secret_sealed",
                 f"{value.ref} cannot be decrypted with this cluster's key; set it again",

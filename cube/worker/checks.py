@@ -1,4 +1,4 @@
-"""One health check, once, whatever its type; and what each said last."""
+"""Run a single health check of any type, and remember each check's latest result."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from http.client import responses
 
 import msgspec
 
-from cube.model.diagnostics.checks import asked
+from cube.model.diagnostics.checks import describe_check
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.job import CheckType
@@ -19,17 +19,17 @@ from cube.ports.prober import Prober
 from cube.worker.core.inputs import ProbeResult
 from cube.worker.core.instructions import Probe
 
-MESSAGE_CHARS_MAX = 200  # of a check's output in a task's message
-# Last answers that are remembered, of the checks that answered last: ten of each of 400 tasks, 1 MB.
+MESSAGE_CHARS_MAX = 200  # maximum length of a check's output in a task's message
+# Number of most recent results kept: ten checks each for 400 tasks, about 1 MB.
 ANSWERS_MAX = 4_000
 
-# The check itself is wrong, and will be until somebody changes it. Any other failure of the driver
-# says nothing about the task: it is not held against it.
-_OWN_FAULTS = frozenset({"command_not_found", "not_allowed", "unsupported"})
+# These codes mean that the check itself is misconfigured, so it counts as failed. Any other driver
+# error says nothing about the task and is not held against it.
+_MISCONFIGURED_CODES = frozenset({"command_not_found", "not_allowed", "unsupported"})
 
 
 class CheckAnswers:
-    """What each check of this node's tasks said last."""
+    """The latest result of each health check of this node's tasks."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -42,28 +42,32 @@ class CheckAnswers:
         if result.is_healthy:
             message = f"{message or 'exit code 0'} in {format_duration(took_ms)}"
         key = probe.task_id, check.name
-        self._last.pop(key, None)  # the newest are at the end
+        # Remove the key first, so that the newest results are at the end.
+        self._last.pop(key, None)
         answer = CheckAnswer(result.is_healthy, message, self._clock.now_ms())
         self._last[key] = probe.attempt, answer
         if len(self._last) > ANSWERS_MAX:
             del self._last[next(iter(self._last))]
 
     def of(self, task: Task, check: str) -> CheckAnswer | None:
-        """None: the attempt that runs has not been asked."""
+        """Return the check's latest result, or None if it has not run for the current attempt."""
         attempt, answer = self._last.get((task.id, check), (0, None))
         return answer if attempt == task.attempt else None
 
 
 def named(probe: Probe, result: ProbeResult) -> ProbeResult:
-    """Its message says what was asked, too: `GET :8000/healthz → 404`."""
+    """Return the result with the request in its message, as in `GET :8000/healthz → 404`."""
     if not result.message:
         return result
-    message = f"{asked(probe.check, probe.target)} → {result.message}"
+    message = f"{describe_check(probe.check, probe.target)} → {result.message}"
     return msgspec.structs.replace(result, message=message)
 
 
 async def run_check(probe: Probe, driver: Driver, prober: Prober) -> ProbeResult:
-    """The check's answer, within its timeout (an exec's: within the driver's bounds)."""
+    """Run the check and return its result within the check's timeout.
+
+    For an exec check, the driver enforces the timeout.
+    """
     check = probe.check
     match check.type:
         case CheckType.HTTP:
@@ -81,7 +85,7 @@ async def _execute(probe: Probe, driver: Driver) -> ProbeResult:
     try:
         result = await driver.execute(probe.task_id, probe.attempt, check.command, check.timeout_ms)
     except DriverFailed as failure:
-        is_healthy = False if failure.code in _OWN_FAULTS else None
+        is_healthy = False if failure.code in _MISCONFIGURED_CODES else None
         return ProbeResult(probe.token, is_healthy, failure.message)
     if result.exit_code == 0:
         return ProbeResult(probe.token, True)
@@ -90,5 +94,5 @@ async def _execute(probe: Probe, driver: Driver) -> ProbeResult:
             probe.token, False, f"no response within {format_duration(check.timeout_ms)}"
         )
     output = result.output.decode(errors="replace").strip()[:MESSAGE_CHARS_MAX]
-    said = f": {output}" if output else ""
-    return ProbeResult(probe.token, False, f"exit code {result.exit_code}{said}")
+    detail = f": {output}" if output else ""
+    return ProbeResult(probe.token, False, f"exit code {result.exit_code}{detail}")

@@ -1,4 +1,4 @@
-"""What this node's drivers say of themselves, for its NodeFacts."""
+"""Collect the status of this node's drivers for its NodeFacts."""
 
 from __future__ import annotations
 
@@ -9,29 +9,32 @@ from collections.abc import Awaitable, Callable, Mapping
 from cube.model.launch import DriverInfo
 from cube.ports.driver import Driver
 
-REFRESH_MS = 10_000  # how long an engine may be gone before the scheduler knows
-FIRST_PAUSE_MS = 50  # doubles up to REFRESH_MS
+REFRESH_MS = 10_000  # longest time until the scheduler learns that an engine is down
+FIRST_PAUSE_MS = 50  # initial refresh interval; doubles up to REFRESH_MS
 
 _log = logging.getLogger(__name__)
 
 
 class DriverFacts:
-    """`infos` is by driver name, as last refreshed; empty before the first refresh, at whose end
-    `known` is set."""
+    """A periodically refreshed view of the status of this node's drivers.
+
+    `infos` holds the latest status by driver name. It is empty until the first refresh completes
+    and sets `known`.
+    """
 
     def __init__(
         self,
         drivers: Mapping[str, Driver],
         judge: Callable[[DriverInfo], DriverInfo] = lambda info: info,
     ) -> None:
-        """`judge`: what this node makes of a driver's own word."""
+        """Create the view. `judge` may adjust the status that a driver reports."""
         self._drivers = drivers
         self._judge = judge
         self.infos: dict[str, DriverInfo] = {}
         self.known = asyncio.Event()
 
     async def refresh(self) -> bool:
-        """All drivers were asked, beside each other. True when an answer differs from the last."""
+        """Query all drivers concurrently, and return True if any status has changed."""
         names = sorted(self._drivers)
         answers = await asyncio.gather(*(self._drivers[name].fingerprint() for name in names))
         infos = dict(zip(names, map(self._judge, answers), strict=True))
@@ -49,8 +52,10 @@ class DriverFacts:
         on_change: Callable[[dict[str, DriverInfo]], Awaitable[None]],
         refresh_ms: int = REFRESH_MS,
     ) -> None:
-        """Refreshes for ever and tells of each change, the first refresh included. Soon and often at
-        first: the drivers are opened at the same time."""
+        """Refresh until cancelled, calling `on_change` after the first refresh and each change.
+
+        The first refreshes are frequent, because the drivers are still being opened.
+        """
         pause_ms = FIRST_PAUSE_MS
         while True:
             if await self.refresh():

@@ -1,5 +1,7 @@
-"""Who ran what beside the tasks of this node, told to the cluster: in the replicated log as everything
-that happens is, a little later, and never in the way of who runs it."""
+"""Record who ran which exec command in this node's tasks in the replicated log.
+
+Entries are written in the background and never delay the command.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,7 @@ from collections.abc import Callable
 import msgspec
 
 from cube.asyncutil.timeouts import within
-from cube.cluster.proposer import ProposeWithId, propose_surely
+from cube.cluster.proposer import ProposeWithId, propose_until_committed
 from cube.model.commands import NoteExec
 from cube.model.ids import CommandId, TaskId
 from cube.model.outcome import Rejected
@@ -20,18 +22,18 @@ from cube.model.task import Task
 from cube.ports.clock import Clock
 
 WINDOW_MS = 60_000
-NOTES_OF_TASK_MAX = 6  # in a window, one by one; the rest is counted, and told as a number
-NOTES_MAX = 60  # in a window, of all tasks of this node: a loop over tasks is a loop too
-WAITING_MAX = 256  # notes that the log has not taken, without a quorum; above it they are counted
-TASKS_MAX = 1_000  # of which something is counted; as good as all that a node runs
-LOOK_S = 5.0  # between looks at what is counted
-RETRY_S = 1.0  # propose() has waited for a leader already
+NOTES_PER_TASK_MAX = 6  # execs recorded individually per task and window; the rest are only counted
+NOTES_MAX = 60  # per window for the whole node, which also limits scripts that loop over tasks
+WAITING_MAX = 256  # notes queued while there is no quorum; further execs are only counted
+TASKS_MAX = 1_000  # tasks with exec counters; nearly always more than a node runs
+LOOK_S = 5.0  # interval between checks for counts to record
+RETRY_S = 1.0  # can be short, because propose() has already waited for a leader
 
 _log = logging.getLogger(__name__)
 
 
 class _Window(msgspec.Struct):
-    """Of one task. `counted`: since the last note of it."""
+    """One task's rate limit window. `counted` is the number of execs since its last note."""
 
     since_ms: int
     about: NoteExec
@@ -46,7 +48,10 @@ class ExecNote(msgspec.Struct, frozen=True):
 
 
 class ExecTally:
-    """Which commands are told one by one, and how many are not. Times are monotonic."""
+    """A rate limiter that decides which execs are recorded and which are only counted.
+
+    All times are monotonic.
+    """
 
     def __init__(self) -> None:
         self._windows: dict[TaskId, _Window] = {}
@@ -54,19 +59,19 @@ class ExecTally:
         self._written = 0
 
     def take(self, note: ExecNote, now_ms: int, *, has_room: bool) -> ExecNote | None:
-        """What is to be told now; None: it was counted."""
-        self._turn(now_ms)
+        """Return the note to record now, or None if the exec was only counted."""
+        self._roll_window(now_ms)
         body = note.body
         window = self._windows.get(body.task_id)
         if window is None:
             window = _Window(now_ms, body, note.actor)
             self._windows[body.task_id] = window
             if len(self._windows) > TASKS_MAX:
-                self._forget_one()
+                self._drop_oldest_window()
         if now_ms - window.since_ms >= WINDOW_MS:
             window.since_ms, window.written = now_ms, 0
         window.about, window.actor = body, note.actor
-        if window.written >= NOTES_OF_TASK_MAX or self._written >= NOTES_MAX or not has_room:
+        if window.written >= NOTES_PER_TASK_MAX or self._written >= NOTES_MAX or not has_room:
             window.counted += 1
             return None
         window.written += 1
@@ -75,35 +80,37 @@ class ExecTally:
         return ExecNote(msgspec.structs.replace(body, more=more), note.actor)
 
     def due(self, now_ms: int) -> list[ExecNote]:
-        """Numbers of what was counted in windows that are over: nobody may come again to tell them
-        with."""
-        self._turn(now_ms)
+        """Return count-only notes for expired windows.
+
+        Counts are normally attached to the task's next note, but there may never be one.
+        """
+        self._roll_window(now_ms)
         found: list[ExecNote] = []
         for task_id, window in list(self._windows.items()):
             if now_ms - window.since_ms < WINDOW_MS:
                 continue
             if window.counted:
                 if self._written >= NOTES_MAX:
-                    continue  # later
+                    continue  # try again in the next window
                 self._written += 1
-                found.append(_number_of(window))
+                found.append(_count_note(window))
             del self._windows[task_id]
         return found
 
-    def _turn(self, now_ms: int) -> None:
+    def _roll_window(self, now_ms: int) -> None:
         if now_ms - self._since_ms >= WINDOW_MS:
             self._since_ms, self._written = now_ms, 0
 
-    def _forget_one(self) -> None:
-        """The one that began first; what was counted of it is in the node's log only."""
+    def _drop_oldest_window(self) -> None:
+        """Drop the oldest window. Its count is only written to the node's local log."""
         task_id = next(iter(self._windows))
         window = self._windows.pop(task_id)
         if window.counted:
             _log.warning("exec_notes_dropped task_id=%s counted=%d", task_id, window.counted)
 
 
-def _number_of(window: _Window) -> ExecNote:
-    """Of several callers, perhaps: the last one's name would say too much."""
+def _count_note(window: _Window) -> ExecNote:
+    """Return a count-only note. It names no caller, because there may have been several."""
     about = msgspec.structs.replace(
         window.about, role="", name="", remote="", through="", program="", arguments=0, tty=False,
         more=window.counted,
@@ -112,7 +119,7 @@ def _number_of(window: _Window) -> ExecNote:
 
 
 class ExecAudit:
-    """From note() to the log. One owner: the event loop."""
+    """A queue that writes exec notes to the replicated log. Only the event loop may use it."""
 
     def __init__(self, clock: Clock, new_id: Callable[[], str]) -> None:
         self._clock = clock
@@ -122,7 +129,7 @@ class ExecAudit:
         self._wake = asyncio.Event()
 
     def note(self, task: Task, order: ExecOrder, caller: ExecCaller) -> None:
-        """The cluster will know, as soon as it can."""
+        """Queue a note about an exec, to be written to the replicated log as soon as possible."""
         body = NoteExec(
             task_id=task.id,
             task=task.name,
@@ -147,11 +154,11 @@ class ExecAudit:
             self._wake.set()
 
     async def run(self, propose: ProposeWithId) -> None:
-        """For ever. What waits when the agent ends is in the node's log only, which says so."""
+        """Write queued notes until cancelled, then log how many were left unwritten."""
         try:
             while True:
                 while self._waiting:
-                    await self._tell(self._waiting[0], propose)
+                    await self._propose_note(self._waiting[0], propose)
                     self._waiting.popleft()
                 self._wake.clear()
                 if not await within(LOOK_S, self._wake.wait()):
@@ -160,8 +167,8 @@ class ExecAudit:
             if self._waiting:
                 _log.warning("exec_notes_untold count=%d", len(self._waiting))
 
-    async def _tell(self, note: ExecNote, propose: ProposeWithId) -> None:
-        done = await propose_surely(
+    async def _propose_note(self, note: ExecNote, propose: ProposeWithId) -> None:
+        done = await propose_until_committed(
             lambda command_id: propose(note.body, actor=note.actor, command_id=command_id),
             CommandId(self._new_id()), RETRY_S, f"exec_note_waits task={note.body.task}",
         )  # fmt: skip

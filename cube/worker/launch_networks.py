@@ -1,4 +1,4 @@
-"""What a task is told of the network between tasks when it is started."""
+"""Add the cluster network's settings to a task's launch."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from cube.sites.site_loop import SiteLoop
 
 
 class LaunchNetworks:
-    """Says in each launch how its task takes part in the network, as the state has it now."""
+    """A helper that fills in each launch's network settings from the current state."""
 
     def __init__(
         self,
@@ -31,8 +31,12 @@ class LaunchNetworks:
         parent_of: Callable[[int], str],
         sites: SiteLoop | None = None,
     ) -> None:
-        """`loop` None: this host's kernel has no part in it. `parent_of`: the interface that
-        containers hang on, of the node with this number. `sites`: what proxies are told besides."""
+        """Create the helper.
+
+        `loop` is None if this host's kernel does not take part in the network. `parent_of` maps a
+        node number to the interface that containers attach to. `sites` adds the settings that
+        proxies need.
+        """
         self._sites = sites
         self._node_id = node_id
         self._states = states
@@ -40,7 +44,7 @@ class LaunchNetworks:
         self._parent_of = parent_of
 
     def complete(self, launch: Launch) -> Launch:
-        """With the task's address, or with no network where the node or the cluster has none."""
+        """Return the launch with the task's address, or without a network if there is none."""
         state = self._states.state
         node, task = state.nodes.get(self._node_id), state.tasks.get(launch.task_id)
         settings = state.settings.network
@@ -64,14 +68,17 @@ class LaunchNetworks:
         return msgspec.structs.replace(launch, network=None)
 
     async def ready(self, launch: Launch) -> Launch:
-        """complete(), with the addresses of services, and it may start. Raises DriverFailed."""
+        """Return the launch with its network and service addresses, once the task may start.
+
+        May raise DriverFailed.
+        """
         launch = self.complete(self._with_services(launch))
         if launch.network is not None and launch.network.address and self._loop is not None:
-            await self._loop.stands_for(launch.network.address)
+            await self._loop.wait_until_connected(launch.network.address)
         return launch if self._sites is None else self._sites.ready(launch)
 
     def _with_services(self, launch: Launch) -> Launch:
-        """With the addresses in its environment that hold while it lives."""
+        """Return the launch with environment variables for stable service addresses."""
         state = self._states.state
         node, task = state.nodes.get(self._node_id), state.tasks.get(launch.task_id)
         job = None if task is None else state.jobs.get(task.job_id)

@@ -1,4 +1,4 @@
-"""From an acknowledged heartbeat to those who need it: the node's lease file, then the worker."""
+"""Pass each acknowledged heartbeat to the node's lease file, and then to the worker."""
 
 from __future__ import annotations
 
@@ -10,32 +10,35 @@ _log = logging.getLogger(__name__)
 
 
 class LeaseKeeper:
-    """Writes in a thread: a disk that hangs must hold up neither heartbeats nor the loop. The newest
-    lease counts; those it overtakes are skipped."""
+    """A loop that writes the node's newest lease to disk, skipping superseded ones.
+
+    It writes in a thread, so that a hanging disk blocks neither heartbeats nor the event loop.
+    """
 
     def __init__(self, write: Callable[[int], None], on_leased: Callable[[int, int], None]) -> None:
-        """`write` (sent_ms) raises OSError."""
+        """Create the loop. `write` takes the heartbeat's send time and may raise OSError."""
         self._write = write
         self._on_leased = on_leased
         self._newest: tuple[int, int] | None = None
-        self._came = asyncio.Event()
+        self._has_new_lease = asyncio.Event()
         self._is_failing = False
 
     def put(self, sent_ms: int, index: int) -> None:
-        """See WorkerLoop.on_leased."""
+        """Queue a new lease for writing. See WorkerLoop.on_leased for the arguments."""
         self._newest = (sent_ms, index)
-        self._came.set()
+        self._has_new_lease.set()
 
     async def run(self) -> None:
         while True:
-            await self._came.wait()
-            self._came.clear()
+            await self._has_new_lease.wait()
+            self._has_new_lease.clear()
             assert self._newest is not None
             sent_ms, index = self._newest
             try:
                 await asyncio.to_thread(self._write, sent_ms)
             except OSError as error:
-                # Supervisors will end what they watch. The worker's own tasks need no file.
+                # Without the file, supervisors will stop their tasks. The worker itself does not
+                # need it.
                 if not self._is_failing:
                     _log.error("lease_not_written cause=%s", error)
                 self._is_failing = True

@@ -1,4 +1,4 @@
-"""What can be asked of this node's own tasks, over its drivers."""
+"""Operations on this node's tasks (logs, stats, signals, exec), carried out by its drivers."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ from cube.worker.usage_history import UsageHistory
 
 log = logging.getLogger(__name__)
 
-SESSIONS_MAX = 32  # commands beside tasks at once: each is a process, a connection and some buffers
-# At what a driver's tasks use, whoever asks: half of its threads, so that tasks start meanwhile. An engine
-# on another host takes a second for each.
-LOOKS_MAX = 4
-ARGV_CHARS_MAX = 500  # of a command, in the node's log
+SESSIONS_MAX = 32  # concurrent exec sessions; each costs a process, a connection and buffers
+# Concurrent stats requests per driver. This is half of a driver's threads, so that tasks can still
+# start. A remote engine takes a second per request.
+STATS_REQUESTS_MAX = 4
+ARGV_CHARS_MAX = 500  # maximum length of a command in the node's log
 
 
 class DriverTasks:
-    """ports.cluster.LocalTasks over this node's drivers."""
+    """The implementation of ports.cluster.LocalTasks that uses this node's drivers."""
 
     def __init__(
         self,
@@ -40,15 +40,20 @@ class DriverTasks:
         on_exec: Callable[[Task, ExecOrder, ExecCaller], None] = lambda *_: None,
         login_of: Callable[[str], str] = lambda _: "",
     ) -> None:
-        """`login_of`: what a secret says, for an image's registry. Raises DriverFailed."""
+        """Create the service.
+
+        `login_of` returns the registry credentials stored in a secret, and may raise DriverFailed.
+        """
         self._login_of = login_of
         self._drivers = drivers
         self._clock = clock
         self._on_exec = on_exec
         self.checks = CheckAnswers(clock)
         self.usage = UsageHistory(self.stats)
-        self._looks = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(LOOKS_MAX))
-        self._sessions = 0  # that have not ended
+        self._stats_limits = defaultdict[str, asyncio.Semaphore](
+            lambda: asyncio.Semaphore(STATS_REQUESTS_MAX)
+        )
+        self._sessions = 0  # number of open exec sessions
         self._closing: set[asyncio.Task[None]] = set()
         self._session_number = 0
 
@@ -61,7 +66,7 @@ class DriverTasks:
 
     async def stats(self, task: Task) -> TaskStats:
         driver = self._driver(task)
-        async with self._looks[driver.name]:
+        async with self._stats_limits[driver.name]:
             found = await driver.stats(task.id, task.attempt)
         self.usage.note(task, found)
         return found
@@ -82,8 +87,11 @@ class DriverTasks:
     async def exec(
         self, task: Task, order: ExecOrder, caller: ExecCaller
     ) -> AsyncIterator[Session]:
-        """Who ran what beside which task is in the node's log, and so in no one's reach who could
-        change the cluster's state; `on_exec` may tell others. What it read and wrote is nowhere."""
+        """Open an exec session in the task, and record the caller and command in the node's log.
+
+        Access to the cluster's state is not enough to alter that log. `on_exec` may record the exec
+        elsewhere too. The session's input and output are not recorded.
+        """
         if self._sessions >= SESSIONS_MAX:
             raise DriverFailed(
                 "too_many_sessions",
@@ -97,12 +105,12 @@ class DriverTasks:
             self._sessions -= 1
             if not isinstance(
                 error, DriverFailed
-            ):  # the caller went while it began: it may have run
+            ):  # The caller left while the command was starting, so it may have run.
                 self._on_exec(task, order, caller)
             raise
         self._on_exec(task, order, caller)
         self._session_number += 1
-        number, begun_ms = self._session_number, self._clock.monotonic_ms()
+        number, started_ms = self._session_number, self._clock.monotonic_ms()
         log.info(
             "exec_started session=%d actor=%s task=%s task_id=%s tty=%s argv=%r files=%r",
             number, caller.actor, task.name, task.id, order.tty, " ".join(order.argv)[:ARGV_CHARS_MAX],
@@ -111,20 +119,24 @@ class DriverTasks:
         try:
             yield session
         finally:
-            # A task of its own: whoever waits here may be told to hurry, and the command has its place
-            # until it has ended.
-            closing = asyncio.create_task(self._end(session, number, caller.actor, begun_ms))
+            # Close in a separate task, because the caller may be cancelled and the session must
+            # count towards the limit until it has ended.
+            closing = asyncio.create_task(
+                self._close_session(session, number, caller.actor, started_ms)
+            )
             self._closing.add(closing)
             closing.add_done_callback(self._closing.discard)
             await asyncio.shield(closing)
 
-    async def _end(self, session: Session, number: int, actor: str, begun_ms: int) -> None:
+    async def _close_session(
+        self, session: Session, number: int, actor: str, started_ms: int
+    ) -> None:
         try:
             await session.close()
         finally:
             self._sessions -= 1
-            lasted_ms = self._clock.monotonic_ms() - begun_ms
-            log.info("exec_ended session=%d actor=%s lasted_ms=%d", number, actor, lasted_ms)
+            duration_ms = self._clock.monotonic_ms() - started_ms
+            log.info("exec_ended session=%d actor=%s lasted_ms=%d", number, actor, duration_ms)
 
     async def image_digest(self, image: str, secret: str) -> str:
         for name in sorted(self._drivers):
@@ -140,12 +152,12 @@ class DriverTasks:
         return sorted(found)
 
     async def remove_volume(self, name: str) -> bool:
-        is_gone = False
+        is_removed = False
         for store in self._stores():
-            is_gone = await store.remove_volume(name) or is_gone
-        if is_gone:
+            is_removed = await store.remove_volume(name) or is_removed
+        if is_removed:
             log.info("volume_removed name=%s", name)
-        return is_gone
+        return is_removed
 
     def _stores(self) -> list[VolumeStore]:
         drivers = (self._drivers[name] for name in sorted(self._drivers))

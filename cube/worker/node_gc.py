@@ -1,4 +1,4 @@
-"""What `cube node gc` asks of a node, over the two services that clean by themselves."""
+"""Implement `cube node gc` on top of the image and task output garbage collectors."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from cube.model.diagnostics.node_gc import Cleaned, ImageVerdict, OutputVerdict,
 from cube.model.errors import DriverFailed
 from cube.worker.output_gc import OutputGc
 
-CLEAN_S = 10.0  # one answer: much less than a client, or another node, waits for one
+# longest wait before responding; well below the timeouts of clients and other nodes
+CLEAN_WAIT_S = 10.0
 NOT_YET = "this node is still catching up with its cluster"
 REMEMBERED = "the cluster still keeps the task's record"
 
@@ -20,7 +21,10 @@ _log = logging.getLogger(__name__)
 
 
 class GarbageCollector:
-    """`run` is the agent's; the others are the API's. One cleaning at a time, whoever asks."""
+    """The node's garbage collector, which runs at most one requested cleanup at a time.
+
+    The agent calls `run`, and the API calls the other methods.
+    """
 
     def __init__(
         self,
@@ -30,28 +34,34 @@ class GarbageCollector:
         is_caught_up: Callable[[], bool],
     ) -> None:
         self.images = images
-        self._forgotten = forgotten
+        self._output_gc = forgotten
         self._state = state
         self._is_caught_up = is_caught_up
         self._cleaning: asyncio.Task[None] | None = None
-        self._gone_images: list[ImageVerdict] = []  # since the last answer, as are these
-        self._gone_outputs: list[OutputVerdict] = []
+        # This list and the next two collect results since the last response.
+        self._removed_images: list[ImageVerdict] = []
+        self._removed_outputs: list[OutputVerdict] = []
         self._problems: list[str] = []
-        self._free_bytes: dict[str, int] = {}  # by path: when the last answer was given
+        # free space at the time of the last response, by path
+        self._free_bytes: dict[str, int] = {}
 
     async def run(self) -> None:
-        """For ever: what the node cleans by itself."""
+        """Run the automatic image and output collectors until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self.images.run())
-            group.create_task(self._forgotten.run())
+            group.create_task(self._output_gc.run())
 
-    # ports.node_gc.NodeGc
+    # Implementation of ports.node_gc.NodeGc
 
     async def waste(self) -> Waste:
         problems: list[str] = []
         if not self._is_caught_up():
             return Waste(problems=(NOT_YET,))
-        found = [one for name in self.images.drivers for one in await self._images(name, problems)]
+        found = [
+            verdict
+            for name in self.images.drivers
+            for verdict in await self._images(name, problems)
+        ]
         path, room, wanted_bytes = "", None, 0
         for name in self.images.drivers:
             path, room, wanted_bytes = self.images.room(name)
@@ -71,11 +81,11 @@ class GarbageCollector:
             _log.info("cleaning_asked actor=%s", actor)
             self._free_bytes = self._measure()
             self._cleaning = asyncio.create_task(self._clean(), name="cleaning")
-        await asyncio.wait({self._cleaning}, timeout=CLEAN_S)
+        await asyncio.wait({self._cleaning}, timeout=CLEAN_WAIT_S)
         if self._cleaning.done():
-            self._cleaning.result()  # a bug must not be quiet
-        images, self._gone_images = self._gone_images, []
-        outputs, self._gone_outputs = self._gone_outputs, []
+            self._cleaning.result()  # re-raise any unexpected exception
+        images, self._removed_images = self._removed_images, []
+        outputs, self._removed_outputs = self._removed_outputs, []
         problems, self._problems = self._problems, []
         before, self._free_bytes = self._free_bytes, self._measure()
         freed_bytes = sum(
@@ -97,45 +107,45 @@ class GarbageCollector:
         for name in self.images.drivers:
             for verdict in await self._images(name, self._problems):
                 if verdict.keep:
-                    break  # those that may go come first
+                    break  # removable images are sorted first
                 try:
                     if await self.images.remove(name, verdict):
-                        self._gone_images.append(verdict)
-                except DriverFailed as failed:
-                    self._note(name, failed, self._problems)
+                        self._removed_images.append(verdict)
+                except DriverFailed as error:
+                    self._record_problem(name, error, self._problems)
                     break
         for output in await self._outputs(self._problems):
             if output.keep:
                 continue
             try:
-                if await self._forgotten.remove(output.driver, output.task_id):
-                    self._gone_outputs.append(output)
-            except DriverFailed as failed:
-                self._note(output.driver, failed, self._problems)
+                if await self._output_gc.remove(output.driver, output.task_id):
+                    self._removed_outputs.append(output)
+            except DriverFailed as error:
+                self._record_problem(output.driver, error, self._problems)
                 break
 
     async def _images(self, driver: str, problems: list[str]) -> list[ImageVerdict]:
         try:
             return await self.images.verdicts(driver)
-        except DriverFailed as failed:
-            self._note(driver, failed, problems)
+        except DriverFailed as error:
+            self._record_problem(driver, error, problems)
             return []
 
-    def _note(self, driver: str, failed: DriverFailed, problems: list[str]) -> None:
-        """An engine that was never there is no problem, and one that is down is told of once."""
-        problem = f"{driver}: {failed.message}"
+    def _record_problem(self, driver: str, error: DriverFailed, problems: list[str]) -> None:
+        """Record a driver's failure once, unless its engine has never been available."""
+        problem = f"{driver}: {error.message}"
         is_there = driver not in self.images.drivers or self.images.is_known(driver)
         if is_there and problem not in problems:
             problems.append(problem)
 
     async def _outputs(self, problems: list[str]) -> list[OutputVerdict]:
-        """By driver; those that may go first."""
+        """Return a verdict for each task's output, sorted by driver with removable output first."""
         found = []
-        for driver in self._forgotten.drivers:
+        for driver in self._output_gc.drivers:
             try:
-                kept = await self._forgotten.kept(driver)
-            except DriverFailed as failed:
-                self._note(driver, failed, problems)
+                kept = await self._output_gc.kept(driver)
+            except DriverFailed as error:
+                self._record_problem(driver, error, problems)
                 continue
             known = self._state().tasks
             for task_id in kept:

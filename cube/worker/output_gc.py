@@ -1,5 +1,8 @@
-"""Output of tasks that the cluster has forgotten is removed: the worker does so when it sees a task go,
-and this for those that went while no agent was here."""
+"""Remove the output of tasks that are no longer in the cluster's state.
+
+The worker normally does this when a task disappears. This module handles tasks that disappeared
+while no agent was running.
+"""
 
 from __future__ import annotations
 
@@ -13,17 +16,21 @@ from cube.model.ids import TaskId
 from cube.ports.driver import Driver
 from cube.ports.kept import OutputKeeper
 
-FIRST_S = (
-    120.0  # after the start: drivers have been opened, and the worker has looked at what is there
+INITIAL_DELAY_S = (
+    # delay after startup, so that the drivers are open and the worker has recovered its tasks
+    120.0
 )
-LOOK_S = 3600.0  # what is missed costs disk, and nothing else
-REMOVED_AT_ONCE_MAX = 100  # then others have a turn at the driver
+SWEEP_INTERVAL_S = 3600.0  # sweeps can be rare, because leftover output only costs disk space
+REMOVED_AT_ONCE_MAX = 100  # per sweep, so that other work can use the driver
 
 _log = logging.getLogger(__name__)
 
 
 class OutputGc:
-    """A task's id is never used twice, so what no task of a caught-up state has belongs to nobody."""
+    """A garbage collector for the output of tasks that are no longer in the state.
+
+    Task ids are never reused, so output is safe to remove if an up-to-date state has no such task.
+    """
 
     def __init__(
         self,
@@ -36,15 +43,15 @@ class OutputGc:
         self._drivers = drivers
 
     async def run(self) -> None:
-        """For ever."""
-        await asyncio.sleep(FIRST_S)
+        """Sweep periodically until cancelled."""
+        await asyncio.sleep(INITIAL_DELAY_S)
         while True:
             if self._is_caught_up():
                 await self.sweep()
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(SWEEP_INTERVAL_S)
 
     async def sweep(self) -> int:
-        """How many tasks' output went."""
+        """Remove leftover task output, and return the number of tasks cleaned up."""
         count = 0
         for name in self.drivers:
             try:
@@ -58,26 +65,30 @@ class OutputGc:
 
     @property
     def drivers(self) -> list[str]:
-        """Those that say what output they keep."""
+        """Return the names of the drivers that can list their stored task output."""
         return [
             name for name in sorted(self._drivers) if isinstance(self._drivers[name], OutputKeeper)
         ]
 
     async def kept(self, driver: str) -> list[TaskId]:
-        """See OutputKeeper. Raises DriverFailed."""
+        """Return the ids of the tasks whose output the driver stores. May raise DriverFailed."""
         keeper = self._drivers[driver]
         assert isinstance(keeper, OutputKeeper)
         return await keeper.kept()
 
     async def left(self, driver: str) -> list[TaskId]:
-        """Of these, those that the cluster has forgotten. Raises DriverFailed."""
+        """Return the ids of tasks that have output but are not in the state. May raise DriverFailed."""
         kept = await self.kept(driver)
-        # Read after the driver was: a task that is placed meanwhile is in it.
+        # Read the state after querying the driver, so that it includes tasks placed in the
+        # meantime.
         known = self._state().tasks
         return [task_id for task_id in kept if task_id not in known]
 
     async def remove(self, driver: str, task_id: TaskId) -> bool:
-        """Nothing of the task is on this node any more. False: the cluster has it. Raises DriverFailed."""
+        """Remove all of the task's data from this node. May raise DriverFailed.
+
+        Return False without removing anything if the cluster may still have the task.
+        """
         if not self._is_caught_up() or task_id in self._state().tasks:
             return False
         await self._drivers[driver].remove(task_id, keep_logs=False)

@@ -1,4 +1,4 @@
-"""Before a task starts its host ports are tested; a taken one is refused with the name of who has it."""
+"""Check a task's host ports before it starts, and name the program that holds a taken port."""
 
 from __future__ import annotations
 
@@ -12,38 +12,42 @@ from cube.model.launch import Launch, LaunchPort
 from cube.ports.driver import Driver
 from cube.ports.host_ports import HostPorts, PortPublisher
 
-_PROXY = "docker-proxy"  # it listens for a container, whose name says more
+# This process listens on behalf of a container, so report the container's name instead.
+_PROXY = "docker-proxy"
 
 
 class PortTests:
-    """Of one node."""
+    """A checker for the host ports of one node's tasks."""
 
     def __init__(self, ports: HostPorts, drivers: Mapping[str, Driver]) -> None:
         self._ports = ports
-        self._publishers = [one for one in drivers.values() if isinstance(one, PortPublisher)]
+        self._publishers = [
+            driver for driver in drivers.values() if isinstance(driver, PortPublisher)
+        ]
 
     async def check(self, launch: Launch, driver: str) -> None:
-        """Raises DriverFailed "port_taken"."""
+        """Raise DriverFailed("port_taken") if any of the launch's host ports is unavailable."""
         for port in launch.ports:
             try:
                 is_free = self._ports.port_free(port.address, port.host, port.protocol)
-                if port.address == "::1":  # the network between tasks serves it at 127.0.0.1
+                if port.address == "::1":  # the cluster network serves this port at 127.0.0.1
                     is_free &= self._ports.port_free("127.0.0.1", port.host, port.protocol)
             except PermissionError as error:
                 if driver != DriverName.PROCESS:
-                    continue  # an engine may have it, and says so when it is taken
-                raise _taken(f"only root can use {_name(port)}") from error
+                    # The engine may be allowed to use the port, and reports a conflict itself.
+                    continue
+                raise _port_taken(f"only root can use {_name(port)}") from error
             except OSError as error:
-                raise _taken(f"{_name(port)}: {error}") from error
+                raise _port_taken(f"{_name(port)}: {error}") from error
             if not is_free:
-                raise _taken(f"{_name(port)} is in use{_by(await self._user_of(port))}")
+                raise _port_taken(f"{_name(port)} is in use{_by(await self._user_of(port))}")
 
     async def explained(self, failure: DriverFailed, launch: Launch) -> DriverFailed:
-        """A start's failure; of a port that was free to us and not to the engine, with who has it."""
+        """Return the start failure, adding the port's user if the engine found a port taken."""
         if failure.code == PORT_TAKEN and "in use by" not in failure.message:
             for port in launch.ports:
                 if user := await self._user_of(port):
-                    return _taken(f"{_name(port)} is in use{_by(user)}")
+                    return _port_taken(f"{_name(port)} is in use{_by(user)}")
         return failure
 
     async def _user_of(self, port: LaunchPort) -> str:
@@ -53,7 +57,7 @@ class PortTests:
         for publisher in self._publishers:
             with contextlib.suppress(
                 DriverFailed
-            ):  # it does not respond: the port is taken all the same
+            ):  # If the driver does not respond, the port is still reported as taken.
                 if found := await publisher.publisher_of(port.host, port.protocol):
                     return found
         return program
@@ -67,5 +71,5 @@ def _by(user: str) -> str:
     return f" by {user}" if user else ""
 
 
-def _taken(message: str) -> DriverFailed:
+def _port_taken(message: str) -> DriverFailed:
     return DriverFailed(PORT_TAKEN, message, transient=False)

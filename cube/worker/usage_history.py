@@ -1,4 +1,4 @@
-"""What this node's tasks used over the last minutes: who looks at one sees more than this moment."""
+"""Keep a short history of the resource usage of this node's tasks."""
 
 from __future__ import annotations
 
@@ -16,48 +16,53 @@ from cube.model.lifecycle import TaskState
 from cube.model.task import Task
 from cube.ports.cluster import PastStats
 
-# Fifty tasks cost a node 0.4 % of a core, containers and processes alike.
+# At this rate, sampling fifty containers or processes costs 0.4 % of a core.
 EVERY_MS = 15_000
-KEPT = 40  # of each task: ten minutes, 8 KB
-TASKS_MAX = 500  # 4 MB
-_SLACK_MS = 1_000  # a look that is so much early counts as one of these
+SAMPLES_PER_TASK = 40  # samples per task: ten minutes, about 8 KB
+TASKS_MAX = 500  # about 4 MB in total
+_SLACK_MS = 1_000  # a sample this much too early is still recorded
 
 _PAST = msgspec.msgpack.Decoder(PastStats)
 
 
 class UsageHistory:
-    """Looks at running tasks by itself, and remembers the looks of others."""
+    """A history of task usage, fed by periodic sampling and by users' stats requests."""
 
     def __init__(self, look: Callable[[Task], Awaitable[TaskStats]]) -> None:
-        """`look` calls note(). Raises DriverFailed."""
+        """Create the history. `look` samples a task and calls note(); it may raise DriverFailed."""
         self._look = look
-        self._known: dict[TaskId, deque[bytes]] = {}  # encoded: a fifth of the objects' size
+        # samples are stored encoded, which takes a fifth of the memory
+        self._samples: dict[TaskId, deque[bytes]] = {}
         self._newest_ms: dict[TaskId, int] = {}
 
     def note(self, task: Task, stats: TaskStats) -> None:
         since_ms = stats.at_ms - self._newest_ms.get(task.id, 0)
-        if 0 <= since_ms < EVERY_MS - _SLACK_MS:  # below zero: the clock was corrected
+        # a negative value means that the clock was corrected
+        if 0 <= since_ms < EVERY_MS - _SLACK_MS:
             return
-        if task.id not in self._known and len(self._known) >= TASKS_MAX:
+        if task.id not in self._samples and len(self._samples) >= TASKS_MAX:
             return
         self._newest_ms[task.id] = stats.at_ms
-        kept = self._known.setdefault(task.id, deque(maxlen=KEPT))
-        kept.append(msgspec.msgpack.encode(PastStats(task.attempt, stats)))
+        samples = self._samples.setdefault(task.id, deque(maxlen=SAMPLES_PER_TASK))
+        samples.append(msgspec.msgpack.encode(PastStats(task.attempt, stats)))
 
     def of(self, task: Task) -> tuple[PastStats, ...]:
-        """Oldest first."""
-        return tuple(map(_PAST.decode, self._known.get(task.id, ())))
+        """Return the task's recorded samples, oldest first."""
+        return tuple(map(_PAST.decode, self._samples.get(task.id, ())))
 
     async def run(self, tasks: Callable[[], Sequence[Task]]) -> None:
-        """`tasks`: all of this node. One at a time, spread over the time between two looks: an engine that
-        is slow makes them rarer."""
+        """Sample the running tasks until cancelled. `tasks` returns all tasks of this node.
+
+        Tasks are sampled one at a time, spread over the interval. A slow engine lowers the sampling
+        rate.
+        """
         while True:
             running = [task for task in tasks() if task.state is TaskState.RUNNING][:TASKS_MAX]
-            there = {task.id for task in running}
-            for gone in self._known.keys() - there:
-                del self._known[gone], self._newest_ms[gone]
+            running_ids = {task.id for task in running}
+            for task_id in self._samples.keys() - running_ids:
+                del self._samples[task_id], self._newest_ms[task_id]
             for task in running:
-                with contextlib.suppress(DriverFailed):  # it has ended, or its engine is away
+                with contextlib.suppress(DriverFailed):  # the task has ended, or its engine is down
                     await self._look(task)
                 await asyncio.sleep(EVERY_MS / 1000 / len(running))
             if not running:

@@ -1,4 +1,4 @@
-"""The shell around cube.worker: state and drivers' answers in, instructions carried out."""
+"""The I/O loop that feeds the worker's state machine and carries out its instructions."""
 
 from __future__ import annotations
 
@@ -32,13 +32,14 @@ from cube.worker.core.machine import Worker
 from cube.worker.launch_networks import LaunchNetworks
 from cube.worker.port_checks import PortTests
 
-HINTS_MAX = 4_096  # inputs waiting, above which hints are dropped: a resync makes up for them
-INPUTS_PER_STEP_MAX = 512  # a burst must not hold the loop up
-# For debugging: the last that the machine was given, each with all tasks of the node.
+# Hints are dropped when this many inputs are queued. The next resync makes up for them.
+HINTS_MAX = 4_096
+INPUTS_PER_STEP_MAX = 512  # so that a burst of inputs cannot block the event loop
+# Number of recent input batches kept for debugging. Each may list all tasks of the node.
 INPUTS_KEPT = 50
 
-# Calls under way per driver. An engine gets slower, not faster, above 4 to 8 at a time
-# (scripts/bench docker_start); stops mostly wait for the workload, so they need room not to queue.
+# Concurrent calls per driver. An engine slows down above 4 to 8 concurrent calls (see scripts/bench
+# docker_start). Stops mostly wait for the workload, so their limit is higher.
 _SLOTS: dict[type[do.DriverInstruction], int] = {
     do.Prepare: 4,
     do.Start: 8,
@@ -54,8 +55,11 @@ _log = logging.getLogger(__name__)
 
 
 class WorkerLoop:
-    """Owner of the worker. Each instruction runs in a task of its own, which ends by handing its
-    answer back; nothing but the owner touches the machine."""
+    """The loop that owns the worker's state machine.
+
+    Each instruction runs in its own asyncio task, which queues the result as an input. Only this
+    loop accesses the state machine.
+    """
 
     def __init__(
         self,
@@ -74,13 +78,17 @@ class WorkerLoop:
         on_lease_wanted: Callable[[], None] = lambda: None,
         on_checked: Callable[[do.Probe, i.ProbeResult, int], None] = lambda *_: None,
     ) -> None:
-        """`is_caught_up`: this replica has applied all that was committed when this process
-        started; once true, it stays so, and on_caught_up() follows. `propose` comes back when the
-        reports are applied here, and raises Unavailable or OutcomeUnknown. `values`: the machine
-        never sees a secret; here it becomes part of what a driver is told. So do the addresses of
-        `networks`. `on_started`: is told how long a driver took to prepare and to start a task.
-        `on_lease_wanted`: a first task needs a lease, and on_leased() should follow soon. `on_checked`: is
-        told of each answer of a check, and the milliseconds that it took."""
+        """Create the loop.
+
+        `is_caught_up` returns True once this replica has applied everything that was committed when
+        the process started. It then stays true, and on_caught_up() is called. `propose` returns
+        when the reports are applied locally, and may raise Unavailable or OutcomeUnknown.
+
+        `values` and `networks` add secrets and addresses to each launch, so the state machine never
+        sees a secret. `on_started` receives the time that a driver took to prepare or start a task.
+        `on_lease_wanted` is called when the first task needs a lease; on_leased() should follow
+        soon. `on_checked` receives each health check result and its duration in milliseconds.
+        """
         self._on_started = on_started
         self._worker = worker
         self._node_id = node_id
@@ -96,26 +104,31 @@ class WorkerLoop:
         self.on_lease_wanted = on_lease_wanted
         self.wants_lease = False
         self.on_checked = on_checked
-        self._lease: tuple[int, int] | None = None  # (sent, index) that waits for its state
-        self._told: tuple[list[Task], bool] | None = None
-        # Bounded by what can be in it: one answer for each instruction under way (one per task, one
-        # per check), one view of the state, and HINTS_MAX hints.
+        # (sent_ms, index) of a lease that waits for the state to reach that index
+        self._lease: tuple[int, int] | None = None
+        self._last_queued: tuple[list[Task], bool] | None = None
+        # The queue's size is bounded by one result per instruction in progress (one per task and
+        # one per check), one view of the state, and HINTS_MAX hints.
         self._inputs: asyncio.Queue[i.Input] = asyncio.Queue()
-        self._newest: i.Assignments | None = None  # waiting in the queue, by then perhaps replaced
+        # newest view of the state; replaces the queued one when that is read
+        self._newest: i.Assignments | None = None
         self._wake_at_ms: int | None = None
         self._running: dict[int, asyncio.Task[None]] = {}
         self._slots: dict[tuple[str, type], asyncio.Semaphore] = {}
         self._opened: set[str] = set()
         self._opening: dict[str, asyncio.Lock] = {}
-        self._recovery_codes: dict[str, str] = {}  # of the last Recover by driver; "": it worked
+        # error code of the last Recover, by driver; empty on success
+        self._recovery_codes: dict[str, str] = {}
         self._recovered_once: set[str] = set()
         self._hints_dropped = 0
         self.recent: deque[tuple[int, list[i.Input]]] = deque(maxlen=INPUTS_KEPT)
 
     async def open(self) -> None:
-        """The drivers have been opened, as far as they could be; run() tries the rest again. Before
-        it, nothing can be asked of them: no facts, no logs. May run beside run(), which waits for no
-        driver but the one that it asks."""
+        """Try to open all drivers. run() retries those that fail.
+
+        A driver provides no facts or logs until it is open. This may run concurrently with run(),
+        which only waits for the driver that it is calling.
+        """
         await asyncio.gather(*(self._try_to_open(name) for name in sorted(self._drivers)))
 
     async def _try_to_open(self, name: str) -> None:
@@ -131,7 +144,7 @@ class WorkerLoop:
                 self._opened.add(name)
 
     async def run(self) -> None:
-        """Works until cancelled. What was started on the host goes on."""
+        """Run the worker until cancelled. Tasks on the host keep running afterwards."""
         try:
             async with asyncio.TaskGroup() as group:
                 self._group = group
@@ -144,13 +157,13 @@ class WorkerLoop:
                     self.recent.append((now_ms, inputs))
                     for instruction in self._worker.step(inputs, now_ms):
                         self._carry_out(instruction)
-                    self._look_at_lease()
+                    self._update_lease_demand()
         finally:
             for name in sorted(self._opened):
                 await self._drivers[name].close()
 
     async def _next_inputs(self) -> list[i.Input]:
-        """What has come in, as soon as there is something; nothing when it is time to wake."""
+        """Wait for inputs and return them, or return an empty list when it is time to wake up."""
         inputs: list[i.Input] = []
         wait_s: float | None = None
         if self._wake_at_ms is not None:
@@ -162,7 +175,8 @@ class WorkerLoop:
             except TimeoutError:
                 return []
         else:
-            await asyncio.sleep(0)  # whatever the alarm says, the others have their turn
+            # Let other asyncio tasks run even if the wake-up is already due.
+            await asyncio.sleep(0)
         while not self._inputs.empty() and len(inputs) < INPUTS_PER_STEP_MAX:
             inputs.append(self._inputs.get_nowait())
         return [self._newest_of(item) for item in inputs]
@@ -172,27 +186,34 @@ class WorkerLoop:
             item, self._newest = self._newest, None
         return item
 
-    # The state
+    # Following the cluster state
 
     async def _watch(self) -> None:
-        """The machine is told of this node's tasks whenever they change."""
+        """Pass this node's tasks to the state machine whenever they change."""
         while True:
             state = self._states.state
-            self._tell(state)
+            self._queue_assignments(state)
             await self._states.changed(state.index)
 
     def on_caught_up(self) -> None:
-        """`is_caught_up` has become true, which need not have changed the state."""
-        self._tell(self._states.state)
+        """Notify the loop that `is_caught_up` became true, which may not have changed the state."""
+        self._queue_assignments(self._states.state)
 
-    def _tell(self, state: ClusterState) -> None:
-        """The machine knows, or will before anything that is put into its queue from now on, what
-        `state` has of this node, and whether that is to be relied on."""
+    def _queue_assignments(self, state: ClusterState) -> None:
+        """Queue this node's tasks from `state` for the state machine, if they have changed.
+
+        The state machine sees them, and whether they are up to date, before any input that is
+        queued later.
+        """
         is_caught_up = self._is_caught_up()
         tasks = state.tasks_of_node(self._node_id)
-        told = self._told
-        if told is None or is_caught_up != told[1] or not are_same(tasks, told[0]):
-            self._told = (tasks, is_caught_up)
+        last_queued = self._last_queued
+        if (
+            last_queued is None
+            or is_caught_up != last_queued[1]
+            or not are_same(tasks, last_queued[0])
+        ):
+            self._last_queued = (tasks, is_caught_up)
             is_waiting = self._newest is not None
             self._newest = wanted_of(state, tasks, self._node_id, is_caught_up)
             if not is_waiting:
@@ -205,12 +226,15 @@ class WorkerLoop:
     # Leases
 
     def on_leased(self, sent_ms: int, index: int) -> None:
-        """A leader has acknowledged a heartbeat that was sent at `sent_ms` (monotonic). It counts once
-        the machine knows the state of `index`, in which the leader had seen it."""
-        self._lease = (sent_ms, index)
-        self._tell(self._states.state)
+        """Record that a leader acknowledged the heartbeat sent at `sent_ms` (monotonic time).
 
-    def _look_at_lease(self) -> None:
+        The lease takes effect once the state machine has the state at `index`, where the leader saw
+        the heartbeat.
+        """
+        self._lease = (sent_ms, index)
+        self._queue_assignments(self._states.state)
+
+    def _update_lease_demand(self) -> None:
         wanted, self.wants_lease = self.wants_lease, self._worker.wants_lease
         if self.wants_lease and not wanted:
             self.on_lease_wanted()
@@ -218,7 +242,8 @@ class WorkerLoop:
     # Instructions
 
     def _spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
-        return self._group.create_task(work)  # the group keeps the reference, and its failure
+        # the task group keeps a reference and propagates errors
+        return self._group.create_task(work)
 
     def _carry_out(self, instruction: do.Instruction) -> None:
         _log.debug("instruction %s", instruction.describe())
@@ -266,8 +291,11 @@ class WorkerLoop:
         )
 
     def _note_recovery(self, name: str, failure: DriverFailed | None) -> None:
-        """Each change is logged, not each retry. An engine that was never there is nothing unusual:
-        drivers are tried where they might work."""
+        """Log changes in a driver's recovery status, but not every retry.
+
+        An engine that has never been available is logged at INFO, because Cube tries every driver
+        that might work.
+        """
         is_first = name not in self._recovery_codes
         before = self._recovery_codes.get(name, "")
         code = "" if failure is None else failure.code
@@ -293,10 +321,10 @@ class WorkerLoop:
         answer: i.Input
         try:
             async with slots:
-                began_ms = self._clock.monotonic_ms()
+                started_ms = self._clock.monotonic_ms()
                 seen = await self._call(instruction)
                 if step := _TIMED.get(kind):
-                    took_ms = self._clock.monotonic_ms() - began_ms
+                    took_ms = self._clock.monotonic_ms() - started_ms
                     self._on_started(instruction.driver, step, took_ms / 1000)
         except DriverFailed as error:
             task_id = (
@@ -321,14 +349,17 @@ class WorkerLoop:
                 answer = i.InstructionDone(instruction.token, seen and self._hide_secrets(seen))
         self._inputs.put_nowait(answer)
 
-    def _hide_secrets(self, seen: Observation) -> Observation:
-        """Return the observation without secrets: its texts go into the state and the log."""
-        hide = functools.partial(self._values.hide, seen.task_id)
+    def _hide_secrets(self, observation: Observation) -> Observation:
+        """Return the observation with secrets redacted, since its text goes into the state and log."""
+        hide = functools.partial(self._values.hide, observation.task_id)
         return msgspec.structs.replace(
-            seen,
-            reason=seen.reason if seen.reason.isidentifier() else hide(seen.reason),  # codes stay
-            message=hide(seen.message),
-            health_message=hide(seen.health_message),
+            observation,
+            # reason codes are not redacted
+            reason=observation.reason
+            if observation.reason.isidentifier()
+            else hide(observation.reason),
+            message=hide(observation.message),
+            health_message=hide(observation.health_message),
         )
 
     async def _call(self, instruction: do.DriverInstruction) -> Observation | str | None:
@@ -361,12 +392,12 @@ class WorkerLoop:
             raise await self._port_tests.explained(failure, launch) from failure
 
     async def _probe(self, probe: do.Probe) -> None:
-        began_ms = self._clock.monotonic_ms()
+        started_ms = self._clock.monotonic_ms()
         result = await run_check(probe, self._drivers[probe.driver], self._prober)
         if not result.is_healthy:
             message = self._values.hide(probe.task_id, result.message)
             result = msgspec.structs.replace(result, message=message)
-        self.on_checked(probe, result, self._clock.monotonic_ms() - began_ms)
+        self.on_checked(probe, result, self._clock.monotonic_ms() - started_ms)
         self._inputs.put_nowait(named(probe, result))
 
     async def _report(self, report: do.Report) -> None:
@@ -393,10 +424,10 @@ class WorkerLoop:
 def wanted_of(
     state: ClusterState, tasks: list[Task], node_id: NodeId, is_caught_up: bool
 ) -> i.Assignments:
-    """What the machine is to know of the state."""
+    """Build the state machine's Assignments input from the cluster state."""
     node = state.nodes.get(node_id)
     return i.Assignments(
-        tasks=tuple(_wanted_task(state, task) for task in tasks),
+        tasks=tuple(_assigned_task(state, task) for task in tasks),
         index=state.index,
         leader_now_ms=state.now_ms,
         complete=is_caught_up,
@@ -404,7 +435,7 @@ def wanted_of(
     )
 
 
-def _wanted_task(state: ClusterState, task: Task) -> i.AssignedTask:
+def _assigned_task(state: ClusterState, task: Task) -> i.AssignedTask:
     job = state.jobs.get(task.job_id)
     job_type = JobType.SERVICE if job is None else job.spec.type
     uses, digest = state.uses_of(task), state.digest_for(task)

@@ -1,5 +1,8 @@
-"""What a change costs a node: from the cluster's state to its kernel, and names. A part of network.py, as a
-process of its own in an empty network namespace: python scripts/benches/_network_tables.py [COUNT ...]
+"""Measure how fast a node applies state changes to its kernel and answers DNS queries.
+
+network.py runs this as a separate process in an empty network namespace:
+
+    python scripts/benches/_network_tables.py [COUNT ...]
 """
 
 from __future__ import annotations
@@ -30,28 +33,29 @@ from cube.worker.adapters.held_ports import HeldPorts
 from tests.fakes.mesh_cluster import RANGE, MeshCluster, container, mesh_facts
 from tests.support.builders import job
 
-EACH = 10  # tasks of a service
-ON_A_NODE = 200  # tasks; 253 have addresses
+TASKS_PER_SERVICE = 10  # tasks per service
+TASKS_PER_NODE = 200  # tasks per node; at most 253 can have addresses
 CHANGES = 40
-QUESTIONS, ASKING_S = 32, 3.0  # under way at once: as many as one task may have; and for how long
+# concurrent DNS queries (the limit for one task), and duration of the test
+CONCURRENT_QUERIES, QUERY_DURATION_S = 32, 3.0
 
 
 def cluster_of(count: int) -> MeshCluster:
-    """Services of ten tasks each, over as many nodes as it takes."""
-    nodes = [f"n{number}" for number in range(1, max(3, count // ON_A_NODE + 1) + 1)]
+    """Return a cluster with `count` tasks in services of ten, on as many nodes as needed."""
+    nodes = [f"n{number}" for number in range(1, max(3, count // TASKS_PER_NODE + 1) + 1)]
     addresses = (f"10.0.{high}.{low}" for high in range(9) for low in range(1, 250))
     facts = [mesh_facts(name, advertise=next(addresses)) for name in nodes]
-    made = MeshCluster(*facts)
+    cluster = MeshCluster(*facts)
     settings = NetworkSettings(enabled=True, range=RANGE, transport=Transport.PLAIN)
-    made.do(c.ChangeSettings(network=settings))
+    cluster.do(c.ChangeSettings(network=settings))
     places = itertools.cycle(nodes)
-    for number in range(count // EACH):
-        made.submit(job(f"j{number}", {"g": container(count=EACH)}))
-        made.run(f"j{number}", "g", *itertools.islice(places, EACH))
-    return made
+    for number in range(count // TASKS_PER_SERVICE):
+        cluster.submit(job(f"j{number}", {"g": container(count=TASKS_PER_SERVICE)}))
+        cluster.run(f"j{number}", "g", *itertools.islice(places, TASKS_PER_SERVICE))
+    return cluster
 
 
-async def measured(count: int) -> dict[str, Any]:
+async def measure(count: int) -> dict[str, Any]:
     machine = cluster_of(count)
     with tempfile.TemporaryDirectory() as directory:
         disk = FileDisk(Path(directory))
@@ -66,16 +70,16 @@ async def measured(count: int) -> dict[str, Any]:
         assert real is not None
         whole = []
         for _ in range(5):
-            began = time.perf_counter()
-            await network.apply(real)  # the same again: all of it
-            whole.append((time.perf_counter() - began) * 1000)
+            started = time.perf_counter()
+            await network.apply(real)  # applying the same tables again rewrites them completely
+            whole.append((time.perf_counter() - started) * 1000)
         changes = []
         for task in list(machine.state.tasks.values())[:: max(1, count // CHANGES)][:CHANGES]:
             machine.report(task.id, "stopping")
             real = loop.real
-            began = time.perf_counter()
+            started = time.perf_counter()
             await loop.changed(real)
-            changes.append((time.perf_counter() - began) * 1000)
+            changes.append((time.perf_counter() - started) * 1000)
             await asyncio.sleep(0.1)
         found = {
             "whole_table_ms": round(statistics.median(whole), 1),
@@ -95,38 +99,41 @@ async def measured(count: int) -> dict[str, Any]:
 
 
 async def names_per_s(loop: NetworkLoop, machine: MeshCluster) -> int:
-    """Over sockets, by one process that does nothing else; who asks is another."""
+    """Return the DNS queries per second that a dedicated server process answers over sockets.
+
+    The queries come from a separate client process.
+    """
     server = AsyncNameServer()
     resolver = Resolver(loop, server, lambda: machine.state, ())
     running = asyncio.create_task(resolver.run())
     assert loop.real is not None
-    asker = next(iter(loop.real.clients))
+    client_address = next(iter(loop.real.clients))
     await asyncio.sleep(0.2)
     address = RANGE.replace("0.0/14", "1.1")
-    words = [sys.executable, __file__, "ask", asker, address]
-    asking = await asyncio.create_subprocess_exec(*words, stdout=subprocess.PIPE)
-    told, _ = await asking.communicate()
+    argv = [sys.executable, __file__, "ask", client_address, address]
+    client = await asyncio.create_subprocess_exec(*argv, stdout=subprocess.PIPE)
+    output, _ = await client.communicate()
     running.cancel()
-    return int(told)
+    return int(output)
 
 
 def ask(source: str, address: str) -> int:
-    """Answers a second, with QUESTIONS under way."""
+    """Send DNS queries, QUESTIONS at a time, and return the answers per second."""
     subprocess.run(["ip", "address", "add", f"{source}/32", "dev", "lo"], check=True)
     question = b"\x00\x01\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x01g\x00\x00\x01\x00\x01"
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as one:
-        one.settimeout(5)
-        one.bind((source, 0))
-        one.connect((address, 53))
-        for _ in range(QUESTIONS):
-            one.send(question)
-        count, began = 0, time.monotonic()
-        while time.monotonic() - began < ASKING_S:
-            answer = one.recv(512)
-            assert answer[7] == 1, answer  # one record
-            one.send(question)
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
+        client.settimeout(5)
+        client.bind((source, 0))
+        client.connect((address, 53))
+        for _ in range(CONCURRENT_QUERIES):
+            client.send(question)
+        count, started = 0, time.monotonic()
+        while time.monotonic() - started < QUERY_DURATION_S:
+            answer = client.recv(512)
+            assert answer[7] == 1, answer  # the answer has one record
+            client.send(question)
             count += 1
-    return round(count / ASKING_S)
+    return round(count / QUERY_DURATION_S)
 
 
 if __name__ == "__main__":
@@ -135,4 +142,4 @@ if __name__ == "__main__":
     else:
         subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
         subprocess.run(["ip", "address", "add", "10.0.0.1/32", "dev", "lo"], check=True)
-        print(json.dumps({one: asyncio.run(measured(int(one))) for one in sys.argv[1:]}))
+        print(json.dumps({one: asyncio.run(measure(int(one))) for one in sys.argv[1:]}))

@@ -1,6 +1,6 @@
-"""Members of the log as processes on loopback, no agent around them: what benches and tests drive.
+"""Run Raft log members as separate processes on loopback, without an agent.
 
-scripts/bench raft and scripts/bench etcd measure with them; tests/ kill them.
+`scripts/bench raft` and `scripts/bench etcd` measure these processes, and the tests kill them.
 """
 
 from __future__ import annotations
@@ -38,15 +38,15 @@ SIZE = 3
 OPERATION_BYTES = 200
 CLUSTER = ClusterId("bench")
 REQUEST_S_MAX = 120
-LENGTH = struct.Struct("<I")  # before each payload in a snapshot
+LENGTH = struct.Struct("<I")  # length prefix of each payload in a snapshot
 DUMP_SLICE = 500
 
 
-# --- a member: one process, commands on stdin, answers on stdout, a JSON object a line
+# -- The member process: reads commands from stdin and writes replies to stdout, as JSON lines -----
 
 
 class Replica:
-    """Remembers what was applied, so that a test can ask what survived."""
+    """A replica that records the applied payloads, so that a test can check which survived."""
 
     def __init__(self) -> None:
         self.payloads: list[bytes] = []
@@ -56,7 +56,10 @@ class Replica:
         return index
 
     def dump(self) -> Callable[[], Iterator[bytes]]:
-        """In slices, as Cube's own: one that holds the interpreter is what would be measured."""
+        """Return a function that encodes a snapshot in slices, as Cube's own replica does.
+
+        Encoding it in one piece would hold the GIL and distort the measurement.
+        """
         count = len(self.payloads)
         starts = range(0, count, DUMP_SLICE)
         pack = LENGTH.pack
@@ -78,7 +81,7 @@ class Replica:
 
 
 class MemberTls(tls.NodeTls):
-    """cube.raft.PeerTls of a cluster in which every node may have every address."""
+    """A cube.raft.PeerTls implementation that accepts any node at any address."""
 
     def __init__(self, directory: Path, node_id: str) -> None:
         super().__init__(directory, CLUSTER)
@@ -100,7 +103,7 @@ class Authority:
         self.pem = make_ca(CLUSTER, self.key, time.time_ns() // 1_000_000)
 
     def enrol(self, directory: Path, node_id: str) -> None:
-        """`directory` has the node's certificate and keys."""
+        """Create `directory` with a key and certificate for the node, and the CA certificate."""
         directory.mkdir(parents=True)
         key = make_key()
         identity = CertificateIdentity(CLUSTER, NodeRole.NODE, NodeId(node_id))
@@ -194,7 +197,7 @@ class Member:
         return node.journal.getVotedForNodeId() if node is not None else None
 
     async def propose_each(self, prefix: str, count: int) -> list[str]:
-        """Tells each acknowledgement as it comes: the caller may kill us any time."""
+        """Propose entries and print each acknowledgement at once, as the process may be killed."""
         for number in range(count):
             data = f"{prefix}-{number}".encode()
             with contextlib.suppress(CubeError):
@@ -203,7 +206,7 @@ class Member:
         return []
 
     async def serve_puts(self) -> int:
-        """The port of an HTTP server that takes what etcd's gateway takes: each put is an entry."""
+        """Serve put requests in etcd's gateway format as log entries, and return the HTTP port."""
 
         async def put(request: web.BaseRequest) -> web.Response:
             body = json.loads(await request.read())
@@ -220,9 +223,9 @@ class Member:
     async def measure_latency(self, count: int) -> list[float]:
         times = []
         for _ in range(count):
-            began = time.perf_counter()
+            started = time.perf_counter()
             await self.log.propose(bytes(OPERATION_BYTES), 5_000)
-            times.append((time.perf_counter() - began) * 1000)
+            times.append((time.perf_counter() - started) * 1000)
         return times
 
     async def measure_throughput(self, count: int, window: int, size: int) -> dict[str, int]:
@@ -238,20 +241,23 @@ class Member:
                     failed += 1
                     await asyncio.sleep(0.05)
 
-        began = time.perf_counter()
+        started = time.perf_counter()
         await asyncio.gather(*(worker() for _ in range(window)))
-        return {"per_s": round((count - failed) / (time.perf_counter() - began)), "failed": failed}
+        return {
+            "per_s": round((count - failed) / (time.perf_counter() - started)),
+            "failed": failed,
+        }
 
 
 def answer(message: dict[str, Any]) -> None:
     os.write(1, (json.dumps(message) + "\n").encode())
 
 
-# --- the parent
+# -- The parent process ----------------------------------------------------------------------------
 
 
 class Process:
-    """A member process as its parent sees it."""
+    """The parent's handle on a member process."""
 
     def __init__(self, number: int, options: dict[str, Any]) -> None:
         self.number = number
@@ -294,15 +300,15 @@ class Process:
         assert self._process is not None
         with contextlib.suppress(ProcessLookupError):
             self._process.kill()
-        await self._ended()
+        await self._wait_for_exit()
 
     async def stop(self) -> None:
         assert self._process is not None
         assert self._process.stdin is not None
         self._process.stdin.close()
-        await self._ended()
+        await self._wait_for_exit()
 
-    async def _ended(self) -> None:
+    async def _wait_for_exit(self) -> None:
         assert self._process is not None
         assert self._reader is not None
         process, self._process = self._process, None
@@ -321,7 +327,7 @@ class Process:
             try:
                 message = json.loads(line)
             except ValueError:
-                break  # cut by a kill
+                break  # the line was truncated when the process was killed
             if "acknowledged" in message:
                 self.acknowledged.append(message["acknowledged"])
                 continue
@@ -412,7 +418,7 @@ async def cluster_of(size: int, **settings: Any) -> AsyncIterator[Processes]:
 
 @contextlib.asynccontextmanager
 async def busy_cores(count: int) -> AsyncIterator[None]:
-    """`count` processes that only burn time."""
+    """Keep `count` CPU cores busy for the duration of the context."""
     burn = (sys.executable, "-c", "while True: pass")
     processes = [await asyncio.create_subprocess_exec(*burn) for _ in range(count)]
     try:
@@ -424,9 +430,9 @@ async def busy_cores(count: int) -> AsyncIterator[None]:
 
 
 def free_port() -> int:
-    """One that nothing listens on, of the share that this run of the tests has."""
+    """Return an unused port from the range assigned to this test run."""
     from tests.support.ports import (
-        free_port as of_this_run,  # here: members start without the checkout's tests
+        free_port as of_this_run,  # imported late, because members run without the tests
     )
 
     return of_this_run()
@@ -442,7 +448,7 @@ def summary(times: list[float]) -> dict[str, float]:
 
 
 def main() -> None:
-    """A member process: the parent starts this file with --member and the options as JSON."""
+    """Run a member process. The parent passes --member and the options as JSON."""
     logging.basicConfig(level=os.environ.get("CUBE_LOG_LEVEL", "WARNING"))
     assert sys.argv[1] == "--member", "run it as: scripts/bench raft"
     asyncio.run(Member(json.loads(sys.argv[2])).serve())

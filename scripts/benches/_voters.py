@@ -1,5 +1,6 @@
-"""The processes of `scripts/bench orchestrate` beside the leader's: a voter with all nodes, and who reads
-from the API.
+"""Helper processes for `scripts/bench orchestrate`.
+
+One is a voter that also simulates all nodes, and the other is an API client.
 
     _voters.py follow ADDRESS FOUNDER DIRECTORY
     _voters.py read URL
@@ -34,7 +35,7 @@ from cube.model.ids import NodeId, TaskId
 from cube.model.lifecycle import TaskState
 from cube.raft import PySyncObjLog, RaftSettings
 
-REPORT_DELAY_S = 0.02  # as workers': what a node has to say in that time is one report
+REPORT_DELAY_S = 0.02  # as in real workers, a node's changes within this time form one report
 REPORTERS = 500  # reports in flight at once
 READS_PER_S = 20
 TIMEOUT_MS = 60_000
@@ -43,7 +44,7 @@ ELECTION = RaftSettings(heartbeat_ms=300, election_min_ms=2_000, election_max_ms
 
 
 class Member:
-    """The log and the state of one voter."""
+    """A voter, with its Raft log and cluster state."""
 
     def __init__(self, address: str, founder: str, directory: Path, feed: StateFeed) -> None:
         self.feed = feed
@@ -55,7 +56,7 @@ class Member:
             replica=feed,
             stamp=self.leader_clock.now_ms,
             members=() if address == founder else (founder,),
-            # A stall of the one machine for all three must not elect another leader.
+            # All three voters share one machine, so a stall must not trigger an election.
             settings=ELECTION,
             joining=address != founder,
             cluster="bench",
@@ -70,7 +71,7 @@ class Member:
 
 
 class Workers:
-    """Every node of the cluster: whatever is placed there runs at once, and is reported."""
+    """A simulation of all nodes, which immediately reports every placed task as running."""
 
     def __init__(self, member: Member) -> None:
         self._member = member
@@ -81,7 +82,7 @@ class Workers:
         self.entries = 0
 
     async def run(self) -> None:
-        """From whatever is placed by now on."""
+        """Report the tasks that are already placed, and then every new task, until cancelled."""
         feed = self._member.feed
         state = feed.state
         self._seen = state.index
@@ -96,9 +97,9 @@ class Workers:
                 report.add_done_callback(self._reporting.discard)
             await feed.changed(self._seen)
             await asyncio.sleep(REPORT_DELAY_S)
-            self._hear()
+            self._read_placements()
 
-    def _hear(self) -> None:
+    def _read_placements(self) -> None:
         events = self._member.feed.events_since(self._seen, 1 << 31)
         assert events is not None, "the nodes are too slow for the feed"
         for entry in events:
@@ -110,18 +111,18 @@ class Workers:
     async def _report(self, node_id: NodeId, tasks: list[TaskId]) -> None:
         try:
             for first in range(0, len(tasks), c.REPORTS_MAX):
-                said = tuple(
+                reports = tuple(
                     c.TaskReport(task_id, 1, TaskState.RUNNING, handle=f"pid:{task_id}")
                     for task_id in tasks[first : first + c.REPORTS_MAX]
                 )
-                await self._member.proposer.propose(c.ReportTasks(node_id, said), actor="node")
+                await self._member.proposer.propose(c.ReportTasks(node_id, reports), actor="node")
                 self.entries += 1
         finally:
             self._gate.release()
 
 
 async def follow(address: str, founder: str, directory: Path) -> None:
-    """A voter in this process, and the nodes when it is told so; a line in, a line out."""
+    """Run a voter, and the simulated nodes on request. Answer each stdin line with a JSON line."""
     logging.basicConfig(level=os.environ.get("CUBE_LOG_LEVEL", "WARNING"))
     member = Member(address, founder, directory, StateFeed())
     await member.start()
@@ -131,13 +132,13 @@ async def follow(address: str, founder: str, directory: Path) -> None:
     use_short_switch_interval()
     print("ready", flush=True)
     while line := await asyncio.to_thread(sys.stdin.readline):
-        word, _, rest = line.strip().partition(" ")
-        if word == "work":
+        command, _, rest = line.strip().partition(" ")
+        if command == "work":
             running = asyncio.create_task(workers.run())
-        elif word == "yield":
+        elif command == "yield":
             with contextlib.suppress(Unavailable, OutcomeUnknown):
                 await member.log.transfer_leadership(YIELD_MS, founder)
-        elif word == "reach":
+        elif command == "reach":
             await member.feed.wait_index(int(rest), TIMEOUT_MS)
         print(json.dumps({"rss": psutil.Process().memory_info().rss, "entries": workers.entries}))
         sys.stdout.flush()
@@ -147,13 +148,15 @@ async def follow(address: str, founder: str, directory: Path) -> None:
 
 
 async def read(base: str) -> None:
-    """Asks, one request after another and at most READS_PER_S, until stdin closes; then tells when it
-    asked, what, and how many seconds the answer took."""
+    """Send API requests one at a time, at most READS_PER_S, until stdin closes.
+
+    Then print each request's start time, path and duration in seconds.
+    """
     paths = (
         "/v1/jobs?limit=20", "/v1/tasks?job=job-00001&limit=100", "/v1/nodes?limit=20",
         "/v1/status", "/v1/jobs/job-00002",
     )  # fmt: skip
-    asked: list[tuple[float, str, float]] = []
+    timings: list[tuple[float, str, float]] = []
     closed = asyncio.create_task(asyncio.to_thread(sys.stdin.read))
     async with aiohttp.ClientSession() as session:
         print("ready", flush=True)
@@ -161,14 +164,14 @@ async def read(base: str) -> None:
         while not closed.done():
             path = paths[number % len(paths)]
             number += 1
-            began = time.monotonic()
+            started = time.monotonic()
             async with session.get(base + path) as answer:
                 await answer.read()
                 assert answer.status == 200, (path, answer.status)
-            took = time.monotonic() - began
-            asked.append((began, path.partition("?")[0], took))
+            took = time.monotonic() - started
+            timings.append((started, path.partition("?")[0], took))
             await asyncio.sleep(max(0.0, 1 / READS_PER_S - took))
-    print(json.dumps(asked), flush=True)
+    print(json.dumps(timings), flush=True)
 
 
 if __name__ == "__main__":

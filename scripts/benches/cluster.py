@@ -1,6 +1,8 @@
-"""A cluster of three real agents as a user meets it: how long until a job is healthy, how long
-writes stop when the leader is killed, how long until a dead node's tasks run elsewhere, and what an
-idle agent costs. Process driver, loopback, one machine for all three.
+"""Benchmark a cluster of three real agents from a user's point of view.
+
+It measures the time until a job is healthy, the write outage after the leader is killed, the time
+until a dead node's tasks run elsewhere, and the cost of an idle agent. All agents use the process
+driver and run on one machine, on loopback.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ def spread(values: list[float]) -> dict[str, float | int]:
 
 
 def small_job(name: str, count: int = 0, command: list[str] | None = None) -> bytes:
-    """A job file in JSON; without a count nothing of it runs."""
+    """Return a small JSON job file. With the default count of 0, the job runs no tasks."""
     group = {
         "count": count,
         "driver": "process",
@@ -43,7 +45,7 @@ def small_job(name: str, count: int = 0, command: list[str] | None = None) -> by
 
 
 def write(node: Node, name: str) -> bool:
-    """One small write by HTTP; whether it was accepted."""
+    """Submit a small job over HTTP, and return True if it was accepted."""
     body = small_job(name)
     connection = http.client.HTTPConnection("127.0.0.1", node.http, timeout=10)
     try:
@@ -56,35 +58,37 @@ def write(node: Node, name: str) -> bool:
 
 
 def start(cluster: TestCluster, times: int) -> dict[str, Any]:
-    """From `cube run hello` (3 tasks with a health check) to three healthy tasks, with and without
-    the command's own start and its goodbye."""
+    """Measure the time from `cube run hello` until its three tasks are healthy.
+
+    Report it both with and without the CLI's own startup and exit time.
+    """
     text = (EXAMPLES / "hello.toml").read_text()
     job = text.replace('min_healthy = "2s"', 'min_healthy = "0s"').encode()
-    told: list[float] = []
+    reported: list[float] = []
     whole: list[float] = []
     for _ in range(times):
-        began = time.monotonic()
+        started = time.monotonic()
         done = cluster.cube("run", "-", stdin=job)
-        whole.append(time.monotonic() - began)
+        whole.append(time.monotonic() - started)
         line = next(text for text in done.stderr.splitlines() if " is running: " in text)
-        told.append(float(line.rsplit("(", 1)[1].rstrip("s)")))
+        reported.append(float(line.rsplit("(", 1)[1].rstrip("s)")))
         cluster.cube("rm", "--yes", "hello")
         wait_for("it has gone", lambda: not cluster.tasks())
-    return {"submit_to_3_healthy_s": spread(told), "cube_run_whole_command_s": spread(whole)}
+    return {"submit_to_3_healthy_s": spread(reported), "cube_run_whole_command_s": spread(whole)}
 
 
 def failover(cluster: TestCluster, kills: int) -> dict[str, Any]:
-    """From kill -9 of the leader to the next write that a survivor accepted."""
+    """Measure the time from killing the leader until a surviving node accepts a write."""
     gaps: list[float] = []
     for number in range(kills):
         leader = cluster.leader()
         survivor = cluster.follower()
-        began = time.monotonic()
+        started = time.monotonic()
         leader.kill()
         attempt = 0
         while not write(survivor, f"w{number}-{attempt}"):
             attempt += 1
-        gaps.append(time.monotonic() - began)
+        gaps.append(time.monotonic() - started)
         cluster.start(leader)
         wait_for("it is back", leader.is_ready)
         wait_for("all are ready", lambda: cluster.all_ready(3))
@@ -92,13 +96,15 @@ def failover(cluster: TestCluster, kills: int) -> dict[str, Any]:
 
 
 def death(cluster: TestCluster, times: int) -> dict[str, Any]:
-    """From kill -9 of an agent to its tasks running, not yet checked, elsewhere. Every second time
-    it is the leader's."""
+    """Measure the time from killing an agent until its tasks are running elsewhere.
+
+    Health checks are not awaited. Every second round kills the leader.
+    """
     gaps: dict[str, list[float]] = {"follower": [], "leader": []}
     cluster.cube("run", "--name", "spread", "--count", "3", "--", "sleep", "100000")
     for number in range(times):
         cluster.serving("spread", 3)
-        # All of the job's tasks may be elsewhere after an earlier death: choose one that has some.
+        # After an earlier kill, some nodes may have no tasks of the job, so choose one that has.
         holders = {task["node_id"] for task in cluster.tasks("spread")}
         leader = cluster.leader()
         leader_id = leader.get("/v1/status")["node"]["id"]
@@ -111,7 +117,7 @@ def death(cluster: TestCluster, times: int) -> dict[str, Any]:
         )
         victim_id = victim.get("/v1/status")["node"]["id"]
         witness = next(node for node in cluster.running() if node is not victim)
-        began = time.monotonic()
+        started = time.monotonic()
         victim.kill()
 
         def replaced(gone: str = victim_id, at: Node = witness) -> bool:
@@ -121,7 +127,7 @@ def death(cluster: TestCluster, times: int) -> dict[str, Any]:
             )
 
         wait_for("its tasks run elsewhere", replaced)
-        gaps[role].append(time.monotonic() - began)
+        gaps[role].append(time.monotonic() - started)
         cluster.start(victim)
         wait_for("it is back", victim.is_ready)
         wait_for("all are ready", lambda: cluster.all_ready(3))
@@ -133,9 +139,9 @@ def death(cluster: TestCluster, times: int) -> dict[str, Any]:
 
 
 def idle(cluster: TestCluster, seconds: float) -> dict[str, Any]:
-    """Memory and processor time of each agent while nothing happens."""
-    time.sleep(5)  # what starting left to do is not idleness
-    found: dict[str, Any] = {}
+    """Measure the memory and CPU usage of each idle agent."""
+    time.sleep(5)  # let startup work finish first
+    results: dict[str, Any] = {}
     processes = {node: psutil.Process(node.pid) for node in cluster.nodes}
     before = {node: process.cpu_times() for node, process in processes.items()}
     time.sleep(seconds)
@@ -143,29 +149,32 @@ def idle(cluster: TestCluster, seconds: float) -> dict[str, Any]:
     for node, process in processes.items():
         after = process.cpu_times()
         used = after.user + after.system - before[node].user - before[node].system
-        found[node.name] = {
+        results[node.name] = {
             "leader": node is leader,
             "rss_mb": round(process.memory_info().rss / 1e6, 1),
             "cpu_percent_of_a_core": round(100 * used / seconds, 2),
         }
-    return {"idle": found, "seconds": seconds}
+    return {"idle": results, "seconds": seconds}
 
 
 def api(cluster: TestCluster, seconds: float) -> dict[str, Any]:
-    """Lists of 100 tasks by one client, and writes of distinct small jobs by one and by eight, at a
-    follower."""
+    """Measure a follower's API throughput.
+
+    One client lists 100 tasks repeatedly. Then one client, and then eight, submit distinct small
+    jobs.
+    """
     node = cluster.follower()
     many = small_job("many", count=100, command=["sleep", "100000"])
     cluster.cube("run", "-", "--format", "json", "--detach", stdin=many)
     cluster.serving("many", 100)
     connection = http.client.HTTPConnection("127.0.0.1", node.http, timeout=10)
     count = 0
-    began = time.monotonic()
-    while time.monotonic() - began < seconds:
+    started = time.monotonic()
+    while time.monotonic() - started < seconds:
         connection.request("GET", "/v1/tasks?job=many&limit=100")
         connection.getresponse().read()
         count += 1
-    lists = count / (time.monotonic() - began)
+    lists = count / (time.monotonic() - started)
     connection.close()
     cluster.cube("rm", "--yes", "many")
     wait_for("none is left", lambda: not cluster.tasks("many"))
@@ -183,21 +192,21 @@ def writes_per_s(node: Node, clients: int, seconds: float) -> dict[str, float | 
     def one(number: int) -> None:
         connection = http.client.HTTPConnection("127.0.0.1", node.http, timeout=10)
         count = 0
-        while (began := time.monotonic()) < until:
+        while (started := time.monotonic()) < until:
             body = small_job(f"x{clients}-{number}-{count}")
             connection.request("POST", "/v1/jobs", body, {"Content-Type": "application/json"})
             answer = connection.getresponse()
             answer.read()
             assert answer.status in (200, 201), answer.status
-            times.append((time.monotonic() - began) * 1000)
+            times.append((time.monotonic() - started) * 1000)
             count += 1
         connection.close()
 
-    began = time.monotonic()
-    until = began + seconds
+    started = time.monotonic()
+    until = started + seconds
     with ThreadPoolExecutor(clients) as pool:
         list(pool.map(one, range(clients)))
-    took_s = time.monotonic() - began
+    took_s = time.monotonic() - started
     return {"per_s": round(len(times) / took_s), "p50_ms": round(statistics.median(times), 2)}
 
 
@@ -208,23 +217,23 @@ def main(args: list[str]) -> dict[str, Any]:
     parser.add_argument("--kills", type=int, default=20)
     parser.add_argument("--deaths", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=20.0, help="of idleness and of API load")
-    given = parser.parse_args(args)
-    parts = given.only or PARTS
+    options = parser.parse_args(args)
+    parts = options.only or PARTS
     result: dict[str, Any] = {}
     with tempfile.TemporaryDirectory(prefix="cube-bench-") as directory:
         cluster = TestCluster(Path(directory), {"CUBE_DRIVERS_DOCKER_ENABLED": "off"})
         try:
             cluster.form(3)
             if "idle" in parts:
-                result |= idle(cluster, given.seconds)
+                result |= idle(cluster, options.seconds)
             if "start" in parts:
-                result |= start(cluster, given.starts)
+                result |= start(cluster, options.starts)
             if "failover" in parts:
-                result |= failover(cluster, given.kills)
+                result |= failover(cluster, options.kills)
             if "death" in parts:
-                result |= death(cluster, given.deaths)
+                result |= death(cluster, options.deaths)
             if "api" in parts:
-                result |= api(cluster, given.seconds / 4)
+                result |= api(cluster, options.seconds / 4)
         finally:
             cluster.stop()
     return result

@@ -1,6 +1,7 @@
-"""What connections cost an agent that nobody has proved anything on: a real one with certificates and
-tokens. Its memory before, during and after silent TLS connections, and after bodies that never end;
-and whether a user is answered meanwhile.
+"""Measure what unauthenticated connections cost a real agent with TLS and tokens enabled.
+
+It reports the agent's memory before, during and after stalled TLS connections and unfinished
+request bodies, and whether a user's request is still answered.
 """
 
 from __future__ import annotations
@@ -19,18 +20,21 @@ import psutil
 
 from tests.e2e.harness import Node, TestCluster, wait_for
 
-SPARE_FILES = 200  # of this process, beside the connections
+SPARE_FILES = 200  # file descriptors that this process needs in addition to the connections
 BODY_BYTES = 1 << 20
 HALF_A_HEADER = b"GET /v1/status HTTP/1.1\r\nHost: localhost\r\n"
 HALF_A_BODY = (
     b"POST /v1/internal/enrol HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
     b"Content-Length: %d\r\n\r\n" % BODY_BYTES
 ) + b" " * (BODY_BYTES - 10)
-AFTER_S = 3.0  # for what was closed to be given back
+SETTLE_S = 3.0  # time for the agent to free the closed connections
 
 
-def strangers(node: Node, count: int, said: bytes) -> list[socket.socket]:
-    """Connections that said this much and are still held here, whatever the agent made of them."""
+def open_stalled_connections(node: Node, count: int, payload: bytes) -> list[socket.socket]:
+    """Open TLS connections that send `payload` and then stall, and return their sockets.
+
+    The sockets stay open on this side, even if the agent closes them.
+    """
     context = ssl.create_default_context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     held: list[socket.socket] = []
@@ -39,47 +43,47 @@ def strangers(node: Node, count: int, said: bytes) -> list[socket.socket]:
             plain = socket.create_connection((node.host, node.http), timeout=2)
             held.append(plain)
             held[-1] = context.wrap_socket(plain)
-            held[-1].sendall(said)
+            held[-1].sendall(payload)
     return held
 
 
 def answered_ms(node: Node) -> float | None:
-    began = time.monotonic()
+    started = time.monotonic()
     if node.try_get("/v1/status") is None:
         return None
-    return round((time.monotonic() - began) * 1000, 1)
+    return round((time.monotonic() - started) * 1000, 1)
 
 
-def wave(node: Node, count: int, said: bytes) -> dict[str, Any]:
+def wave(node: Node, count: int, payload: bytes) -> dict[str, Any]:
     agent = psutil.Process(node.pid)
 
     def rss_mib() -> float:
         return round(agent.memory_info().rss / (1 << 20), 1)
 
     before = rss_mib()
-    began = time.monotonic()
-    held = strangers(node, count, said)
-    took_s = round(time.monotonic() - began, 1)
-    found: dict[str, Any] = {"connections": count, "made_in_s": took_s}
+    started = time.monotonic()
+    held = open_stalled_connections(node, count, payload)
+    took_s = round(time.monotonic() - started, 1)
+    results: dict[str, Any] = {"connections": count, "made_in_s": took_s}
     try:
-        found |= {"open_files": agent.num_fds(), "user_answered_ms": answered_ms(node)}
-        found["rss_mib"] = {"before": before, "during": rss_mib()}
+        results |= {"open_files": agent.num_fds(), "user_answered_ms": answered_ms(node)}
+        results["rss_mib"] = {"before": before, "during": rss_mib()}
     finally:
-        for one in held:
-            one.close()
-    time.sleep(AFTER_S)
-    found["rss_mib"]["after"] = rss_mib()
-    return found
+        for connection in held:
+            connection.close()
+    time.sleep(SETTLE_S)
+    results["rss_mib"]["after"] = rss_mib()
+    return results
 
 
 def main(args: list[str]) -> dict[str, Any]:
     parser = argparse.ArgumentParser(prog="scripts/bench connections", description=__doc__)
     parser.add_argument("--silent", type=int, default=2_000, help="connections with half a header")
     parser.add_argument("--bodies", type=int, default=600, help="bodies of 1 MiB that never end")
-    given = parser.parse_args(args)
+    options = parser.parse_args(args)
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    if max(given.silent, given.bodies) + SPARE_FILES > hard:
+    if max(options.silent, options.bodies) + SPARE_FILES > hard:
         parser.error(f"this shell may open {hard} files: fewer connections, or ulimit -n")
     with tempfile.TemporaryDirectory(prefix="cube-bench-") as directory:
         cluster = TestCluster(
@@ -88,11 +92,11 @@ def main(args: list[str]) -> dict[str, Any]:
         try:
             node = cluster.start(cluster.add("n1"))
             wait_for("the node is ready", node.is_ready)
-            found: dict[str, Any] = {"silent": wave(node, given.silent, HALF_A_HEADER)}
-            found["bodies"] = wave(node, given.bodies, HALF_A_BODY)
+            results: dict[str, Any] = {"silent": wave(node, options.silent, HALF_A_HEADER)}
+            results["bodies"] = wave(node, options.bodies, HALF_A_BODY)
             assert node.process is not None
-            found["agent_lives"] = node.process.poll() is None
-            found["log_bytes"] = node.log.stat().st_size
+            results["agent_lives"] = node.process.poll() is None
+            results["log_bytes"] = node.log.stat().st_size
         finally:
             cluster.stop()
-    return found
+    return results

@@ -1,7 +1,9 @@
-"""The dashboard in Debian's Chromium: 200 nodes with 5,000 tasks and ten events a second, by default.
+"""Benchmark the dashboard in Debian's Chromium.
 
-`first_paint_ms`: something is seen; `map_ms`: all nodes are; both from the request for the page, with an
-empty cache. `long_tasks_ms`: what held the browser's main thread for 50 ms or more, from the beginning.
+By default it shows 200 nodes with 5,000 tasks and ten events per second. `first_paint_ms` is the
+time until anything is visible, and `map_ms` until all nodes are. Both count from the page request,
+with an empty cache. `long_tasks_ms` lists every period in which the browser's main thread was
+blocked for 50 ms or more.
 """
 
 from __future__ import annotations
@@ -16,16 +18,16 @@ from typing import Any
 
 from cube.api.call import ApiSettings
 from tests.dashboard import sample
-from tests.dashboard.browser import Eyes, eyes
+from tests.dashboard.browser import DashboardBrowser, launch_browser
 from tests.fakes.served import Served, served
 
-WATCH = """
+LONG_TASK_OBSERVER = """
 window.longTasks = [];
 new PerformanceObserver((found) =>
   longTasks.push(...found.getEntries().map((one) => Math.round(one.duration))))
   .observe({ type: "longtask", buffered: true });
 """
-FIGURES = """() => ({
+METRICS_SCRIPT = """() => ({
   first_paint_ms: Math.round(performance.getEntriesByName("first-contentful-paint")[0].startTime),
   kilobytes: Math.round(performance.getEntriesByType("resource").filter((one) => one.name.includes("/ui/"))
     .reduce((sum, one) => sum + one.encodedBodySize, 0) / 1000),
@@ -33,52 +35,56 @@ FIGURES = """() => ({
 })"""
 
 
-async def _live(api: Served, world: sample.Sample, events: int) -> None:
-    dice = random.Random(1)
+async def _generate_events(api: Served, world: sample.Sample, events: int) -> None:
+    rng = random.Random(1)
     while True:
         await asyncio.sleep(1 / events)
         world.now_ms += round(1000 / events)
         api.clock.wall_ms = world.now_ms
-        sample.bustle(world, dice, 1)
+        sample.flap_health(world, rng, 1)
 
 
-async def _look(browser: Eyes, url: str, nodes: int, seconds: float) -> dict[str, Any]:
+async def _load_page(
+    browser: DashboardBrowser, url: str, nodes: int, seconds: float
+) -> dict[str, Any]:
     context = await browser.browser.new_context(viewport={"width": 1440, "height": 900})
-    await context.add_init_script(WATCH)
+    await context.add_init_script(LONG_TASK_OBSERVER)
     page = await context.new_page()
     await page.goto(url)
     await page.locator(".card").nth(nodes - 1).wait_for()
     shown_ms = await page.evaluate("Math.round(performance.now())")
     await page.wait_for_timeout(seconds * 1000)
-    found: dict[str, Any] = await page.evaluate(FIGURES)
+    found: dict[str, Any] = await page.evaluate(METRICS_SCRIPT)
     await context.close()
     return {"map_ms": shown_ms, **found}
 
 
-async def _measure(asked: argparse.Namespace) -> dict[str, Any]:
-    world = sample.large(asked.nodes, asked.tasks)
+async def _measure(options: argparse.Namespace) -> dict[str, Any]:
+    world = sample.large(options.nodes, options.tasks)
     leader = next(iter(world.state.node_names))
     with tempfile.TemporaryDirectory() as folder:
         async with (
-            eyes(Path(folder)) as browser,
-            served(world, leader, ApiSettings(), cluster_type=sample.Explaining) as api,
+            launch_browser(Path(folder)) as browser,
+            served(world, leader, ApiSettings(), cluster_type=sample.ExplainingCluster) as api,
         ):
             api.cluster.leader = leader
             assert api.server.port is not None
             await browser.reach(api.server.port)
-            life = asyncio.create_task(_live(api, world, asked.events))
+            generator = asyncio.create_task(_generate_events(api, world, options.events))
             runs = [
-                await _look(browser, f"http://{api.address}/ui/", asked.nodes, asked.seconds)
-                for _ in range(asked.runs)
+                await _load_page(
+                    browser, f"http://{api.address}/ui/", options.nodes, options.seconds
+                )
+                for _ in range(options.runs)
             ]
-            life.cancel()
+            generator.cancel()
     return {
-        "nodes": asked.nodes, "tasks": asked.tasks, "events_per_s": asked.events, "seconds": asked.seconds,
+        "nodes": options.nodes, "tasks": options.tasks, "events_per_s": options.events, "seconds": options.seconds,
         "median": {
             key: statistics.median(run[key] for run in runs)
             for key in ("first_paint_ms", "map_ms", "kilobytes")
         },
-        "longest_task_ms": max([0, *(one for run in runs for one in run["long_tasks_ms"])]),
+        "longest_task_ms": max([0, *(duration_ms for run in runs for duration_ms in run["long_tasks_ms"])]),
         "runs": runs,
     }  # fmt: skip
 

@@ -1,9 +1,12 @@
-"""What Cube adds to the start of a container: the same one, made by a plain client of the engine and by a
-cluster on that engine, in turns. Each node has up to 8 starts in flight: to compare like with like, the
-plain client has as many as all nodes together.
+"""Measure how much time Cube adds to starting a container.
 
-`started` is until the engine's own stamp of the (last) start, `told` until the API says running. The engine
-is DOCKER_HOST's, else a private one (scripts/test-engine, needs root) that is ended afterwards.
+The same container is started alternately by a plain Docker client and by a cluster on the same
+engine. Each node runs up to 8 starts at once, so for a fair comparison the plain client runs as
+many as all nodes together.
+
+`started` is the time until the engine's own timestamp of the last start, and `reported` the time until
+the API reports the tasks as running. The engine is the one at DOCKER_HOST, or else a temporary one
+from scripts/test-engine, which needs root.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from benches.cluster import spread
 
 from cube.drivers.docker.engine import transport
 from cube.drivers.docker.engine.settings import DockerSettings
-from cube.drivers.docker.labels import Marks, time_ns
+from cube.drivers.docker.labels import NodeLabels, time_ns
 from cube.drivers.docker.request import container_config
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.launch import Launch
@@ -32,13 +35,13 @@ from tests.e2e.harness import TestCluster, wait_for
 ROOT = Path(__file__).resolve().parents[2]
 IMAGE = "busybox:latest"
 COMMAND = ["sleep", "100000"]
-IN_FLIGHT = DockerSettings().pool_size  # the engine's rate is flat from 4 on
+IN_FLIGHT = DockerSettings().pool_size  # the engine's start rate does not improve beyond 4
 LABEL = "cube-bench"
 MEMORY_BYTES = 8 << 20
 
 
 class Bare:
-    """The engine without Cube."""
+    """A plain Docker client that starts containers without Cube, as a baseline."""
 
     def __init__(self, host: str, in_flight: int) -> None:
         self._in_flight = in_flight
@@ -46,16 +49,16 @@ class Bare:
         self._made = 0
 
     def run(self, count: int) -> float:
-        """Seconds from the first request to the last start."""
-        began = time.time()
+        """Start `count` containers, and return the seconds until the last one has started."""
+        submitted_at = time.time()
         with ThreadPoolExecutor(self._in_flight) as pool:
-            ids = list(pool.map(lambda _: self._one(), range(count)))
-        took = self.last_start(ids) - began
+            ids = list(pool.map(lambda _: self._start_container(), range(count)))
+        took = self.last_start(ids) - submitted_at
         with ThreadPoolExecutor(self._in_flight) as pool:
             list(pool.map(self._remove, ids))
         return took
 
-    def _one(self) -> str:
+    def _start_container(self) -> str:
         self._made += 1
         launch = Launch(
             cluster_id=ClusterId(LABEL),
@@ -72,11 +75,11 @@ class Bare:
             memory_limit_bytes=MEMORY_BYTES,
             pids_limit=1024,
         )
-        marks = Marks(launch.cluster_id, launch.node_id)
+        marks = NodeLabels(launch.cluster_id, launch.node_id)
         config = container_config(launch, marks, DockerSettings(), "json-file")
-        made = self.client.create_container_from_config(config)
-        self.client.start(made["Id"])
-        return str(made["Id"])
+        container = self.client.create_container_from_config(config)
+        self.client.start(container["Id"])
+        return str(container["Id"])
 
     def _remove(self, container_id: str) -> None:
         self.client.remove_container(container_id, force=True)
@@ -88,7 +91,7 @@ class Bare:
 
 
 def cube_run(cluster: TestCluster, bare: Bare, name: str, count: int) -> tuple[float, float]:
-    """Seconds from the request to the last start, and until the API told of it."""
+    """Run a job, and return the seconds until its last task starts and until the API shows it."""
     group = {
         "count": count,
         "image": IMAGE,
@@ -97,7 +100,7 @@ def cube_run(cluster: TestCluster, bare: Bare, name: str, count: int) -> tuple[f
     }
     job = {"name": name, "type": "service", "groups": {"g": group}}
     node = cluster.leader()
-    began = time.time()
+    submitted_at = time.time()
     node.call("POST", "/v1/jobs", job)
     index = 0
     while True:
@@ -107,14 +110,14 @@ def cube_run(cluster: TestCluster, bare: Bare, name: str, count: int) -> tuple[f
         tasks = [task for task in items["items"] if task["state"] == "running"]
         if len(tasks) == count:
             break
-    told = time.time() - began
-    started = bare.last_start([task["handle"] for task in tasks]) - began
+    reported = time.time() - submitted_at
+    started = bare.last_start([task["handle"] for task in tasks]) - submitted_at
     node.call("DELETE", f"/v1/jobs/{name}")
     labels = {"label": [f"cube.job={name}"]}
     wait_for(
         "its containers are gone", lambda: not bare.client.containers(all=True, filters=labels)
     )
-    return started, told
+    return started, reported
 
 
 def measure(host: str, args: argparse.Namespace) -> dict[str, Any]:
@@ -133,27 +136,35 @@ def measure(host: str, args: argparse.Namespace) -> dict[str, Any]:
             )
             cube_run(cluster, bare, "warm", 3)
             bare.run(1)
-            ones: dict[str, list[float]] = {"bare": [], "cube": [], "told": []}
+            single_starts: dict[str, list[float]] = {"bare": [], "cube": [], "told": []}
             for number in range(args.singles):
-                ones["bare"].append(bare.run(1) * 1000)
-                started, told = cube_run(cluster, bare, f"one-{number}", 1)
-                ones["cube"].append(started * 1000)
-                ones["told"].append(told * 1000)
+                single_starts["bare"].append(bare.run(1) * 1000)
+                started, reported = cube_run(cluster, bare, f"one-{number}", 1)
+                single_starts["cube"].append(started * 1000)
+                single_starts["told"].append(reported * 1000)
             many: dict[str, list[float]] = {"bare": [], "cube": [], "told": []}
             for number in range(args.rounds):
                 many["bare"].append(args.tasks / bare.run(args.tasks))
-                started, told = cube_run(cluster, bare, f"many-{number}", args.tasks)
+                started, reported = cube_run(cluster, bare, f"many-{number}", args.tasks)
                 many["cube"].append(args.tasks / started)
-                many["told"].append(args.tasks / told)
+                many["told"].append(args.tasks / reported)
         finally:
             cluster.stop()
             bare.client.close()
-    one = {name: spread(values) for name, values in ones.items()}
+    one = {name: spread(values) for name, values in single_starts.items()}
     result: dict[str, Any] = {
         "one_task_ms": one,
-        # Of each start over the bare one just before it: the machine was as busy for both.
+        # Compare each start with the baseline start just before it, which saw the same machine
+        # load.
         "one_task_overhead_ms": {
-            name: spread([mine - bare for mine, bare in zip(ones[name], ones["bare"], strict=True)])
+            name: spread(
+                [
+                    cube_ms - bare
+                    for cube_ms, bare in zip(
+                        single_starts[name], single_starts["bare"], strict=True
+                    )
+                ]
+            )
             for name in ("cube", "told")
         },
     }

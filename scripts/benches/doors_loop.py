@@ -1,8 +1,9 @@
-"""The longest that one request of a viewer holds up its node's event loop, over a table of hostile ones.
+"""Measure how long a viewer's worst-case requests block a node's event loop.
 
-A ticker wants to go on each millisecond; the longest time that it had to wait is told, of several tries the
-shortest, since other programs of the host are in it too. The node is the real API on a socket over a state
-of some hundred nodes, and the viewer is another process. `answers` are the statuses of the last try.
+A ticker tries to run every millisecond and records its longest wait. The lowest result of several
+tries is reported, to filter out other load on the host. The node is the real API on a socket, with
+a state of a few hundred nodes. The viewer is a separate process. `answers` holds the HTTP statuses
+of the last try.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ READS = (
     "/v1/rebalance", "/v1/status", "/metrics", "/tasks", "/nodes",
 )  # fmt: skip
 
-# One connection a request, all at once; the body comes by standard input.
+# Sends all requests at once, each on its own connection. The body is read from stdin.
 VIEWER = """
 import http.client, sys, threading
 host, method, path, kind, times = sys.argv[1:]
@@ -53,7 +54,7 @@ print(*sorted(answers))
 
 
 def busy_state(nodes: int, tasks: int) -> ClusterState:
-    """With so many tasks that run, and a job of which nothing has a place."""
+    """Return a state with `tasks` running tasks, and a job whose tasks fit on no node."""
     cluster = Cluster()
     for number in range(nodes):
         capacity = Resources(64_000, 256 * GIB, 100 * GIB)
@@ -67,7 +68,7 @@ def busy_state(nodes: int, tasks: int) -> ClusterState:
 
 
 class Node(FakeCluster):
-    """Thinks beside its loop, as the real one does."""
+    """A fake cluster that runs explanations and dry runs in a thread, like the real one."""
 
     def __init__(self, world: World, node: str = "n0000", leader: str | None = "n0000") -> None:
         super().__init__(world, node, leader)
@@ -80,7 +81,7 @@ class Node(FakeCluster):
 
 
 async def held_ms(node: Served, method: str, path: str, kind: str, body: bytes, times: int) -> Any:
-    """The longest wait of the loop, and what was answered."""
+    """Send a request, and return the event loop's longest stall in ms and the HTTP statuses."""
     longest, done = 0.0, asyncio.Event()
 
     async def tick() -> None:
@@ -96,15 +97,15 @@ async def held_ms(node: Served, method: str, path: str, kind: str, body: bytes, 
         stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
     )  # fmt: skip
     ticking = asyncio.create_task(tick())
-    said, _ = await viewer.communicate(body)
+    output, _ = await viewer.communicate(body)
     done.set()
     await ticking
-    return longest * 1000, [int(word) for word in said.split()]
+    return longest * 1000, [int(status) for status in output.split()]
 
 
-async def measured(given: argparse.Namespace) -> dict[str, Any]:
+async def measure(options: argparse.Namespace) -> dict[str, Any]:
     world = World()
-    world.state = busy_state(given.nodes, given.tasks)
+    world.state = busy_state(options.nodes, options.tasks)
     keep_collections_short()
     rows = [
         (f"{route.rpartition('/')[2]} {name}", "POST", route, sent.type, sent.body)
@@ -112,19 +113,19 @@ async def measured(given: argparse.Namespace) -> dict[str, Any]:
         for route in ("/v1/jobs/validate", "/v1/jobs/plan")
     ]
     rows += [(f"GET {path}", "GET", path, "", b"") for path in READS]
-    found: dict[str, Any] = {}
+    results: dict[str, Any] = {}
     async with served(world, "n0000", cluster_type=Node) as node:
         for name, method, path, kind, body in rows:
-            if given.only not in name:
+            if options.only not in name:
                 continue
             tries = [
-                await held_ms(node, method, path, kind, body, given.times)
-                for _ in range(given.runs)
+                await held_ms(node, method, path, kind, body, options.times)
+                for _ in range(options.runs)
             ]
             held = min(held for held, _ in tries)
-            found[name] = {"held_ms": round(held, 1), "answers": tries[-1][1]}
+            results[name] = {"held_ms": round(held, 1), "answers": tries[-1][1]}
             print(f"{held:8.1f} ms  {name}", file=sys.stderr)
-    return found
+    return results
 
 
 def main(args: list[str]) -> dict[str, Any]:
@@ -134,12 +135,12 @@ def main(args: list[str]) -> dict[str, Any]:
     parser.add_argument("--runs", type=int, default=3)
     parser.add_argument("--times", type=int, default=1, help="the same request so often at once")
     parser.add_argument("--only", default="", help="rows whose name contains this")
-    given = parser.parse_args(args)
+    options = parser.parse_args(args)
     undo = use_short_switch_interval()
-    found = asyncio.run(measured(given))
+    results = asyncio.run(measure(options))
     undo()
-    worst = max(found, key=lambda name: found[name]["held_ms"])
+    worst = max(results, key=lambda name: results[name]["held_ms"])
     return {
-        "nodes": given.nodes, "tasks": given.tasks, "at_once": given.times,
-        "longest_ms": found[worst]["held_ms"], "longest": worst, "requests": found,
+        "nodes": options.nodes, "tasks": options.tasks, "at_once": options.times,
+        "longest_ms": results[worst]["held_ms"], "longest": worst, "requests": results,
     }  # fmt: skip

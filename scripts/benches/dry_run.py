@@ -1,8 +1,8 @@
-"""How long `cube plan` and `cube why` think, and for how long at a time the event loop waits meanwhile.
+"""Measure how long `cube plan` and `cube why` take, and how long they stall the event loop.
 
-Workload: 1,000 nodes of 8 cores in three zones, 100 services of 100 tasks on them, all running; then a
-new job of 100 tasks, a rolling update of 100 one by one, a node lost and drained, and a job of 100
-tasks that fits nowhere.
+The cluster has 1,000 nodes with 8 cores each in three zones, running 100 services of 100 tasks. The
+cases are a new job of 100 tasks, a rolling update of 100 tasks one at a time, losing a node,
+draining a node, and a job of 100 tasks that fits nowhere.
 """
 
 from __future__ import annotations
@@ -42,12 +42,12 @@ def full_cluster(nodes: int, jobs: int, tasks: int) -> Cluster:
             )
         )
     for number in range(jobs):
-        cluster.submit(shape(f"job-{number}", tasks, Resources(100 + number, 64 * MIB, 0)))
+        cluster.submit(job_spec(f"job-{number}", tasks, Resources(100 + number, 64 * MIB, 0)))
     cluster.settle()
     return cluster
 
 
-def shape(name: str, count: int, need: Resources, command: str = "one") -> JobSpec:
+def job_spec(name: str, count: int, need: Resources, command: str = "one") -> JobSpec:
     spread = Placement(spread_over=("node.labels.zone",))
     return job(
         name, {"g": group(count=count, resources=need, command=(command,), placement=spread)}
@@ -55,23 +55,23 @@ def shape(name: str, count: int, need: Resources, command: str = "one") -> JobSp
 
 
 def timed(work: Callable[[], object], runs: int) -> dict[str, Any]:
-    found = []
+    times_ms = []
     for _ in range(runs):
-        began = time.perf_counter()
+        started = time.perf_counter()
         work()
-        found.append((time.perf_counter() - began) * 1000)
+        times_ms.append((time.perf_counter() - started) * 1000)
     return {
-        "median_ms": round(statistics.median(found), 1),
-        "max_ms": round(max(found), 1),
+        "median_ms": round(statistics.median(times_ms), 1),
+        "max_ms": round(max(times_ms), 1),
         "longest_wait_of_the_loop_ms": round(asyncio.run(longest_wait_ms(work)), 1),
     }
 
 
 async def longest_wait_ms(work: Callable[[], object]) -> float:
-    """Of a loop that wants to go on each millisecond while the work is done in a thread."""
-    doing = asyncio.create_task(asyncio.to_thread(work))
+    """Return the event loop's longest stall while `work` runs in a thread."""
+    worker = asyncio.create_task(asyncio.to_thread(work))
     longest, last = 0.0, time.perf_counter()
-    while not doing.done():
+    while not worker.done():
         await asyncio.sleep(0.001)
         now = time.perf_counter()
         longest, last = max(longest, now - last), now
@@ -82,26 +82,27 @@ def main(args: list[str]) -> dict[str, Any]:
     parser = argparse.ArgumentParser(prog="bench dry_run")
     parser.add_argument("--nodes", type=int, default=1_000)
     parser.add_argument("--runs", type=int, default=5)
-    given = parser.parse_args(args)
-    cluster = full_cluster(given.nodes, given.nodes // 10, 100)
-    cluster.steps.clear()  # an agent keeps one state, and its collections short
+    options = parser.parse_args(args)
+    cluster = full_cluster(options.nodes, options.nodes // 10, 100)
+    # A real agent holds only one state, which keeps its garbage collections short.
+    cluster.steps.clear()
     keep_collections_short()
-    state, now_ms, runs = cluster.state, cluster.now_ms, given.runs
-    node = sorted(state.nodes)[given.nodes // 2]
+    state, now_ms, runs = cluster.state, cluster.now_ms, options.runs
+    node = sorted(state.nodes)[options.nodes // 2]
 
     def plan(state: ClusterState, spec: JobSpec) -> Callable[[], object]:
         return lambda: dry_run(state, now_ms, c.SubmitJob(spec, JobId("new")))
 
-    updated = shape("job-7", 100, Resources(107, 64 * MIB, 0), "two")
+    updated = job_spec("job-7", 100, Resources(107, 64 * MIB, 0), "two")
     lost = c.SetNodeStatus(state.term, node, NodeStatus.DOWN)
     result = {
-        "new_job": timed(plan(state, shape("new", 100, Resources(200, 256 * MIB, 0))), runs),
+        "new_job": timed(plan(state, job_spec("new", 100, Resources(200, 256 * MIB, 0))), runs),
         "update_one_by_one": timed(plan(state, updated), runs),
         "lose": timed(lambda: dry_run(state, now_ms, lost), runs),
         "drain": timed(lambda: dry_run(state, now_ms, c.SetDrain(node, 300_000)), runs),
     }
-    cluster.submit(shape("big", 100, Resources(7900, 15 * GIB, 0)))
+    cluster.submit(job_spec("big", 100, Resources(7900, 15 * GIB, 0)))
     cluster.plan()
     crowded = cluster.state
     result["why"] = timed(lambda: why(crowded, now_ms, "big"), runs)
-    return {"nodes": given.nodes, "tasks": len(state.tasks), **result}
+    return {"nodes": options.nodes, "tasks": len(state.tasks), **result}

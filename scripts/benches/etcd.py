@@ -1,18 +1,18 @@
-"""The same puts against three members of Cube's log and against three members of etcd, one after the
-other, on this machine and disk: puts per second, as a ratio.
+"""Compare the puts per second of three members of Cube's log with three members of etcd.
 
-Two comparisons:
-- `gateway`: one client program, HTTP/1.1 with JSON and base64 on kept connections, so many at a time
-  as `clients` says, each sending the next put when the last is answered. etcd answers through its
-  gRPC-JSON gateway; Cube's members through the same request and answer on aiohttp, in front of
-  nothing but the log (`/v3/kv/put` in _raft_members.py; Cube's own API checks and plans jobs:
-  scripts/bench cluster).
-- `native`: etcd's own load generator over gRPC (`etcdctl check perf`: 1,000 clients, 1 KiB values,
-  held at 15,000/s, 60 s) beside as many proposals of the same size in flight inside Cube's leader,
-  without a network before it.
+They run one after the other on the same machine and disk. There are two comparisons:
 
-Both sync before they answer, and both encrypt between members unless told --plain. etcd keeps what
-was put in a database on the disk, Cube's members here in memory and in snapshots.
+- `gateway`: one client program sends HTTP/1.1 requests with JSON and base64 over `clients`
+  persistent connections, each with one put in flight. etcd answers through its gRPC-JSON gateway.
+  Cube's members serve the same request on aiohttp, directly in front of the log (`/v3/kv/put` in
+  _raft_members.py). For Cube's own API, which validates and plans jobs, see scripts/bench cluster.
+- `native`: etcd's own gRPC load generator (`etcdctl check perf`: 1,000 clients, 1 KiB values,
+  capped at 15,000/s, 60 s) against as many concurrent proposals of the same size, made inside
+  Cube's leader without a network hop.
+
+Both sync to disk before answering, and both encrypt traffic between members unless --plain is
+given. etcd stores the values in a database on disk, while Cube's members keep them in memory and in
+snapshots.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ from typing import Any
 from benches._raft_members import SIZE, cluster_of, free_port, summary
 
 SECONDS = 4.0
-CELLS = ((1, 200), (8, 200), (64, 200), (64, 2_000))  # clients, bytes of a value
+WORKLOADS = ((1, 200), (8, 200), (64, 200), (64, 2_000))  # (number of clients, value size in bytes)
 KEYS = 10_000
 NATIVE = {"clients": 1_000, "bytes": 1_024}
 
 
 class Client:
-    """One connection, one put at a time."""
+    """An HTTP client with a single connection that sends one put at a time."""
 
     def __init__(self, port: int) -> None:
         self.port = port
@@ -76,24 +76,24 @@ async def load(port: int, clients: int, size: int, seconds: float) -> dict[str, 
     async def one(number: int) -> None:
         async with Client(port) as client:
             count = number
-            while (began := time.perf_counter()) < until:
+            while (started := time.perf_counter()) < until:
                 await client.put(b"key-%d" % (count % KEYS), value)
-                times.append((time.perf_counter() - began) * 1000)
+                times.append((time.perf_counter() - started) * 1000)
                 count += clients
 
-    began = time.perf_counter()
+    started = time.perf_counter()
     await asyncio.gather(*(one(number) for number in range(clients)))
-    return {"per_s": round(len(times) / (time.perf_counter() - began)), **summary(times)}
+    return {"per_s": round(len(times) / (time.perf_counter() - started)), **summary(times)}
 
 
-async def cells(leader: int, follower: int, seconds: float) -> dict[str, Any]:
+async def run_workloads(leader: int, follower: int, seconds: float) -> dict[str, Any]:
     await load(leader, 8, 200, 1.0)
-    found: dict[str, Any] = {}
-    for clients, size in CELLS:
+    results: dict[str, Any] = {}
+    for clients, size in WORKLOADS:
         for place, port in (("leader", leader), ("follower", follower)):
             name = f"{clients}_clients_{size}_bytes_{place}"
-            found[name] = await load(port, clients, size, seconds)
-    return found
+            results[name] = await load(port, clients, size, seconds)
+    return results
 
 
 async def cube(seconds: float, *, has_tls: bool) -> dict[str, Any]:
@@ -101,7 +101,7 @@ async def cube(seconds: float, *, has_tls: bool) -> dict[str, Any]:
         leader = await processes.leader()
         follower = next(process for process in processes.all if process is not leader)
         ports = [await process.request("serve_puts") for process in (leader, follower)]
-        gateway = await cells(ports[0], ports[1], seconds)
+        gateway = await run_workloads(ports[0], ports[1], seconds)
     async with cluster_of(SIZE, has_tls=has_tls, fsync=True) as processes:
         leader = await processes.leader()
         workload = {"window": NATIVE["clients"], "size": NATIVE["bytes"]}
@@ -115,7 +115,7 @@ async def cube(seconds: float, *, has_tls: bool) -> dict[str, Any]:
 
 @contextlib.asynccontextmanager
 async def etcd_members(directory: Path, *, has_tls: bool) -> AsyncIterator[list[int]]:
-    """The ports for clients, the leader's first."""
+    """Run an etcd cluster and yield its client ports, with the leader's first."""
     scheme = "https" if has_tls else "http"
     ports = [(free_port(), free_port()) for _ in range(SIZE)]
     peers = [f"m{number}={scheme}://127.0.0.1:{peer}" for number, (_, peer) in enumerate(ports)]
@@ -151,9 +151,9 @@ async def etcd_members(directory: Path, *, has_tls: bool) -> AsyncIterator[list[
 async def leader_first(ports: list[int]) -> list[int]:
     endpoints = ",".join(f"127.0.0.1:{port}" for port in ports)
     for _ in range(100):
-        said = await etcdctl("--endpoints", endpoints, "endpoint", "status", "-w", "json")
+        output = await etcdctl("--endpoints", endpoints, "endpoint", "status", "-w", "json")
         with contextlib.suppress(ValueError, KeyError):
-            states = json.loads(said)
+            states = json.loads(output)
             if len(states) == SIZE and all(one["Status"].get("leader") for one in states):
                 leads = [
                     one["Status"]["leader"] == one["Status"]["header"]["member_id"]
@@ -174,43 +174,43 @@ async def etcdctl(*arguments: str) -> str:
         stderr=asyncio.subprocess.STDOUT,
         env={**os.environ, "ETCDCTL_API": "3"},
     )
-    said, _ = await process.communicate()
-    return said.decode(errors="replace")
+    output, _ = await process.communicate()
+    return output.decode(errors="replace")
 
 
 async def etcd(seconds: float, *, has_tls: bool) -> dict[str, Any]:
     with tempfile.TemporaryDirectory(prefix="cube-bench-etcd-") as name:
         async with etcd_members(Path(name), has_tls=has_tls) as ports:
-            gateway = await cells(ports[0], ports[1], seconds)
-            said = await etcdctl(
+            gateway = await run_workloads(ports[0], ports[1], seconds)
+            output = await etcdctl(
                 "--endpoints", f"127.0.0.1:{ports[0]}", "check", "perf", "--load=xl"
             )
-    rate = re.search(r"[Tt]hroughput[^\n]*?(\d+) writes/s", said)
+    rate = re.search(r"[Tt]hroughput[^\n]*?(\d+) writes/s", output)
     native: dict[str, Any] = {"native_per_s": int(rate[1]) if rate else None}
     if rate is None:
-        native["native_said"] = said[-300:]
+        native["native_said"] = output[-300:]
     return {"gateway": gateway, **native}
 
 
 async def compare(seconds: float = SECONDS, *, has_tls: bool = True) -> dict[str, Any]:
     if shutil.which("etcd") is None or shutil.which("etcdctl") is None:
         return {"etcd": "not installed"}
-    ours = await cube(seconds, has_tls=has_tls)
-    theirs = await etcd(seconds, has_tls=has_tls)
+    cube_results = await cube(seconds, has_tls=has_tls)
+    etcd_results = await etcd(seconds, has_tls=has_tls)
     ratio = {
-        name: round(ours["gateway"][name]["per_s"] / one["per_s"], 2)
-        for name, one in theirs["gateway"].items()
+        name: round(cube_results["gateway"][name]["per_s"] / one["per_s"], 2)
+        for name, one in etcd_results["gateway"].items()
     }
-    if theirs["native_per_s"]:
-        ratio["native"] = round(ours["native_per_s"] / theirs["native_per_s"], 2)
-    said = await etcdctl("version")
+    if etcd_results["native_per_s"]:
+        ratio["native"] = round(cube_results["native_per_s"] / etcd_results["native_per_s"], 2)
+    output = await etcdctl("version")
     return {
         "what": __doc__,
-        "version": said.split("\n")[0],
+        "version": output.split("\n")[0],
         "tls_between_members": has_tls,
         "seconds_each": seconds,
-        "cube": ours,
-        "etcd": theirs,
+        "cube": cube_results,
+        "etcd": etcd_results,
         "cube_to_etcd_puts_per_s": ratio,
     }
 

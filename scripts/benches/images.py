@@ -1,6 +1,8 @@
-"""Images in the cluster itself. `speed`: one node beside Debian's docker-registry, on the same disk, by
-plain HTTP. `spread`: ten hosts (network namespaces) need one layer at the same moment: how much each has
-sent, how long it took, and what the agents' memory did.
+"""Benchmark the cluster's built-in image registry.
+
+`speed` compares one node with Debian's docker-registry, on the same disk over plain HTTP. `spread`
+has ten hosts (network namespaces) pull one layer at the same time, and reports the bytes that each
+sent, the duration and the agents' memory usage.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from tests.support.pushing import CONFIG, LAYER, descriptor
 
 PIECE_BYTES = 1 << 20
 BYTES = "application/octet-stream"
-REGISTRY_PORT = 7705  # [images] port
+REGISTRY_PORT = 7705  # default of the [images] port setting
 REPOSITORY = "bench/layer"
 PARTS = ("speed", "spread")
 REGISTRY_CONFIG = """
@@ -40,7 +42,7 @@ version: 0.1
 storage: {{filesystem: {{rootdirectory: {root}}}, delete: {{enabled: true}}}}
 http: {{addr: "127.0.0.1:{port}"}}
 """
-# Reads a blob and throws it away: run on the host that needs it.
+# A script that downloads a blob and discards it. It runs on the host that pulls the blob.
 READER = """
 import http.client, sys
 link = http.client.HTTPConnection(sys.argv[1], timeout=600)
@@ -54,7 +56,7 @@ assert size == int(sys.argv[3]), size
 
 
 def make_blob(path: Path, mib: int) -> str:
-    """Its digest."""
+    """Write a blob of random bytes to `path`, and return its digest."""
     digest = hashlib.sha256()
     with path.open("wb") as file:
         for _ in range(mib):
@@ -65,25 +67,27 @@ def make_blob(path: Path, mib: int) -> str:
 
 
 def push(where: str, blob: Path, digest: str, token: str = "") -> None:
-    """An image of this one layer, as engines do: POST, one PATCH, PUT; then the manifest. Cube answers that
-    when all of it lies on two nodes."""
+    """Push a single-layer image as Docker does: POST, one PATCH, PUT, and then the manifest.
+
+    Cube confirms the manifest once the whole image is stored on two nodes.
+    """
     login = {"Authorization": f"Bearer {token}"} if token else {}
-    with contextlib.closing(http.client.HTTPConnection(where, timeout=600)) as link:
+    with contextlib.closing(http.client.HTTPConnection(where, timeout=600)) as connection:
 
         def ask(method: str, path: str, body: Any = None, type_: str = BYTES) -> str:
             headers = {"Content-Type": type_} if body else {}
-            link.request(method, path, body, headers | login)
-            answer = link.getresponse()
-            said = answer.read()
-            assert answer.status in (201, 202), (method, path, answer.status, said)
-            place = answer.headers["Location"]
-            return place.partition(where)[2] or place
+            connection.request(method, path, body, headers | login)
+            answer = connection.getresponse()
+            response_body = answer.read()
+            assert answer.status in (201, 202), (method, path, answer.status, response_body)
+            location = answer.headers["Location"]
+            return location.partition(where)[2] or location
 
         def send(body: Any, digest: str) -> None:
-            place = ask("PATCH", ask("POST", f"/v2/{REPOSITORY}/blobs/uploads/"), body)
-            ask("PUT", f"{place}{'&' if '?' in place else '?'}digest={digest}")
+            location = ask("PATCH", ask("POST", f"/v2/{REPOSITORY}/blobs/uploads/"), body)
+            ask("PUT", f"{location}{'&' if '?' in location else '?'}digest={digest}")
 
-        link.blocksize = PIECE_BYTES
+        connection.blocksize = PIECE_BYTES
         with blob.open("rb") as file:
             send(file, digest)
         config = b"{}"
@@ -97,9 +101,9 @@ def push(where: str, blob: Path, digest: str, token: str = "") -> None:
 
 
 def download(where: str, digest: str) -> None:
-    with contextlib.closing(http.client.HTTPConnection(where, timeout=600)) as link:
-        link.request("GET", f"/v2/{REPOSITORY}/blobs/{digest}")
-        answer = link.getresponse()
+    with contextlib.closing(http.client.HTTPConnection(where, timeout=600)) as connection:
+        connection.request("GET", f"/v2/{REPOSITORY}/blobs/{digest}")
+        answer = connection.getresponse()
         assert answer.status == 200, answer.read()
         while answer.read(PIECE_BYTES):
             pass
@@ -117,50 +121,54 @@ def debian_registry(directory: Path) -> Iterator[str]:
     ) as process:
         try:
             where = f"127.0.0.1:{port}"
-            wait_for("docker-registry answers", lambda: answers(where))
+            wait_for("docker-registry answers", lambda: is_responding(where))
             yield where
         finally:
             process.terminate()
 
 
-def answers(where: str) -> bool:
-    with contextlib.closing(http.client.HTTPConnection(where, timeout=2)) as link:
+def is_responding(where: str) -> bool:
+    with contextlib.closing(http.client.HTTPConnection(where, timeout=2)) as connection:
         try:
-            link.request("GET", "/v2/")
-            return link.getresponse().status == 200
+            connection.request("GET", "/v2/")
+            return connection.getresponse().status == 200
         except OSError:
             return False
 
 
 def speed(directory: Path, mib: int, times: int) -> dict[str, Any]:
-    """In turns; each upload is of new bytes."""
+    """Measure push and pull rates of Cube and docker-registry alternately, with fresh blobs."""
     cluster = TestCluster(directory, {"CUBE_DRIVERS_DOCKER_ENABLED": "off"})
     rates: dict[str, list[float]] = {}
 
     def timed(name: str, work: Callable[[], None]) -> None:
-        began = time.monotonic()
+        started = time.monotonic()
         work()
-        rates.setdefault(name, []).append(mib * 1.048576 / (time.monotonic() - began))
+        rates.setdefault(name, []).append(mib * 1.048576 / (time.monotonic() - started))
 
     try:
         cluster.form(1)
-        with debian_registry(directory) as theirs:
+        with debian_registry(directory) as registry_address:
             blob = directory / "blob"
             for _ in range(times):
                 digest = make_blob(blob, mib)
                 for name, where in (
                     ("cube", cluster.nodes[0].address),
-                    ("docker-registry", theirs),
+                    ("docker-registry", registry_address),
                 ):
                     timed(f"{name}_push_mb_per_s", lambda w=where: push(w, blob, digest))  # type: ignore[misc]  # noqa: B023
                     timed(f"{name}_pull_mb_per_s", lambda w=where: download(w, digest))  # type: ignore[misc]  # noqa: B023
     finally:
         cluster.stop()
-    found: dict[str, Any] = {name: summary(values) for name, values in rates.items()}
+    results: dict[str, Any] = {name: summary(values) for name, values in rates.items()}
     for way in ("push", "pull"):
-        ours, others = (rates[f"{name}_{way}_mb_per_s"] for name in ("cube", "docker-registry"))
-        found[f"{way}_ratio"] = round(statistics.median(ours) / statistics.median(others), 2)
-    return found
+        cube_rates, others = (
+            rates[f"{name}_{way}_mb_per_s"] for name in ("cube", "docker-registry")
+        )
+        results[f"{way}_ratio"] = round(
+            statistics.median(cube_rates) / statistics.median(others), 2
+        )
+    return results
 
 
 def summary(values: list[float]) -> dict[str, float]:
@@ -173,11 +181,11 @@ def summary(values: list[float]) -> dict[str, float]:
 
 
 def spread(directory: Path, mib: int, hosts: int) -> dict[str, Any]:
-    """The first host's agent takes the layer; then all read it at once from their own."""
+    """Push a layer to the first host, then pull it on all hosts at once from their own agents."""
     network = Hosts(hosts)
     cluster = FaultCluster(
         directory, network, {"CUBE_RAFT_VOTERS": "9"}
-    )  # as many as form() awaits
+    )  # as many voters as form() waits for
     try:
         cluster.form(hosts)
         blob = directory / "blob"
@@ -185,10 +193,10 @@ def spread(directory: Path, mib: int, hosts: int) -> dict[str, Any]:
         token = (cluster.agents[0].directory / "operator-token").read_text().strip()
         idle = {agent.name: memory(agent.process) for agent in cluster.agents}
         sent = [sent_bytes(network, number) for number in range(1, hosts + 1)]
-        with inside(network.space(1)):  # this thread's sockets are that host's
+        with inside(network.space(1)):  # open this thread's sockets in that host's namespace
             push(f"127.0.0.1:{REGISTRY_PORT}", blob, digest, token)
         after_push = [sent_bytes(network, number) for number in range(1, hosts + 1)]
-        began = time.monotonic()
+        started = time.monotonic()
         readers = [
             subprocess.Popen(
                 network.wrap(number, [
@@ -203,7 +211,7 @@ def spread(directory: Path, mib: int, hosts: int) -> dict[str, Any]:
             for agent in cluster.agents:
                 peak[agent.name] = max(peak[agent.name], memory(agent.process))
             time.sleep(0.2)
-        took_s = time.monotonic() - began
+        took_s = time.monotonic() - started
         assert not any(reader.returncode for reader in readers)
         at_end = [sent_bytes(network, number) for number in range(1, hosts + 1)]
         return {
@@ -232,11 +240,11 @@ def memory(process: subprocess.Popen[bytes] | None) -> int:
 
 
 def sent_bytes(network: Hosts, number: int) -> int:
-    """By this host to all others."""
-    told = subprocess.run(
+    """Return the number of bytes that the host has sent to all other hosts."""
+    output = subprocess.run(
         network.wrap(number, ["cat", "/proc/net/dev"]), capture_output=True, text=True, check=True
     ).stdout
-    [line] = [line for line in told.splitlines() if line.strip().startswith("eth0:")]
+    [line] = [line for line in output.splitlines() if line.strip().startswith("eth0:")]
     return int(line.split()[9])
 
 
@@ -246,12 +254,12 @@ def main(args: list[str]) -> dict[str, Any]:
     parser.add_argument("--times", type=int, default=5)
     parser.add_argument("--mib", type=int, default=512, help="of the layer")
     parser.add_argument("--hosts", type=int, default=10)
-    given = parser.parse_args(args)
-    found: dict[str, Any] = {}
-    for part in given.parts:
+    options = parser.parse_args(args)
+    results: dict[str, Any] = {}
+    for part in options.parts:
         with tempfile.TemporaryDirectory(prefix="cube-bench-") as directory:
             if part == "speed":
-                found[part] = speed(Path(directory), given.mib, given.times)
+                results[part] = speed(Path(directory), options.mib, options.times)
             else:
-                found[part] = spread(Path(directory), given.mib, given.hosts)
-    return found
+                results[part] = spread(Path(directory), options.mib, options.hosts)
+    return results

@@ -1,6 +1,8 @@
-"""What learners cost the leader: three voters as three processes and 0, 20 and 50 learners in a
-fourth, all on loopback. The leader is this process. Learners follow whom they choose over HTTP, through
-the real API, and tell the leader once a second how far they are, as agents do.
+"""Measure what learners cost the leader.
+
+Three voters run as three processes, and 0, 20 or 50 learners in a fourth, all on loopback. This
+process is the leader. Like real agents, learners follow a node of their choice through the real
+HTTP API, and report their progress to the leader once a second.
 
     scripts/bench learners [--counts 0,20,50] [--fsync]
 """
@@ -37,7 +39,7 @@ from cube.raft import PySyncObjLog, RaftSettings
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster, FakePeers
 from tests.fakes.keys import stored_values
-from tests.fakes.served import token_desk
+from tests.fakes.served import token_issuer
 from tests.support.builders import World, facts
 from tests.support.ports import free_port
 
@@ -50,7 +52,7 @@ TIMEOUT_MS = 30_000
 
 
 class Counter:
-    """A replica that only counts."""
+    """A replica that only counts the applied entries."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -81,12 +83,12 @@ def make(address: str, directory: Path, founder: str, *, fsync: bool) -> PySyncO
 
 
 class Desk(FakePeers):
-    """What a voter answers others: its log, and who leads."""
+    """A voter's peer API, which serves its log and records the learners' heartbeats."""
 
     def __init__(self, log: PySyncObjLog) -> None:
         super().__init__()
         self.log_here = log
-        self.told: dict[str, int] = {}  # learner → how far it is
+        self.told: dict[str, int] = {}  # last reported log index, by learner
 
     async def log(self, request: LogRequest) -> bytes:
         return await self.log_here.feed(request.position, request.wait_ms)
@@ -97,17 +99,17 @@ class Desk(FakePeers):
 
 
 def http_of(raft_address: str) -> str:
-    """Where a member answers HTTP: the same for all who know its Raft address."""
+    """Return a member's HTTP address, which is derived from its Raft address."""
     host, port = raft_address.rsplit(":", 1)
     return f"{host}:{int(port) + HTTP_PORTS_ABOVE}"
 
 
 async def serve(log: PySyncObjLog, address: str) -> tuple[Desk, web.AppRunner]:
-    """The real API of a voter."""
+    """Serve the real API for a voter."""
     desk = Desk(log)
     world = World()
     api = Api(
-        FakeCluster(world, "n1"), desk, token_desk(world),
+        FakeCluster(world, "n1"), desk, token_issuer(world),
         stored_values(lambda: world.state).seal,
         clock=FakeClock(), new_id=lambda: "x" * 8,
     )  # fmt: skip
@@ -118,8 +120,8 @@ async def serve(log: PySyncObjLog, address: str) -> tuple[Desk, web.AppRunner]:
     return desk, runner
 
 
-async def be_learner(log: PySyncObjLog, address: str, voters: Sequence[str]) -> None:
-    """Follows and beats, for ever, with connections of its own."""
+async def run_learner(log: PySyncObjLog, address: str, voters: Sequence[str]) -> None:
+    """Follow the log and send heartbeats over separate connections, until cancelled."""
     remote = HttpPeers()
     leader = voters[0]
     feed = StateFeed()
@@ -141,7 +143,10 @@ async def be_learner(log: PySyncObjLog, address: str, voters: Sequence[str]) -> 
 
 
 async def host(arguments: Sequence[str]) -> None:
-    """The members of another process, until its stdin closes. `voters` None: they vote."""
+    """Run members in this child process until stdin closes.
+
+    The members are voters if `voters` is empty, and otherwise learners that follow those voters.
+    """
     directory, founder, fsync, voters, *addresses = arguments
     logs = [make(a, Path(directory), founder, fsync=fsync == "1") for a in addresses]
     runners: list[web.AppRunner] = []
@@ -149,7 +154,7 @@ async def host(arguments: Sequence[str]) -> None:
     for log, address in zip(logs, addresses, strict=True):
         await log.start()
         if voters:
-            learners.append(asyncio.create_task(be_learner(log, address, voters.split(","))))
+            learners.append(asyncio.create_task(run_learner(log, address, voters.split(","))))
         else:
             runners.append((await serve(log, address))[1])
     print("ready", flush=True)
@@ -166,19 +171,19 @@ async def host(arguments: Sequence[str]) -> None:
 async def measure(log: PySyncObjLog) -> dict[str, Any]:
     seconds: list[float] = []
     for _ in range(SEQUENTIAL):
-        began = time.perf_counter()
+        started = time.perf_counter()
         await log.propose(OPERATION, TIMEOUT_MS)
-        seconds.append(time.perf_counter() - began)
+        seconds.append(time.perf_counter() - started)
     gate = asyncio.Semaphore(IN_FLIGHT)
 
     async def one() -> None:
         async with gate:
             await log.propose(OPERATION, TIMEOUT_MS)
 
-    cpu, began = cpu_s(), time.perf_counter()
+    cpu, started = cpu_s(), time.perf_counter()
     await asyncio.gather(*(one() for _ in range(PIPELINED)))
-    took_s = time.perf_counter() - began
-    idle_cpu, idle_began = cpu_s(), time.perf_counter()
+    took_s = time.perf_counter() - started
+    idle_cpu, idle_started = cpu_s(), time.perf_counter()
     await asyncio.sleep(3)
     return {
         "commit_p50_ms": round(statistics.median(seconds) * 1000, 3),
@@ -186,7 +191,7 @@ async def measure(log: PySyncObjLog) -> dict[str, Any]:
         "pipelined_per_s": round(PIPELINED / took_s),
         "leader_cpu_ms_per_1000": round((idle_cpu - cpu) / PIPELINED * 1e6, 1),
         "leader_idle_cpu_percent": round(
-            (cpu_s() - idle_cpu) / (time.perf_counter() - idle_began) * 100, 1
+            (cpu_s() - idle_cpu) / (time.perf_counter() - idle_started) * 100, 1
         ),
     }
 
@@ -221,24 +226,25 @@ async def run(learners: int, *, fsync: bool) -> dict[str, Any]:
                 await log.add_voter(group[0], TIMEOUT_MS)
         while len(desk.told) < learners or min(desk.told.values(), default=9) < 3:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
-        found = await measure(log)
-        # By the last heartbeats: a second old, on a log that has been quiet for three.
+        results = await measure(log)
+        # Based on the last heartbeats, which are up to a second old. The log has been idle for
+        # three.
         last = log.status().commit_index
-        found["learner_lag_max_after_3_s"] = last - min(desk.told.values(), default=last)
+        results["learner_lag_max_after_3_s"] = last - min(desk.told.values(), default=last)
         await runner.cleanup()
         await log.stop()
         for process in hosts:
             process.communicate(b"")
-        return found
+        return results
 
 
 def main(args: list[str]) -> dict[str, Any]:
     parser = argparse.ArgumentParser(prog="scripts/bench learners", description=__doc__)
     parser.add_argument("--counts", default="0,20,50")
     parser.add_argument("--fsync", action="store_true")
-    wanted = parser.parse_args(args)
-    counts = [int(count) for count in wanted.counts.split(",")]
-    return {f"learners_{count}": asyncio.run(run(count, fsync=wanted.fsync)) for count in counts}
+    options = parser.parse_args(args)
+    counts = [int(count) for count in options.counts.split(",")]
+    return {f"learners_{count}": asyncio.run(run(count, fsync=options.fsync)) for count in counts}
 
 
 if __name__ == "__main__":

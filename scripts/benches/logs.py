@@ -1,7 +1,9 @@
-"""Output and commands through a node that does not have the task: two real agents with certificates
-and tokens on one machine, process driver. How fast kept output is read, what a task that never stops
-writing costs, and how long `cube exec` takes to its first byte. With a Docker Engine (DOCKER_HOST, else one
-of its own): `cube logs --all` beside `docker logs` of the same container.
+"""Benchmark logs and exec, both on a task's own node and through another node.
+
+Two real agents with TLS and tokens run on one machine, using the process driver. The benchmark
+measures how fast stored output is read, the cost of a task that writes nonstop, and the time to the
+first byte of `cube exec`. It also compares `cube logs --all` with `docker logs` for the same
+container, using the engine at DOCKER_HOST or else a temporary one.
 """
 
 from __future__ import annotations
@@ -25,7 +27,8 @@ from cube.tls import client_context
 from tests.e2e.harness import ROOT, Node, TestCluster, wait_for
 
 READ_BYTES = 256 * 1024
-KEPT = "head -c 14000000 /dev/urandom | base64 -w 100; sleep 100000"  # 19 MB: 20 are kept
+# writes 19 MB, just under the 20 MB that are retained
+WRITE_OUTPUT_COMMAND = "head -c 14000000 /dev/urandom | base64 -w 100; sleep 100000"
 
 
 def spread(values: list[float], digits: int = 1) -> dict[str, float | int]:
@@ -50,41 +53,41 @@ def open_logs(node: Node, task: str, query: str) -> http.client.HTTPResponse:
 
 
 def kept(ways: dict[str, Node], times: int) -> dict[str, Any]:
-    """All that is kept of one task, in MB/s, without time stamps and with."""
-    found: dict[str, Any] = {}
+    """Measure the rate of reading all of a task's stored output, with and without timestamps."""
+    results: dict[str, Any] = {}
     for way, node in ways.items():
         for name, query in (("plain", ""), ("stamped", "?timestamps=1")):
             rates = []
             for _ in range(times):
-                began = time.monotonic()
+                started = time.monotonic()
                 size = 0
                 with open_logs(node, "kept.main.0", query) as response:
                     while data := response.read(READ_BYTES):
                         size += len(data)
-                rates.append(size / 1e6 / (time.monotonic() - began))
-            found[f"{way}_{name}_mb_per_s"] = spread(rates)
-    return found
+                rates.append(size / 1e6 / (time.monotonic() - started))
+            results[f"{way}_{name}_mb_per_s"] = spread(rates)
+    return results
 
 
 def talker(cluster: TestCluster, ways: dict[str, Node], seconds: float) -> dict[str, Any]:
-    """A task that writes as fast as it is let, followed for some seconds through the other node."""
+    """Follow a task that writes as fast as it can through the other node, and report the cost."""
     agents = {node.name: psutil.Process(node.pid) for node in cluster.nodes}
     before = {name: process.memory_info().rss for name, process in agents.items()}
     peak = dict(before)
     slowest = 0.0
     size = 0
     dropped = 0
-    began = looked = time.monotonic()
+    started = last_sampled = time.monotonic()
     with open_logs(ways["remote"], "talker.main.0", "?follow=1&tail=1") as response:
-        while (now := time.monotonic()) < began + seconds:
+        while (now := time.monotonic()) < started + seconds:
             data = response.read1(READ_BYTES)
             size += len(data)
             dropped += data.count(b"dropped here")
-            if now > looked + 0.5:
-                looked = now
-                asked = time.monotonic()
+            if now > last_sampled + 0.5:
+                last_sampled = now
+                requested_at = time.monotonic()
                 assert ways["local"].get("/v1/status")["quorum"]
-                slowest = max(slowest, time.monotonic() - asked)
+                slowest = max(slowest, time.monotonic() - requested_at)
                 for name, process in agents.items():
                     peak[name] = max(peak[name], process.memory_info().rss)
     return {
@@ -98,12 +101,12 @@ def talker(cluster: TestCluster, ways: dict[str, Node], seconds: float) -> dict[
 
 
 def first_byte(ways: dict[str, Node], times: int) -> dict[str, Any]:
-    """From the start of `cube exec TASK -- echo x` as a process to its first byte, in ms."""
-    found: dict[str, Any] = {}
+    """Measure the milliseconds from launching `cube exec TASK -- echo x` to its first byte."""
+    results: dict[str, Any] = {}
     for way, node in ways.items():
         waits = []
         for _ in range(times):
-            began = time.monotonic()
+            started = time.monotonic()
             with subprocess.Popen(
                 [sys.executable, "-m", "cube", "--addr", node.address, "exec", "-n", "kept.main.0",
                  "--", "echo", "x"],
@@ -112,21 +115,21 @@ def first_byte(ways: dict[str, Node], times: int) -> dict[str, Any]:
             ) as process:  # fmt: skip
                 assert process.stdout is not None
                 assert process.stdout.read(1) == b"x"
-                waits.append((time.monotonic() - began) * 1000)
+                waits.append((time.monotonic() - started) * 1000)
             assert process.returncode == 0
-        found[f"exec_{way}_first_byte_ms"] = spread(waits)
+        results[f"exec_{way}_first_byte_ms"] = spread(waits)
     bare = []
     for _ in range(times):
-        began = time.monotonic()
+        started = time.monotonic()
         subprocess.run([sys.executable, "-m", "cube", "version"], cwd=ROOT, check=True,
                        capture_output=True)  # fmt: skip
-        bare.append((time.monotonic() - began) * 1000)
-    return found | {"cube_version_ms": spread(bare)}
+        bare.append((time.monotonic() - started) * 1000)
+    return results | {"cube_version_ms": spread(bare)}
 
 
 @contextlib.contextmanager
 def engine() -> Iterator[str]:
-    """DOCKER_HOST of an engine that has busybox."""
+    """Yield the DOCKER_HOST of an engine that has the busybox image."""
     host = os.environ.get("DOCKER_HOST")
     home = None if host else tempfile.mkdtemp(prefix="cubeb", dir="/tmp")
     scripts = ROOT / "scripts"
@@ -145,16 +148,18 @@ def engine() -> Iterator[str]:
             subprocess.run(stop, check=False, capture_output=True)
 
 
-def seconds(words: list[str], environment: dict[str, str]) -> float:
-    began = time.monotonic()
-    subprocess.run(words, check=True, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
+def seconds(argv: list[str], environment: dict[str, str]) -> float:
+    started = time.monotonic()
+    subprocess.run(argv, check=True, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
                    cwd=ROOT, env={**os.environ, **environment})  # fmt: skip
-    return time.monotonic() - began
+    return time.monotonic() - started
 
 
-def beside_docker(cluster: TestCluster, host: str, lines: int, times: int) -> dict[str, Any]:
-    """The same output of a container, of lines of 70 bytes, read by turns: seconds, and what the agents
-    used of the processor."""
+def compare_with_docker(cluster: TestCluster, host: str, lines: int, times: int) -> dict[str, Any]:
+    """Compare `cube logs` with `docker logs` on a container's output of 70-byte lines.
+
+    Report the elapsed seconds and the agents' CPU time.
+    """
     text = "x" * 69
     job = f"""name = "big"
 type = "batch"
@@ -164,7 +169,7 @@ command = ["sh", "-c", "yes {text} | head -n {lines}"]
 """
     cluster.cube("run", "--format", "toml", "-", stdin=job.encode())
     [task] = cluster.nodes[0].get("/v1/tasks?job=big")["items"]
-    local, remote = sides(cluster, task["node_id"])
+    local, remote = local_and_remote(cluster, task["node_id"])
     env = {"DOCKER_HOST": host, "CUBE_DATA_DIR": str(local.trusted)}
 
     def cube(node: Node, *more: str) -> list[str]:
@@ -182,16 +187,16 @@ command = ["sh", "-c", "yes {text} | head -n {lines}"]
     used: dict[str, list[float]] = {name: [] for name in ways}
     agents = [psutil.Process(node.pid) for node in cluster.nodes]
     for _ in range(times):
-        for name, words in ways.items():
+        for name, argv in ways.items():
             before = sum(sum(agent.cpu_times()[:2]) for agent in agents)
-            taken[name].append(seconds(words, env))
+            taken[name].append(seconds(argv, env))
             used[name].append(sum(sum(agent.cpu_times()[:2]) for agent in agents) - before)
-    found: dict[str, Any] = {"lines": lines, "mb": round(lines * 70 / 1e6, 1)}
+    results: dict[str, Any] = {"lines": lines, "mb": round(lines * 70 / 1e6, 1)}
     for name in ways:
-        found[f"{name}_s"] = spread(taken[name], 2)
+        results[f"{name}_s"] = spread(taken[name], 2)
         if name != "docker_logs":
-            found[f"{name}_agents_cpu_s"] = spread(used[name], 2)
-    return found
+            results[f"{name}_agents_cpu_s"] = spread(used[name], 2)
+    return results
 
 
 def main(args: list[str]) -> dict[str, Any]:
@@ -200,35 +205,35 @@ def main(args: list[str]) -> dict[str, Any]:
     parser.add_argument("--seconds", type=float, default=10.0, help="of the talker")
     parser.add_argument("--lines", type=int, default=100_000, help="read beside `docker logs`")
     parser.add_argument("--only-docker", action="store_true", help="just that comparison")
-    given = parser.parse_args(args)
+    options = parser.parse_args(args)
     with engine() as host, tempfile.TemporaryDirectory(prefix="cube-bench-") as directory:
         cluster = TestCluster(Path(directory), {"DOCKER_HOST": host}, is_secure=True)
         try:
             cluster.form(2)
-            found = beside_docker(cluster, host, given.lines, given.times)
-            return found if given.only_docker else found | measure(cluster, given)
+            results = compare_with_docker(cluster, host, options.lines, options.times)
+            return results if options.only_docker else results | measure(cluster, options)
         finally:
             cluster.stop()
 
 
-def measure(cluster: TestCluster, given: argparse.Namespace) -> dict[str, Any]:
-    """What the process driver keeps, and commands."""
-    cluster.cube("run", "--name", "kept", "--", "sh", "-c", KEPT)
+def measure(cluster: TestCluster, options: argparse.Namespace) -> dict[str, Any]:
+    """Measure reading the process driver's logs, and running exec commands."""
+    cluster.cube("run", "--name", "kept", "--", "sh", "-c", WRITE_OUTPUT_COMMAND)
     cluster.cube("run", "--name", "talker", "--", "sh", "-c", "yes cube")
     [task] = cluster.serving("kept", 1)
     [other] = cluster.serving("talker", 1)
-    local, remote = sides(cluster, task["node_id"])
+    local, remote = local_and_remote(cluster, task["node_id"])
     ways = {"local": local, "remote": remote}
     wait_for("all is written", lambda: is_written(local))
-    others = dict(zip(ways, sides(cluster, other["node_id"]), strict=True))
-    found = talker(cluster, others, given.seconds)
+    others = dict(zip(ways, local_and_remote(cluster, other["node_id"]), strict=True))
+    results = talker(cluster, others, options.seconds)
     cluster.cube("rm", "talker", "--yes")
     wait_for("it has gone", lambda: not cluster.tasks("talker"))
-    return found | kept(ways, given.times) | first_byte(ways, given.times)
+    return results | kept(ways, options.times) | first_byte(ways, options.times)
 
 
-def sides(cluster: TestCluster, node_id: str) -> tuple[Node, Node]:
-    """Who has the task, and who has not."""
+def local_and_remote(cluster: TestCluster, node_id: str) -> tuple[Node, Node]:
+    """Return the node that runs the task, followed by the other node."""
     first, second = cluster.nodes
     has_it = first.get("/v1/status")["node"]["id"] == node_id
     return (first, second) if has_it else (second, first)

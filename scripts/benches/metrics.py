@@ -1,5 +1,8 @@
-"""What metrics cost: /metrics of a fleet, as the leader and as another node tell it, and the processor time
-of one request, which is measured itself. In one process, over loopback, without consensus.
+"""Measure the cost of metrics.
+
+The benchmark scrapes /metrics of a large cluster from the leader and from another node, and
+measures the CPU time of one instrumented request. It runs in one process over loopback, without
+Raft.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ GROUP_TASKS = 20
 
 
 def fleet(nodes: int, tasks: int) -> World:
-    """Jobs of GROUP_TASKS tasks, each on one node."""
+    """Return a cluster whose jobs each run GROUP_TASKS tasks on a single node."""
     world = World(*(node_facts(f"n{at}", at) for at in range(1, nodes + 1)))
     for number in range(tasks // GROUP_TASKS):
         spec, node = job_spec(f"j{number}", web={"count": GROUP_TASKS}), f"n{number % nodes + 1}"
@@ -35,10 +38,10 @@ def fleet(nodes: int, tasks: int) -> World:
 async def scrape(api: Served, times: int) -> dict[str, Any]:
     took, text = [], ""
     for _ in range(times + 1):
-        began = time.perf_counter()
+        started = time.perf_counter()
         async with api.client.get("/metrics") as response:
             text = await response.text()
-        took.append(1000 * (time.perf_counter() - began))
+        took.append(1000 * (time.perf_counter() - started))
     return {
         "first_ms": round(took[0], 1),
         "median_ms": round(statistics.median(took[1:]), 1),
@@ -48,12 +51,12 @@ async def scrape(api: Served, times: int) -> dict[str, Any]:
 
 
 async def request_us(api: Served, times: int) -> float:
-    """Of the whole process, which is client and server."""
-    began = time.process_time()
+    """Return the CPU time per request in microseconds, for client and server together."""
+    started = time.process_time()
     for _ in range(times):
         async with api.client.get("/v1/jobs/j0") as response:
             await response.read()
-    return round(1e6 * (time.process_time() - began) / times, 1)
+    return round(1e6 * (time.process_time() - started) / times, 1)
 
 
 async def _run(nodes: int, tasks: int, times: int) -> dict[str, Any]:
@@ -75,5 +78,5 @@ def main(args: list[str]) -> dict[str, Any]:
     parser.add_argument("--nodes", type=int, default=200)
     parser.add_argument("--tasks", type=int, default=5_000)
     parser.add_argument("--times", type=int, default=10)
-    said = parser.parse_args(args)
-    return asyncio.run(_run(said.nodes, said.tasks, said.times))
+    options = parser.parse_args(args)
+    return asyncio.run(_run(options.nodes, options.tasks, options.times))

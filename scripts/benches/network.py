@@ -1,8 +1,10 @@
-"""The network between tasks against its targets: ratios of two ways to do the same, asked in turns, so that
-a busy machine slows both. Needs root, Docker, cc, and what tests/network needs.
+"""Benchmark the network between tasks against its performance targets.
 
-Hosts are network namespaces of this machine, each with a Docker Engine where one is needed. Where the
-kernel has no WireGuard, `wireguard` is wireguard-go.
+Results are ratios between two ways of doing the same thing. The two are measured alternately, so
+that a busy machine slows both. This needs root, Docker, cc and everything that tests/network needs.
+
+Hosts are network namespaces on this machine, each with a Docker Engine if needed. If the kernel has
+no WireGuard, `wireguard` uses wireguard-go.
 """
 
 from __future__ import annotations
@@ -27,39 +29,42 @@ from cube.model.network.addressing import Transport, service_address
 from cube.network.core.values import Endpoint
 from tests.e2e.harness import ROOT
 from tests.faults.networked import networked
-from tests.network.conftest import why_not
+from tests.network.conftest import skip_reason
 from tests.network.lab import RANGE, Lab
 
 PARTS = ("node", "hosts", "tables", "starts", "memory")
 NAMES = ROOT / "tests" / "e2e" / "names.yaml"
 PORT = 5001
 SERVICE = service_address(RANGE, 1)
-FLOW_MS = 400  # of each measurement: many short ones in turns, not few long ones
+FLOW_MS = 400  # duration of each measurement; many short alternating ones beat a few long ones
 PINGS = 2_000
-IDLE_S = 10.0  # an agent's memory is looked at after so long
+IDLE_S = 10.0  # idle time before an agent's memory is measured
 
 Measure = Callable[[], float]
 
 
-def compared(measures: Mapping[str, Measure], rounds: int, *, base: str) -> dict[str, Any]:
-    """The median of each, and of its share of `base` in the same round."""
-    seen: dict[str, list[float]] = {name: [] for name in measures}
+def compare(measures: Mapping[str, Measure], rounds: int, *, base: str) -> dict[str, Any]:
+    """Return each measurement's median, and its median ratio to `base` in the same round."""
+    samples: dict[str, list[float]] = {name: [] for name in measures}
     for _ in range(rounds):
         for name, measure in measures.items():
-            seen[name].append(measure())
+            samples[name].append(measure())
     return {
         name: {
             "median": round(statistics.median(values), 3),
             f"to_{base}": round(
-                statistics.median(one / its for one, its in zip(values, seen[base], strict=True)), 3
+                statistics.median(
+                    one / baseline for one, baseline in zip(values, samples[base], strict=True)
+                ),
+                3,
             ),
         }
-        for name, values in seen.items()
+        for name, values in samples.items()
     }
 
 
 class Flow:
-    """flow.c, in the network namespaces of tasks and hosts."""
+    """A wrapper that runs flow.c in the network namespaces of tasks and hosts."""
 
     def __init__(self, directory: Path) -> None:
         self._program = str(directory / "flow")
@@ -68,12 +73,12 @@ class Flow:
         self._serving: list[subprocess.Popen[bytes]] = []
 
     def serve(self, space: str) -> None:
-        words = ["nsenter", f"--net={space}", self._program, "serve", str(PORT)]
-        self._serving.append(subprocess.Popen(words))
+        argv = ["nsenter", f"--net={space}", self._program, "serve", str(PORT)]
+        self._serving.append(subprocess.Popen(argv))
 
     def _ask(self, what: str, space: str, address: str, count: int) -> float:
-        words = ["nsenter", f"--net={space}", self._program, what, address, str(PORT), str(count)]
-        return float(subprocess.run(words, check=True, capture_output=True, timeout=60).stdout)
+        argv = ["nsenter", f"--net={space}", self._program, what, address, str(PORT), str(count)]
+        return float(subprocess.run(argv, check=True, capture_output=True, timeout=60).stdout)
 
     def gbit_s(self, space: str, address: str) -> float:
         return self._ask("send", space, address, FLOW_MS) * 8 / 1e9
@@ -89,7 +94,7 @@ class Flow:
 
 @contextlib.contextmanager
 def engine(lab: Lab, host: int) -> Iterator[Any]:
-    """A client of an engine on that host, as it is when it is installed."""
+    """Start a Docker Engine with default settings on the host, and yield a client for it."""
     with tempfile.TemporaryDirectory(prefix="cb-", dir="/tmp") as home:
         script = [sys.executable, "scripts/test-engine"]
         start = lab.wrap(host, [*script, "start", f"{home}/e", "--net", "stock"])
@@ -104,14 +109,17 @@ def engine(lab: Lab, host: int) -> Iterator[Any]:
             subprocess.run([*script, "stop", f"{home}/e"], check=True, capture_output=True)
 
 
-def _container(client: Any, **how: Any) -> Any:
-    made = client.create_container("busybox", ["sleep", "1000000"], **how)
-    client.start(made["Id"])
-    return client.inspect_container(made["Id"])
+def _container(client: Any, **options: Any) -> Any:
+    container = client.create_container("busybox", ["sleep", "1000000"], **options)
+    client.start(container["Id"])
+    return client.inspect_container(container["Id"])
 
 
 def on_a_node(directory: Path, rounds: int) -> dict[str, Any]:
-    """Two tasks of a node, by the task's own address and by its service's; and two on Docker's bridge."""
+    """Measure traffic between two tasks on one node, compared with Docker's bridge.
+
+    The receiving task is reached both by its own address and by its service address.
+    """
     lab, flow = Lab(directory / "nodes", {1: 1}), Flow(directory)
     try:
         lab.apply()
@@ -128,26 +136,28 @@ def on_a_node(directory: Path, rounds: int) -> dict[str, Any]:
             bridged = (spaces[0], found[1]["NetworkSettings"]["IPAddress"])
             ways = {"task": (here, own), "service": (here, SERVICE)}
             return {
-                "to_dockers_bridge": _both(flow, {"docker": bridged} | ways, rounds, base="docker"),
-                "by_service_address": _both(flow, ways, rounds, base="task"),
+                "to_dockers_bridge": _throughput_and_latency(
+                    flow, {"docker": bridged} | ways, rounds, base="docker"
+                ),
+                "by_service_address": _throughput_and_latency(flow, ways, rounds, base="task"),
             }
     finally:
         flow.close()
         lab.close()
 
 
-def _both(
+def _throughput_and_latency(
     flow: Flow, ways: dict[str, tuple[str, str]], rounds: int, *, base: str
 ) -> dict[str, Any]:
     found = {}
     for name, measure in (("gbit_s", flow.gbit_s), ("round_trip_us", flow.round_trip_us)):
         measures = {way: functools.partial(measure, *where) for way, where in ways.items()}
-        found[name] = compared(measures, rounds, base=base)
+        found[name] = compare(measures, rounds, base=base)
     return found
 
 
 def between_hosts(directory: Path, rounds: int, transport: Transport) -> dict[str, Any]:
-    """A task to one of another node, and host to host."""
+    """Measure traffic between tasks on different nodes, compared with host-to-host traffic."""
     lab, flow = Lab(directory / transport, {1: 1, 2: 2}, transport), Flow(directory)
     try:
         lab.apply()
@@ -161,14 +171,14 @@ def between_hosts(directory: Path, rounds: int, transport: Transport) -> dict[st
             "host": (f"/run/netns/{lab.space(1)}", lab.address(2)),
             "task": (f"/run/netns/{lab.space('1t2')}", there),
         }
-        return _both(flow, ways, rounds, base="host")
+        return _throughput_and_latency(flow, ways, rounds, base="host")
     finally:
         flow.close()
         lab.close()
 
 
 def starts(directory: Path, rounds: int) -> dict[str, Any]:
-    """Containers a second of one engine: on its default bridge with a port, and as tasks are started."""
+    """Measure container starts per second on Docker's bridge and on Cube's task network."""
     lab = Lab(directory / "starts", {1: 1})
     try:
         lab.apply()
@@ -185,23 +195,23 @@ def starts(directory: Path, rounds: int) -> dict[str, Any]:
             }
 
             def per_s(how: dict[str, Any]) -> float:
-                began = time.monotonic()
+                started = time.monotonic()
                 found = _container(client, **how)
-                took = time.monotonic() - began
+                took = time.monotonic() - started
                 client.remove_container(found["Id"], force=True)
                 return 1 / took
 
             measures = {name: functools.partial(per_s, how) for name, how in ways.items()}
-            return {"per_s": compared(measures, rounds, base="docker")}
+            return {"per_s": compare(measures, rounds, base="docker")}
     finally:
         lab.close()
 
 
 def memory() -> dict[str, Any]:
-    """MiB of an agent with two containers, in the network and without it."""
+    """Measure the memory of an agent with two containers, with and without the network."""
     found = {}
-    for name, word in (("with", "auto"), ("without", "false")):
-        with networked(1, CUBE_NETWORK_ENABLED=word) as cluster:
+    for name, setting in (("with", "auto"), ("without", "false")):
+        with networked(1, CUBE_NETWORK_ENABLED=setting) as cluster:
             cluster.cube("run", str(NAMES), "--detach")
             time.sleep(IDLE_S)
             [agent] = cluster.agents
@@ -211,7 +221,7 @@ def memory() -> dict[str, Any]:
 
 
 def node_tables() -> dict[str, Any]:
-    """See _network_tables.py."""
+    """Run the _network_tables.py benchmark in a new network namespace."""
     program = str(Path(__file__).with_name("_network_tables.py"))
     done = subprocess.run(
         ["unshare", "--net", sys.executable, program, "10", "1000", "10000"],
@@ -224,22 +234,22 @@ def main(arguments: list[str]) -> dict[str, Any]:
     parser = argparse.ArgumentParser(prog="scripts/bench network", description=__doc__)
     parser.add_argument("--rounds", type=int, default=9, help="of each comparison")
     parser.add_argument("--only", choices=PARTS, action="append", help="these parts")
-    given = parser.parse_args(arguments)
-    if reason := why_not():
+    options = parser.parse_args(arguments)
+    if reason := skip_reason():
         parser.error(reason)
     found: dict[str, Any] = {}
     with tempfile.TemporaryDirectory(prefix="cube-bench-") as name:
         directory = Path(name)
         parts: dict[str, Callable[[], dict[str, Any]]] = {
-            "node": lambda: on_a_node(directory, given.rounds),
+            "node": lambda: on_a_node(directory, options.rounds),
             "hosts": lambda: {
-                one.value: between_hosts(directory, given.rounds, one) for one in Transport
+                one.value: between_hosts(directory, options.rounds, one) for one in Transport
             },
             "tables": node_tables,
-            "starts": lambda: starts(directory, given.rounds),
+            "starts": lambda: starts(directory, options.rounds),
             "memory": memory,
         }
-        for part in given.only or PARTS:
-            began = time.monotonic()
-            found[part] = parts[part]() | {"taken_s": round(time.monotonic() - began, 1)}
+        for part in options.only or PARTS:
+            started = time.monotonic()
+            found[part] = parts[part]() | {"taken_s": round(time.monotonic() - started, 1)}
     return found

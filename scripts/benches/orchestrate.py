@@ -1,18 +1,19 @@
-"""A whole cluster under one leader: nodes that only say what became of their tasks, and everything
-else real. Three voters with TLS and fdatasync, each in a process of its own; the leader's has the real
-leader loop, feed and API. A third process reads from that API all the while, 20 times a second.
+"""Benchmark a whole cluster under one leader, with simulated nodes.
+
+Three voters with TLS and fdatasync each run in their own process. The leader's process has the real
+leader loop, feed and API. Another process reads from that API 20 times a second.
 
     scripts/bench orchestrate [--sizes 100:10000,1000:100000,10000:1000000] [--during]
 
-First all jobs are there and nothing is planned; then the leader loop starts, and the time runs until
-every task is placed, committed and applied at the leader. Then (with --during: at the same time) the
-nodes report: each says once of each task that it runs, what it has to say within 20 ms in one
-ReportTasks, through the log of a follower. The time ends when every rollout has succeeded.
+All jobs are submitted first. The leader loop then starts, and is timed until every task is placed,
+committed and applied on the leader. Next (or concurrently, with --during) the nodes report each
+task as running. A node batches 20 ms of reports into one ReportTasks, sent through a follower's
+log. This is timed until every deployment has succeeded.
 
-Workload: services of 100–1,000 tasks, a third with a constraint, a fifth with an affinity, an eighth
-spread over three zones, three priorities; two thirds of the nodes' room is left at the end. Not real:
-workers and their containers, gossip (everybody is alive), heartbeats (handed to the leader loop in
-process), and all three voters share one machine.
+The workload is services of 100–1,000 tasks at three priorities. A third have a constraint, a fifth
+have an affinity, and an eighth are spread over three zones. Two thirds of the capacity stays free.
+Workers, containers, gossip (all nodes are alive) and heartbeats (passed to the leader loop in
+process) are simulated, and all three voters share one machine.
 """
 
 from __future__ import annotations
@@ -65,24 +66,25 @@ from cube.scheduler.plan import Scheduler
 from cube.scheduler.plan_draft import Plan
 from tests.fakes.cluster import FakePeers
 from tests.fakes.keys import stored_values
-from tests.fakes.served import token_desk
+from tests.fakes.served import token_issuer
 from tests.support.builders import GIB, World, facts, group, job
 from tests.support.ports import free_port
 
 ROOT = Path(__file__).resolve().parent.parent.parent
-ENVIRONMENT = {**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'scripts'}"}  # of the other processes
+# environment of the child processes
+ENVIRONMENT = {**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'scripts'}"}
 VOTERS = Path(__file__).with_name("_voters.py")
 CAPACITY = Resources(64_000, 256 * GIB, 1_000 * GIB)
-TICK_S = 0.005  # how often the loop is asked whether it is late: more often, and asking makes it so
+TICK_S = 0.005  # interval for measuring event loop lag; measuring more often would itself cause lag
 
 
 def node_name(number: int) -> str:
     return f"n{number:05}"
 
 
-def shape(number: int, count: int) -> JobSpec:
-    """Job `number` of the workload."""
-    dice = random.Random(number)
+def job_spec(number: int, count: int) -> JobSpec:
+    """Return the spec of the workload's job with this number."""
+    rng = random.Random(number)
     placement = Placement(
         constraints=(Constraint("node.labels.disk", Operator.EQ, "ssd"),)
         if number % 3 == 0
@@ -92,19 +94,19 @@ def shape(number: int, count: int) -> JobSpec:
         else (),
         spread_over=("node.labels.zone",) if number % 8 == 1 else (),
     )
-    one = group(
+    spec = group(
         count=count,
-        resources=Resources(dice.randrange(50, 250), dice.randrange(64, 800) << 20, 0),
+        resources=Resources(rng.randrange(50, 250), rng.randrange(64, 800) << 20, 0),
         placement=placement,
     )
-    return job(f"job-{number:05}", {"g": one}, priority=(30, 50, 70)[number % 3])
+    return job(f"job-{number:05}", {"g": spec}, priority=(30, 50, 70)[number % 3])
 
 
 # --- the leader
 
 
 class Watch:
-    """What held the leader's loop and its Raft thread, and for how long."""
+    """Timings of the work that blocks the leader's event loop and its Raft thread."""
 
     def __init__(self) -> None:
         self.plan_ms: list[float] = []
@@ -117,25 +119,25 @@ class Watch:
 
     async def tick(self) -> None:
         while True:
-            began = time.perf_counter()
+            started = time.perf_counter()
             await asyncio.sleep(TICK_S)
-            self.late_ms.append((time.perf_counter() - began - TICK_S) * 1000)
+            self.late_ms.append((time.perf_counter() - started - TICK_S) * 1000)
 
     def take(self) -> dict[str, Any]:
-        found = {name: summary(values) for name, values in vars(self).items() if values}
+        results = {name: summary(values) for name, values in vars(self).items() if values}
         for values in vars(self).values():
             values.clear()
-        return found
+        return results
 
     @contextlib.contextmanager
     def timing(self, values: list[float], cpu: list[float] | None = None) -> Iterator[None]:
-        began, cpu_began = time.perf_counter(), time.thread_time()
+        started, cpu_started = time.perf_counter(), time.thread_time()
         try:
             yield
         finally:
-            values.append((time.perf_counter() - began) * 1000)
+            values.append((time.perf_counter() - started) * 1000)
             if cpu is not None:
-                cpu.append((time.thread_time() - cpu_began) * 1000)
+                cpu.append((time.thread_time() - cpu_started) * 1000)
 
     def scheduler(watch) -> type[Scheduler]:  # noqa: N805
         class Timed(Scheduler):
@@ -195,11 +197,11 @@ class Child:
         async with self._asking:
             self._process.stdin.write(words + "\n")
             self._process.stdin.flush()
-            found: dict[str, Any] = json.loads(await self.line())
-        return found
+            results: dict[str, Any] = json.loads(await self.line())
+        return results
 
     async def end(self) -> str:
-        """Whatever it had left to say."""
+        """Wait for the child process to exit, and return its remaining output."""
         return (await asyncio.to_thread(self._process.communicate))[0]
 
 
@@ -214,12 +216,12 @@ async def at_most(count: int, jobs: Sequence[Callable[[], Awaitable[object]]]) -
 
 
 async def warm_up() -> None:
-    """As an agent's (cube.agent): numpy takes a tenth of a second."""
+    """Import numpy ahead of time, as cube.agent does, because it takes a tenth of a second."""
     await asyncio.to_thread(importlib.import_module, "cube.scheduler.placement.place")
 
 
 class Leader:
-    """The first voter, with all that a leader does."""
+    """The first voter, which runs all of a leader's services."""
 
     def __init__(self, address: str, directory: Path) -> None:
         self.watch = Watch()
@@ -242,7 +244,7 @@ class Leader:
         readiness = Readiness()
         self._view = ClusterView(node_id, member.feed, readiness)
         voter_loop = VoterLoop(
-            member.log, address, member.feed, member.clock, _Nobody(), lambda: None, 3, 10_000  # type: ignore[arg-type]
+            member.log, address, member.feed, member.clock, _NoRemoteNodes(), lambda: None, 3, 10_000  # type: ignore[arg-type]
         )  # fmt: skip
         known = SimpleNamespace(
             log=member.log, proposer=member.proposer, leader_clock=member.leader_clock,
@@ -251,12 +253,12 @@ class Leader:
         self._view.enter(known)
         readiness.ready()
         self._runner: web.AppRunner | None = None
-        self.losses = 0  # of leadership
+        self.losses = 0  # number of times that leadership was lost
 
     async def serve(self) -> str:
-        """The API; returns where it is."""
+        """Start the API server and return its URL."""
         api = Api(
-            self._view, FakePeers(), token_desk(World()),
+            self._view, FakePeers(), token_issuer(World()),
             stored_values(ClusterState).seal,
             clock=self.member.clock, new_id=entropy.short_id,
         )  # fmt: skip
@@ -267,7 +269,7 @@ class Leader:
         return f"http://127.0.0.1:{port}"
 
     async def fill(self, nodes: int, counts: Sequence[int]) -> None:
-        """The cluster has its nodes, and the jobs that nobody plans yet."""
+        """Register the nodes and submit the jobs, before any planning starts."""
         propose = self.member.proposer.propose
         await propose(c.InitCluster(ClusterId("bench"), "bench", level=LEVEL))
 
@@ -287,21 +289,24 @@ class Leader:
             return lambda: propose(c.RegisterNode(known))
 
         def submit(number: int, count: int) -> Callable[[], Awaitable[object]]:
-            command = c.SubmitJob(shape(number, count), JobId(f"{number:016x}"))
+            command = c.SubmitJob(job_spec(number, count), JobId(f"{number:016x}"))
             return lambda: propose(command)
 
         await at_most(200, [register(number) for number in range(nodes)])
         await at_most(200, [submit(number, count) for number, count in enumerate(counts)])
 
     async def beat(self) -> None:
-        """Of every node, once a second."""
+        """Send a heartbeat for every node once a second."""
         while True:
             for node_id in self._alive:
                 self.loop.heartbeat(node_id)
             await asyncio.sleep(1)
 
     async def stay(self, followers: Sequence[Child]) -> None:
-        """Nobody else has a leader loop: who is elected yields, and that it happened is counted."""
+        """Win leadership back whenever it is lost, and count the losses.
+
+        The followers have no leader loop, so they are told to yield if elected.
+        """
         log = self.member.log
         while True:
             await asyncio.sleep(0.1)
@@ -317,12 +322,12 @@ class Leader:
         await self.member.log.stop()
 
 
-class _Nobody:
-    """RemoteNodes of a leader that asks nobody."""
+class _NoRemoteNodes:
+    """A RemoteNodes stub for a leader that never contacts other nodes."""
 
 
 async def until(condition: Callable[[], bool], limit_s: float = 1_800.0) -> float:
-    """When it came true."""
+    """Wait until the condition is true, and return the monotonic time."""
     deadline = time.monotonic() + limit_s
     while not condition():
         assert time.monotonic() < deadline, "it does not come to an end"
@@ -377,7 +382,7 @@ async def measure(
     try:
         if during:
             await followers[-1].ask("work")
-        began = time.monotonic()
+        started = time.monotonic()
         background.append(asyncio.create_task(leader.loop.run()))
         placed = await until(lambda: len(feed.state.tasks) >= tasks)
         watched, rss = watch.take(), psutil.Process().memory_info().rss
@@ -386,39 +391,39 @@ async def measure(
                 await follower.ask(f"reach {feed.state.index}")
             reached = time.monotonic()
             await followers[-1].ask("work")
-        work_began = began if during else time.monotonic()
+        work_started = started if during else time.monotonic()
         ended = await until(lambda: not rolling_out(feed))
-        told = await followers[-1].ask(f"reach {feed.state.index}")
+        follower_stats = await followers[-1].ask(f"reach {feed.state.index}")
     finally:
         for task in background:
             task.cancel()
         await asyncio.gather(*background, return_exceptions=True)
-        asked = json.loads(await reader.end())
+        requests = json.loads(await reader.end())
         undo()
         undo_turns()
     assert all(task.state is TaskState.RUNNING for task in feed.state.tasks.values())
     assert len(feed.state.tasks) == tasks
-    found: dict[str, Any] = {
+    results: dict[str, Any] = {
         "nodes": nodes,
         "tasks": tasks,
         "jobs": len(counts),
-        "planned_and_committed_s": round(placed - began, 2),
-        "tasks_per_s": round(tasks / (placed - began)),
+        "planned_and_committed_s": round(placed - started, 2),
+        "tasks_per_s": round(tasks / (placed - started)),
     }
     if not during:
-        found["at_both_followers_s"] = round(reached - began, 2)
-    return found | {
-        "until_rolled_out_s": round(ended - work_began, 2),
+        results["at_both_followers_s"] = round(reached - started, 2)
+    return results | {
+        "until_rolled_out_s": round(ended - work_started, 2),
         "leader_changes": leader.losses,
-        "report_entries": told["entries"],
+        "report_entries": follower_stats["entries"],
         "entries": feed.state.index - first_index,
         "reads_ms": {
-            "while_placing": reads(asked, began, placed),
-            "while_reporting": reads(asked, work_began, ended),
+            "while_placing": reads(requests, started, placed),
+            "while_reporting": reads(requests, work_started, ended),
         },
         "leader_bytes_per_task": round((rss - rss_before) / tasks),
         "leader_rss_mb": round(psutil.Process().memory_info().rss / 1e6),
-        "follower_rss_mb": round(told["rss"] / 1e6),
+        "follower_rss_mb": round(follower_stats["rss"] / 1e6),
         "while_placing_ms": watched,
         "while_reporting_ms": watch.take(),
     }
@@ -431,11 +436,11 @@ def rolling_out(feed: StateFeed) -> bool:
     )
 
 
-def reads(asked: list[tuple[float, str, float]], since: float, until: float) -> dict[str, Any]:
-    """What was asked in that time."""
+def reads(requests: list[tuple[float, str, float]], since: float, until: float) -> dict[str, Any]:
+    """Summarise the latency of the API requests made in the given period, by path."""
     by_path: dict[str, list[float]] = {}
-    for began, path, took in asked:
-        if since <= began <= until:
+    for started, path, took in requests:
+        if since <= started <= until:
             by_path.setdefault(path, []).append(took * 1000)
     if not by_path:
         return {}
@@ -451,8 +456,13 @@ def main(args: list[str]) -> dict[str, Any]:
     parser.add_argument("--during", action="store_true", help="reports from the start")
     given = parser.parse_args(args)
     logging.basicConfig(level=os.environ.get("CUBE_LOG_LEVEL", "WARNING"))
-    found = {}
+    results = {}
     for size in given.sizes.split(","):
         nodes, tasks = (int(number) for number in size.split(":"))
-        found[f"{nodes}_nodes_{tasks}_tasks"] = asyncio.run(run(nodes, tasks, during=given.during))
-    return {"targets": {"planned_and_committed_s": 40, "reads_p99_ms": 250, "plan_ms": 50}, **found}
+        results[f"{nodes}_nodes_{tasks}_tasks"] = asyncio.run(
+            run(nodes, tasks, during=given.during)
+        )
+    return {
+        "targets": {"planned_and_committed_s": 40, "reads_p99_ms": 250, "plan_ms": 50},
+        **results,
+    }

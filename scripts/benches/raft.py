@@ -1,8 +1,11 @@
-"""Raft alone: three voters as three processes on loopback, fdatasync on, TLS between them as between
-agents; `--plain` without; `--compare` both, one after the other. `--busy` keeps every core busy with
-other work meanwhile. Then etcd, where it is installed, and Cube's own API.
+"""Benchmark Raft by itself, with three voters as three processes on loopback.
 
-Every figure that varies from run to run is measured several times: the median is told, and all.
+fdatasync is on, and the voters use TLS as agents do. `--plain` turns TLS off, and `--compare`
+measures both ways. `--busy` keeps every core busy with other work. Afterwards etcd (if installed)
+and Cube's own API are measured.
+
+Metrics that vary between runs are measured several times, and both the median and all values are
+reported.
 """
 
 from __future__ import annotations
@@ -27,12 +30,12 @@ from benches._raft_members import (
     summary,
 )
 
-# Of what is measured several times.
-RUNS_OF_ONE = 5
+# Number of runs for each repeated measurement.
+REPETITIONS = 5
 
 
 async def run_latency(count: int = 2_000, **settings: Any) -> dict[str, Any]:
-    """One proposal after the other, at the leader and through a follower."""
+    """Measure the latency of sequential proposals, on the leader and through a follower."""
     async with cluster_of(SIZE, **settings) as processes:
         leader = await processes.leader()
         follower = next(process for process in processes.all if process is not leader)
@@ -47,9 +50,9 @@ async def run_latency(count: int = 2_000, **settings: Any) -> dict[str, Any]:
 async def run_throughput(
     count: int = 20_000, window: int = 512, size: int = OPERATION_BYTES, **settings: Any
 ) -> dict[str, Any]:
-    """`window` proposals of `size` bytes in flight, at the leader and through a follower."""
+    """Measure throughput with `window` proposals in flight, on the leader and via a follower."""
     workload = {"count": count, "window": window, "size": size}
-    found: dict[str, Any] = {**workload, "runs": RUNS_OF_ONE}
+    results: dict[str, Any] = {**workload, "runs": REPETITIONS}
     async with cluster_of(SIZE, **settings) as processes:
         leader = await processes.leader()
         follower = next(process for process in processes.all if process is not leader)
@@ -57,26 +60,29 @@ async def run_throughput(
             await member.request("throughput", workload={**workload, "count": 2_000})
             before = [await process.request("cpu") for process in processes.all]
             runs = [
-                await member.request("throughput", workload=workload) for _ in range(RUNS_OF_ONE)
+                await member.request("throughput", workload=workload) for _ in range(REPETITIONS)
             ]
             after = [await process.request("cpu") for process in processes.all]
             rates = [run["per_s"] for run in runs]
             cpu_s = sum(after) - sum(before)
-            found[name] = {
+            results[name] = {
                 "per_s": round(statistics.median(rates)),
                 "all_per_s": rates,
-                # Of all members, for an operation: says more than the clock on a busy machine.
-                "cpu_us": round(cpu_s / (RUNS_OF_ONE * count) * 1e6),
+                # CPU time of all members per operation, which is more reliable than wall time on a
+                # busy machine.
+                "cpu_us": round(cpu_s / (REPETITIONS * count) * 1e6),
                 "failed": sum(run["failed"] for run in runs),
             }
-    return found
+    return results
 
 
 async def run_batches(count: int = 100, items: int = 1_000, **settings: Any) -> dict[str, Any]:
-    """Entries of 1,000 items of 200 bytes, as a plan that places 1,000 tasks is one entry; one after
-    the other, and four in flight."""
+    """Measure throughput with large entries, first sequentially and then four at a time.
+
+    Each entry has 1,000 items of 200 bytes, like a plan that places 1,000 tasks.
+    """
     size = items * OPERATION_BYTES
-    found: dict[str, Any] = {"items": items, "bytes": size, "count": count, "runs": RUNS_OF_ONE}
+    results: dict[str, Any] = {"items": items, "bytes": size, "count": count, "runs": REPETITIONS}
     async with cluster_of(SIZE, **settings) as processes:
         leader = await processes.leader()
         follower = next(process for process in processes.all if process is not leader)
@@ -85,15 +91,15 @@ async def run_batches(count: int = 100, items: int = 1_000, **settings: Any) -> 
                 workload = {"count": count, "window": window, "size": size}
                 runs = [
                     await member.request("throughput", workload=workload)
-                    for _ in range(RUNS_OF_ONE)
+                    for _ in range(REPETITIONS)
                 ]
                 rates = [run["per_s"] * items for run in runs]
-                found[f"{name}_{window}_in_flight_items_per_s"] = round(statistics.median(rates))
-    return found
+                results[f"{name}_{window}_in_flight_items_per_s"] = round(statistics.median(rates))
+    return results
 
 
 async def run_failover(kills: int = 50, **settings: Any) -> dict[str, Any]:
-    """kill -9 of the leader to the next write committed through a survivor."""
+    """Measure the time from killing the leader until a write commits through a survivor."""
     times = []
     async with cluster_of(SIZE, **settings) as processes:
         for number in range(kills):
@@ -101,9 +107,9 @@ async def run_failover(kills: int = 50, **settings: Any) -> dict[str, Any]:
             survivors = [process for process in processes.running() if process is not leader]
             for survivor in survivors:
                 await survivor.request("barrier", timeout_ms=10_000)
-            began = time.perf_counter()
+            start_time = time.perf_counter()
             await leader.kill()
-            times.append((await first_commit(survivors, number) - began) * 1000)
+            times.append((await first_commit(survivors, number) - start_time) * 1000)
             await leader.start()
     return {
         "kills": kills,
@@ -115,7 +121,7 @@ async def run_failover(kills: int = 50, **settings: Any) -> dict[str, Any]:
 
 
 async def first_commit(survivors: list[Process], number: int) -> float:
-    """When the first write was committed, trying both survivors in turn."""
+    """Retry a write on each survivor in turn, and return the time when one commits."""
     attempt = 0
     while True:
         attempt += 1
@@ -130,8 +136,11 @@ async def first_commit(survivors: list[Process], number: int) -> float:
 
 
 async def run_restart(entries: int = 100_000, **settings: Any) -> dict[str, Any]:
-    """From the start of a killed member's process until it has applied `entries` again that no
-    snapshot covers: a follower of three, and a cluster of one."""
+    """Measure how long a killed member takes to restart and replay `entries` log entries.
+
+    No snapshot covers the entries. Both a follower in a cluster of three and a single-member
+    cluster are measured.
+    """
     results: dict[str, Any] = {"entries": entries}
     for size in (SIZE, 1):
         workload = {"count": entries, "window": 512, "size": OPERATION_BYTES}
@@ -142,15 +151,15 @@ async def run_restart(entries: int = 100_000, **settings: Any) -> dict[str, Any]
             member = processes.all[-1]
             await member.request("barrier", timeout_ms=10_000)
             await member.kill()
-            began = time.perf_counter()
+            start_time = time.perf_counter()
             await member.start()
-            started = time.perf_counter() - began
+            started = time.perf_counter() - start_time
             while True:
                 status = await member.request("status")
                 if status["ready"] and status["applied"] >= index:
                     break
                 await asyncio.sleep(0.005)
-            whole = time.perf_counter() - began
+            whole = time.perf_counter() - start_time
             path = Path(member.options["data_dir"]) / "journal"
             results[f"of_{size}"] = {
                 "listening_s": round(started, 3),
@@ -162,7 +171,7 @@ async def run_restart(entries: int = 100_000, **settings: Any) -> dict[str, Any]
 
 
 async def run_idle(seconds: float = 10.0, **settings: Any) -> dict[str, Any]:
-    """Percent of a core that each member takes while nothing happens."""
+    """Measure each idle member's CPU usage, as a percentage of one core."""
     async with cluster_of(SIZE, **settings) as processes:
         leader = await processes.leader()
         await asyncio.sleep(2)
@@ -175,14 +184,14 @@ async def run_idle(seconds: float = 10.0, **settings: Any) -> dict[str, Any]:
 
 
 def sync_cost() -> dict[str, float]:
-    """What one append of 300 bytes and its fdatasync cost where the members' files are."""
+    """Measure a 300-byte append plus fdatasync on the disk that holds the members' files."""
     times = []
     with tempfile.NamedTemporaryFile(prefix="cube-bench-raft-") as file:
         for _ in range(1_000):
-            began = time.perf_counter()
+            start_time = time.perf_counter()
             os.write(file.fileno(), bytes(300))
             os.fdatasync(file.fileno())
-            times.append((time.perf_counter() - began) * 1000)
+            times.append((time.perf_counter() - start_time) * 1000)
     return summary(times)
 
 

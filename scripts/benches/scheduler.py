@@ -1,9 +1,12 @@
-"""Placements per second of the scheduler beside the naive loop, and what the mirror weighs.
+"""Compare the scheduler's placement rate with a naive loop, and measure its memory usage.
 
-Workload: services of 1–1,000 tasks of twenty shapes, a third with a constraint, one in eight spread
-over three zones, all spread over nodes by the default policy; nodes of three sizes, a third loaded.
-`with_wishes`: the same, half with an affinity or an aversion and priorities from 10 to 90.
-A run is timed from the state to all plans made; each plan is applied (not timed) before the next.
+The workload is services of 1–1,000 tasks in twenty shapes. A third have a constraint, one in eight
+is spread over three zones, and all use the default spread policy. Nodes come in three sizes, and a
+third are partly loaded. In `with_wishes`, half of the services also have a positive or negative
+affinity, and priorities range from 10 to 90.
+
+A run is timed until all plans are made. Each plan is applied before the next one, which is not
+timed.
 """
 
 from __future__ import annotations
@@ -38,23 +41,25 @@ SIZES = (Resources(32_000, 64 * GIB), Resources(64_000, 128 * GIB), Resources(64
 
 
 def cluster(count: int, seed: int = 1) -> ClusterState:
-    """`count` ready nodes, a third of them part used."""
-    dice = random.Random(seed)
+    """Return a state with `count` ready nodes, a third of them partly used."""
+    rng = random.Random(seed)
     nodes: dict[NodeId, Node] = {}
     reserved: dict[NodeId, Resources] = {}
     for number in range(count):
         capacity = SIZES[number % 3]
-        one = facts(
+        node_facts = facts(
             f"node-{number:05}",
-            id=NodeId(f"{dice.getrandbits(128):032x}"),
+            id=NodeId(f"{rng.getrandbits(128):032x}"),
             capacity=capacity,
-            labels={"zone": "abc"[number % 3], "disk": dice.choice(("ssd", "hdd"))},
+            labels={"zone": "abc"[number % 3], "disk": rng.choice(("ssd", "hdd"))},
         )
-        nodes[one.id] = Node(id=one.id, name=one.name, facts=one, status=NodeStatus.READY)
+        nodes[node_facts.id] = Node(
+            id=node_facts.id, name=node_facts.name, facts=node_facts, status=NodeStatus.READY
+        )
         if number % 3 == 0:
-            reserved[one.id] = Resources(
-                capacity.cpu_milli * dice.randrange(50) // 100,
-                capacity.memory_bytes * dice.randrange(50) // 100,
+            reserved[node_facts.id] = Resources(
+                capacity.cpu_milli * rng.randrange(50) // 100,
+                capacity.memory_bytes * rng.randrange(50) // 100,
             )
     return ClusterState(
         nodes=immutables.Map(nodes),
@@ -64,7 +69,7 @@ def cluster(count: int, seed: int = 1) -> ClusterState:
     )
 
 
-def shapes(dice: random.Random) -> list[GroupSpec]:
+def shapes(rng: random.Random) -> list[GroupSpec]:
     found = []
     for number in range(20):
         constraints: tuple[Constraint, ...] = ()
@@ -73,34 +78,34 @@ def shapes(dice: random.Random) -> list[GroupSpec]:
         spread = ("node.labels.zone",) if number % 8 == 1 else ()
         found.append(
             group(
-                resources=Resources(dice.randrange(10, 200), dice.randrange(16, 400) << 20),
+                resources=Resources(rng.randrange(10, 200), rng.randrange(16, 400) << 20),
                 placement=Placement(constraints=constraints, spread_over=spread),
             )
         )
     return found
 
 
-WISHES = (
+AFFINITIES = (
     Affinity("node.labels.disk", Operator.EQ, "ssd", 50),
     Affinity("node.labels.zone", Operator.EQ, "b", -30),
 )
 
 
-def wishing(template: GroupSpec, number: int) -> GroupSpec:
+def with_affinity(template: GroupSpec, number: int) -> GroupSpec:
     if number % 4 > 1:
         return template
-    placement = msgspec.structs.replace(template.placement, affinities=(WISHES[number % 4],))
+    placement = msgspec.structs.replace(template.placement, affinities=(AFFINITIES[number % 4],))
     return msgspec.structs.replace(template, placement=placement)
 
 
 def with_jobs(
     state: ClusterState, counts: list[int], seed: int, wishes: bool = False
 ) -> ClusterState:
-    """A job of one group for each count, none of it placed."""
-    dice = random.Random(seed)
-    templates = shapes(dice)
+    """Return the state with one unplaced single-group job for each of the counts."""
+    rng = random.Random(seed)
+    templates = shapes(rng)
     if wishes:
-        templates = [wishing(template, number) for number, template in enumerate(templates)]
+        templates = [with_affinity(template, number) for number, template in enumerate(templates)]
     jobs: dict[JobId, Job] = {}
     for number, count in enumerate(counts):
         template = templates[number % len(templates)]
@@ -129,25 +134,26 @@ def applied(state: ClusterState, plan: c.ApplyPlan, number: int) -> Step:
     return apply(state, c.Entry(state.index + 1, 1, NOW_MS, command))
 
 
-def planned(state: ClusterState, seed: int) -> tuple[int, float, int]:
-    """(placements, processor seconds in plan(), plans) until nothing is left to place.
+def plan_all(state: ClusterState, seed: int) -> tuple[int, float, int]:
+    """Plan until all tasks are placed, and return (placements, CPU seconds, number of plans).
 
-    Processor time, not wall time: plan() waits for nothing, and the machine may be shared. The
-    scheduler has seen the cluster before, as a leader's has; `cold_ms` is what that costs."""
+    CPU time is used because plan() never waits and the machine may be shared. The scheduler is
+    warmed up first, as on a real leader; `cold_ms` measures the cost of that.
+    """
     scheduler = Scheduler()
     scheduler.plan(with_jobs(state, [1] * 20, seed), NOW_MS, 1, "warm")
     total, spent, plans = 0, 0.0, 0
     while True:
         gc.collect()
-        begun = time.process_time()
+        started = time.process_time()
         plan = scheduler.plan(state, NOW_MS, 1, f"seed-{plans}")
-        spent += time.process_time() - begun
+        spent += time.process_time() - started
         if plan.command is not None:
             total += sum(len(one.slots) for one in plan.command.placements)
             step = applied(state, plan.command, plans)
-            begun = time.process_time()
+            started = time.process_time()
             scheduler.note(state, step.state, step.events)
-            spent += time.process_time() - begun
+            spent += time.process_time() - started
             state = step.state
             plans += 1
         if not plan.more:
@@ -155,32 +161,35 @@ def planned(state: ClusterState, seed: int) -> tuple[int, float, int]:
 
 
 def cold_ms(state: ClusterState) -> float:
-    """The first plan of a new leader, for one task: columns and masks are built."""
-    begun = time.process_time()
+    """Measure a new leader's first plan, for one task, which builds the columns and masks."""
+    started = time.process_time()
     Scheduler().plan(with_jobs(state, [1], 0), NOW_MS, 1, "cold")
-    return round((time.process_time() - begun) * 1000, 1)
+    return round((time.process_time() - started) * 1000, 1)
 
 
 def naive(state: ClusterState, most: int) -> float:
-    """Placements per processor second of a plain loop over all nodes for each task: the same filters
-    (the constraints once per group) and the same E-PVM score, no numpy, no heap."""
+    """Return the placements per CPU second of a plain loop over all nodes for each task.
+
+    The loop uses the same filters (checking constraints once per group) and the same E-PVM score,
+    but neither numpy nor a heap.
+    """
     free = {node.id: node.facts.capacity for node in state.nodes.values()}
     used = {node_id: state.reserved.get(node_id, NOTHING) for node_id in free}
     jobs = sorted(state.jobs.values(), key=lambda job: job.name)
-    done, begun = 0, time.process_time()
+    done, started = 0, time.process_time()
     for job in jobs:
         shape = job.spec.groups["g"]
         need = shape.resources
-        good = [
+        eligible = [
             node.id
             for node in state.nodes.values()
             if node.accepts_tasks
-            and all(satisfies(node, wish) for wish in shape.placement.constraints)
+            and all(satisfies(node, constraint) for constraint in shape.placement.constraints)
         ]
-        on_node = dict.fromkeys(good, 0)
+        on_node = dict.fromkeys(eligible, 0)
         for _ in range(shape.count):
             best, best_key = None, (1 << 60, 0.0)
-            for node_id in good:
+            for node_id in eligible:
                 have, taken = free[node_id], used[node_id]
                 cpu = (taken.cpu_milli + need.cpu_milli) / have.cpu_milli
                 memory = (taken.memory_bytes + need.memory_bytes) / have.memory_bytes
@@ -197,16 +206,16 @@ def naive(state: ClusterState, most: int) -> float:
             on_node[best] += 1
             done += 1
             if done >= most:
-                return done / (time.process_time() - begun)
-    return done / (time.process_time() - begun)
+                return done / (time.process_time() - started)
+    return done / (time.process_time() - started)
 
 
 def counts_for(nodes: int, tasks: int, seed: int) -> list[int]:
-    """Group sizes 1–1,000, log-uniform, `tasks` in all."""
-    dice = random.Random(seed)
+    """Return log-uniform group sizes from 1 to 1,000 that add up to `tasks`."""
+    rng = random.Random(seed)
     counts: list[int] = []
     while sum(counts) < tasks:
-        counts.append(min(round(10 ** dice.uniform(0, 3)), tasks - sum(counts)))
+        counts.append(min(round(10 ** rng.uniform(0, 3)), tasks - sum(counts)))
     return counts
 
 
@@ -214,7 +223,7 @@ def rates(make: Callable[[int], ClusterState], runs: int) -> dict[str, Any]:
     found = []
     tasks = plans = 0
     for run in range(runs):
-        tasks, seconds, plans = planned(make(run), run)
+        tasks, seconds, plans = plan_all(make(run), run)
         found.append(tasks / seconds)
     return {
         "placements_per_cpu_s": round(statistics.median(found)),
@@ -226,8 +235,8 @@ def rates(make: Callable[[int], ClusterState], runs: int) -> dict[str, Any]:
     }
 
 
-def weight(nodes: int) -> dict[str, Any]:
-    """Bytes the scheduler holds per node, the state not counted."""
+def memory_usage(nodes: int) -> dict[str, Any]:
+    """Measure the scheduler's memory per node, not counting the cluster state."""
     state = with_jobs(cluster(nodes), counts_for(nodes, nodes, 3), 3)
     tracemalloc.start()
     scheduler = Scheduler()
@@ -247,9 +256,9 @@ def main(args: list[str]) -> dict[str, Any]:
     parser = argparse.ArgumentParser(prog="bench scheduler")
     parser.add_argument("--runs", type=int, default=5)
     parser.add_argument("--quick", action="store_true", help="fewer nodes and runs, for tests")
-    given = parser.parse_args(args)
-    sizes = (100, 1_000) if given.quick else (100, 1_000, 10_000)
-    runs = 2 if given.quick else given.runs
+    options = parser.parse_args(args)
+    sizes = (100, 1_000) if options.quick else (100, 1_000, 10_000)
+    runs = 2 if options.quick else options.runs
     tasks = {100: 5_000, 1_000: 50_000, 10_000: 100_000}
     naive_tasks = {100: 2_000, 1_000: 200, 10_000: 20}
     grouped, with_wishes = {}, {}
@@ -259,15 +268,17 @@ def main(args: list[str]) -> dict[str, Any]:
         def make(run: int, base: ClusterState = base, nodes: int = nodes) -> ClusterState:
             return with_jobs(base, counts_for(nodes, tasks[nodes], run), run)
 
-        figures = rates(make, runs)
-        figures["naive_per_cpu_s"] = round(naive(make(0), naive_tasks[nodes]))
-        figures["ratio"] = round(figures["placements_per_cpu_s"] / figures["naive_per_cpu_s"], 1)
-        grouped[str(nodes)] = figures
+        metrics = rates(make, runs)
+        metrics["naive_per_cpu_s"] = round(naive(make(0), naive_tasks[nodes]))
+        metrics["ratio"] = round(metrics["placements_per_cpu_s"] / metrics["naive_per_cpu_s"], 1)
+        grouped[str(nodes)] = metrics
 
-        def make_wishing(run: int, base: ClusterState = base, nodes: int = nodes) -> ClusterState:
+        def make_with_affinities(
+            run: int, base: ClusterState = base, nodes: int = nodes
+        ) -> ClusterState:
             return with_jobs(base, counts_for(nodes, tasks[nodes], run), run, wishes=True)
 
-        with_wishes[str(nodes)] = rates(make_wishing, runs)
+        with_wishes[str(nodes)] = rates(make_with_affinities, runs)
     largest = sizes[-1]
     base = cluster(largest)
     single = rates(lambda run: with_jobs(base, [1] * 4_000, run), runs)
@@ -277,6 +288,6 @@ def main(args: list[str]) -> dict[str, Any]:
         "with_wishes": with_wishes,
         "single_replicas": single,
         "first_plan_ms": {str(nodes): cold_ms(cluster(nodes)) for nodes in sizes},
-        "mirror": weight(largest),
+        "mirror": memory_usage(largest),
         "targets": {"grouped_1000": 300_000, "grouped_10000": 100_000, "single_10000": 8_000},
     }

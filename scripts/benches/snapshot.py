@@ -1,12 +1,14 @@
-"""What a snapshot costs the loops beside it: one member with 100,000 tasks in its state takes one,
-while its Raft loop turns every 2 ms, an asyncio loop in the same process ticks every millisecond,
-and a barrier is committed every 10 ms. Then one that another member sent is loaded, and the digest is
-computed that nodes compare (`digest_bytes`: of memory at most, beside the state).
+"""Measure how much a snapshot stalls the Raft and asyncio loops.
 
-A stall is how much later than asked for a loop runs, or how long one turn of it took. The time that
-a turn waited for the disk to sync the journal is told apart (`journal_sync`): other programs' writes
-to the same disk are in it. --dir chooses where the files are. `idle` is the same without a snapshot:
-what the machine does to the loops anyway.
+One member with 100,000 tasks takes a snapshot while its Raft loop runs every 2 ms, an asyncio loop
+in the same process ticks every millisecond, and a barrier is committed every 10 ms. It then loads a
+snapshot as if from another member, and computes the digest that nodes compare. `digest_bytes` is
+the peak memory that the digest needs on top of the state.
+
+A stall is the time by which a loop runs late, or the duration of one iteration. Time spent waiting
+for the journal to sync is reported separately as `journal_sync`, because it includes other
+programs' writes to the same disk. --dir sets where the files are stored. `idle` is the baseline
+without a snapshot.
 """
 
 from __future__ import annotations
@@ -48,17 +50,19 @@ BARRIER_S = 0.01
 
 
 def big_state(tasks: int) -> ClusterState:
-    """`tasks` of one job on one node, with ids as the cluster makes them."""
+    """Return a state with `tasks` tasks of one job on one node, with realistic ids."""
     machine = Machine("a")
     machine.submit(job())
     machine.place("web", "g", (0, "a", ()))
-    (one,) = machine.state.tasks.values()
-    dice = random.Random(1)
-    made: dict[TaskId, Task] = {}
+    (template,) = machine.state.tasks.values()
+    rng = random.Random(1)
+    tasks_by_id: dict[TaskId, Task] = {}
     for slot in range(tasks):
-        id_ = TaskId(f"{dice.getrandbits(128):032x}")
-        made[id_] = msgspec.structs.replace(one, id=id_, slot=slot, placed_reason="most room: 61 %")
-    return msgspec.structs.replace(machine.state, tasks=immutables.Map(made))
+        id_ = TaskId(f"{rng.getrandbits(128):032x}")
+        tasks_by_id[id_] = msgspec.structs.replace(
+            template, id=id_, slot=slot, placed_reason="most room: 61 %"
+        )
+    return msgspec.structs.replace(machine.state, tasks=immutables.Map(tasks_by_id))
 
 
 class Stalls:
@@ -67,10 +71,10 @@ class Stalls:
         self.loop_ms: list[float] = []
         self.barrier_ms: list[float] = []
         self.sync_ms: list[float] = []
-        self._in_turn_ms = 0.0  # of it, in syncs
+        self._in_turn_ms = 0.0  # time spent in syncs during the current iteration
 
     def watch_syncs(self) -> None:
-        """Only the journal calls it by this name in its module."""
+        """Time the journal's fdatasync calls, by patching `os` in that module only."""
         sync = os.fdatasync
 
         class Timed:
@@ -78,9 +82,9 @@ class Stalls:
                 return getattr(os, name)
 
             def fdatasync(_, fd: int) -> None:  # noqa: N805
-                began = time.perf_counter()
+                started = time.perf_counter()
                 sync(fd)
-                self.sync_ms.append((time.perf_counter() - began) * 1000)
+                self.sync_ms.append((time.perf_counter() - started) * 1000)
                 self._in_turn_ms += self.sync_ms[-1]
 
         journal.os = Timed()  # type: ignore[assignment, attr-defined]
@@ -92,27 +96,27 @@ class Stalls:
 
         def timed(timeout: float) -> None:
             nonlocal ended
-            began = time.perf_counter()
-            self.raft_ms.append((began - ended) * 1000 - self._in_turn_ms)
+            started = time.perf_counter()
+            self.raft_ms.append((started - ended) * 1000 - self._in_turn_ms)
             self._in_turn_ms = 0.0
             wait = min(timeout, TURN_S)
             poll(wait)
             ended = time.perf_counter()
-            self.raft_ms.append(max(0.0, ended - began - wait) * 1000)
+            self.raft_ms.append(max(0.0, ended - started - wait) * 1000)
 
         poller.poll = timed  # type: ignore[method-assign]
 
     async def watch_loop(self) -> None:
         while True:
-            began = time.perf_counter()
+            started = time.perf_counter()
             await asyncio.sleep(TICK_S)
-            self.loop_ms.append((time.perf_counter() - began - TICK_S) * 1000)
+            self.loop_ms.append((time.perf_counter() - started - TICK_S) * 1000)
 
     async def watch_barriers(self, log: PySyncObjLog) -> None:
         while True:
-            began = time.perf_counter()
+            started = time.perf_counter()
             await log.barrier(5_000)
-            self.barrier_ms.append((time.perf_counter() - began) * 1000)
+            self.barrier_ms.append((time.perf_counter() - started) * 1000)
             await asyncio.sleep(BARRIER_S)
 
     def take(self) -> dict[str, Any]:
@@ -130,7 +134,7 @@ class Stalls:
 
 
 async def measure(tasks: int, directory: Path, times: int) -> dict[str, Any]:
-    keep_collections_short()  # as an agent does
+    keep_collections_short()  # same setting as in a real agent
     use_short_switch_interval()
     feed = StateFeed()
     log = PySyncObjLog(
@@ -159,11 +163,11 @@ async def measure(tasks: int, directory: Path, times: int) -> dict[str, Any]:
     for _ in range(times):
         await log.barrier(5_000)
         before = node.snapshots.index
-        began = time.perf_counter()
+        started = time.perf_counter()
         await log.compact()
         while node.snapshots.index == before:  # noqa: ASYNC110
             await asyncio.sleep(0.005)
-        seconds.append(time.perf_counter() - began)
+        seconds.append(time.perf_counter() - started)
     during = stalls.take()
     seconds_load, loading = await measure_load(feed, stalls, times)
     seconds_digest, digesting = await measure_digest(feed, stalls, times)
@@ -191,16 +195,17 @@ async def measure(tasks: int, directory: Path, times: int) -> dict[str, Any]:
 async def measure_load(
     feed: StateFeed, stalls: Stalls, times: int
 ) -> tuple[list[float], dict[str, Any]]:
-    """As the log does with a snapshot that another member sent: on a thread of its own."""
+    """Measure loading a snapshot in a separate thread, as the log does when it receives one."""
     data = await asyncio.to_thread(snapshot.dump, feed.state)
     await asyncio.sleep(0.5)
     stalls.take()
     seconds = []
-    loaded = [StateFeed() for _ in range(times)]  # not the one that barriers are applied to
+    # separate from the feed that the barriers are applied to
+    loaded = [StateFeed() for _ in range(times)]
     for fresh in loaded:
-        began = time.perf_counter()
+        started = time.perf_counter()
         await asyncio.to_thread(fresh.load, data, sys.maxsize)
-        seconds.append(round(time.perf_counter() - began, 2))
+        seconds.append(round(time.perf_counter() - started, 2))
     return seconds, stalls.take()
 
 
@@ -211,24 +216,24 @@ async def measure_digest(
     stalls.take()
     seconds = []
     for _ in range(times):
-        began = time.perf_counter()
+        started = time.perf_counter()
         await asyncio.to_thread(content_digest, feed.state, pause)
-        seconds.append(round(time.perf_counter() - began, 2))
+        seconds.append(round(time.perf_counter() - started, 2))
     return seconds, stalls.take()
 
 
 def processor_seconds(feed: StateFeed) -> float:
-    began = time.thread_time()
+    started = time.thread_time()
     content_digest(feed.state)
-    return time.thread_time() - began
+    return time.thread_time() - started
 
 
 def digest_bytes(feed: StateFeed) -> int:
     tracemalloc.start()
     content_digest(feed.state)
-    _, most = tracemalloc.get_traced_memory()
+    _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    return most
+    return peak
 
 
 def main(args: list[str]) -> dict[str, Any]:

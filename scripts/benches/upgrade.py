@@ -1,7 +1,7 @@
-"""How long nobody can write while three nodes are upgraded, one after the other: from the last release to
-this program. Somebody writes a config every 50 ms, at whichever node answers first.
+"""Measure the write outage during a rolling upgrade of three nodes from the last release.
 
-`pause_ms`: the longest time without an acknowledged write, for each restart.
+A client writes a config every 50 ms to whichever node responds first. `pause_ms` is the longest
+time without an acknowledged write during each restart.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from tests.e2e.harness import EXAMPLES, ROOT, TestCluster, same, wait_for
+from tests.e2e.harness import EXAMPLES, ROOT, TestCluster, task_identity, wait_for
 from tests.e2e.upgrades import released
 from tests.e2e.writer import Writer
 from tests.releases.supported import RELEASES
@@ -24,7 +24,7 @@ def _round(old: Path, directory: Path) -> dict[str, list[int]]:
     try:
         cluster.form(3)
         cluster.run(str(EXAMPLES / "hello.toml"))
-        before = {same(task) for task in cluster.serving("hello", 3)}
+        before = {task_identity(task) for task in cluster.serving("hello", 3)}
         cluster.program = ROOT
         found: dict[str, list[int]] = {"leader": [], "other": []}
         with Writer(cluster) as writer:
@@ -35,7 +35,7 @@ def _round(old: Path, directory: Path) -> dict[str, list[int]]:
                 cluster.start(node)
                 wait_for(f"{node.name} is back", lambda: cluster.all_ready(3))
                 found[kind].append(writer.pause_ms)
-        assert {same(task) for task in cluster.serving("hello", 3)} == before
+        assert {task_identity(task) for task in cluster.serving("hello", 3)} == before
         writer.check()
         return found
     finally:

@@ -1,4 +1,4 @@
-"""The one file: a shell script (head.sh), and after it what that unpacks."""
+"""Build the single-file executable: a shell script (head.sh) followed by its payload."""
 
 from __future__ import annotations
 
@@ -14,29 +14,29 @@ from onefile import staging
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 CACHE = ROOT / ".build"
-SHOWN_BYTES_MIN = 300_000  # packages below this share a line of the table
-GZIP_LEVEL = 7  # 9 takes three times as long, for 0.6 % less
-SIZE_CHARS = 10  # of the file's own size, which the head names
+SHOWN_BYTES_MIN = 300_000  # smaller packages are combined into one row of the table
+GZIP_LEVEL = 7  # level 9 takes three times as long and saves only 0.6 %
+SIZE_CHARS = 10  # width of the field in head.sh that holds the file's size
 
 
 def identify() -> tuple[str, str]:
-    """Cube's version, with the commit that it is made from; and the commit's date."""
-    said = re.search(r'(?m)^__version__ = "(.*)"$', (ROOT / "cube" / "__init__.py").read_text())
-    assert said is not None
+    """Return Cube's version including the commit hash, and the commit's date."""
+    match = re.search(r'(?m)^__version__ = "(.*)"$', (ROOT / "cube" / "__init__.py").read_text())
+    assert match is not None
     git = ["git", "-C", str(ROOT)]
-    asked = [*git, "log", "-1", "--format=%h %cs", "--abbrev=10"]
-    found = subprocess.run(asked, capture_output=True, text=True, check=False).stdout.split()
+    command = [*git, "log", "-1", "--format=%h %cs", "--abbrev=10"]
+    found = subprocess.run(command, capture_output=True, text=True, check=False).stdout.split()
     changed = subprocess.run(
         [*git, "status", "--porcelain", "--", "cube", "scripts/onefile"],
         capture_output=True, text=True, check=False,
     ).stdout  # fmt: skip
     if not found or changed:
-        return said[1], "development"
-    return f"{said[1]}+{found[0]}", found[1]
+        return match[1], "development"
+    return f"{match[1]}+{found[0]}", found[1]
 
 
 def assemble(payload: Path, version: str, out: Path) -> str:
-    """The name of the directory that the file unpacks itself into."""
+    """Write the executable to `out`, and return the name of the directory that it unpacks to."""
     data = payload.read_bytes()
     name = f"{version}-{hashlib.sha256(data).hexdigest()[:12]}"
     head = (HERE / "head.sh").read_text().replace("@NAME@", name)
@@ -46,7 +46,8 @@ def assemble(payload: Path, version: str, out: Path) -> str:
     part = out.with_name(f".{out.name}.new")
     part.write_bytes(head.encode() + data)
     part.chmod(0o755)
-    part.rename(out)  # agents may be running from the old one
+    # Rename instead of overwriting, because agents may be running from the old file.
+    part.rename(out)
     return name
 
 
@@ -69,14 +70,18 @@ def table(sizes: dict[str, list[int]]) -> str:
     return "\n".join(rows)
 
 
-def pack(payload: Path, version: str, made: str, level: int = GZIP_LEVEL) -> dict[str, list[int]]:
-    """`payload` is a gzipped tar of Python and Cube. Returns how many bytes of it, and of what it unpacks,
-    each package takes."""
+def pack(
+    payload: Path, version: str, build_date: str, level: int = GZIP_LEVEL
+) -> dict[str, list[int]]:
+    """Write a gzipped tar of Python and Cube to `payload`.
+
+    Return the packed and unpacked size of each package, in bytes.
+    """
     CACHE.mkdir(exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=CACHE) as place:
-        root = Path(place)
-        owners = staging.stage(root, CACHE / "downloads", version, made)
-        # Python as it is packed, so that the same input gives the same bytes on every machine.
+    with tempfile.TemporaryDirectory(dir=CACHE) as directory:
+        root = Path(directory)
+        owners = staging.stage(root, CACHE / "downloads", version, build_date)
+        # Use the bundled Python, so that the same input gives the same bytes on every machine.
         python = [str(root / staging.PYTHON), "-ISB", "-X", "no_debug_ranges"]
         done = subprocess.run(
             [*python, HERE / "packing.py", root, payload, str(level), json.dumps(owners)],
@@ -87,13 +92,13 @@ def pack(payload: Path, version: str, made: str, level: int = GZIP_LEVEL) -> dic
 
 
 def build(out: Path) -> None:
-    version, made = identify()
+    version, build_date = identify()
     out.parent.mkdir(parents=True, exist_ok=True)
     payload = out.with_name(f".{out.name}.payload")
     try:
-        sizes = pack(payload, version, made)
+        sizes = pack(payload, version, build_date)
         name = assemble(payload, version, out)
     finally:
         payload.unlink(missing_ok=True)
     print(table(sizes))
-    print(f"\n{out}: {out.stat().st_size / 1e6:.1f} MB, {name} ({made})")
+    print(f"\n{out}: {out.stat().st_size / 1e6:.1f} MB, {name} ({build_date})")

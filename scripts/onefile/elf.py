@@ -1,6 +1,7 @@
-"""Programs and libraries (ELF, 64 bits, little endian), made smaller without a linker: bytes in, bytes out.
+"""Shrink 64-bit little-endian ELF programs and libraries in memory, without a linker.
 
-`strip` moves what it keeps, and breaks libraries of wheels. Here nothing moves.
+The `strip` tool moves the data that it keeps, which breaks libraries from wheels. These functions
+move nothing.
 """
 
 from __future__ import annotations
@@ -10,26 +11,28 @@ from collections.abc import Iterator
 
 MAGIC = b"\x7fELF\x02\x01"
 _SECTION_DYNAMIC, _SECTION_DYNSYM = 6, 11
-_NEEDED, _IGNORED = 1, 21  # tags: a library to load; what only debuggers of programs read
-_GLOBAL, _WEAK = 1, 2  # how a symbol is bound: a weak one may be missing
+_NEEDED, _IGNORED = 1, 21  # dynamic tags: DT_NEEDED, and DT_DEBUG, which only debuggers read
+_GLOBAL, _WEAK = 1, 2  # symbol bindings; a weak symbol may be missing
 
 
 def strip(data: bytes) -> bytes:
-    """Without what follows the loaded segments: debugger's symbols, and the list of sections."""
+    """Return the file without the debug symbols and section table after its loaded segments."""
     start, size, count = *struct.unpack_from("<Q", data, 32), *struct.unpack_from("<HH", data, 54)
     end = start + size * count
     for at in range(start, end, size):
         offset, _, _, length = struct.unpack_from("<QQQQ", data, at + 8)
         end = max(end, offset + length)
-    kept = bytearray(data[:end])
-    struct.pack_into("<Q", kept, 40, 0)
-    struct.pack_into("<HH", kept, 60, 0, 0)
-    return bytes(kept)
+    stripped = bytearray(data[:end])
+    struct.pack_into("<Q", stripped, 40, 0)
+    struct.pack_into("<HH", stripped, 60, 0, 0)
+    return bytes(stripped)
 
 
 def forget_library(data: bytes, name: bytes) -> bytes:
-    """Loads without the library whose file name has `name` in it. A call of one of its functions ends the
-    process."""
+    """Return the file without its dependency on the library whose file name contains `name`.
+
+    Calling one of that library's functions then terminates the process.
+    """
     patched = bytearray(data)
     for kind, offset, size, strings in _sections(data):
         if kind == _SECTION_DYNAMIC:
@@ -47,7 +50,7 @@ def forget_library(data: bytes, name: bytes) -> bytes:
 
 
 def _sections(data: bytes) -> Iterator[tuple[int, int, int, int]]:
-    """Kind, offset and size of each, and where its strings begin."""
+    """Yield each section's type, offset and size, and the offset of its string table."""
     start, size, count = *struct.unpack_from("<Q", data, 40), *struct.unpack_from("<HH", data, 58)
     headers = [struct.unpack_from("<IIQQQQI", data, start + size * n) for n in range(count)]
     for _, kind, _, _, offset, length, link in headers:

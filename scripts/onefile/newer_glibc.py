@@ -1,8 +1,10 @@
-"""What Python's `os` and `signal` lack when they are built for a glibc as old as conda-forge's (2.17), and
-Cube needs: with the same meaning as in the standard library, by way of the host's glibc (2.27 or newer).
+"""Add the `os` and `signal` functions that Python lacks when it is built for glibc 2.17.
 
-In the one file `cube` begins by importing this module, which adds the functions to `os` (a frozen module:
-its file is never read), and `signal` ends with IN_SIGNAL.
+conda-forge builds Python for that version. The replacements behave like those in the standard
+library, and call the host's glibc (2.27 or newer).
+
+In the single-file build, `cube` imports this module first. It patches `os` at run time, because
+`os` is a frozen module whose file is never read. IN_SIGNAL is appended to the source of `signal`.
 """
 
 import ctypes
@@ -18,10 +20,10 @@ _LIBC = ctypes.CDLL(None, use_errno=True)
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = (
     424,
     434,
-)  # system calls: the same numbers on every kind of processor
-_SETSIGDEF, _SETSIGMASK, _SETSID = 0x04, 0x08, 0x80  # flags of posix_spawnattr_setflags
+)  # system call numbers, which are the same on all architectures
+_SETSIGDEF, _SETSIGMASK, _SETSID = 0x04, 0x08, 0x80  # flags for posix_spawnattr_setflags
 _STRUCT_BYTES = (
-    512  # more than posix_spawnattr_t (336), posix_spawn_file_actions_t (80), sigset_t (128)
+    512  # fits posix_spawnattr_t (336), posix_spawn_file_actions_t (80) and sigset_t (128)
 )
 
 
@@ -50,7 +52,7 @@ def posix_spawn(path, argv, env, *, setsid=False, **more):
 
 
 def _spawn_session(path, argv, env, *, file_actions=(), setsigmask=None, setsigdef=None):
-    """The process leads a session of its own. Of file actions this knows dup2."""
+    """Spawn a process as the leader of a new session. The only file action supported is dup2."""
     attributes, actions = (ctypes.create_string_buffer(_STRUCT_BYTES) for _ in range(2))
     _LIBC.posix_spawnattr_init(attributes)
     _LIBC.posix_spawn_file_actions_init(actions)
@@ -66,10 +68,10 @@ def _spawn_session(path, argv, env, *, file_actions=(), setsigmask=None, setsigd
         assert kind == os.POSIX_SPAWN_DUP2
         _LIBC.posix_spawn_file_actions_adddup2(actions, fd, as_fd)
     pid = ctypes.c_int()
-    words = _strings(map(os.fsencode, argv))
-    pairs = _strings(os.fsencode(name) + b"=" + os.fsencode(value) for name, value in env.items())
+    c_argv = _strings(map(os.fsencode, argv))
+    c_env = _strings(os.fsencode(name) + b"=" + os.fsencode(value) for name, value in env.items())
     program = os.fsencode(path)
-    failed = _LIBC.posix_spawn(ctypes.byref(pid), program, actions, attributes, words, pairs)
+    failed = _LIBC.posix_spawn(ctypes.byref(pid), program, actions, attributes, c_argv, c_env)
     _LIBC.posix_spawn_file_actions_destroy(actions)
     _LIBC.posix_spawnattr_destroy(attributes)
     if failed:
@@ -78,11 +80,11 @@ def _spawn_session(path, argv, env, *, file_actions=(), setsigmask=None, setsigd
 
 
 def _signals(numbers):
-    made = ctypes.create_string_buffer(_STRUCT_BYTES)
-    _LIBC.sigemptyset(made)
+    signal_set = ctypes.create_string_buffer(_STRUCT_BYTES)
+    _LIBC.sigemptyset(signal_set)
     for number in numbers:
-        _LIBC.sigaddset(made, int(number))
-    return made
+        _LIBC.sigaddset(signal_set, int(number))
+    return signal_set
 
 
 def _strings(texts):
@@ -92,5 +94,5 @@ def _strings(texts):
 
 _spawn = os.posix_spawn
 if not hasattr(os, "pidfd_open"):
-    os.P_PIDFD = 3  # type: ignore[misc]  # it is not there
+    os.P_PIDFD = 3  # type: ignore[misc]  # this Python lacks the constant
     os.memfd_create, os.pidfd_open, os.posix_spawn = memfd_create, pidfd_open, posix_spawn

@@ -1,7 +1,9 @@
-"""Run by the very Python that is packed, so that the same input gives the same bytes on every machine:
+"""Compile and pack a staged directory into a gzipped tar, and print each package's size as JSON.
 
-cube-python packing.py DIRECTORY OUT LEVEL OWNERS: writes a tar, gzipped so much, and prints as JSON how
-much of it is whose.
+    cube-python packing.py DIRECTORY OUT LEVEL OWNERS
+
+LEVEL is the gzip level. The script runs on the Python that is being packed, so that the same input
+gives the same bytes on every machine.
 """
 
 from __future__ import annotations
@@ -17,11 +19,12 @@ from collections import Counter
 from pathlib import Path
 
 LIB = "lib/python3.11/"
-_UNCHECKED = (1).to_bytes(4, "little")  # a hash of the source in its header, which nobody looks at
+# .pyc flag: the header has a source hash that is never checked
+_UNCHECKED = (1).to_bytes(4, "little")
 
 
 def _compile(path: str, source: bytes) -> bytes:
-    # Tracebacks name files as the repository does.
+    # Use relative paths, so that tracebacks show the same file names as the repository.
     code = compile(source, path.removeprefix(LIB), "exec", dont_inherit=True, optimize=0)
     header = importlib.util.MAGIC_NUMBER + _UNCHECKED + importlib.util.source_hash(source)
     return header + marshal.dumps(code)

@@ -1,7 +1,7 @@
-"""Write pins.txt anew: what goes into the one file, each with its address and sha256.
+"""Regenerate pins.txt, which lists the URL and sha256 of each package in the single-file build.
 
-Python and its libraries are conda-forge's, named here. All else is what the tests run with:
-scripts/constraints.txt, from PyPI.
+Python and its libraries come from conda-forge and are named here. Everything else comes from PyPI,
+in the versions that the tests use (scripts/constraints.txt).
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ PINS = HERE / "pins.txt"
 CHANNEL = "https://conda.anaconda.org/conda-forge/linux-64"
 INDEX = "https://pypi.org/simple"
 TIMEOUT_S = 60
-# Python: the minor version that all tests run with (Debian 12's). `micromamba search python=3.11` names
-# newer builds, and which libraries they need.
+# Python has the minor version that all tests run with (Debian 12's). `micromamba search
+# python=3.11` lists newer builds and the libraries that they need.
 LIBRARIES = (
     "python-3.11.17-h5f976f7_2_cpython",
     "openssl-3.5.9-h781a0a9_0",
@@ -28,7 +28,7 @@ LIBRARIES = (
     "libgcc-15.3.0-h3363355_7",
     "libstdcxx-15.3.0-h934c35e_7",
 )
-# What Cube needs at run time, and what those need.
+# Cube's runtime dependencies, including transitive ones.
 PACKAGES = (
     "acme aiohappyeyeballs aiohttp aiosignal attrs certifi cffi charset-normalizer click "
     "cronsim cryptography docker frozenlist google-crc32c google-re2 h11 idna immutables josepy "
@@ -42,19 +42,19 @@ _WHEEL = re.compile(
 
 def fetch(url: str, accept: str = "*/*") -> bytes:
     request = urllib.request.Request(url, headers={"Accept": accept})
-    with urllib.request.urlopen(request, timeout=TIMEOUT_S) as answer:
-        data: bytes = answer.read()
+    with urllib.request.urlopen(request, timeout=TIMEOUT_S) as response:
+        data: bytes = response.read()
     return data
 
 
 def _find(name: str, version: str) -> tuple[str, str]:
-    """Address and sha256 of the package's wheel, or of its source where it has none."""
+    """Return the URL and sha256 of the package's wheel, or of its source if it has no wheel."""
     page = json.loads(fetch(f"{INDEX}/{name}/", "application/vnd.pypi.simple.v1+json"))
     wheels = [
-        one for one in page["files"]
-        if _WHEEL.search(one["filename"]) and one["filename"].split("-")[1] == version
+        file for file in page["files"]
+        if _WHEEL.search(file["filename"]) and file["filename"].split("-")[1] == version
     ]  # fmt: skip
-    source = [one for one in page["files"] if one["filename"].endswith(f"-{version}.tar.gz")]
+    source = [file for file in page["files"] if file["filename"].endswith(f"-{version}.tar.gz")]
     found = (wheels or source)[0]
     return found["url"].partition("#")[0], found["hashes"]["sha256"]
 

@@ -1,6 +1,7 @@
-"""What goes into the one file: a directory with Python and Cube in it, from pins.txt and this checkout.
+"""Assemble the directory for the single-file build from pins.txt and this checkout.
 
-Wheels go beside the standard library, where Python finds them without its module `site` (-S).
+It contains Python and Cube. Wheels are unpacked next to the standard library, where Python finds
+them without the `site` module (-S).
 """
 
 from __future__ import annotations
@@ -24,9 +25,9 @@ from onefile.pinning import PINS, fetch
 ROOT = Path(__file__).resolve().parents[2]
 LIB = "lib/python3.11"
 PYTHON = "bin/cube-python"
-OWN = ("unpacked.py", "newer_glibc.py")  # modules of this directory that go along
+BUNDLED_MODULES = ("unpacked.py", "newer_glibc.py")  # modules from this directory that are included
 
-# Files of packages that no process of Cube loads; paths as in the one file.
+# Package files that Cube never loads, matched by their path in the build.
 _LEFT_OUT = re.compile(
     rf"""^(?:
       {LIB}/(?:test|idlelib|tkinter|turtledemo|turtle|lib2to3|ensurepip|pydoc_data|distutils|venv|unittest|
@@ -46,7 +47,7 @@ _LIBRARY = re.compile(r"^lib/lib(ssl|crypto|ffi|z|gcc_s|stdc\+\+)\.so\.\d+$")
 _LICENSE = re.compile(r"(?:^|/)(?:[^/]+\.dist-info|info)/licenses/(.+)$|/(LICENSE[^/]*)$")
 
 
-# A path in the one file, and what reads it: most are left out unread.
+# Pairs of a path in the build and a function that reads the file. Most files are skipped unread.
 Files = Iterator[tuple[str, Callable[[], bytes]]]
 
 
@@ -62,7 +63,10 @@ def read_pins() -> list[Pin]:
 
 
 def download(pins: list[Pin], cache: Path) -> dict[str, Path]:
-    """Where each package's file is, by name. Raises ValueError for one that is not what was pinned."""
+    """Download the pinned packages, and return their cached paths by package name.
+
+    Raise ValueError if a checksum does not match.
+    """
 
     def get(pin: Pin) -> Path:
         path = cache / pin.sha256
@@ -81,7 +85,7 @@ def download(pins: list[Pin], cache: Path) -> dict[str, Path]:
 
 
 def _read_conda(path: Path) -> Files:
-    """Files of a package of conda-forge; a link is the file that it names."""
+    """Yield the files of a conda-forge package, resolving symbolic links."""
     with zipfile.ZipFile(path) as packed:
         for part in packed.namelist():
             if part.endswith(".tar.zst"):
@@ -112,7 +116,7 @@ def _read_wheel(path: Path) -> Files:
 
 
 def _read_source(path: Path, package: str) -> Files:
-    """A package of plain Python that has no wheel."""
+    """Yield the files of a pure Python package that has no wheel."""
     with tarfile.open(path) as tar:
         for name, read in _members(tar):
             inside = name.partition("/")[2]
@@ -121,35 +125,34 @@ def _read_source(path: Path, package: str) -> Files:
 
 
 def stage(into: Path, cache: Path, version: str, build: str) -> dict[str, str]:
-    """`into` is what the one file unpacks. Returns which package a path below it is of, by the path's
-    beginning."""
+    """Fill `into` with the build's files, and return the owning package of each path prefix."""
     owners = {}
     pins = read_pins()
-    places = download(pins, cache)
+    archives = download(pins, cache)
     for pin in pins:
         if pin.url.endswith(".conda"):
-            files = _read_conda(places[pin.name])
+            files = _read_conda(archives[pin.name])
         elif pin.url.endswith(".whl"):
-            files = _read_wheel(places[pin.name])
+            files = _read_wheel(archives[pin.name])
         else:
-            files = _read_source(places[pin.name], pin.name)
+            files = _read_source(archives[pin.name], pin.name)
         for path, read in files:
-            kept = _place(path, pin.name)
-            if kept is not None:
-                owners["/".join(kept.split("/")[:3])] = pin.name
-                _write(into / kept, _fit(kept, read()))
+            destination = _destination(path, pin.name)
+            if destination is not None:
+                owners["/".join(destination.split("/")[:3])] = pin.name
+                _write(into / destination, _patch(destination, read()))
     for source in sorted((ROOT / "cube").rglob("*")):
         if source.is_file() and source.parent.name != "__pycache__":
             _write(into / LIB / source.relative_to(ROOT), source.read_bytes())
-    for name in OWN:
+    for name in BUNDLED_MODULES:
         _write(into / LIB / name, (ROOT / "scripts" / "onefile" / name).read_bytes())
     _write(into / "licenses" / "cube" / "LICENSE", (ROOT / "LICENSE").read_bytes())
-    _mark(into / LIB / "cube" / "__init__.py", version, build)
+    _stamp_version(into / LIB / "cube" / "__init__.py", version, build)
     return owners | {f"{LIB}/cube": "cube"}
 
 
-def _place(path: str, package: str) -> str | None:
-    """Where a package's file goes. None: nowhere."""
+def _destination(path: str, package: str) -> str | None:
+    """Return the destination of a package's file in the build, or None to leave it out."""
     if (found := _LICENSE.search(path)) is not None:
         return f"licenses/{package}/{found[1] or found[2]}"
     if path == f"bin/{PurePosixPath(LIB).name}":
@@ -161,10 +164,11 @@ def _place(path: str, package: str) -> str | None:
     return path
 
 
-def _fit(path: str, data: bytes) -> bytes:
+def _patch(path: str, data: bytes) -> bytes:
     if path == f"{LIB}/signal.py":
         return data + newer_glibc.IN_SIGNAL.encode()
-    if path == f"{LIB}/numpy/__init__.py":  # multiplies matrices
+    # numpy's sanity check multiplies matrices, which needs the omitted OpenBLAS.
+    if path == f"{LIB}/numpy/__init__.py":
         assert data.count(b"\n    _sanity_check()\n") == 1
         return data.replace(b"\n    _sanity_check()\n", b"\n")
     if not data.startswith(elf.MAGIC):
@@ -177,7 +181,10 @@ def _fit(path: str, data: bytes) -> bytes:
 
 
 def _use_hosts_certificates(data: bytes) -> bytes:
-    """OpenSSL looks into /etc/ssl. As a package it has a long name there, to be overwritten in place."""
+    """Patch OpenSSL to look for certificates in /etc/ssl.
+
+    The conda package contains a long placeholder path that is meant to be overwritten in place.
+    """
     found = re.search(rb"/[^\0]*_placehold[^\0]*(?=/ssl\0)", data)
     assert found is not None
     return re.sub(
@@ -193,8 +200,8 @@ def _write(path: Path, data: bytes) -> None:
     path.chmod(0o755 if data.startswith(elf.MAGIC) else 0o644)
 
 
-def _mark(path: Path, version: str, build: str) -> None:
-    """Tell Cube which build it is, and what its Python lacks."""
+def _stamp_version(path: Path, version: str, build: str) -> None:
+    """Write the version and build into Cube's __init__.py, and make it import newer_glibc."""
     text = path.read_text()
     text, versions = re.subn(r'(?m)^(__version__ = ").*"$', rf'\g<1>{version}"', text)
     text, builds = re.subn(r'(?m)^(BUILD = ").*"$', rf'\g<1>{build}"', text)

@@ -1,7 +1,9 @@
-"""Run by the one file's head, with the Python that it has unpacked:
+"""Install and clean up unpacked copies of the single-file build.
 
--m unpacked settle BASE NAME NEW    BASE/NAME is what is in NEW now, whole even after a power cut
--m unpacked tidy BASE NAME          other versions in BASE are deleted, if no process runs from them
+The file's shell header runs this with the Python that it has just unpacked:
+
+    -m unpacked settle BASE NAME NEW    moves NEW to BASE/NAME, safely even if the power fails
+    -m unpacked tidy BASE NAME          deletes other versions in BASE that no process runs from
 """
 
 from __future__ import annotations
@@ -13,12 +15,13 @@ import re
 import shutil
 import sys
 
-NEW = ".new-"  # then the version, a dot, and the id of the process that unpacks or deletes it
-VERSION = r"[0-9][0-9A-Za-z.+_-]*-[0-9a-f]{12}"  # as building.assemble() names it
+# followed by the version, a dot, and the pid of the process that unpacks or deletes it
+NEW = ".new-"
+VERSION = r"[0-9][0-9A-Za-z.+_-]*-[0-9a-f]{12}"  # matches the names from building.assemble()
 
 
 def settle(base: str, name: str, new: str) -> None:
-    """Of two that start at once, the first one's is kept."""
+    """Sync the unpacked directory and move it into place. If two processes race, the first wins."""
     libc = ctypes.CDLL(None)
     if not hasattr(libc, "memfd_create"):
         sys.exit("this host's glibc is older than 2.27")
@@ -34,8 +37,8 @@ def settle(base: str, name: str, new: str) -> None:
 
 
 def tidy(base: str, name: str) -> None:
-    """Delete unused copies of Cube. BASE may hold anything else too, which is left alone."""
-    base = os.path.realpath(base)  # as /proc names it
+    """Delete unused copies of Cube in `base`, leaving any other files alone."""
+    base = os.path.realpath(base)  # resolve symbolic links, as /proc does
     used = set(_running(base))
     for other in os.listdir(base):
         if other == name or other in used or os.path.islink(f"{base}/{other}"):
@@ -44,16 +47,17 @@ def tidy(base: str, name: str) -> None:
             if not os.path.exists(f"/proc/{unfinished[1]}"):
                 shutil.rmtree(f"{base}/{other}", ignore_errors=True)
         elif re.fullmatch(VERSION, other) and os.path.isfile(f"{base}/{other}/bin/cube-python"):
-            gone = f"{base}/{NEW}{other}.{os.getpid()}"
-            os.rename(f"{base}/{other}", gone)  # first, so that half a copy does not look like one
-            shutil.rmtree(gone, ignore_errors=True)
+            trash = f"{base}/{NEW}{other}.{os.getpid()}"
+            # Rename first, so that a half-deleted copy is never mistaken for a complete one.
+            os.rename(f"{base}/{other}", trash)
+            shutil.rmtree(trash, ignore_errors=True)
 
 
 def _running(base: str) -> list[str]:
-    """The versions in `base` that processes run from: agents, and the supervisors of their tasks."""
+    """Return the versions in `base` that running agents or task supervisors use."""
     found = []
     for pid in filter(str.isdecimal, os.listdir("/proc")):
-        with contextlib.suppress(OSError):  # it has ended, or is another user's
+        with contextlib.suppress(OSError):  # the process has exited, or belongs to another user
             program = os.readlink(f"/proc/{pid}/exe")
             if program.startswith(f"{base}/"):
                 found.append(program.removeprefix(f"{base}/").partition("/")[0])
@@ -64,5 +68,6 @@ if __name__ == "__main__":
     action, *arguments = sys.argv[1:]
     if action == "settle":
         settle(*arguments)
-    with contextlib.suppress(OSError):  # who may not delete, leaves it
+    # Cleanup is optional, and this user may not be allowed to delete.
+    with contextlib.suppress(OSError):
         tidy(*arguments[:2])

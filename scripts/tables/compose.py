@@ -1,4 +1,4 @@
-"""The tables of docs/compose.md."""
+"""Generate the tables in docs/compose.md."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ def reference() -> str:
     parts = []
     for name, keys in SECTIONS.items():
         parts += [f"## {name}", "", "| key | | becomes, or why not |", "|---|---|---|"]
-        for key, one in keys.items():
-            words = one.words + (f" ({one.hint})" if one.hint else "")
-            if one.neutral:
-                accepted = ", ".join(f"`{value}`" for value in one.neutral)
-                words += f". Accepted: {accepted}"
-            support = "" if one.support is Support.HONOURED else one.support.value
-            parts.append(f"| `{key}` | {support} | {words} |".replace(" |  | ", " | | "))
+        for key, entry in keys.items():
+            description = entry.words + (f" ({entry.hint})" if entry.hint else "")
+            if entry.neutral:
+                accepted = ", ".join(f"`{value}`" for value in entry.neutral)
+                description += f". Accepted: {accepted}"
+            support = "" if entry.support is Support.HONOURED else entry.support.value
+            parts.append(f"| `{key}` | {support} | {description} |".replace(" |  | ", " | | "))
         parts.append("")
     return "\n".join(parts)

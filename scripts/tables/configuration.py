@@ -1,5 +1,8 @@
-"""The tables of docs/configuration.md. What a key does is said in cluster.example.toml, which has all of
-them; type and limits come from the reader of the configuration."""
+"""Generate the tables in docs/configuration.md.
+
+Descriptions come from cluster.example.toml, which lists every key. Types and limits come from the
+configuration parser.
+"""
 
 from __future__ import annotations
 
@@ -16,12 +19,15 @@ from cube.model.errors import BadConfig, ConfigError
 
 _HEADING = re.compile(r"\[([a-z.]+)\](?: +# (.*))?")
 _KEY = re.compile(r"([a-z_]+) = (.+?) +# (.*)|([a-z_]+) = (.+)")
-_WORDS = re.compile(r"\w+( \| \w+)+\. ")
-_REST = re.compile(r" +# (.*)")  # of a comment that takes several lines
+_CHOICES = re.compile(r"\w+( \| \w+)+\. ")
+_CONTINUATION = re.compile(r" +# (.*)")  # continuation line of a multi-line comment
 
 
 class KeyDescription(NamedTuple):
-    """`key` "": a sentence about the keys below it."""
+    """The documentation of one configuration key.
+
+    If `key` is empty, the text is a note about the keys that follow.
+    """
 
     section: str
     key: str
@@ -30,7 +36,7 @@ class KeyDescription(NamedTuple):
 
 
 def entries() -> list[KeyDescription]:
-    """Of cluster.example.toml, in its order."""
+    """Return the key descriptions in cluster.example.toml, in file order."""
     found: list[KeyDescription] = []
     section = ""
     for line in (files("cube") / "cluster.example.toml").read_text().splitlines():
@@ -39,7 +45,7 @@ def entries() -> list[KeyDescription]:
             found.append(KeyDescription(section, "", "", heading[2] or ""))
         elif key := _KEY.fullmatch(line):
             found.append(KeyDescription(section, key[1] or key[4], key[2] or key[5], key[3] or ""))
-        elif rest := _REST.fullmatch(line):
+        elif rest := _CONTINUATION.fullmatch(line):
             found[-1] = found[-1]._replace(text=f"{found[-1].text} {rest[1]}")
         elif section and line.startswith("# "):
             found.append(KeyDescription(section, "", "", line.removeprefix("# ")))
@@ -79,7 +85,11 @@ def _type_of(section: str, key: str) -> str:
         try:
             build(tree, {}, {})
         except BadConfig as bad:
-            return [one for one in bad.errors if one.path.removesuffix("[0]") == f"{section}.{key}"]
+            return [
+                error
+                for error in bad.errors
+                if error.path.removesuffix("[0]") == f"{section}.{key}"
+            ]
         return []
 
     kind = kind_of(errors_with)
@@ -88,7 +98,8 @@ def _type_of(section: str, key: str) -> str:
 
 
 def _sentence(text: str) -> str:
-    text = _WORDS.sub("", text.strip())  # the column beside it has them
+    # Drop the list of choices, because the value column already shows it.
+    text = _CHOICES.sub("", text.strip())
     text = re.sub(r"^(--[a-z-]+)\.", r"`\1`.", text)
     text = re.sub(r"docs/([a-z-]+\.md)", r"[\1](\1)", text)
     return f"{text[:1].upper()}{text[1:]}" + ("" if not text or text.endswith(".") else ".")

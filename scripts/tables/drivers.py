@@ -1,4 +1,4 @@
-"""The tables of docs/drivers.md: what a node may allow its drivers."""
+"""Generate the tables in docs/drivers.md, which list the permissions that a node can grant."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ USERS = (
     "other. They can do the same to every container that runs with that uid; many images run as "
     "`nobody`."
 )
-OWN = (
+ACCOUNTS_TEXT = (
     "Tasks that name no account run as `[drivers.process] user`. If that is empty, each task has an "
     "account of its own: a number from this range that nothing else on the host uses, until the task's "
     "files are deleted. It has no name, its HOME is the task's directory, and it cannot gain rights, "
@@ -50,13 +50,18 @@ def reference() -> str:
         "",
         f"{', '.join(sorted(CAPABILITIES))}.",
     ]
-    for driver, words, told in (
+    for driver, words, descriptions in (
         ("docker", ALLOW_WORDS, ALLOWED),
         ("process", PROCESS_ALLOW_WORDS, PROCESS_ALLOWED),
     ):
         lines += ["", f"## [drivers.{driver}] allow", "", "| word | allows |", "|---|---|"]
-        lines += [f"| `{word}` | {told[word]} |" for word in words]
-    who = ", ".join(f"`{user}`" for user in USERS_DEFAULT)
-    lines += ["", "## [drivers.process] users", "", f"Default: {who or 'none'}. {USERS}"]
-    lines += ["", "## [drivers.process] accounts", "", f"Default: `{ACCOUNTS_DEFAULT}`. {OWN}"]
+        lines += [f"| `{word}` | {descriptions[word]} |" for word in words]
+    default_users = ", ".join(f"`{user}`" for user in USERS_DEFAULT)
+    lines += ["", "## [drivers.process] users", "", f"Default: {default_users or 'none'}. {USERS}"]
+    lines += [
+        "",
+        "## [drivers.process] accounts",
+        "",
+        f"Default: `{ACCOUNTS_DEFAULT}`. {ACCOUNTS_TEXT}",
+    ]
     return "\n".join(lines)

@@ -1,4 +1,4 @@
-"""The tables of docs/job-file.md."""
+"""Generate the tables in docs/job-file.md."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from cube.jobfile.facts import REQUIRED, default_of
 from cube.jobfile.reference import SECTIONS, Key, Section
 
 NOTHING = "–"
-# By the table's path: its heading, and a part of a job file, or a whole one.
+# The heading and an example (a partial or complete job file) for each TOML table, by its path.
 EXAMPLES: dict[str, tuple[str, str]] = {
     "": (
         "The job",
@@ -176,9 +176,11 @@ def reference() -> str:
 
 
 def contents(headings: Iterable[str]) -> str:
-    """Links to them, as GitHub names them."""
-    anchors = {one: re.sub(r"[^\w -]", "", one.lower()).replace(" ", "-") for one in headings}
-    return " · ".join(f"[{one.strip('[]')}](#{anchor})" for one, anchor in anchors.items())
+    """Return a line of links to the headings, using GitHub's anchor names."""
+    anchors = {
+        heading: re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings
+    }
+    return " · ".join(f"[{heading.strip('[]')}](#{anchor})" for heading, anchor in anchors.items())
 
 
 def _table(path: str, section: Section) -> str:
@@ -187,11 +189,11 @@ def _table(path: str, section: Section) -> str:
         default = default_of(path, name)
         if default != REQUIRED:
             default = key.default or (f"`{default}`" if default else NOTHING)
-        lines.append(f"| `{name}` | {type_of(path, name)} | {default} | {_told(key)} |")
+        lines.append(f"| `{name}` | {type_of(path, name)} | {default} | {_description(key)} |")
     return "\n".join(lines)
 
 
-def _told(key: Key) -> str:
+def _description(key: Key) -> str:
     parts = [key.text]
     if key.process is None:
         parts.append("Containers only.")

@@ -1,4 +1,4 @@
-"""Type and limits of each key of a file. Its reader is asked, with files that have the key wrong."""
+"""Infer each key's type and limits from the errors that the parser gives for invalid values."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ import copy
 import re
 from collections.abc import Callable, Sequence
 
-from cube.jobfile.facts import Tree, jobs_with, named, table_at
+from cube.jobfile.facts import Tree, jobs_with, sample_path, table_at
 from cube.jobfile.read import parse_tree
 from cube.model.errors import BadConfig, ConfigError
 
-_OF_NO_TYPE: list[object] = [[]]
-_NO_WORD = "zzz"
-_FAR = 10**9  # beyond the limits of whole numbers that have one
-# What the reader says of a value of another type.
+_WRONG_TYPE: list[object] = [[]]
+_INVALID_CHOICE = "zzz"
+_TOO_LARGE = 10**9  # larger than the upper limit of any bounded integer
+# Maps the parser's error message for a wrongly typed value to the name of the type.
 _TYPES = {
     "must be text": "text",
     "must be true or false": "`true`, `false`",
@@ -30,7 +30,7 @@ _AT_LEAST = re.compile(r"must be at least (\d\S*)")
 
 
 def type_of(section: str, key: str) -> str:
-    """What may stand behind the key. It is one of reference.SECTIONS."""
+    """Describe the values that a job file key accepts. `section` is in reference.SECTIONS."""
     for tree in jobs_with(section):
         if kind := kind_of(lambda value, tree=tree: _errors_with(tree, section, key, value)):  # type: ignore[misc]
             return kind
@@ -38,29 +38,37 @@ def type_of(section: str, key: str) -> str:
 
 
 def kind_of(errors_with: Callable[[object], Sequence[ConfigError]]) -> str:
-    """A key's type and limits in Markdown, from the errors that it has with a value; "": there is no such
-    key."""
-    errors = errors_with(_OF_NO_TYPE)
-    found = [name for said, name in _TYPES.items() if errors and errors[0].problem.startswith(said)]
+    """Return a key's type and limits as Markdown, or an empty string if there is no such key.
+
+    `errors_with` returns the parser's errors for a given value of the key.
+    """
+    errors = errors_with(_WRONG_TYPE)
+    found = [
+        name for message, name in _TYPES.items() if errors and errors[0].problem.startswith(message)
+    ]
     if not found:
         return ""
-    word = errors_with(_NO_WORD)
-    if word and (words := _CHOICES.fullmatch(word[0].hint)):
-        return ", ".join(f"`{one}`" for one in words[1].split(", "))
+    choice_errors = errors_with(_INVALID_CHOICE)
+    if choice_errors and (choices := _CHOICES.fullmatch(choice_errors[0].hint)):
+        return ", ".join(f"`{one}`" for one in choices[1].split(", "))
     if errors[0].path.endswith("[0]"):
         return f"list of {found[0]}s"
-    far, none = errors_with(_FAR), errors_with(0)
-    if found[0] == "number" and far and (limits := _BETWEEN.match(far[0].problem)):
+    large_errors, zero_errors = errors_with(_TOO_LARGE), errors_with(0)
+    if (
+        found[0] == "number"
+        and large_errors
+        and (limits := _BETWEEN.match(large_errors[0].problem))
+    ):
         return f"{int(limits[1]):,} to {int(limits[2]):,}"
-    if none and (least := _AT_LEAST.match(none[0].problem)):
+    if zero_errors and (least := _AT_LEAST.match(zero_errors[0].problem)):
         return f"{found[0]} from {least[1]}"
     return found[0]
 
 
 def _errors_with(tree: Tree, section: str, key: str, value: object) -> list[ConfigError]:
-    """Those of the key itself."""
+    """Parse the job with the key set to `value`, and return the errors about that key."""
     table_at(tree, section)[key] = value
-    path = named(section).replace("[]", "[0]")
+    path = sample_path(section).replace("[]", "[0]")
     whole = f"{path}.{key}" if path else key
     try:
         parse_tree(copy.deepcopy(tree))

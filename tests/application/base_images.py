@@ -1,7 +1,7 @@
-"""The base images of the application, made from Debian's packages and PyPI without a registry.
+"""Build the test application's base images from Debian packages and PyPI, without a registry.
 
-Each behaves like the official image of its name: user, volume, entrypoint and stop signal. Packages are
-only unpacked, which takes seconds. The file systems are cached in ~/.cache/cube-tests.
+Each image has the same user, volume, entrypoint and stop signal as the official image of that name.
+Packages are only unpacked, which takes seconds. The file systems are cached in ~/.cache/cube-tests.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ def _unpack(packages: tuple[str, ...], work: Path, tree: Path, lists: Path) -> N
 
 
 def _configure(name: str, tree: Path) -> None:
-    """Do what the packages' installation scripts and the official Dockerfile would."""
+    """Configure the tree as the packages' install scripts and the official Dockerfile would."""
     for directory in ("tmp", "run", "run/postgresql", "var/log/nginx", "var/lib/nginx"):
         (tree / directory).mkdir(parents=True, exist_ok=True)
         (tree / directory).chmod(0o1777)

@@ -1,4 +1,7 @@
-"""A team's ordinary compose file on three hosts: Django, PostgreSQL, Redis, a worker and nginx."""
+"""Tests for a typical compose application on three hosts.
+
+The application consists of Django, PostgreSQL, Redis, a background worker and nginx.
+"""
 
 from __future__ import annotations
 
@@ -43,12 +46,12 @@ class Team:
     cluster: Networked
     checkout: Path
 
-    def cube(self, *words: str, code: int = 0, stdin: str = "", **variables: str) -> str:
-        """Run a command without a terminal, and return all that it printed."""
+    def cube(self, *args: str, code: int = 0, stdin: str = "", **variables: str) -> str:
+        """Run a cube command without a terminal, and return its combined stdout and stderr."""
         first = self.cluster.agents[0]
         where = {"CUBE_ADDR": first.where, "CUBE_DATA_DIR": str(first.directory)}
         done = subprocess.run(
-            self.cluster.network.wrap(1, [sys.executable, "-m", "cube", *words]),
+            self.cluster.network.wrap(1, [sys.executable, "-m", "cube", *args]),
             cwd=self.checkout,
             env={**os.environ, "PYTHONPATH": str(ROOT), **where, **variables},
             input=stdin,
@@ -58,7 +61,7 @@ class Team:
             timeout=COMMAND_TIMEOUT_S,
             check=False,
         )
-        print(f"$ cube {' '.join(words)}\n{done.stdout}")
+        print(f"$ cube {' '.join(args)}\n{done.stdout}")
         assert done.returncode == code
         return done.stdout
 
@@ -77,13 +80,13 @@ class Team:
         return json.loads(body)
 
     def tasks(self, group: str) -> list[dict[str, Any]]:
-        """Return all tasks of a production group, ended ones too."""
+        """Return all tasks of a group in the production job, including those that have ended."""
         items = json.loads(self.cube("ps", "notes", "--all", "-o", "json"))["items"]
         return [task for task in items if task["group"] == group]
 
     @contextlib.contextmanager
     def load(self) -> Iterator[dict[str, Any]]:
-        """Write notes through every host. Afterwards the dict holds the report of `load`."""
+        """Keep writing notes through every host. On exit, the yielded dict holds the load report."""
         urls = [f"http://{self.cluster.network.address(host)}:{PRODUCTION_PORT}" for host in HOSTS]
         with self.cluster.network.outside():
             clients = subprocess.Popen(
@@ -104,7 +107,8 @@ def team(tmp_path: Path) -> Iterator[Team]:
     if not shutil.which("apt-get") or not shutil.which("docker"):
         pytest.skip("needs apt-get and docker's command line")
     with networked(len(HOSTS)) as cluster:
-        import_image(cluster.network.engine(1), DJANGO)  # the others get it with the built images
+        # The other hosts receive this base image as part of the built images.
+        import_image(cluster.network.engine(1), DJANGO)
         for host in HOSTS:
             for name in (POSTGRES, REDIS, NGINX):
                 import_image(cluster.network.engine(host), name)

@@ -1,5 +1,8 @@
-"""What a job says of connections between its groups without declaring any: hosts and ports in its
-environment, commands and configuration files, and what `depends_on` waits for."""
+"""Infer the connections between a job's groups, which compose files do not declare.
+
+They are derived from hosts and ports in the environment, commands and configs, and from
+`depends_on`.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from typing import NamedTuple
 
 from cube.model.job import GroupSpec, JobSpec, MountType, Protocol
 
-# What images listen on of which files need not say it, by a part of the image's name; the first that fits.
+# Default ports of well-known images, keyed by part of the image name. The first match wins.
 KNOWN_PORTS = {
     "postgres": (5432,), "pgvecto": (5432,), "mysql": (3306,), "mariadb": (3306,), "mongo": (27017,),
     "redis": (6379,), "valkey": (6379,), "memcached": (11211,), "rabbitmq": (5672, 15672),
@@ -25,13 +28,13 @@ SCHEMES = {
     "postgres": 5432, "postgresql": 5432, "mysql": 3306, "redis": 6379, "mongodb": 27017, "amqp": 5672,
     "http": 80, "https": 443, "smtp": 25,
 }  # fmt: skip
-_HERE = re.compile(r"(?:localhost|127\.0\.0\.1)(?::([0-9]{2,5}))?")
-_NAMES_A_HOST = re.compile(r"host|server|addr|url|uri|endpoint|redis$", re.IGNORECASE)
+_LOCALHOST = re.compile(r"(?:localhost|127\.0\.0\.1)(?::([0-9]{2,5}))?")
+_HOST_VARIABLE = re.compile(r"host|server|addr|url|uri|endpoint|redis$", re.IGNORECASE)
 _TASKS = "tasks."
 
 
 class Connection(NamedTuple):
-    """A task of `group` connects to `host`, which is a name of `target`."""
+    """A connection from a task of `group` to `host`, which is a name of the group `target`."""
 
     group: str
     host: str
@@ -44,18 +47,18 @@ def known_ports(image: str) -> tuple[int, ...]:
 
 
 def connections(spec: JobSpec, configs: Mapping[str, str]) -> list[Connection]:
-    """All that the job implies, sorted. `configs`: the text of each config, by its name."""
+    """Return the sorted connections that the job implies. `configs` maps config names to text."""
     found = set()
     for name, group in spec.groups.items():
         names = {
-            called: other
+            alias: other
             for other, target in spec.groups.items()
             if other != name and _may_talk(spec, group, target)
-            for called in (other, *target.aliases)
+            for alias in (other, *target.aliases)
         }
         if not names:
             continue
-        for host, port in _said(group, names, configs):
+        for host, port in _mentioned_hosts(group, names, configs):
             target = names[host.removeprefix(_TASKS)]
             for one in (port,) if port else _first_port(spec.groups[target]):
                 found.add(Connection(name, host, one, target))
@@ -67,17 +70,17 @@ def connections(spec: JobSpec, configs: Mapping[str, str]) -> list[Connection]:
     return sorted(found)
 
 
-def listening(spec: JobSpec, made: Iterable[Connection]) -> dict[str, set[int]]:
-    """By image: the ports that something asks for."""
+def listening(spec: JobSpec, implied: Iterable[Connection]) -> dict[str, set[int]]:
+    """Return the ports that each image is expected to listen on, by image name."""
     found: dict[str, set[int]] = {}
     for group in spec.groups.values():
         ports = found.setdefault(group.image, set())
         ports |= {port.target for port in group.ports.values() if port.protocol is Protocol.TCP}
         ports.update(known_ports(group.image))
         for check in group.checks:
-            ports |= {int(port or 80) for port in _HERE.findall(" ".join(check.command))}
-    for one in made:
-        found[spec.groups[one.target].image].add(one.port)
+            ports |= {int(port or 80) for port in _LOCALHOST.findall(" ".join(check.command))}
+    for connection in implied:
+        found[spec.groups[connection.target].image].add(connection.port)
     return found
 
 
@@ -88,25 +91,27 @@ def _may_talk(spec: JobSpec, one: GroupSpec, other: GroupSpec) -> bool:
 
 
 def _first_port(group: GroupSpec) -> tuple[int, ...]:
-    """Where whoever only names the group connects to."""
+    """Return the group's default port, used when a client gives only a host name, if any."""
     own = [port.target for port in group.ports.values() if port.protocol is Protocol.TCP]
     return (known_ports(group.image) or tuple(own))[:1]
 
 
-def _said(
+def _mentioned_hosts(
     group: GroupSpec, names: Mapping[str, str], configs: Mapping[str, str]
 ) -> Iterator[tuple[str, int]]:
-    """Host and port; 0 where only the host is said."""
-    words = "|".join(sorted(map(re.escape, names), key=len, reverse=True))
-    place = re.compile(
+    """Yield each host and port that the group's settings mention. The port is 0 if not given."""
+    alternatives = "|".join(sorted(map(re.escape, names), key=len, reverse=True))
+    host_pattern = re.compile(
         rf"(?:(?P<scheme>[a-z]+)://(?:[^\s/@]*@)?|(?<![\w./@-])|@(?:tcp\()?)"
-        rf"(?P<host>(?:tasks\.)?(?:{words}))(?::(?P<port>[0-9]{{2,5}}))?(?![\w.:-])"
+        rf"(?P<host>(?:tasks\.)?(?:{alternatives}))(?::(?P<port>[0-9]{{2,5}}))?(?![\w.:-])"
     )
     env = {key: value for key, value in group.env.items() if isinstance(value, str)}
     for key, value in env.items():
-        if value.removeprefix(_TASKS) in names and _NAMES_A_HOST.search(key):
-            beside = re.sub("(?i)host(name)?$", "PORT", key)
-            port = next((env[one] for one in (beside, beside.lower()) if one in env), "")
+        if value.removeprefix(_TASKS) in names and _HOST_VARIABLE.search(key):
+            port_variable = re.sub("(?i)host(name)?$", "PORT", key)
+            port = next(
+                (env[one] for one in (port_variable, port_variable.lower()) if one in env), ""
+            )
             yield value, int(port) if port.isdigit() else 0
     mounted = [m.source for m in group.mounts if m.type is MountType.CONFIG]
     texts = [
@@ -116,7 +121,7 @@ def _said(
         *(configs.get(m, "") for m in mounted),
     ]
     for text in texts:
-        for match in place.finditer(text):
+        for match in host_pattern.finditer(text):
             if match["port"]:
                 yield match["host"], int(match["port"])
             elif match["scheme"] in SCHEMES:

@@ -1,5 +1,8 @@
-"""Runs compose files as they stand on three hosts, each with an engine of its own, and sees what works:
-all groups run, connect to what the file implies, and published ports answer on every host."""
+"""Run unmodified compose files on three hosts, each with its own engine, and check the result.
+
+A file works if all groups run, the connections that it implies succeed, and its published ports
+answer on every host.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ from cube.cli.exits import CommandError
 from cube.cli.files.compose import read_compose
 from cube.compose.yamltext import yaml_tree
 from cube.model.job import JobSpec, Protocol
-from cube.model.security.privileges import ALLOW_WORDS, asks
+from cube.model.security.privileges import ALLOW_WORDS, required_privileges
 from tests.campaigns.implied import Connection, connections, listening
 from tests.campaigns.standins import StandIns
 from tests.faults.cluster import FaultCluster
@@ -32,38 +35,41 @@ from tests.faults.engines import CHECKOUT, HostsWithEngines
 from tests.faults.networks import inside
 
 NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
-WHICH = ".campaign-file"  # beside others: the name of the one to run
+SELECTOR_FILE = ".campaign-file"  # names the compose file to run when a directory has several
 HOSTS = 3
 RUN_S = 120
 CONNECT_S = 30
-# A stand-in has no digest of the image it stands in for.
+# Digests are stripped, because a stand-in image does not have the real image's digest.
 _DIGEST = re.compile(rb"@sha256:[0-9a-f]{64}")
 _LIMIT = re.compile(rb"\b(soft|hard|nofile): *([0-9]+)")
 _LABEL = "node.labels."
-# What every host with Docker has, and files mount.
+# Paths that exist on every Docker host and that compose files mount.
 _ON_HOSTS = ("/run/docker.sock", "/var/lib/docker/volumes", "/var/lib/docker/containers")
-# Where files have directories of their hosts. What is written there is gone with the campaign.
+# Host directories that compose files mount. Writes to them are discarded after the campaign.
 _WRITTEN_TO = ("/etc", "/home", "/media", "/mnt", "/opt", "/srv", "/var/lib")
 
 
 class Result(msgspec.Struct, kw_only=True):
-    """Of one file. `reasons`: why it is not accepted or does not work; empty when it does."""
+    """The result of running one compose file.
+
+    `reasons` explains why the file is rejected or does not work, and is empty if it works.
+    """
 
     file: str
     accepted: bool = False
     works: bool = False
     reasons: list[str] = []
-    builds: list[str] = []  # services without an image: those that the file has built
-    works_with_images: bool = False  # when such services are given one
+    builds: list[str] = []  # services that have `build` but no image
+    works_with_images: bool = False  # whether the file works once those services are given images
     groups: int = 0
     connections: int = 0
     ports: int = 0
-    asks: list[str] = []  # words of `allow`
+    asks: list[str] = []  # the `allow` permissions that the file needs
     seconds: float = 0
 
 
 class Stacks:
-    """Three agents that allow everything, and what runs on them."""
+    """A cluster of three agents with all permissions enabled, for running compose files."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -87,19 +93,19 @@ class Stacks:
         self._cluster.close()
 
     def run(self, file: Path) -> Result:
-        """`file` and what lies beside it stay as they are."""
-        began = time.monotonic()
+        """Run a copy of the compose file and return the result. The original files are unchanged."""
+        started = time.monotonic()
         name = file.parent.name
-        place = self._directory / "files" / name
-        shutil.copytree(file.parent, place, symlinks=True)
-        copy = place / file.name
+        directory = self._directory / "files" / name
+        shutil.copytree(file.parent, directory, symlinks=True)
+        copy = directory / file.name
         files = [copy]
-        copy.write_bytes(_as_can_be_had(copy.read_bytes()))
+        copy.write_bytes(_adapt_to_machine(copy.read_bytes()))
         result = Result(file=f"{name}/{file.name}")
-        result.builds = _built(copy)
+        result.builds = _services_to_build(copy)
         if result.builds:
             images = {one: {"image": f"{name}-{one}".lower()} for one in result.builds}
-            files.append(place / "images.json.yaml")
+            files.append(directory / "images.json.yaml")
             files[1].write_bytes(msgspec.json.encode({"services": images}))
         try:
             spec, configs = _read(files)
@@ -107,13 +113,17 @@ class Stacks:
             result.reasons = (error.why or str(error)).splitlines()
             return result
         result.accepted, result.groups = not result.builds, len(spec.groups)
-        asked = {word for one in spec.groups.values() for word in asks(one.docker, one.mounts)}
-        result.asks = sorted(asked)
+        permissions = {
+            word
+            for one in spec.groups.values()
+            for word in required_privileges(one.docker, one.mounts)
+        }
+        result.asks = sorted(permissions)
         wanted = connections(spec, configs)
         result.connections = len(wanted)
         made = self._prepare(spec, wanted)
         try:
-            result.reasons = self._try(files, spec, wanted, result)
+            result.reasons = self._run_and_check(files, spec, wanted, result)
         finally:
             self._cube(copy, "rm", "-y", spec.name)
             self._on_engines(lambda engine: engine.remove(made))
@@ -121,11 +131,11 @@ class Stacks:
         result.works = result.works_with_images and not result.builds
         if result.builds:
             result.reasons.insert(0, f"has images built: {', '.join(result.builds)}")
-        result.seconds = round(time.monotonic() - began, 1)
+        result.seconds = round(time.monotonic() - started, 1)
         return result
 
     def _prepare(self, spec: JobSpec, wanted: list[Connection]) -> list[str]:
-        """Each engine has the images; nodes have the labels that the file asks for."""
+        """Create the stand-in images and node labels that the job needs. Return the image names."""
         ports = listening(spec, wanted)
 
         def make(engine: StandIns) -> None:
@@ -145,44 +155,50 @@ class Stacks:
         with ThreadPoolExecutor(HOSTS) as pool:
             list(pool.map(do, self._engines))
 
-    def _cube(self, file: Path | None, *words: str) -> tuple[int, str]:
-        """On the first host, as its operator, beside the file. Exit code, and what it said of errors."""
+    def _cube(self, file: Path | None, *args: str) -> tuple[int, str]:
+        """Run a cube command as the first host's operator, in the compose file's directory.
+
+        Return the exit code and the end of the output.
+        """
         first = self._cluster.agents[0]
         environment = {
             "CUBE_ADDR": first.where, "CUBE_DATA_DIR": str(first.directory),
             "PYTHONPATH": str(CHECKOUT), "NO_COLOR": "1",
         }  # fmt: skip
-        command = self._network.wrap(1, [sys.executable, "-m", "cube", *words])
+        command = self._network.wrap(1, [sys.executable, "-m", "cube", *args])
         try:
             done = subprocess.run(
                 command, cwd=file.parent if file else None, capture_output=True, text=True,
                 timeout=RUN_S, check=False, env=os.environ | environment,
             )  # fmt: skip
-        except subprocess.TimeoutExpired as late:
-            said = (late.stdout or b"").decode()
-            return 124, f"not healthy within {RUN_S} s\n{said[-2000:]}"
+        except subprocess.TimeoutExpired as timeout:
+            output = (timeout.stdout or b"").decode()
+            return 124, f"not healthy within {RUN_S} s\n{output[-2000:]}"
         return done.returncode, done.stdout[-2000:] + done.stderr[-3000:]
 
-    def _try(
+    def _run_and_check(
         self, files: list[Path], spec: JobSpec, wanted: list[Connection], result: Result
     ) -> list[str]:
-        """What does not work."""
-        code, said = self._cube(files[0], "run", *(f"--filename={file.name}" for file in files))
+        """Run the job, and return a list of the problems found."""
+        code, output = self._cube(files[0], "run", *(f"--filename={file.name}" for file in files))
         if code:
             _, why = self._cube(files[0], "why", spec.name)
-            lines = [line for line in said.splitlines() if not line.startswith("warning:")]
+            lines = [line for line in output.splitlines() if not line.startswith("warning:")]
             return [f"cube run: exit {code}", *lines[-12:], *why.splitlines()[:12]]
         deadline = time.monotonic() + CONNECT_S
         while True:
             tasks = self._tasks(spec)
             running = {task["group"] for task in tasks}
-            bad = [
+            problems = [
                 f"{name} does not run" for name, group in spec.groups.items()
                 if not group.one_shot and name not in running
             ]  # fmt: skip
-            bad += [*self._unconnected(tasks, wanted), *self._unanswered(spec, tasks, result)]
-            if not bad or time.monotonic() > deadline:
-                return bad
+            problems += [
+                *self._connection_errors(tasks, wanted),
+                *self._port_errors(spec, tasks, result),
+            ]
+            if not problems or time.monotonic() > deadline:
+                return problems
             time.sleep(0.5)
 
     def _tasks(self, spec: JobSpec) -> list[dict[str, Any]]:
@@ -192,24 +208,26 @@ class Stacks:
     def _number(self, task: dict[str, Any]) -> int:
         return int(task["node_name"].removeprefix("n"))
 
-    def _unconnected(self, tasks: list[dict[str, Any]], wanted: list[Connection]) -> list[str]:
-        bad = []
+    def _connection_errors(
+        self, tasks: list[dict[str, Any]], wanted: list[Connection]
+    ) -> list[str]:
+        problems = []
         for task in tasks:
             places = {f"{one.host} {one.port}" for one in wanted if one.group == task["group"]}
             if not places:
                 continue
-            asking = "\n".join(
+            script = "\n".join(
                 f"nc -w 3 {place} </dev/null >/dev/null 2>&1 || echo {place}"
                 for place in sorted(places)
             )
-            said = self._engines[self._number(task) - 1].run(task["handle"], asking)
-            bad += [f"{task['name']} does not reach {line}" for line in said.splitlines()]
-        return bad
+            output = self._engines[self._number(task) - 1].run(task["handle"], script)
+            problems += [f"{task['name']} does not reach {line}" for line in output.splitlines()]
+        return problems
 
-    def _unanswered(
+    def _port_errors(
         self, spec: JobSpec, tasks: list[dict[str, Any]], result: Result
     ) -> Iterator[str]:
-        """Published ports that do not answer from outside. Those of UDP are not asked."""
+        """Yield an error for each published TCP port that is unreachable. UDP is not tested."""
         result.ports = 0
         for name, group in spec.groups.items():
             own = [self._number(task) for task in tasks if task["group"] == name]
@@ -218,42 +236,47 @@ class Stacks:
                     continue
                 result.ports += 1
                 for number in range(1, HOSTS + 1) if port.publish else own:
-                    if not self._answers(number, port.publish or port.host, port.address):
+                    if not self._responds(number, port.publish or port.host, port.address):
                         yield f"port {port.publish or port.host} does not answer on n{number}"
 
-    def _answers(self, number: int, port: int, loopback: str) -> bool:
-        """HTTP, as every stand-in speaks it: a rule alone that leads nowhere could accept."""
+    def _responds(self, number: int, port: int, loopback: str) -> bool:
+        """Return True if the port answers an HTTP request, as every stand-in does.
+
+        Connecting is not enough, because a forwarding rule without a backend could accept the
+        connection.
+        """
         try:
             if loopback:
                 with inside(self._network._namespace(number)):
-                    made = socket.create_connection((loopback, port), 2)
+                    connection = socket.create_connection((loopback, port), 2)
             else:
-                made = self._network.dial(self._network.address(number), port, 2)
-            with contextlib.closing(made):
-                made.sendall(b"GET /passwd HTTP/1.0\r\n\r\n")
-                return made.recv(4) == b"HTTP"
+                connection = self._network.dial(self._network.address(number), port, 2)
+            with contextlib.closing(connection):
+                connection.sendall(b"GET /passwd HTTP/1.0\r\n\r\n")
+                return connection.recv(4) == b"HTTP"
         except OSError:
             return False
 
 
-def _as_can_be_had(text: bytes) -> bytes:
-    """What neither the images nor this machine have is not asked for."""
+def _adapt_to_machine(text: bytes) -> bytes:
+    """Remove the compose settings that the stand-in images or this machine cannot satisfy."""
     text = _LIMIT.sub(_within_limit, _DIGEST.sub(b"", text))
     status = Path("/proc/self/status").read_text()
     rights = int(status.partition("CapBnd:")[2].split()[0], 16)
-    if rights & (rights + 1):  # one is missing: nobody here can give a container all
+    # A capability is missing on this machine, so privileged containers cannot start.
+    if rights & (rights + 1):
         text = text.replace(b"privileged: true", b"privileged: false")
     return text
 
 
 def _within_limit(match: re.Match[bytes]) -> bytes:
-    """Where this machine lets nobody raise its own limit of open files, its engines cannot either."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return b"%s: %d" % (match[1], min(int(match[2]), most))
+    """Cap an open files limit at this machine's hard limit, which its engines cannot exceed."""
+    _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return b"%s: %d" % (match[1], min(int(match[2]), limit))
 
 
-def _built(file: Path) -> list[str]:
-    """Services without an image, of those that always run."""
+def _services_to_build(file: Path) -> list[str]:
+    """Return the services that have `build` but no image, ignoring those with profiles."""
     tree = yaml_tree(file.read_bytes())
     services = tree.get("services") if isinstance(tree, dict) else None
     found = services.items() if isinstance(services, dict) else ()
@@ -264,7 +287,7 @@ def _built(file: Path) -> list[str]:
 
 
 def _read(files: list[Path]) -> tuple[JobSpec, dict[str, str]]:
-    """As `cube run` reads them, without what it says; and the text of each config."""
+    """Parse the files silently as `cube run` would, and return the spec and the config texts."""
     with contextlib.redirect_stderr(io.StringIO()):
         composed = read_compose([(str(file), file.read_bytes()) for file in files])
     texts = {one.ref.name: one.data.decode(errors="replace") for one in composed.to_store}
@@ -272,21 +295,24 @@ def _read(files: list[Path]) -> tuple[JobSpec, dict[str, str]]:
 
 
 def files_in(directory: Path) -> list[Path]:
-    """One of each directory in it."""
+    """Return the compose file to run from each subdirectory."""
     found = []
-    for place in sorted(path for path in directory.iterdir() if path.is_dir()):
-        which = place / WHICH
+    for subdirectory in sorted(path for path in directory.iterdir() if path.is_dir()):
+        which = subdirectory / SELECTOR_FILE
         names = (which.read_text().strip(),) if which.exists() else NAMES
-        found += [place / name for name in names if (place / name).exists()][:1]
+        found += [subdirectory / name for name in names if (subdirectory / name).exists()][:1]
     return found
 
 
 def prepare_machine() -> None:
-    """It has what files mount of hosts with Docker, and keeps nothing of what they do to it. Call it where
-    mounts are this process's own."""
+    """Create the paths that compose files mount, and overlay the directories that they write to.
+
+    Call this only in a private mount namespace.
+    """
     with contextlib.suppress(ValueError, OSError):
-        most = int(Path("/proc/sys/fs/nr_open").read_text())
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # as engines are started elsewhere
+        limit = int(Path("/proc/sys/fs/nr_open").read_text())
+        # Raise the limit as a normal Docker installation does.
+        resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
     subprocess.run(["mount", "-t", "tmpfs", "tmpfs", "/run"], check=True)
     for top in filter(Path.exists, map(Path, _WRITTEN_TO)):
         layers = {name: Path(f"/run/over{top}", name) for name in ("upperdir", "workdir")}
@@ -303,7 +329,7 @@ def as_table(results: list[Result]) -> str:
     lines = [f"{'FILE':<52} {'ACCEPTED':<9} {'WORKS':<6} REASON"]
     for one in results:
         reason = one.reasons[0] if one.reasons else ""
-        accepted, works = ("yes" if is_so else "no" for is_so in (one.accepted, one.works))
+        accepted, works = ("yes" if flag else "no" for flag in (one.accepted, one.works))
         lines.append(f"{one.file:<52} {accepted:<9} {works:<6} {reason}"[:200])
     accepts, works, images = (
         sum(getattr(one, what) for one in results)

@@ -1,5 +1,8 @@
-"""Images that stand in for those that files name: busybox, and one script under the names of all programs
-that the file's commands and checks call."""
+"""Stand-ins for the images that compose files name.
+
+Each stand-in is busybox plus one script, linked under the name of every program that the file's
+commands and health checks call.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ from cube.model.job import GroupSpec
 
 BASE = "busybox:latest"
 SCRIPT = Path(__file__).with_name("stand-in.sh")
-PLACE = "/stand-in"
+SCRIPT_IN_IMAGE = "/stand-in"
 FOLDER = "/usr/local/sbin"  # first in PATH
 ACCOUNTS = ("/etc/passwd", "/etc/group")
 PROBES = (
@@ -26,55 +29,56 @@ PROBES = (
     "bash", "/bin/bash",
 )  # fmt: skip
 _BUSYBOX = ("/bin", "/sbin", "/usr/bin", "/usr/sbin")
-WORKING = "/work"
-PAGES = ("index.html", "healthz")  # that checks ask for; the script serves /etc
+WORKING_DIR = "/work"
+PAGES = ("index.html", "healthz")  # pages that health checks request; the script serves /etc
 _CHANGES = [
-    f'ENTRYPOINT ["{PLACE}"]',
-    f"WORKDIR {WORKING}",
+    f'ENTRYPOINT ["{SCRIPT_IN_IMAGE}"]',
+    f"WORKDIR {WORKING_DIR}",
     f"ENV PATH={FOLDER}:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
 ]
-# Where a shell expects the name of a program.
+# Matches the positions in a shell script where a program name is expected.
 _PROGRAM = re.compile(r"(?:^|&&|\|\||[;|(]|\bthen\b|\bdo\b)\s*(?:exec\s+)?([\w./-]+)")
 _IN_SHELL = re.compile(r"(?:.*/)?(?:ba)?sh")
 
 
 def programs(group: GroupSpec) -> set[str]:
-    """What the file calls that the image has to have."""
+    """Return the programs that the group's command and health checks call."""
     found = set()
-    for words in (group.entrypoint or group.command, *(check.command for check in group.checks)):
-        if words and _IN_SHELL.fullmatch(words[0]):
-            found |= {name for text in words[1:] for name in _PROGRAM.findall(text)}
-        elif words:
-            found.add(words[0])
+    for argv in (group.entrypoint or group.command, *(check.command for check in group.checks)):
+        if argv and _IN_SHELL.fullmatch(argv[0]):
+            found |= {name for text in argv[1:] for name in _PROGRAM.findall(text)}
+        elif argv:
+            found.add(argv[0])
     return {name for name in found if not name.startswith("-") and not name.endswith("/")}
 
 
 class StandIns:
-    """On one engine."""
+    """A builder of stand-in images on one Docker engine."""
 
     def __init__(self, engine: str) -> None:
         self._client = docker.APIClient(base_url=engine, timeout=60)
-        made = self._client.create_container(BASE)
-        whole = io.BytesIO(b"".join(self._client.export(made["Id"])))
-        self._client.remove_container(made["Id"])
-        kept = io.BytesIO()
-        with tarfile.open(fileobj=whole) as old, tarfile.open(fileobj=kept, mode="w") as new:
+        created = self._client.create_container(BASE)
+        exported = io.BytesIO(b"".join(self._client.export(created["Id"])))
+        self._client.remove_container(created["Id"])
+        filtered = io.BytesIO()
+        with tarfile.open(fileobj=exported) as old, tarfile.open(fileobj=filtered, mode="w") as new:
             for entry in old.getmembers():
-                if f"/{entry.name}" not in ACCOUNTS:  # the engine refuses a tar with two of a name
+                # Docker rejects a tar file with duplicate names.
+                if f"/{entry.name}" not in ACCOUNTS:
                     new.addfile(entry, old.extractfile(entry) if entry.isfile() else None)
-            self._has = {f"/{name}" for name in new.getnames()}
-        self._base = kept.getvalue()
+            self._base_paths = {f"/{name}" for name in new.getnames()}
+        self._base = filtered.getvalue()
 
     def make(self, image: str, ports: Iterable[int], groups: Iterable[GroupSpec]) -> None:
-        """The engine has the image, for these groups of a job."""
+        """Import a stand-in image that can run the given groups of a job."""
         buffer = io.BytesIO(self._base)
         used = list(groups)
         with tarfile.open(fileobj=buffer, mode="a", format=tarfile.GNU_FORMAT) as tar:
-            folder = tarfile.TarInfo("var/spool/cron/crontabs")  # of `crontab`, which files call
+            folder = tarfile.TarInfo("var/spool/cron/crontabs")  # needed by `crontab`
             folder.type, folder.mode = tarfile.DIRTYPE, 0o755
             tar.addfile(folder)
-            _add(tar, PLACE, SCRIPT.read_bytes(), 0o755)
-            _add(tar, f"{PLACE}.ports", " ".join(map(str, sorted(ports))).encode(), 0o644)
+            _add(tar, SCRIPT_IN_IMAGE, SCRIPT.read_bytes(), 0o755)
+            _add(tar, f"{SCRIPT_IN_IMAGE}.ports", " ".join(map(str, sorted(ports))).encode(), 0o644)
             for page in PAGES:
                 _add(tar, f"/etc/{page}", b"OK\n", 0o644)
             users = {part for group in used for part in group.user.split(":") if part.isalpha()}
@@ -88,30 +92,30 @@ class StandIns:
         )
 
     def _link(self, tar: tarfile.TarFile, name: str, folders: set[str]) -> None:
-        """The program is the script, unless busybox has it."""
+        """Link the program name to the stand-in script, unless busybox provides the program."""
         if name.startswith("/"):
-            places = {name} - self._has
+            places = {name} - self._base_paths
         elif "/" in name:
-            places = {f"{folder or WORKING}/{name.removeprefix('./')}" for folder in folders}
-        elif name not in PROBES and any(f"{at}/{name}" in self._has for at in _BUSYBOX):
+            places = {f"{folder or WORKING_DIR}/{name.removeprefix('./')}" for folder in folders}
+        elif name not in PROBES and any(f"{at}/{name}" in self._base_paths for at in _BUSYBOX):
             places = set()
         else:
             places = {f"{FOLDER}/{name}"}
         for place in sorted(places):
             entry = tarfile.TarInfo(place.lstrip("/"))
-            entry.type, entry.linkname, entry.mode = tarfile.SYMTYPE, PLACE, 0o777
+            entry.type, entry.linkname, entry.mode = tarfile.SYMTYPE, SCRIPT_IN_IMAGE, 0o777
             tar.addfile(entry)
 
     def remove(self, images: Iterable[str]) -> None:
-        """None of them is used any more by the next file."""
+        """Remove the images, so that the next compose file does not reuse them."""
         for image in images:
-            with contextlib.suppress(docker.errors.APIError):  # a container still ends
+            with contextlib.suppress(docker.errors.APIError):  # a container is still stopping
                 self._client.remove_image(image, force=True)
 
     def run(self, container: str, script: str) -> str:
-        """What it prints in the container."""
-        made = self._client.exec_create(container, ["/bin/sh", "-c", script])
-        return bytes(self._client.exec_start(made["Id"])).decode()
+        """Run a shell script in the container and return its output."""
+        created = self._client.exec_create(container, ["/bin/sh", "-c", script])
+        return bytes(self._client.exec_start(created["Id"])).decode()
 
 
 def _add(tar: tarfile.TarFile, name: str, data: bytes, mode: int) -> None:

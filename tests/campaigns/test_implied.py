@@ -1,4 +1,4 @@
-"""What the compose campaign takes for a connection."""
+"""Tests for how the compose campaign infers connections between services."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ networks: {other: }
 """
 
 
-def test_what_a_file_implies() -> None:
+def test_connections_and_listening_ports_are_inferred_from_compose_file() -> None:
     composed = parse_compose(FILE, Surroundings(project="p"))
     assert isinstance(composed, Composed)
     found = connections(composed.spec, {})

@@ -1,4 +1,4 @@
-"""What is true of every ports.blobs.ClusterBlobs, sentence by sentence."""
+"""Contract tests for every implementation of ports.blobs.ClusterBlobs."""
 
 from __future__ import annotations
 
@@ -34,10 +34,12 @@ async def read(blobs: ClusterBlobs, digest: str, first: int = 0, last: int | Non
 
 
 class BlobContract:
-    """Test classes inherit it and provide `blobs`."""
+    """A base class of blob store tests. Subclasses provide the `blobs` fixture."""
 
     @pytest.mark.parametrize("size", SIZES)
-    async def test_what_was_uploaded_can_be_read(self, blobs: ClusterBlobs, size: int) -> None:
+    async def test_uploaded_blob_can_be_found_and_read(
+        self, blobs: ClusterBlobs, size: int
+    ) -> None:
         data = noise(size)
         digest = digest_of(data)
         assert await blobs.find(digest) is None
@@ -50,7 +52,7 @@ class BlobContract:
         assert found is not None and found.size_bytes == size
         assert await read(blobs, digest) == data
 
-    async def test_parts_of_a_blob(self, blobs: ClusterBlobs) -> None:
+    async def test_read_returns_requested_byte_range(self, blobs: ClusterBlobs) -> None:
         data = noise(2 * PIECE_BYTES + 5)
         digest = await self.upload(blobs, data)
         for first, last in [(0, 0), (7, None), (PIECE_BYTES - 1, PIECE_BYTES), (5, 1 << 40)]:
@@ -58,16 +60,16 @@ class BlobContract:
             assert await read(blobs, digest, first, last) == data[first:end]
         assert await read(blobs, digest, len(data)) == b""
 
-    async def test_pieces_are_bounded(self, blobs: ClusterBlobs) -> None:
+    async def test_blob_is_read_in_chunks_of_bounded_size(self, blobs: ClusterBlobs) -> None:
         digest = await self.upload(blobs, noise(3 * PIECE_BYTES))
         assert max([len(piece) async for piece in blobs.read(digest)]) <= PIECE_BYTES
 
-    async def test_nobody_has_it(self, blobs: ClusterBlobs) -> None:
+    async def test_missing_blob_is_not_found_and_cannot_be_read(self, blobs: ClusterBlobs) -> None:
         assert await blobs.find(ABSENT) is None
         with pytest.raises(KeyError):
             await read(blobs, ABSENT)
 
-    async def test_bytes_of_another_digest(self, blobs: ClusterBlobs) -> None:
+    async def test_upload_with_wrong_digest_is_discarded(self, blobs: ClusterBlobs) -> None:
         upload = await blobs.begin()
         await blobs.append(upload, pieces(b"one"))
         assert not await blobs.finish(upload, digest_of(b"two"))
@@ -75,7 +77,7 @@ class BlobContract:
         assert await blobs.find(digest_of(b"two")) is None
         assert await blobs.find(digest_of(b"one")) is None
 
-    async def test_an_upload_goes_on_after_a_broken_connection(self, blobs: ClusterBlobs) -> None:
+    async def test_upload_resumes_after_broken_connection(self, blobs: ClusterBlobs) -> None:
         data = noise(2 * PIECE_BYTES)
 
         async def broken() -> AsyncIterator[bytes]:
@@ -90,7 +92,7 @@ class BlobContract:
         assert await blobs.append(upload, pieces(data[PIECE_BYTES + 9 :])) == len(data)
         assert await blobs.finish(upload, digest_of(data))
 
-    async def test_two_uploads_of_one_blob(self, blobs: ClusterBlobs) -> None:
+    async def test_concurrent_uploads_of_same_blob_both_succeed(self, blobs: ClusterBlobs) -> None:
         data = noise(PIECE_BYTES + 1)
         uploads = [await blobs.begin() for _ in range(2)]
         for upload in uploads:
@@ -99,7 +101,7 @@ class BlobContract:
             assert await blobs.finish(upload, digest_of(data))
         assert await read(blobs, digest_of(data)) == data
 
-    async def test_a_cancelled_upload_is_gone(self, blobs: ClusterBlobs) -> None:
+    async def test_cancelled_upload_cannot_be_continued(self, blobs: ClusterBlobs) -> None:
         upload = await blobs.begin()
         await blobs.append(upload, pieces(b"one"))
         for _ in range(2):
@@ -108,12 +110,14 @@ class BlobContract:
         with pytest.raises(Unavailable):
             await blobs.append(upload, pieces(b"two"))
 
-    async def test_small_ones_are_put(self, blobs: ClusterBlobs) -> None:
+    async def test_put_stores_small_blob_idempotently(self, blobs: ClusterBlobs) -> None:
         for _ in range(2):
             assert await blobs.put(b"{}") == digest_of(b"{}")
         assert await read(blobs, digest_of(b"{}")) == b"{}"
 
-    async def test_what_is_secured_and_what_cannot_be(self, blobs: ClusterBlobs) -> None:
+    async def test_securing_blobs_reports_copies_and_fails_for_missing_blob(
+        self, blobs: ClusterBlobs
+    ) -> None:
         digest = await blobs.put(b"{}")
         secured = await blobs.secure([Blob(digest, 2)])
         assert secured.copies >= 1

@@ -1,4 +1,4 @@
-"""What several contract tests of the docker driver stand on."""
+"""Fixtures shared by the contract tests of the Docker driver."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from tests.contract.docker_rig import DockerRig, engine_for_tests
 
 @pytest.fixture(scope="module")
 def docker_host() -> str:
-    """An engine that answers and has the image; skips where there is none."""
+    """Return the address of a Docker engine that has the test image, or skip the test."""
     return engine_for_tests()
 
 
 @pytest.fixture
 async def rig(docker_host: str) -> AsyncIterator[DockerRig]:
-    """A driver on it, of a cluster of its own, of which nothing is left."""
+    """Yield a Docker driver rig with its own cluster id, and clean up afterwards."""
     rig = DockerRig(docker_host)
     await rig.open()
     yield rig

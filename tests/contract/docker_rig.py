@@ -1,4 +1,4 @@
-"""A host with a Docker Engine, for tests of the docker driver. The image is busybox."""
+"""A test rig that runs the Docker driver against a real engine, using the busybox image."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ DEFAULT_HOST = "unix:///var/run/docker.sock"
 IMAGE = "busybox:latest"
 PROBE_S = 30
 
-# As the first process of a container a shell ends by SIGTERM only when it says so.
-OBEYS = "trap 'exit 0' TERM; "
-WAITS = "while :; do sleep 1000 & wait $!; done"
+# A shell that runs as PID 1 ignores SIGTERM unless it sets a trap.
+TRAP_SIGTERM = "trap 'exit 0' TERM; "
+WAIT_FOREVER = "while :; do sleep 1000 & wait $!; done"
 
 
 def shell(launch: Launch, script: str) -> Launch:
@@ -40,7 +40,7 @@ def shell(launch: Launch, script: str) -> Launch:
 
 
 def connect(host: str) -> docker.APIClient:
-    """A plain client, for looking at what the driver did without it."""
+    """Return a plain Docker client, for inspecting the engine independently of the driver."""
     return transport.connect({"base_url": host}, PROBE_S)
 
 
@@ -60,10 +60,10 @@ def engine_for_tests() -> str:
 
 
 class DockerRig:
-    """cube's tests.contract.driver_cases.Rig on the engine at `host`."""
+    """An implementation of tests.contract.driver_cases.Rig for the Docker engine at `host`."""
 
-    has_paths = True  # of tests.contract.file_cases.FileRig
-    patience_s = 60.0  # a loaded machine; one start takes a third of a second
+    has_paths = True  # required by tests.contract.file_cases.FileRig
+    patience_s = 60.0  # allows for a loaded machine; a start normally takes 0.3 s
 
     def __init__(self, host: str, settings: DockerSettings | None = None) -> None:
         self.host = host
@@ -71,17 +71,18 @@ class DockerRig:
         self.node_id = NodeId(f"node-{secrets.token_hex(4)}")
         self.settings = settings or DockerSettings(host=host)
         self.changes: list[Observation] = []
-        self.client: Any = connect(host)  # untyped: tests poke where the stubs do not reach
+        # untyped, because tests use parts of the client that the stubs lack
+        self.client: Any = connect(host)
         self.driver: Driver = self._new_driver()
         self._generation = 0
 
     async def open(self) -> None:
-        """What is told after a kill_agent() is told to nobody."""
+        """Open the driver and record its change notifications until kill_agent() is called."""
         generation = self._generation
 
-        def on_change(seen: Observation) -> None:
+        def on_change(observation: Observation) -> None:
             if generation == self._generation:
-                self.changes.append(seen)
+                self.changes.append(observation)
 
         await self.driver.open(on_change)
 
@@ -92,7 +93,7 @@ class DockerRig:
         return self.driver
 
     async def kill_agent(self) -> None:
-        # close() sends the engine nothing: to it, a closed driver and a killed one look the same.
+        # close() sends nothing to the engine, so to the engine it looks like a killed agent.
         self._generation += 1
         await self.driver.close()
 
@@ -115,7 +116,7 @@ class DockerRig:
         return DockerDriver(self.cluster_id, self.node_id, self.settings, SystemClock())
 
     def containers(self, task_id: TaskId | None = None) -> list[dict[str, Any]]:
-        """What the engine has of this rig's cluster."""
+        """Return the engine's containers that belong to this rig's cluster."""
         labels = [f"cube.cluster={self.cluster_id}"]
         if task_id is not None:
             labels.append(f"cube.task={task_id}")
@@ -136,13 +137,13 @@ class DockerRig:
             group="group",
             attempt=attempt,
             image=IMAGE,
-            command=("sh", "-c", OBEYS + WAITS),
+            command=("sh", "-c", TRAP_SIGTERM + WAIT_FOREVER),
             memory_limit_bytes=32 << 20,
             pids_limit=64,
         )
 
     def runs(self, launch: Launch, script: str) -> Launch:
-        return shell(launch, OBEYS + script)
+        return shell(launch, TRAP_SIGTERM + script)
 
     def exits(self, launch: Launch, code: int) -> Launch:
         return shell(launch, f"exit {code}")
@@ -152,41 +153,46 @@ class DockerRig:
         env = {"OUT": stdout, "ERR": stderr}
         return msgspec.structs.replace(shell(launch, script), env=env)
 
-    def prints_for_ever(self, launch: Launch, line: str) -> Launch:
-        return shell(launch, f"{OBEYS}while :; do echo {line}; sleep 0.1 & wait $!; done")
+    def prints_forever(self, launch: Launch, line: str) -> Launch:
+        return shell(launch, f"{TRAP_SIGTERM}while :; do echo {line}; sleep 0.1 & wait $!; done")
 
     def ignores_sigterm(self, launch: Launch) -> Launch:
-        return shell(launch, f"trap '' TERM; echo ready; {WAITS}")
+        return shell(launch, f"trap '' TERM; echo ready; {WAIT_FOREVER}")
 
     def forks(self, launch: Launch) -> Launch:
         return shell(
-            launch, f"{OBEYS}sleep 1000 & setsid sleep 1000 & sleep 0.2; echo ready; {WAITS}"
+            launch,
+            f"{TRAP_SIGTERM}sleep 1000 & setsid sleep 1000 & sleep 0.2; echo ready; {WAIT_FOREVER}",
         )
 
     def cannot_start(self, launch: Launch) -> Launch:
-        """With an init the container starts, and init ends with 127: see test_docker_driver.py."""
+        """Return a launch of a nonexistent command, with Docker's init disabled.
+
+        With an init process, the container would start and exit with 127. See
+        test_docker_driver.py.
+        """
         without = DockerOptions(init=False)
         return msgspec.structs.replace(launch, command=("/no/such/command",), docker=without)
 
-    def argv_that_says(self, text: str, code: int) -> tuple[str, ...]:
+    def argv_that_prints(self, text: str, code: int) -> tuple[str, ...]:
         return ("sh", "-c", f"echo {text}; exit {code}")
 
-    def argv_that_never_ends(self) -> tuple[str, ...]:
+    def argv_that_never_exits(self) -> tuple[str, ...]:
         return ("sleep", "1234")
 
     def argv_that_copies(self) -> tuple[str, ...]:
         return ("cat",)
 
-    def argv_that_tells_its_size(self) -> tuple[str, ...]:
+    def argv_that_prints_terminal_size(self) -> tuple[str, ...]:
         return ("sh", "-c", "while :; do stty size; sleep 0.1; done")
 
-    def argv_that_pours(self) -> tuple[str, ...]:
+    def argv_that_floods_stdout(self) -> tuple[str, ...]:
         return ("sh", "-c", "head -c 67108864 /dev/zero | tr '\\0' x")
 
     async def process_count(self, task_id: TaskId) -> int:
-        """Once each init has begun its command."""
+        """Count the task's processes, after waiting for each init to start its command."""
         ids = [container["Id"] for container in self.containers(task_id)]
-        return sum([len(await begun_in(self, container_id)) for container_id in ids])
+        return sum([len(await started_pids(self, container_id)) for container_id in ids])
 
 
 def with_options(launch: Launch, **options: Any) -> Launch:
@@ -198,20 +204,20 @@ async def run(rig: DockerRig, launch: Launch) -> Observation:
     return await rig.driver.start(launch)
 
 
-async def begun_in(rig: DockerRig, container_id: str) -> list[int]:
-    """The pids of a container; of one that runs, once its init, if it has one, has begun the command."""
-    seen = rig.client.inspect_container(container_id)
-    least = 1 + bool(seen["HostConfig"]["Init"]) if seen["State"]["Running"] else 0
+async def started_pids(rig: DockerRig, container_id: str) -> list[int]:
+    """Return a container's pids, waiting first until its init process has started the command."""
+    details = rig.client.inspect_container(container_id)
+    least = 1 + bool(details["HostConfig"]["Init"]) if details["State"]["Running"] else 0
 
-    async def has_begun() -> bool:
+    async def has_started() -> bool:
         return len(processes_in(container_id)) >= least
 
-    await until(has_begun, rig.patience_s)
+    await until(has_started, rig.patience_s)
     return processes_in(container_id)
 
 
 def processes_in(container_id: str) -> list[int]:
-    """The pids on this host whose cgroup is the container's."""
+    """Return the pids on this host that are in the container's cgroup."""
     pids = []
     for path in Path("/proc").glob("[0-9]*/cgroup"):
         with contextlib.suppress(OSError):

@@ -1,12 +1,12 @@
-"""What is true of every driver: cube.ports.driver.Driver, sentence by sentence.
+"""Contract tests for every implementation of cube.ports.driver.Driver.
 
-A driver joins by a test file of its own:
+Each driver runs them from its own test file:
 
     class TestMyDriver(DriverContract):
         @pytest.fixture
         async def rig(self, tmp_path: Path) -> AsyncIterator[Rig]: ...
 
-The rig knows how this driver's workloads are made to behave; the cases know nothing of any driver.
+The rig builds the driver-specific workloads, so the tests do not depend on any driver.
 """
 
 from __future__ import annotations
@@ -25,81 +25,89 @@ from cube.model.launch import END_OF_PAST, Launch, LogChunk, Observation, RunSta
 from cube.ports.driver import Driver
 from cube.ports.kept import OutputKeeper
 
-BOTH = ("stdout", "stderr")
-NEVER_MS = 600_000  # a stop timeout that no test waits for: pytest's own deadline comes first
+BOTH_STREAMS = ("stdout", "stderr")
+NEVER_MS = 600_000  # a stop timeout so long that pytest's own deadline expires first
 
 
 class Rig(Protocol):
-    """One host with one node's driver on it. Everything it made is gone after the test."""
+    """A test host that runs one node's driver and cleans up after the test."""
 
-    driver: Driver  # the live one: open
-    changes: list[Observation]  # all that any driver of this rig told on_change
-    patience_s: float  # how long anything may take before a test gives up
+    driver: Driver  # the current driver, already open
+    changes: list[Observation]  # every on_change notification from this rig's drivers
+    patience_s: float  # timeout for any wait in a test
 
     async def restart(self) -> Driver:
-        """The agent was killed without warning and started again: `driver` is a new object over
-        the same host, open; the old one does nothing any more, and was not closed."""
+        """Simulate killing and restarting the agent, and return the new driver.
+
+        `driver` becomes a new, open driver on the same host. The old driver is inactive, but was
+        not shut down cleanly.
+        """
         ...
 
     async def kill_agent(self) -> None:
-        """The first half of restart(): until restart() is called, nothing watches the tasks."""
+        """Simulate killing the agent, leaving the tasks unwatched until restart() is called."""
         ...
 
     async def stranger(self) -> Driver:
-        """An open driver of another node of another cluster, on this host."""
+        """Return an open driver on this host that belongs to a node of another cluster."""
         ...
 
     def launch(self, task_id: TaskId, attempt: int = 1) -> Launch:
-        """Marked with this rig's cluster and node. Runs for ever, ends by SIGTERM with any code."""
+        """Return a launch that runs until SIGTERM, labelled with this rig's cluster and node.
+
+        The exit code after SIGTERM is unspecified.
+        """
         ...
 
     def exits(self, launch: Launch, code: int) -> Launch:
-        """Ends by itself at once with this code."""
+        """Return a launch that exits immediately with the given code."""
         ...
 
     def prints(self, launch: Launch, stdout: str, stderr: str = "") -> Launch:
-        """Writes these texts (with their newlines) to the two streams and ends with 0."""
+        """Return a launch that writes the texts verbatim to stdout and stderr, then exits with 0."""
         ...
 
-    def prints_for_ever(self, launch: Launch, line: str) -> Launch:
-        """Writes this line some times a second, and never ends."""
+    def prints_forever(self, launch: Launch, line: str) -> Launch:
+        """Return a launch that prints the line several times a second, forever."""
         ...
 
     def ignores_sigterm(self, launch: Launch) -> Launch:
-        """Only KILL ends it. What it ignores, it ignores from its first output on: "ready\\n"."""
+        r"""Return a launch that only SIGKILL can stop once it has printed "ready\\n"."""
         ...
 
     def forks(self, launch: Launch) -> Launch:
-        """Never ends; starts at least two more processes, one of them in a session of its own,
-        and then writes "ready\\n"."""
+        r"""Return a launch that starts child processes, prints "ready\\n" and runs forever.
+
+        It starts at least two children, one of them in a new session.
+        """
         ...
 
     def cannot_start(self, launch: Launch) -> Launch:
-        """Names a command that does not exist."""
+        """Return a launch whose command does not exist."""
         ...
 
-    def argv_that_says(self, text: str, code: int) -> tuple[str, ...]:
-        """For execute(): writes `text` to stdout and exits with `code`."""
+    def argv_that_prints(self, text: str, code: int) -> tuple[str, ...]:
+        """Return a command for execute() that writes `text` to stdout and exits with `code`."""
         ...
 
-    def argv_that_never_ends(self) -> tuple[str, ...]:
-        """For execute()."""
+    def argv_that_never_exits(self) -> tuple[str, ...]:
+        """Return a command for execute() that never exits."""
         ...
 
     def argv_that_copies(self) -> tuple[str, ...]:
-        """For open_exec(): writes what it reads to stdout, and exits with 0 at the end of it."""
+        """Return a command for open_exec() that copies stdin to stdout and exits with 0 at EOF."""
         ...
 
-    def argv_that_tells_its_size(self) -> tuple[str, ...]:
-        """For open_exec(): writes "ROWS COLUMNS\n" of its terminal again and again."""
+    def argv_that_prints_terminal_size(self) -> tuple[str, ...]:
+        """Return a command for open_exec() that keeps printing its terminal size as "ROWS COLUMNS"."""
         ...
 
-    def argv_that_pours(self) -> tuple[str, ...]:
-        """For open_exec(): writes 64 MiB of the letter x to stdout, and exits with 0."""
+    def argv_that_floods_stdout(self) -> tuple[str, ...]:
+        """Return a command for open_exec() that writes 64 MiB of "x" to stdout and exits with 0."""
         ...
 
     async def process_count(self, task_id: TaskId) -> int:
-        """How many processes of this task live on the host, seen from outside the driver."""
+        """Count the task's live processes on the host, without using the driver."""
         ...
 
 
@@ -108,7 +116,7 @@ def new_task_id() -> TaskId:
 
 
 async def until(condition: Callable[[], Awaitable[bool]], patience_s: float) -> None:
-    """Waits for something to become true, and fails when it does not."""
+    """Wait until the condition is true, and fail the test on timeout."""
     deadline = time.monotonic() + patience_s
     while not await condition():
         assert time.monotonic() < deadline, "gave up waiting"
@@ -116,19 +124,19 @@ async def until(condition: Callable[[], Awaitable[bool]], patience_s: float) -> 
 
 
 async def ended(rig: Rig, task_id: TaskId, attempt: int = 1) -> Observation:
-    """Waits until the attempt has ended by itself."""
+    """Wait until the attempt has exited, and return its final observation."""
 
-    async def is_over() -> bool:
+    async def has_exited() -> bool:
         return (await rig.driver.inspect(task_id, attempt)).state is RunState.EXITED
 
-    await until(is_over, rig.patience_s)
+    await until(has_exited, rig.patience_s)
     return await rig.driver.inspect(task_id, attempt)
 
 
 async def read(
     rig: Rig,
     task_id: TaskId,
-    streams: tuple[str, ...] = BOTH,
+    streams: tuple[str, ...] = BOTH_STREAMS,
     tail: int | None = None,
     since_ms: int = 0,
 ) -> list[LogChunk]:
@@ -152,48 +160,48 @@ async def wait_for_output(rig: Rig, task_id: TaskId, wanted: str) -> None:
 
 
 class DriverContract:
-    """Inherit, and give the fixture `rig`."""
+    """A base class of driver tests. Subclasses provide the `rig` fixture."""
 
     # -- starting ---------------------------------------------------------------------------------
 
-    async def test_a_healthy_driver_says_so_and_names_itself(self, rig: Rig) -> None:
+    async def test_fingerprint_reports_driver_health_and_name(self, rig: Rig) -> None:
         info = await rig.driver.fingerprint()
         assert info.healthy, info.reason
         assert info.name == rig.driver.name
         assert all(isinstance(value, str) for value in info.attributes.values())
 
-    async def test_a_started_attempt_runs_and_is_found_again(self, rig: Rig) -> None:
+    async def test_started_attempt_is_running_and_can_be_recovered(self, rig: Rig) -> None:
         launch = rig.launch(new_task_id())
         await rig.driver.prepare(launch)
-        seen = await rig.driver.start(launch)
-        assert seen.state is RunState.RUNNING
-        assert (seen.task_id, seen.attempt) == (launch.task_id, 1)
-        assert seen.handle
-        assert seen.exit_code is None
-        assert seen.started_at_ms > 0
-        assert await rig.driver.inspect(launch.task_id, 1) == seen
-        assert await rig.driver.recover() == [seen]
+        observation = await rig.driver.start(launch)
+        assert observation.state is RunState.RUNNING
+        assert (observation.task_id, observation.attempt) == (launch.task_id, 1)
+        assert observation.handle
+        assert observation.exit_code is None
+        assert observation.started_at_ms > 0
+        assert await rig.driver.inspect(launch.task_id, 1) == observation
+        assert await rig.driver.recover() == [observation]
 
-    async def test_preparing_twice_is_as_preparing_once(self, rig: Rig) -> None:
+    async def test_preparing_launch_twice_succeeds_and_starts_nothing(self, rig: Rig) -> None:
         launch = rig.launch(new_task_id())
         await rig.driver.prepare(launch)
         await rig.driver.prepare(launch)
         assert (await rig.driver.inspect(launch.task_id, 1)).state is RunState.GONE
 
-    async def test_starting_again_starts_nothing(self, rig: Rig) -> None:
+    async def test_second_start_returns_the_running_attempt(self, rig: Rig) -> None:
         launch = rig.launch(new_task_id())
         await rig.driver.prepare(launch)
         first = await rig.driver.start(launch)
         assert await rig.driver.start(launch) == first
 
-    async def test_starting_twice_at_the_same_time_starts_one(self, rig: Rig) -> None:
+    async def test_concurrent_starts_create_only_one_attempt(self, rig: Rig) -> None:
         launch = rig.launch(new_task_id())
         await rig.driver.prepare(launch)
-        one, other = await asyncio.gather(rig.driver.start(launch), rig.driver.start(launch))
-        assert one.handle == other.handle
+        first, second = await asyncio.gather(rig.driver.start(launch), rig.driver.start(launch))
+        assert first.handle == second.handle
         assert len(await rig.driver.recover()) == 1
 
-    async def test_an_attempt_that_ended_is_not_run_again(self, rig: Rig) -> None:
+    async def test_exited_attempt_is_not_run_again(self, rig: Rig) -> None:
         launch = rig.prints(rig.launch(new_task_id()), "once\n")
         await rig.driver.prepare(launch)
         await rig.driver.start(launch)
@@ -201,7 +209,7 @@ class DriverContract:
         assert await rig.driver.start(launch) == first
         assert text(await read(rig, launch.task_id)) == "once\n"
 
-    async def test_a_command_that_does_not_exist_is_a_lasting_failure(self, rig: Rig) -> None:
+    async def test_missing_command_is_a_permanent_start_failure(self, rig: Rig) -> None:
         launch = rig.cannot_start(rig.launch(new_task_id()))
         with pytest.raises(DriverFailed) as failed:
             await self._prepare_and_start(rig, launch)
@@ -219,37 +227,39 @@ class DriverContract:
         await rig.driver.prepare(launch)
         return await rig.driver.start(launch)
 
-    # -- ending -----------------------------------------------------------------------------------
+    # -- exiting and stopping ----------------------------------------------------------------------
 
     @pytest.mark.parametrize("code", [0, 3, 255])
-    async def test_an_exit_code_is_told_and_kept(self, rig: Rig, code: int) -> None:
+    async def test_exit_code_is_recorded_and_exit_is_reported(self, rig: Rig, code: int) -> None:
         launch = rig.exits(rig.launch(new_task_id()), code)
         await self._prepare_and_start(rig, launch)
-        seen = await ended(rig, launch.task_id)
-        assert seen.exit_code == code
-        assert not seen.oom_killed
-        assert seen.finished_at_ms >= seen.started_at_ms > 0
+        observation = await ended(rig, launch.task_id)
+        assert observation.exit_code == code
+        assert not observation.oom_killed
+        assert observation.finished_at_ms >= observation.started_at_ms > 0
 
-        async def told() -> bool:
+        async def exit_was_reported() -> bool:
             return any(
                 c.task_id == launch.task_id and c.state is RunState.EXITED for c in rig.changes
             )
 
-        await until(told, rig.patience_s)
+        await until(exit_was_reported, rig.patience_s)
 
-    async def test_what_nobody_knows_is_gone(self, rig: Rig) -> None:
+    async def test_unknown_task_is_reported_as_gone(self, rig: Rig) -> None:
         unknown = new_task_id()
         assert (await rig.driver.inspect(unknown, 1)).state is RunState.GONE
         assert (await rig.driver.stop(unknown, 1, "SIGTERM", 1000)).state is RunState.GONE
         await rig.driver.remove(unknown, keep_logs=False)
         await rig.driver.remove(unknown, keep_logs=True)
         assert await read(rig, unknown) == []
-        following = rig.driver.logs(unknown, streams=BOTH, tail=None, since_ms=0, follow=True)
+        following = rig.driver.logs(
+            unknown, streams=BOTH_STREAMS, tail=None, since_ms=0, follow=True
+        )
         assert [chunk async for chunk in following] == []
         with pytest.raises(DriverFailed):
-            await rig.driver.execute(unknown, 1, rig.argv_that_says("x", 0), 1000)
+            await rig.driver.execute(unknown, 1, rig.argv_that_prints("x", 0), 1000)
 
-    async def test_another_attempt_of_a_running_task_is_gone(self, rig: Rig) -> None:
+    async def test_unknown_attempt_of_running_task_is_reported_as_gone(self, rig: Rig) -> None:
         launch = rig.launch(new_task_id())
         await self._prepare_and_start(rig, launch)
         assert (await rig.driver.inspect(launch.task_id, 2)).state is RunState.GONE
@@ -257,42 +267,44 @@ class DriverContract:
         assert (await rig.driver.inspect(launch.task_id, 1)).state is RunState.RUNNING
 
     @pytest.mark.parametrize("name", ["SIGTERM", "SIGRTMIN+3"])
-    async def test_the_signal_ends_it_long_before_the_timeout(self, rig: Rig, name: str) -> None:
+    async def test_stop_signal_stops_task_without_waiting_for_timeout(
+        self, rig: Rig, name: str
+    ) -> None:
         launch = rig.launch(new_task_id())
         await self._prepare_and_start(rig, launch)
-        seen = await rig.driver.stop(launch.task_id, 1, name, NEVER_MS)
-        assert seen.state is RunState.EXITED
-        assert seen.exit_code is not None
-        assert await rig.driver.inspect(launch.task_id, 1) == seen
-        assert await rig.driver.stop(launch.task_id, 1, "SIGTERM", NEVER_MS) == seen
+        observation = await rig.driver.stop(launch.task_id, 1, name, NEVER_MS)
+        assert observation.state is RunState.EXITED
+        assert observation.exit_code is not None
+        assert await rig.driver.inspect(launch.task_id, 1) == observation
+        assert await rig.driver.stop(launch.task_id, 1, "SIGTERM", NEVER_MS) == observation
         assert await rig.process_count(launch.task_id) == 0
 
-    async def test_what_ignores_the_signal_is_killed_after_the_timeout(self, rig: Rig) -> None:
+    async def test_task_that_ignores_stop_signal_is_killed_after_timeout(self, rig: Rig) -> None:
         launch = rig.ignores_sigterm(rig.launch(new_task_id()))
         await self._prepare_and_start(rig, launch)
         await wait_for_output(rig, launch.task_id, "ready\n")
-        seen = await rig.driver.stop(launch.task_id, 1, "SIGTERM", 300)
-        assert (seen.state, seen.exit_code) == (RunState.EXITED, 137)
+        observation = await rig.driver.stop(launch.task_id, 1, "SIGTERM", 300)
+        assert (observation.state, observation.exit_code) == (RunState.EXITED, 137)
         assert await rig.process_count(launch.task_id) == 0
 
-    async def test_a_timeout_of_zero_kills_at_once(self, rig: Rig) -> None:
+    async def test_stop_with_zero_timeout_kills_task_immediately(self, rig: Rig) -> None:
         launch = rig.ignores_sigterm(rig.launch(new_task_id()))
         await self._prepare_and_start(rig, launch)
         await wait_for_output(rig, launch.task_id, "ready\n")
-        seen = await rig.driver.stop(launch.task_id, 1, "SIGTERM", 0)
-        assert (seen.state, seen.exit_code) == (RunState.EXITED, 137)
+        observation = await rig.driver.stop(launch.task_id, 1, "SIGTERM", 0)
+        assert (observation.state, observation.exit_code) == (RunState.EXITED, 137)
 
-    async def test_two_stops_at_once_agree(self, rig: Rig) -> None:
+    async def test_concurrent_stops_return_same_result(self, rig: Rig) -> None:
         launch = rig.launch(new_task_id())
         await self._prepare_and_start(rig, launch)
-        one, other = await asyncio.gather(
+        first, second = await asyncio.gather(
             rig.driver.stop(launch.task_id, 1, "SIGTERM", NEVER_MS),
             rig.driver.stop(launch.task_id, 1, "SIGTERM", NEVER_MS),
         )
-        assert one == other
-        assert one.state is RunState.EXITED
+        assert first == second
+        assert first.state is RunState.EXITED
 
-    async def test_stopping_ends_all_that_it_started(self, rig: Rig) -> None:
+    async def test_stopping_task_kills_all_its_child_processes(self, rig: Rig) -> None:
         launch = rig.forks(rig.launch(new_task_id()))
         await self._prepare_and_start(rig, launch)
         await wait_for_output(rig, launch.task_id, "ready\n")
@@ -301,21 +313,21 @@ class DriverContract:
             return await rig.process_count(launch.task_id) >= 3
 
         await until(are_all_there, rig.patience_s)
-        seen = await rig.driver.stop(launch.task_id, 1, "SIGTERM", 2000)
-        assert seen.state is RunState.EXITED
+        observation = await rig.driver.stop(launch.task_id, 1, "SIGTERM", 2000)
+        assert observation.state is RunState.EXITED
         assert await rig.process_count(launch.task_id) == 0
 
     # -- removing ---------------------------------------------------------------------------------
 
     async def test_a_running_task_is_not_removed(self, rig: Rig) -> None:
         launch = rig.launch(new_task_id())
-        seen = await self._prepare_and_start(rig, launch)
+        observation = await self._prepare_and_start(rig, launch)
         with pytest.raises(DriverFailed) as failed:
             await rig.driver.remove(launch.task_id, keep_logs=True)
         assert failed.value.code == "still_running"
-        assert await rig.driver.inspect(launch.task_id, 1) == seen
+        assert await rig.driver.inspect(launch.task_id, 1) == observation
 
-    async def test_removed_leaves_its_output_and_then_nothing(self, rig: Rig) -> None:
+    async def test_removed_task_keeps_its_logs_until_they_are_removed_too(self, rig: Rig) -> None:
         launch = rig.prints(rig.launch(new_task_id()), "kept\n")
         await self._prepare_and_start(rig, launch)
         await ended(rig, launch.task_id)
@@ -332,7 +344,7 @@ class DriverContract:
             if isinstance(rig.driver, OutputKeeper):
                 assert await rig.driver.kept() == []
 
-    async def test_the_output_of_an_attempt_that_is_there_is_not_all_that_is_kept(
+    async def test_task_that_was_not_removed_is_not_listed_among_retained_logs(
         self, rig: Rig
     ) -> None:
         launch = rig.prints(rig.launch(new_task_id()), "said\n")
@@ -344,7 +356,7 @@ class DriverContract:
 
     # -- attempts ---------------------------------------------------------------------------------
 
-    async def test_the_next_attempt_replaces_the_ended_one_and_keeps_its_output(
+    async def test_next_attempt_replaces_exited_attempt_and_keeps_its_output(
         self, rig: Rig
     ) -> None:
         task_id = new_task_id()
@@ -356,7 +368,7 @@ class DriverContract:
         assert [o.attempt for o in await rig.driver.recover()] == [2]
         assert text(await read(rig, task_id)) == "first\nsecond\n"
 
-    async def test_an_attempt_of_the_past_is_never_started(self, rig: Rig) -> None:
+    async def test_superseded_attempt_cannot_be_started(self, rig: Rig) -> None:
         task_id = new_task_id()
         await self._prepare_and_start(rig, rig.exits(rig.launch(task_id), 0))
         await ended(rig, task_id)
@@ -369,7 +381,7 @@ class DriverContract:
 
     # -- output -----------------------------------------------------------------------------------
 
-    async def test_output_is_kept_by_stream(self, rig: Rig) -> None:
+    async def test_stdout_and_stderr_are_logged_separately(self, rig: Rig) -> None:
         launch = rig.prints(rig.launch(new_task_id()), "out 1\nout 2\n", "err 1\n")
         await self._prepare_and_start(rig, launch)
         await ended(rig, launch.task_id)
@@ -379,7 +391,7 @@ class DriverContract:
         assert text(await read(rig, launch.task_id, streams=("stderr",))) == "err 1\n"
         assert text(await read(rig, launch.task_id, streams=("stdout",))) == "out 1\nout 2\n"
 
-    async def test_tail_is_the_last_lines(self, rig: Rig) -> None:
+    async def test_logs_with_tail_return_only_the_last_lines(self, rig: Rig) -> None:
         lines = [f"line {number}\n" for number in range(100)]
         launch = rig.prints(rig.launch(new_task_id()), "".join(lines))
         await self._prepare_and_start(rig, launch)
@@ -388,29 +400,29 @@ class DriverContract:
             wanted = "".join(lines[len(lines) - min(tail, 100) :])
             assert text(await read(rig, launch.task_id, tail=tail)) == wanted, tail
 
-    async def test_since_leaves_out_what_is_older(self, rig: Rig) -> None:
+    async def test_logs_with_since_omit_older_output(self, rig: Rig) -> None:
         launch = rig.prints(rig.launch(new_task_id()), "old\n")
         await self._prepare_and_start(rig, launch)
-        seen = await ended(rig, launch.task_id)
-        later_ms = seen.finished_at_ms + 60_000
-        earlier_ms = seen.started_at_ms - 60_000
+        observation = await ended(rig, launch.task_id)
+        later_ms = observation.finished_at_ms + 60_000
+        earlier_ms = observation.started_at_ms - 60_000
         assert await read(rig, launch.task_id, since_ms=later_ms) == []
         assert text(await read(rig, launch.task_id, since_ms=earlier_ms)) == "old\n"
 
-    async def test_only_a_line_feed_ends_a_line(self, rig: Rig) -> None:
-        said = "first\n10%\r99%\u2028done\x0b\n"
-        launch = rig.prints(rig.launch(new_task_id()), said)
+    async def test_log_lines_are_split_only_at_line_feeds(self, rig: Rig) -> None:
+        output = "first\n10%\r99%\u2028done\x0b\n"
+        launch = rig.prints(rig.launch(new_task_id()), output)
         await self._prepare_and_start(rig, launch)
         await ended(rig, launch.task_id)
-        assert text(await read(rig, launch.task_id, tail=1)) == said.removeprefix("first\n")
-        assert text(await read(rig, launch.task_id)) == said
+        assert text(await read(rig, launch.task_id, tail=1)) == output.removeprefix("first\n")
+        assert text(await read(rig, launch.task_id)) == output
 
-    async def test_following_brings_what_comes_and_ends_with_the_task(self, rig: Rig) -> None:
-        launch = rig.prints_for_ever(rig.launch(new_task_id()), "tick")
+    async def test_following_logs_streams_new_output_until_task_exits(self, rig: Rig) -> None:
+        launch = rig.prints_forever(rig.launch(new_task_id()), "tick")
         await self._prepare_and_start(rig, launch)
         got = b""
         following = rig.driver.logs(
-            launch.task_id, streams=BOTH, tail=None, since_ms=0, follow=True
+            launch.task_id, streams=BOTH_STREAMS, tail=None, since_ms=0, follow=True
         )
         stopping: asyncio.Task[Observation] | None = None
         async with asyncio.timeout(rig.patience_s):
@@ -424,56 +436,59 @@ class DriverContract:
         assert (await stopping).state is RunState.EXITED
         assert got.startswith(b"tick\ntick\ntick\n")
 
-    async def test_who_follows_hears_where_the_past_ends(self, rig: Rig) -> None:
-        launch = rig.prints_for_ever(rig.launch(new_task_id()), "tick")
+    async def test_following_logs_marks_the_end_of_existing_output(self, rig: Rig) -> None:
+        launch = rig.prints_forever(rig.launch(new_task_id()), "tick")
         await self._prepare_and_start(rig, launch)
         await wait_for_output(rig, launch.task_id, "tick\ntick\n")
-        following = rig.driver.logs(launch.task_id, streams=BOTH, tail=2, since_ms=0, follow=True)
+        following = rig.driver.logs(
+            launch.task_id, streams=BOTH_STREAMS, tail=2, since_ms=0, follow=True
+        )
         past = b""
         async with asyncio.timeout(rig.patience_s):
             while (chunk := await anext(following)) != END_OF_PAST:
                 past += chunk.data
             assert past.startswith(b"tick\ntick\n")
             assert b"tick" in (await anext(following)).data
-        await following.aclose()  # type: ignore[attr-defined]  # a generator has it; all ours are
+        await following.aclose()  # type: ignore[attr-defined]  # every driver returns a generator
 
-    async def test_a_follower_may_leave(self, rig: Rig) -> None:
-        launch = rig.prints_for_ever(rig.launch(new_task_id()), "tick")
+    async def test_task_keeps_running_when_log_follower_disconnects(self, rig: Rig) -> None:
+        launch = rig.prints_forever(rig.launch(new_task_id()), "tick")
         await self._prepare_and_start(rig, launch)
         for _ in range(2):
             following = rig.driver.logs(
-                launch.task_id, streams=BOTH, tail=None, since_ms=0, follow=True
+                launch.task_id, streams=BOTH_STREAMS, tail=None, since_ms=0, follow=True
             )
             async with asyncio.timeout(rig.patience_s):
                 assert b"tick" in (await anext(following)).data
-            await following.aclose()  # type: ignore[attr-defined]  # a generator has it; all ours are
+            # every driver returns a generator
+            await following.aclose()  # type: ignore[attr-defined]
         assert (await rig.driver.inspect(launch.task_id, 1)).state is RunState.RUNNING
 
-    # -- commands beside the task -----------------------------------------------------------------
+    # -- exec, stats and signals -------------------------------------------------------------------
 
-    async def test_a_command_beside_the_task_answers(self, rig: Rig) -> None:
+    async def test_exec_returns_output_and_exit_code(self, rig: Rig) -> None:
         launch = rig.launch(new_task_id())
         await self._prepare_and_start(rig, launch)
-        result = await rig.driver.execute(launch.task_id, 1, rig.argv_that_says("hi", 3), 30_000)
+        result = await rig.driver.execute(launch.task_id, 1, rig.argv_that_prints("hi", 3), 30_000)
         assert result.exit_code == 3
         assert result.output.strip() == b"hi"
 
-    async def test_a_command_beside_the_task_is_killed_at_its_deadline(self, rig: Rig) -> None:
+    async def test_exec_command_is_killed_at_its_deadline(self, rig: Rig) -> None:
         launch = rig.launch(new_task_id())
         await self._prepare_and_start(rig, launch)
-        result = await rig.driver.execute(launch.task_id, 1, rig.argv_that_never_ends(), 300)
+        result = await rig.driver.execute(launch.task_id, 1, rig.argv_that_never_exits(), 300)
         assert result.exit_code is None
         assert (await rig.driver.inspect(launch.task_id, 1)).state is RunState.RUNNING
 
-    async def test_no_command_runs_beside_an_ended_task(self, rig: Rig) -> None:
+    async def test_exec_in_exited_task_fails(self, rig: Rig) -> None:
         launch = rig.exits(rig.launch(new_task_id()), 0)
         await self._prepare_and_start(rig, launch)
         await ended(rig, launch.task_id)
         with pytest.raises(DriverFailed) as failed:
-            await rig.driver.execute(launch.task_id, 1, rig.argv_that_says("x", 0), 1000)
+            await rig.driver.execute(launch.task_id, 1, rig.argv_that_prints("x", 0), 1000)
         assert failed.value.code == "not_running"
 
-    async def test_what_runs_says_what_it_uses_and_what_does_not_is_refused(self, rig: Rig) -> None:
+    async def test_stats_are_available_only_while_task_is_running(self, rig: Rig) -> None:
         launch = rig.launch(new_task_id())
         await self._prepare_and_start(rig, launch)
         first = await rig.driver.stats(launch.task_id, 1)
@@ -489,7 +504,7 @@ class DriverContract:
                 await rig.driver.stats(launch.task_id, attempt)
             assert failed.value.code == "not_running"
 
-    async def test_a_signal_reaches_what_runs_and_nothing_else(self, rig: Rig) -> None:
+    async def test_signal_is_delivered_only_if_valid_and_task_is_running(self, rig: Rig) -> None:
         launch = rig.launch(new_task_id())
         await self._prepare_and_start(rig, launch)
         with pytest.raises(DriverFailed) as failed:
@@ -503,20 +518,20 @@ class DriverContract:
                 await rig.driver.signal(launch.task_id, attempt, "SIGHUP")
             assert failed.value.code == "not_running"
 
-    # -- the agent dies ---------------------------------------------------------------------------
+    # -- agent restarts ----------------------------------------------------------------------------
 
-    async def test_a_new_agent_finds_the_same_task(self, rig: Rig) -> None:
+    async def test_restarted_agent_recovers_running_task(self, rig: Rig) -> None:
         launch = rig.launch(new_task_id())
         before = await self._prepare_and_start(rig, launch)
         driver = await rig.restart()
         assert await driver.recover() == [before]
         assert await driver.start(launch) == before
-        result = await driver.execute(launch.task_id, 1, rig.argv_that_says("hi", 0), 30_000)
+        result = await driver.execute(launch.task_id, 1, rig.argv_that_prints("hi", 0), 30_000)
         assert (result.exit_code, result.output.strip()) == (0, b"hi")
-        seen = await driver.stop(launch.task_id, 1, "SIGTERM", NEVER_MS)
-        assert seen.state is RunState.EXITED
+        observation = await driver.stop(launch.task_id, 1, "SIGTERM", NEVER_MS)
+        assert observation.state is RunState.EXITED
 
-    async def test_a_new_agent_is_told_of_the_end(self, rig: Rig) -> None:
+    async def test_restarted_agent_is_notified_when_task_exits(self, rig: Rig) -> None:
         launch = rig.launch(new_task_id())
         await self._prepare_and_start(rig, launch)
         await rig.restart()
@@ -524,36 +539,36 @@ class DriverContract:
         rig.changes.clear()
         await rig.driver.stop(launch.task_id, 1, "SIGTERM", NEVER_MS)
 
-        async def told() -> bool:
+        async def exit_was_reported() -> bool:
             return any(
                 c.task_id == launch.task_id and c.state is RunState.EXITED for c in rig.changes
             )
 
-        await until(told, rig.patience_s)
+        await until(exit_was_reported, rig.patience_s)
 
-    async def test_an_end_while_no_agent_watched_is_known(self, rig: Rig) -> None:
+    async def test_exit_while_agent_is_down_is_recovered_with_its_code(self, rig: Rig) -> None:
         launch = rig.exits(rig.launch(new_task_id()), 7)
         await self._prepare_and_start(rig, launch)
         await rig.kill_agent()
 
-        async def is_over() -> bool:
+        async def has_exited() -> bool:
             return await rig.process_count(launch.task_id) == 0
 
-        await until(is_over, rig.patience_s)
+        await until(has_exited, rig.patience_s)
         driver = await rig.restart()
-        await ended(rig, launch.task_id)  # an engine may take a moment to notice
-        (seen,) = await driver.recover()
-        assert (seen.state, seen.exit_code) == (RunState.EXITED, 7)
-        assert await driver.start(launch) == seen
+        await ended(rig, launch.task_id)  # The engine may take a moment to notice the exit.
+        (observation,) = await driver.recover()
+        assert (observation.state, observation.exit_code) == (RunState.EXITED, 7)
+        assert await driver.start(launch) == observation
 
-    async def test_closing_leaves_the_tasks_alone(self, rig: Rig) -> None:
+    async def test_closing_driver_leaves_tasks_running(self, rig: Rig) -> None:
         launch = rig.launch(new_task_id())
         before = await self._prepare_and_start(rig, launch)
         await rig.driver.close()
         await rig.restart()
         assert await rig.driver.inspect(launch.task_id, 1) == before
 
-    async def test_another_node_of_this_host_sees_and_touches_nothing(self, rig: Rig) -> None:
+    async def test_other_node_on_same_host_cannot_see_or_stop_task(self, rig: Rig) -> None:
         launch = rig.launch(new_task_id())
         before = await self._prepare_and_start(rig, launch)
         stranger = await rig.stranger()

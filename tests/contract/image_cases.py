@@ -1,4 +1,4 @@
-"""What is true of every driver that has images: cube.ports.images.ImageStore, sentence by sentence."""
+"""Contract tests for every driver that implements cube.ports.images.ImageStore."""
 
 from __future__ import annotations
 
@@ -18,107 +18,111 @@ from tests.contract.driver_cases import new_task_id
 
 
 class ImageRig(Protocol):
-    """A host whose engine can pull from a registry of the test's own."""
+    """A test host whose engine can pull from the test's own registry."""
 
     driver: Driver
 
     def launch(self, task_id: TaskId, attempt: int = 1) -> Launch: ...
 
     def publish(self, name: str, tag: str, content: str) -> str:
-        """The registry has such an image, under that tag from now on. How a job names it."""
+        """Publish an image to the registry under the tag, and return its reference for job specs."""
         ...
 
-    def pull_by_hand(self, image: str) -> None: ...
+    def pull_manually(self, image: str) -> None: ...
 
-    def tag_by_hand(self, image: str, other: str) -> str:
-        """It has this name too. Returns it as the engine writes it."""
+    def tag_manually(self, image: str, other: str) -> str:
+        """Give the image another tag, and return the new name as the engine spells it."""
         ...
 
-    def run_by_hand(self, image: str) -> str:
-        """Somebody's own container has it, which does not run; its name."""
+    def run_manually(self, image: str) -> str:
+        """Create a stopped container from the image outside Cube, and return its name."""
         ...
 
-    def build_by_hand(self, image: str) -> None:
-        """Somebody's own image is built on it, and nothing else is left of that."""
+    def build_manually(self, image: str) -> None:
+        """Build a derived image outside Cube, leaving no other traces of the build."""
         ...
 
 
 class ImageContract:
-    """Test classes inherit it and provide `image_rig`."""
+    """A base class of image store tests. Subclasses provide the `image_rig` fixture."""
 
-    async def test_a_pull_is_told_once_and_the_image_is_found(self, image_rig: ImageRig) -> None:
-        store, told = listening(image_rig)
+    async def test_pulled_image_is_reported_once_and_listed(self, image_rig: ImageRig) -> None:
+        store, pulls = record_pulls(image_rig)
         image = image_rig.publish("app", "1", "one")
-        assert await seen(store, image) is None
-        await image_rig.driver.prepare(asking(image_rig, image))
-        await image_rig.driver.prepare(asking(image_rig, image))
-        [pulled] = told
-        found = await seen(store, image)
+        assert await find_image(store, image) is None
+        await image_rig.driver.prepare(launch_with_image(image_rig, image))
+        await image_rig.driver.prepare(launch_with_image(image_rig, image))
+        [pulled] = pulls
+        found = await find_image(store, image)
         assert found is not None
         assert pulled == ImagePulled(id=found.id, name=canonical(image), was_here=False)
         assert (found.users, found.is_base, found.size_bytes > 0) == ((), False, True)
-        assert [one.id for one in await store.images()] == sorted(
-            one.id for one in await store.images()
+        assert [entry.id for entry in await store.images()] == sorted(
+            entry.id for entry in await store.images()
         )
 
-    async def test_what_somebody_else_brought_is_not_told(self, image_rig: ImageRig) -> None:
-        store, told = listening(image_rig)
+    async def test_manually_pulled_image_is_not_reported_as_pulled_by_driver(
+        self, image_rig: ImageRig
+    ) -> None:
+        store, pulls = record_pulls(image_rig)
         image = image_rig.publish("app", "1", "one")
-        image_rig.pull_by_hand(image)
+        image_rig.pull_manually(image)
         for pull in ("missing", "always", "never"):
-            await image_rig.driver.prepare(asking(image_rig, image, pull))
-        assert told == []
-        found = await seen(store, image)
+            await image_rig.driver.prepare(launch_with_image(image_rig, image, pull))
+        assert pulls == []
+        found = await find_image(store, image)
         assert found is not None
-        # What the tag means by now is a pull's doing, and the image of before is whose it was.
+        # The tag now points to a new image. Only that image counts as pulled by the driver.
         image_rig.publish("app", "1", "two")
-        await image_rig.driver.prepare(asking(image_rig, image, "always"))
-        [pulled] = told
+        await image_rig.driver.prepare(launch_with_image(image_rig, image, "always"))
+        [pulled] = pulls
         assert (pulled.id != found.id, pulled.was_here) == (True, False)
-        # A second name of an image that was here by another.
+        # Pull an image that is already present under another name.
         other = image_rig.publish("app", "2", "one")
-        await image_rig.driver.prepare(asking(image_rig, other))
-        assert told[1:] == [ImagePulled(id=found.id, name=canonical(other), was_here=True)]
+        await image_rig.driver.prepare(launch_with_image(image_rig, other))
+        assert pulls[1:] == [ImagePulled(id=found.id, name=canonical(other), was_here=True)]
 
-    async def test_a_pull_by_digest_is_told_by_it(self, image_rig: ImageRig) -> None:
-        store, told = listening(image_rig)
+    async def test_image_pulled_by_digest_is_reported_by_digest(self, image_rig: ImageRig) -> None:
+        store, pulls = record_pulls(image_rig)
         image = image_rig.publish("app", "1", "one")
-        digest = await image_rig.driver.prepare(asking(image_rig, image))
-        await removed(store, image)
-        told.clear()
-        pinned = msgspec.structs.replace(asking(image_rig, image), image_digest=digest)
+        digest = await image_rig.driver.prepare(launch_with_image(image_rig, image))
+        await remove_by_name(store, image)
+        pulls.clear()
+        pinned = msgspec.structs.replace(launch_with_image(image_rig, image), image_digest=digest)
         assert await image_rig.driver.prepare(pinned) == digest
-        [pulled] = told
+        [pulled] = pulls
         assert pulled.name.endswith(f"@{digest}")
-        found = next(one for one in await store.images() if one.id == pulled.id)
+        found = next(entry for entry in await store.images() if entry.id == pulled.id)
         assert pulled.name in {canonical(name) for name in found.names}
         assert await store.remove_image(found.id, found.names) is True
-        assert pulled.id not in {one.id for one in await store.images()}
+        assert pulled.id not in {entry.id for entry in await store.images()}
 
-    async def test_an_image_goes_and_comes_back(self, image_rig: ImageRig) -> None:
-        store, told = listening(image_rig)
+    async def test_removed_image_can_be_pulled_again(self, image_rig: ImageRig) -> None:
+        store, pulls = record_pulls(image_rig)
         image = image_rig.publish("app", "1", "one")
         for _ in range(2):
-            await image_rig.driver.prepare(asking(image_rig, image))
-            await removed(store, image)
-            assert await seen(store, image) is None
-        assert len(told) == 2
-        assert await store.remove_image(told[0].id, [image]) is False
+            await image_rig.driver.prepare(launch_with_image(image_rig, image))
+            await remove_by_name(store, image)
+            assert await find_image(store, image) is None
+        assert len(pulls) == 2
+        assert await store.remove_image(pulls[0].id, [image]) is False
         assert await store.remove_image("sha256:" + 64 * "0", []) is False
 
-    async def test_all_its_names_go_with_it(self, image_rig: ImageRig) -> None:
-        store, _ = listening(image_rig)
+    async def test_removing_image_removes_all_its_tags(self, image_rig: ImageRig) -> None:
+        store, _ = record_pulls(image_rig)
         images = [image_rig.publish("app", tag, "one") for tag in ("1", "2")]
         for image in images:
-            await image_rig.driver.prepare(asking(image_rig, image))
-        await removed(store, images[0])
+            await image_rig.driver.prepare(launch_with_image(image_rig, image))
+        await remove_by_name(store, images[0])
         for image in images:
-            assert await seen(store, image) is None
+            assert await find_image(store, image) is None
 
-    async def test_what_a_task_has_stays_until_its_output_goes(self, image_rig: ImageRig) -> None:
-        store, _ = listening(image_rig)
+    async def test_image_of_task_cannot_be_removed_until_task_logs_are_removed(
+        self, image_rig: ImageRig
+    ) -> None:
+        store, _ = record_pulls(image_rig)
         driver = image_rig.driver
-        launch = asking(image_rig, image_rig.publish("app", "1", "one"))
+        launch = launch_with_image(image_rig, image_rig.publish("app", "1", "one"))
         await driver.prepare(launch)
         await driver.start(launch)
         await assert_in_use(store, launch.image)
@@ -127,91 +131,93 @@ class ImageContract:
         await driver.remove(launch.task_id, keep_logs=True)
         await assert_in_use(store, launch.image)
         await driver.remove(launch.task_id, keep_logs=False)
-        await removed(store, launch.image)
-        assert await seen(store, launch.image) is None
+        await remove_by_name(store, launch.image)
+        assert await find_image(store, launch.image) is None
 
-    async def test_what_somebodys_container_has_stays(self, image_rig: ImageRig) -> None:
-        store, _ = listening(image_rig)
+    async def test_image_used_by_unmanaged_container_cannot_be_removed(
+        self, image_rig: ImageRig
+    ) -> None:
+        store, _ = record_pulls(image_rig)
         image = image_rig.publish("app", "1", "one")
-        await image_rig.driver.prepare(asking(image_rig, image))
-        name = image_rig.run_by_hand(image)
+        await image_rig.driver.prepare(launch_with_image(image_rig, image))
+        name = image_rig.run_manually(image)
         found = await assert_in_use(store, image)
         assert found.users == (name,)
 
-    async def test_what_is_in_use_keeps_all_its_names(self, image_rig: ImageRig) -> None:
-        store, _ = listening(image_rig)
+    async def test_image_in_use_keeps_all_its_tags(self, image_rig: ImageRig) -> None:
+        store, _ = record_pulls(image_rig)
         images = [image_rig.publish("app", tag, "one") for tag in ("1", "2")]
         for image in images:
-            await image_rig.driver.prepare(asking(image_rig, image))
-        image_rig.run_by_hand(images[1])
+            await image_rig.driver.prepare(launch_with_image(image_rig, image))
+        image_rig.run_manually(images[1])
         before = await assert_in_use(store, images[1])
-        assert await seen(store, images[0]) == before
+        assert await find_image(store, images[0]) == before
 
-    async def test_what_another_image_is_built_on_stays(self, image_rig: ImageRig) -> None:
-        store, _ = listening(image_rig)
+    async def test_base_image_of_another_image_cannot_be_removed(self, image_rig: ImageRig) -> None:
+        store, _ = record_pulls(image_rig)
         image = image_rig.publish("app", "1", "one")
-        await image_rig.driver.prepare(asking(image_rig, image))
-        image_rig.build_by_hand(image)
-        before = await seen(store, image)
+        await image_rig.driver.prepare(launch_with_image(image_rig, image))
+        image_rig.build_manually(image)
+        before = await find_image(store, image)
         assert before is not None
         assert (before.users, before.is_base) == ((), True)
         with pytest.raises(DriverFailed) as failed:
             await store.remove_image(before.id, before.names)
         assert failed.value.code == "image_in_use"
-        assert await seen(store, image) == before
+        assert await find_image(store, image) == before
 
-    async def test_a_name_that_somebody_gave_it_keeps_it(self, image_rig: ImageRig) -> None:
-        store, _ = listening(image_rig)
+    async def test_manually_tagged_image_is_not_removed(self, image_rig: ImageRig) -> None:
+        store, _ = record_pulls(image_rig)
         image = image_rig.publish("app", "1", "one")
-        await image_rig.driver.prepare(asking(image_rig, image))
-        before = await seen(store, image)
+        await image_rig.driver.prepare(launch_with_image(image_rig, image))
+        before = await find_image(store, image)
         assert before is not None
-        other = image_rig.tag_by_hand(image, "mine-to-keep")
+        other = image_rig.tag_manually(image, "mine-to-keep")
         with pytest.raises(DriverFailed) as failed:
             await store.remove_image(before.id, before.names)
         assert failed.value.code == "image_renamed"
-        after = await seen(store, image)
+        after = await find_image(store, image)
         assert after is not None
         assert set(after.names) == {*before.names, other}
 
 
-def listening(rig: ImageRig) -> tuple[ImageStore, list[ImagePulled]]:
-    told: list[ImagePulled] = []
+def record_pulls(rig: ImageRig) -> tuple[ImageStore, list[ImagePulled]]:
+    pulls: list[ImagePulled] = []
     store = rig.driver
     assert isinstance(store, ImageStore)
-    store.tell_pulls(told.append)
-    return store, told
+    store.report_pulls(pulls.append)
+    return store, pulls
 
 
 class Launcher(Protocol):
     def launch(self, task_id: TaskId, attempt: int = 1) -> Launch: ...
 
 
-def asking(rig: Launcher, image: str, pull: str = "missing") -> Launch:
+def launch_with_image(rig: Launcher, image: str, pull: str = "missing") -> Launch:
     launch = rig.launch(new_task_id())
     return msgspec.structs.replace(launch, image=image, docker=DockerOptions(pull=pull))
 
 
-async def seen(store: ImageStore, image: str) -> ImageSeen | None:
+async def find_image(store: ImageStore, image: str) -> ImageSeen | None:
     wanted = canonical(image)
-    for one in await store.images():
-        if wanted in {canonical(name) for name in one.names}:
-            return one
+    for entry in await store.images():
+        if wanted in {canonical(name) for name in entry.names}:
+            return entry
     return None
 
 
-async def removed(store: ImageStore, image: str) -> None:
-    found = await seen(store, image)
+async def remove_by_name(store: ImageStore, image: str) -> None:
+    found = await find_image(store, image)
     assert found is not None
     assert await store.remove_image(found.id, found.names) is True
 
 
 async def assert_in_use(store: ImageStore, image: str) -> ImageSeen:
-    found = await seen(store, image)
+    found = await find_image(store, image)
     assert found is not None
     assert found.users != ()
     with pytest.raises(DriverFailed) as failed:
         await store.remove_image(found.id, found.names)
     assert (failed.value.code, failed.value.transient) == ("image_in_use", True)
-    assert await seen(store, image) is not None
+    assert await find_image(store, image) is not None
     return found

@@ -1,4 +1,4 @@
-"""A Docker Engine of a test's own, that can be hung, killed, filled up and started again."""
+"""A private Docker engine that tests can hang, kill, fill up and restart."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import pytest
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 PROGRAMS = ("dockerd", "containerd", "ip", "busybox")
-STOPS_S = 60.0  # for a signal to take effect
+SIGNAL_TIMEOUT_S = 60.0  # how long to wait for a signal to take effect
 SCRIPT = CHECKOUT / "scripts" / "test-engine"
 
 
@@ -29,13 +29,13 @@ def add_image(host: str) -> None:
 class PrivateEngine:
     def __init__(self, home: Path, *flags: str, own_network: bool = False) -> None:
         self.home = home
-        self._before = ("unshare", "--net") if own_network else ()
+        self._command_prefix = ("unshare", "--net") if own_network else ()
         self._flags = flags
         self.host = f"unix://{home}/docker.sock"
 
     def start(self) -> None:
-        words = [
-            *self._before,
+        argv = [
+            *self._command_prefix,
             sys.executable,
             str(SCRIPT),
             "start",
@@ -44,26 +44,30 @@ class PrivateEngine:
             "none",
             *self._flags,
         ]
-        subprocess.run(words, check=True, capture_output=True, timeout=120)
+        subprocess.run(argv, check=True, capture_output=True, timeout=120)
 
     def stop(self) -> None:
-        words = [sys.executable, str(SCRIPT), "stop", str(self.home)]
-        subprocess.run(words, check=True, capture_output=True, timeout=120)
+        argv = [sys.executable, str(SCRIPT), "stop", str(self.home)]
+        subprocess.run(argv, check=True, capture_output=True, timeout=120)
 
     def signal(self, number: int) -> None:
         os.kill(int((self.home / "docker.pid").read_text()), number)
 
-    def _stands_still(self) -> bool:
-        """The signal is sent at once, and takes effect thread by thread: one may still answer."""
+    def _is_suspended(self) -> bool:
+        """Return True if every thread of the engine has stopped.
+
+        SIGSTOP takes effect thread by thread, so the engine may still respond just after it is
+        sent.
+        """
         threads = Path(f"/proc/{(self.home / 'docker.pid').read_text()}/task").glob("*/stat")
-        return all(one.read_text().rpartition(")")[2].split()[0] == "T" for one in threads)
+        return all(thread.read_text().rpartition(")")[2].split()[0] == "T" for thread in threads)
 
     @contextlib.contextmanager
     def hung(self) -> Iterator[None]:
         self.signal(signal.SIGSTOP)
         try:
-            deadline = time.monotonic() + STOPS_S
-            while not self._stands_still():
+            deadline = time.monotonic() + SIGNAL_TIMEOUT_S
+            while not self._is_suspended():
                 assert time.monotonic() < deadline, "the engine does not stand still"
                 time.sleep(0.001)
             yield
@@ -73,14 +77,17 @@ class PrivateEngine:
 
 @contextlib.contextmanager
 def private_engine(*flags: str, own_network: bool = False) -> Iterator[PrivateEngine]:
-    """Started with those flags of scripts/test-engine, and with the image; skips where it cannot be.
-    `own_network`: this host's loopback is not the engine's."""
+    """Start a private engine that has the test image, or skip the test if that is impossible.
+
+    `flags` are passed to scripts/test-engine. With `own_network`, the engine runs in its own
+    network namespace and does not share the host's loopback interface.
+    """
     if os.geteuid() != 0:
         pytest.skip("needs root and Docker")
     path = f"{os.environ['PATH']}:/usr/sbin:/sbin"
     if missing := [name for name in PROGRAMS if not shutil.which(name, path=path)]:
         pytest.skip(f"needs {', '.join(missing)}: apt-get install docker.io busybox-static")
-    home = Path(tempfile.mkdtemp(prefix="engine-"))  # not tmp_path: too long for a socket
+    home = Path(tempfile.mkdtemp(prefix="engine-"))  # tmp_path is too long for a socket path.
     engine = PrivateEngine(home, *flags, own_network=own_network)
     try:
         engine.start()

@@ -1,4 +1,4 @@
-"""One host with one node's process driver on it, for the contract and for tests of the driver itself."""
+"""A test rig that runs one node's process driver, for contract and driver-specific tests."""
 
 from __future__ import annotations
 
@@ -24,13 +24,14 @@ from cube.ports.driver import Driver
 CLUSTER = ClusterId("cluster-1")
 
 
-UNIFIED = Path("/sys/fs/cgroup/unified")  # version 2 beside version 1, with no limits, but real
+# cgroup v2 mounted alongside v1; it is real, but enforces no limits
+UNIFIED = Path("/sys/fs/cgroup/unified")
 
-SETTINGS = ProcessSettings(users=("nobody",))  # tests name this account
+SETTINGS = ProcessSettings(users=("nobody",))  # Tests run tasks under this account.
 
 
 def settings_for(kind: str, tmp_path: Path) -> ProcessSettings:
-    """The host's own groups, none, or those of version 2 on a host that has both."""
+    """Return settings that use the host's cgroups, no cgroups, or cgroup v2 on a hybrid host."""
     roots = {"no groups": tmp_path / "nothing-mounted-here", "version 2": UNIFIED}
     if kind == "version 2" and not (UNIFIED / "cgroup.controllers").exists():
         pytest.skip("no second hierarchy here")
@@ -50,23 +51,24 @@ class WallClock:
 
 
 def pids_of(task_id: TaskId) -> set[int]:
-    """All living processes that were started with this task's id in their environment."""
-    mark = f"CUBE_TASK_ID={task_id}"
+    """Return the pids of all live processes that have this task's id in their environment."""
+    marker = f"CUBE_TASK_ID={task_id}"
     return {
         pid
         for pid, stat in all_stats().items()
-        if not is_dead(stat[0]) and mark in read_text(f"/proc/{pid}/environ").split("\0")
+        if not is_dead(stat[0]) and marker in read_text(f"/proc/{pid}/environ").split("\0")
     }
 
 
 class ProcessRig:
-    has_paths = False  # of tests.contract.file_cases.FileRig
+    has_paths = False  # required by tests.contract.file_cases.FileRig
     patience_s = 15.0
 
     def __init__(self, directory: Path, settings: ProcessSettings | None = None) -> None:
         self.directory = directory
         self.node_id = NodeId(f"node-{secrets.token_hex(4)}")
-        # A parent of its own: what is left of the groups is found by nobody else, and removed.
+        # Use a unique parent cgroup, so that leftovers cannot affect other tests and can be
+        # removed.
         self.settings = msgspec.structs.replace(
             settings or SETTINGS, cgroup_parent=f"cube-test-{secrets.token_hex(4)}"
         )
@@ -88,7 +90,7 @@ class ProcessRig:
         return self.driver
 
     async def kill_agent(self) -> None:
-        # As death does it: no task is told anything, all of the agent's descriptors are closed.
+        # Like a real crash, this closes all of the agent's descriptors without notifying any task.
         await self.process_driver.close()
 
     async def stranger(self) -> Driver:
@@ -110,7 +112,7 @@ class ProcessRig:
         )
 
     def work(self, task_id: TaskId) -> Path:
-        """The task's own directory: the only one of a test's that it can enter."""
+        """Return the task's working directory, the only test directory that the task can enter."""
         return self.directory / self.node_id / task_id / "work"
 
     def shell(self, launch: Launch, script: str) -> Launch:
@@ -126,7 +128,7 @@ class ProcessRig:
         script = f"printf %s {shlex.quote(stdout)}; printf %s {shlex.quote(stderr)} >&2"
         return self.shell(launch, script)
 
-    def prints_for_ever(self, launch: Launch, line: str) -> Launch:
+    def prints_forever(self, launch: Launch, line: str) -> Launch:
         return self.shell(launch, f"while :; do echo {shlex.quote(line)}; sleep 0.02; done")
 
     def ignores_sigterm(self, launch: Launch) -> Launch:
@@ -139,19 +141,19 @@ class ProcessRig:
     def cannot_start(self, launch: Launch) -> Launch:
         return msgspec.structs.replace(launch, command=("no-such-command-here",))
 
-    def argv_that_says(self, text: str, code: int) -> tuple[str, ...]:
+    def argv_that_prints(self, text: str, code: int) -> tuple[str, ...]:
         return ("sh", "-c", f"echo {shlex.quote(text)}; exit {code}")
 
-    def argv_that_never_ends(self) -> tuple[str, ...]:
+    def argv_that_never_exits(self) -> tuple[str, ...]:
         return ("sleep", "1000")
 
     def argv_that_copies(self) -> tuple[str, ...]:
         return ("cat",)
 
-    def argv_that_tells_its_size(self) -> tuple[str, ...]:
+    def argv_that_prints_terminal_size(self) -> tuple[str, ...]:
         return ("sh", "-c", "while :; do stty size; sleep 0.1; done")
 
-    def argv_that_pours(self) -> tuple[str, ...]:
+    def argv_that_floods_stdout(self) -> tuple[str, ...]:
         return ("sh", "-c", "head -c 67108864 /dev/zero | tr '\\0' x")
 
     async def process_count(self, task_id: TaskId) -> int:
@@ -161,10 +163,10 @@ class ProcessRig:
         driver = self.process_driver
         if driver.fault:
             await driver.open(self.changes.append)
-        for seen in await driver.recover():
-            if seen.state is RunState.RUNNING:
-                await driver.stop(seen.task_id, seen.attempt, "SIGKILL", 0)
-            await driver.remove(seen.task_id, keep_logs=False)
+        for observation in await driver.recover():
+            if observation.state is RunState.RUNNING:
+                await driver.stop(observation.task_id, observation.attempt, "SIGKILL", 0)
+            await driver.remove(observation.task_id, keep_logs=False)
         await driver.close()
         for controller in ("", "cpu", "memory", "pids"):
             parent = Path(self.settings.cgroup_root) / controller / self.settings.cgroup_parent
@@ -175,7 +177,7 @@ class ProcessRig:
 
 @contextlib.contextmanager
 def open_directory() -> Iterator[Path]:
-    """One that every account of the host can enter, as no directory of pytest is."""
+    """Yield a temporary directory that every user can enter, unlike pytest's directories."""
     with tempfile.TemporaryDirectory(prefix="cube-test-") as directory:
         os.chmod(directory, 0o755)
         yield Path(directory)

@@ -1,4 +1,4 @@
-"""Whole agents in this process: they find each other over IPv6 as over IPv4."""
+"""Tests that complete in-process agents find each other over both IPv4 and IPv6."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ READY_S = 30
 
 @contextlib.asynccontextmanager
 async def running(host: str, directory: Path, join: str = "") -> AsyncIterator[Agent]:
-    """An agent that is ready."""
+    """Start an agent, wait until it is ready, and yield it."""
     http, raft, gossip = free_ports(3, host)
     flags: dict[str, object] = {
         "insecure": True, "bind": host, "http": http, "raft": raft, "gossip": gossip,
@@ -35,22 +35,22 @@ async def running(host: str, directory: Path, join: str = "") -> AsyncIterator[A
     tree = {"drivers": {"docker": {"enabled": "off"}, "process": {"enabled": "on"}}}
     agent = Agent(build(tree, {}, flags))
     stop, ready = asyncio.Event(), asyncio.Event()
-    life = asyncio.create_task(agent.run(stop, lambda _: ready.set()))
+    agent_task = asyncio.create_task(agent.run(stop, lambda _: ready.set()))
     waiting = asyncio.create_task(ready.wait())
     try:
         async with asyncio.timeout(READY_S):
-            await asyncio.wait({life, waiting}, return_when=asyncio.FIRST_COMPLETED)
-        if life.done():
-            await life
+            await asyncio.wait({agent_task, waiting}, return_when=asyncio.FIRST_COMPLETED)
+        if agent_task.done():
+            await agent_task
         yield agent
     finally:
         waiting.cancel()
         stop.set()
-        await life
+        await agent_task
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
-async def test_two_agents_make_a_cluster(host: str, tmp_path: Path) -> None:
+async def test_two_agents_form_cluster_over_ipv4_and_ipv6(host: str, tmp_path: Path) -> None:
     async with (
         running(host, tmp_path / "one") as one,
         running(host, tmp_path / "two", join=one.http_address) as two,
@@ -72,8 +72,10 @@ async def test_two_agents_make_a_cluster(host: str, tmp_path: Path) -> None:
         assert all(n["attributes"]["node.os"] == "linux" for n in nodes)
 
 
-async def test_a_node_that_nobody_heard_of_may_come_from_elsewhere(tmp_path: Path) -> None:
-    """Its first attempt was let in, and then no other node could reach it."""
+async def test_node_that_was_never_reachable_can_rejoin_from_another_address(
+    tmp_path: Path,
+) -> None:
+    """The node's first join was accepted, but no other node could reach its address."""
     async with running("127.0.0.1", tmp_path / "one") as one:
         two = tmp_path / "two"
         two.mkdir()
@@ -88,40 +90,46 @@ async def test_a_node_that_nobody_heard_of_may_come_from_elsewhere(tmp_path: Pat
             assert found.raft_address == agent.base.me.raft_address
 
 
-async def test_a_node_is_the_same_at_another_address(tmp_path: Path) -> None:
-    """Each start of a data directory has ports of its own. The lone voter moves, and the other node with
-    it; then that one alone."""
-    one, two = tmp_path / "one", tmp_path / "two"
+async def test_node_keeps_its_identity_after_address_change(tmp_path: Path) -> None:
+    """Every restart uses new ports.
+
+    First both the only voter and the other node change address, then only the other node does.
+    """
+    entry, two = tmp_path / "one", tmp_path / "two"
     async with (
-        running("127.0.0.1", one) as voter,
+        running("127.0.0.1", entry) as voter,
         running("127.0.0.1", two, join=voter.http_address) as other,
     ):
         ids = voter.base.node_id, other.base.node_id
-        await two_is_known(voter, other)
-    async with running("127.0.0.1", one) as voter:
+        await wait_for_addresses(voter, other)
+    async with running("127.0.0.1", entry) as voter:
         async with running("127.0.0.1", two, join=voter.http_address) as other:
             assert (voter.base.node_id, other.base.node_id) == ids
-            await two_is_known(voter, other)
+            await wait_for_addresses(voter, other)
         async with running("127.0.0.1", two) as other, aiohttp.ClientSession() as session:
-            await two_is_known(voter, other)
+            await wait_for_addresses(voter, other)
             async with session.get(f"http://{other.http_address}/v1/raft") as response:
-                seen = await response.json()
-            assert [one["address"] for one in seen["voters"]] == [voter.base.me.raft_address]
+                raft_status = await response.json()
+            assert [entry["address"] for entry in raft_status["voters"]] == [
+                voter.base.me.raft_address
+            ]
 
 
-async def two_is_known(one: Agent, two: Agent) -> None:
-    """Both tell where both are."""
-    there = {one.http_address, two.http_address}
+async def wait_for_addresses(one: Agent, two: Agent) -> None:
+    """Wait until both agents list the current addresses of both nodes."""
+    addresses = {one.http_address, two.http_address}
     async with aiohttp.ClientSession() as session, asyncio.timeout(READY_S):
         for agent in (one, two):
             while True:
                 async with session.get(f"http://{agent.http_address}/v1/nodes") as response:
-                    if {node["http_address"] for node in (await response.json())["items"]} == there:
+                    if {
+                        node["http_address"] for node in (await response.json())["items"]
+                    } == addresses:
                         break
                 await asyncio.sleep(0.05)
 
 
-async def test_an_agent_that_is_to_join_itself_says_so(tmp_path: Path) -> None:
+async def test_agent_configured_to_join_only_itself_fails_with_clear_error(tmp_path: Path) -> None:
     (http,) = free_ports(1)
     raft, gossip = free_ports(2)
     flags = {
@@ -137,16 +145,16 @@ async def test_an_agent_that_is_to_join_itself_says_so(tmp_path: Path) -> None:
     assert "names only this node" in str(error)
 
 
-async def test_a_cancelled_agent_is_cancelled(tmp_path: Path) -> None:
+async def test_agent_propagates_cancellation_while_joining(tmp_path: Path) -> None:
     http, raft, gossip = free_ports(3)
     flags = {
         "insecure": True, "http": http, "raft": raft, "gossip": gossip,
         "data_dir": str(tmp_path), "join": ["127.0.0.1:1"],
     }  # fmt: skip
     agent = Agent(build({}, {}, flags))
-    life = asyncio.create_task(agent.run(asyncio.Event(), lambda _: None))
+    agent_task = asyncio.create_task(agent.run(asyncio.Event(), lambda _: None))
     await asyncio.sleep(0)
     await asyncio.sleep(0)
-    life.cancel()
+    agent_task.cancel()
     with pytest.raises(asyncio.CancelledError):
-        await life
+        await agent_task

@@ -1,4 +1,4 @@
-"""The API's own sockets under connections that nobody has proved anything on."""
+"""Tests for how the API server handles unauthenticated connections."""
 
 from __future__ import annotations
 
@@ -28,26 +28,26 @@ from cube.model.security.trust import TokenRole, secret_hash
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster, FakePeers
 from tests.fakes.keys import stored_values
-from tests.fakes.served import SETTINGS, token_desk
+from tests.fakes.served import SETTINGS, token_issuer
 from tests.support.builders import World
 from tests.support.descriptors import no_descriptors
 from tests.support.ports import free_port
 from tests.unit.api.test_api_auth import IDS, SECRET, bearer
 
 HOST = "127.0.0.1"
-PATIENCE_S = 0.3  # instead of ten seconds for a header
+HEADER_TIMEOUT_S = 0.3  # replaces the normal header timeout of ten seconds
 DEADLINE_S = 20.0
 OPEN_REQUEST = b"GET /v1/livez HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 
 @pytest.fixture
 async def port(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[int]:
-    """Of an API that asks for tokens, in an agent's own server, without TLS."""
-    monkeypatch.setattr(connection_guard, "HEADER_S", PATIENCE_S)
+    """Start the agent's API server with token authentication and no TLS, and yield its port."""
+    monkeypatch.setattr(connection_guard, "HEADER_S", HEADER_TIMEOUT_S)
     world = World()
     numbers = itertools.count()
     api = Api(
-        FakeCluster(world, "n1"), FakePeers(), token_desk(world),
+        FakeCluster(world, "n1"), FakePeers(), token_issuer(world),
         stored_values(lambda: world.state).seal, SETTINGS, Access(tokens=True),
         clock=FakeClock(), new_id=lambda: f"id-{next(numbers)}",
     )  # fmt: skip
@@ -62,41 +62,43 @@ async def port(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[int]:
 async def status(port: int, path: str = "/v1/status", **headers: str) -> int:
     async with (
         aiohttp.ClientSession() as session,
-        session.get(f"http://{HOST}:{port}{path}", headers=headers or bearer(IDS["viewer"])) as got,
+        session.get(
+            f"http://{HOST}:{port}{path}", headers=headers or bearer(IDS["viewer"])
+        ) as response,
     ):
-        await got.read()
-        return got.status
+        await response.read()
+        return response.status
 
 
-async def drips(writer: asyncio.StreamWriter, reader: asyncio.StreamReader) -> None:
-    """A byte at a time, until the other end has had enough."""
+async def send_slowly(writer: asyncio.StreamWriter, reader: asyncio.StreamReader) -> None:
+    """Send one byte at a time until the server closes the connection."""
     async with asyncio.timeout(DEADLINE_S):
         with contextlib.suppress(ConnectionError):
             while not reader.at_eof():
                 writer.write(b"x")
                 await writer.drain()
-                await asyncio.sleep(PATIENCE_S / 20)
+                await asyncio.sleep(HEADER_TIMEOUT_S / 20)
     writer.close()
 
 
-async def test_a_header_that_drips_is_not_waited_for(port: int) -> None:
+async def test_connection_with_slow_header_is_closed(port: int) -> None:
     reader, writer = await asyncio.open_connection(HOST, port)
     writer.write(b"GET / HTTP/1.1\r\nX: ")
-    await drips(writer, reader)
+    await send_slowly(writer, reader)
 
 
-async def test_nor_is_a_later_one_on_the_same_connection(port: int) -> None:
+async def test_connection_is_closed_when_second_request_has_slow_header(port: int) -> None:
     reader, writer = await asyncio.open_connection(HOST, port)
     writer.write(OPEN_REQUEST)
     assert b"200 OK" in await reader.readuntil(b"\r\n\r\n")
     writer.write(b"GET / HTTP/1.1\r\nX: ")
-    await drips(writer, reader)
+    await send_slowly(writer, reader)
 
 
-async def test_between_requests_and_while_it_is_answered_a_connection_has_time(port: int) -> None:
+async def test_header_timeout_does_not_apply_to_idle_connections_or_long_polls(port: int) -> None:
     reader, writer = await asyncio.open_connection(HOST, port)
     token = bearer(IDS["viewer"])["Authorization"].encode()
-    wait_ms = round(3_000 * PATIENCE_S)
+    wait_ms = round(3_000 * HEADER_TIMEOUT_S)
     waits = b"GET /v1/jobs?index=9999&wait=%dms HTTP/1.1\r\nHost: localhost\r\n" % wait_ms
     for request in (OPEN_REQUEST, waits + b"Authorization: " + token + b"\r\n\r\n", OPEN_REQUEST):
         writer.write(request)
@@ -104,15 +106,16 @@ async def test_between_requests_and_while_it_is_answered_a_connection_has_time(p
         assert b"200 OK" in head
         [length] = re.findall(rb"Content-Length: (\d+)", head)
         await reader.readexactly(int(length))
-        await asyncio.sleep(2 * PATIENCE_S)  # longer than for a header
+        await asyncio.sleep(2 * HEADER_TIMEOUT_S)  # longer than the header timeout
     writer.close()
 
 
-async def test_who_comes_is_answered_however_many_say_nothing(
+async def test_new_client_is_served_despite_many_silent_connections(
     port: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The oldest of them make way, and that is one line of the log."""
-    monkeypatch.setattr(connection_guard, "HEADER_S", 10 * DEADLINE_S)  # none goes for being slow
+    """The server closes the oldest silent connections and logs only one line about it."""
+    # effectively disables the timeout
+    monkeypatch.setattr(connection_guard, "HEADER_S", 10 * DEADLINE_S)
     silent = [await asyncio.open_connection(HOST, port) for _ in range(600)]
     assert await status(port) == 200
     async with asyncio.timeout(DEADLINE_S):
@@ -124,27 +127,27 @@ async def test_who_comes_is_answered_however_many_say_nothing(
     assert "reason=too_many" in refused
 
 
-async def test_bodies_of_strangers_are_short_or_not_read(port: int) -> None:
-    """By what they say of their length, and by what comes."""
+async def test_large_request_bodies_from_unauthenticated_clients_are_rejected(port: int) -> None:
+    """The limit applies to both the declared Content-Length and the bytes received."""
     url = f"http://{HOST}:{port}/v1/internal/enrol"
 
-    async def without_end() -> AsyncIterator[bytes]:
+    async def large_stream() -> AsyncIterator[bytes]:
         for _ in range(1_000):
             yield b" " * 1_024
 
     json = {"Content-Type": "application/json"}
     async with aiohttp.ClientSession(headers=json) as session:
-        for body in (b" " * (17 << 10), without_end()):
+        for body in (b" " * (17 << 10), large_stream()):
             try:
-                async with session.post(url, data=body) as got:
-                    assert got.status == 413
+                async with session.post(url, data=body) as response:
+                    assert response.status == 413
             except aiohttp.ClientConnectionError:
-                pass  # it was closed before all was written: refused as well
-        async with session.post(url, data=b" " * (15 << 10)) as got:
-            assert got.status == 400
+                pass  # Closing the connection during the upload also counts as a rejection.
+        async with session.post(url, data=b" " * (15 << 10)) as response:
+            assert response.status == 400
 
 
-async def test_who_may_not_is_told_before_the_body_is_read(port: int) -> None:
+async def test_unauthenticated_request_is_rejected_before_body_is_read(port: int) -> None:
     reader, writer = await asyncio.open_connection(HOST, port)
     writer.write(
         b"POST /v1/jobs HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
@@ -155,7 +158,7 @@ async def test_who_may_not_is_told_before_the_body_is_read(port: int) -> None:
     writer.close()
 
 
-async def test_requests_that_cannot_be_read_are_one_line(
+async def test_repeated_malformed_requests_are_logged_only_once(
     port: int, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     [known] = unreadable.log.filters
@@ -174,24 +177,24 @@ async def test_requests_that_cannot_be_read_are_one_line(
     assert "\n" not in record.getMessage() and record.exc_info is None
 
 
-async def test_no_descriptor_for_a_connection_is_weather(
+async def test_accept_is_retried_when_file_descriptors_run_out(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It waits in the kernel, and is taken once there is one."""
+    """The connection waits in the kernel's backlog until a descriptor is free."""
     monkeypatch.setattr(accepting, "AGAIN_S", 0.01)
-    came: asyncio.Queue[socket.socket] = asyncio.Queue()
-    acceptor = Acceptor(HOST, 0, 10, lambda connection, _: came.put_nowait(connection))
+    accepted: asyncio.Queue[socket.socket] = asyncio.Queue()
+    acceptor = Acceptor(HOST, 0, 10, lambda connection, _: accepted.put_nowait(connection))
     client = socket.create_connection((HOST, acceptor.port))
     with no_descriptors():
         assert descriptors.is_reserved(descriptors.limit() - 1)
         for _ in range(10):
             await asyncio.sleep(0.01)
-        assert came.empty()
+        assert accepted.empty()
     async with asyncio.timeout(DEADLINE_S):
-        connection = await came.get()
+        connection = await accepted.get()
     assert not descriptors.is_reserved(connection.fileno())
-    for one in (connection, client):
-        one.close()
+    for sock in (connection, client):
+        sock.close()
     acceptor.close()
     assert len([r for r in caplog.records if "accept_failed" in r.message]) == 1
     assert [r for r in caplog.records if r.levelno > logging.WARNING] == []

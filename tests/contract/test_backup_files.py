@@ -1,4 +1,4 @@
-"""Backups in a directory: whole or not there, and a sentence for what a person has to mend."""
+"""Tests that backup files are written atomically and that failures give actionable errors."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ CLUSTER = "cluster-1"
 KEY = b"k" * 32
 
 
-def a_state(at_ms: int = START_MS) -> Encoded:
+def sample_state(at_ms: int = START_MS) -> Encoded:
     world = World()
     world.running(job_spec("shop", web={"count": 3}))
     return encoded(world.state, at_ms, "0.1.0", pause=lambda _: None)
@@ -32,19 +32,20 @@ def files_in(directory: Path, free_min_bytes: int = 0) -> BackupFiles:
     return BackupFiles(directory, directory, free_min_bytes, lambda: KEY)
 
 
-async def test_a_backup_is_whole_and_for_its_owner_only(tmp_path: Path) -> None:
+async def test_saved_backup_is_listed_and_readable_only_by_owner(tmp_path: Path) -> None:
     files = files_in(tmp_path)
     (tmp_path / "cube-notes.snapshot").write_text("not one of ours")
-    later = await files.save("n1", lambda: a_state(START_MS + 1_000))
-    first = await files.save("n2", a_state)
+    later = await files.save("n1", lambda: sample_state(START_MS + 1_000))
+    first = await files.save("n2", sample_state)
     assert await files.found(CLUSTER) == [first, later]
     assert await files.found("another") == []
     assert later.name == "cube-20231114T221321Z-n1.snapshot"
     assert (tmp_path / later.name).stat().st_mode & 0o777 == 0o600
     await files.remove(first.name)
     assert await files.found(CLUSTER) == [later]
-    with pytest.raises(Unavailable, match="exists"):  # of this very second: it is not replaced
-        await files.save("n1", lambda: a_state(START_MS + 1_000))
+    # A backup from the same second is not overwritten.
+    with pytest.raises(Unavailable, match="exists"):
+        await files.save("n1", lambda: sample_state(START_MS + 1_000))
 
 
 @pytest.mark.parametrize(
@@ -56,7 +57,7 @@ async def test_a_backup_is_whole_and_for_its_owner_only(tmp_path: Path) -> None:
         (None, "returns other data than was written"),
     ],
 )
-async def test_what_cannot_be_written_is_not_there(
+async def test_failed_backup_write_leaves_no_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int | None, told: str
 ) -> None:
     def sync(fd: int) -> None:
@@ -66,38 +67,38 @@ async def test_what_cannot_be_written_is_not_there(
 
     monkeypatch.setattr(os, "fsync", sync)
     with pytest.raises(Unavailable, match=told):
-        await files_in(tmp_path).save("n1", a_state)
+        await files_in(tmp_path).save("n1", sample_state)
     assert list(tmp_path.iterdir()) == []
 
 
-async def test_a_directory_that_is_missing_or_takes_the_log_s_room(tmp_path: Path) -> None:
+async def test_backup_fails_when_directory_is_missing_or_disk_is_too_full(tmp_path: Path) -> None:
     with pytest.raises(Unavailable, match="does not exist; create it, or mount its disk"):
         await files_in(tmp_path / "none").found(CLUSTER)
     with pytest.raises(Unavailable, match="where less than 1024 TiB would be free"):
-        await files_in(tmp_path, 1 << 50).save("n1", a_state)
+        await files_in(tmp_path, 1 << 50).save("n1", sample_state)
 
 
-async def test_a_disk_that_hangs_holds_up_nobody(
+async def test_backup_to_hanging_disk_times_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backup_files, "SILENCE_S", 0.01)
-    files, goes_on = files_in(tmp_path), threading.Event()
+    files, resume = files_in(tmp_path), threading.Event()
 
     def hang() -> Encoded:
-        goes_on.wait()
-        return a_state()
+        resume.wait()
+        return sample_state()
 
-    for _ in range(2):  # no second thread waits for it, too
+    for _ in range(2):  # The retry must not start a second thread.
         with pytest.raises(Unavailable, match="is not responding"):
             await files.save("n1", hang)
-    assert [one.name for one in threading.enumerate()].count("cube-backup") == 1
-    goes_on.set()
+    assert [thread.name for thread in threading.enumerate()].count("cube-backup") == 1
+    resume.set()
 
 
-async def test_forged_copied_and_special_files_are_not_found(tmp_path: Path) -> None:
+async def test_backup_listing_ignores_forged_copied_and_special_files(tmp_path: Path) -> None:
     files = files_in(tmp_path)
-    genuine = await files.save("n1", a_state)
-    header, pieces = a_state()
+    genuine = await files.save("n1", sample_state)
+    header, pieces = sample_state()
     state, newer = b"".join(pieces), msgspec.structs.replace(header, term=99)
     forged = {
         "unsigned": encode_head(newer) + state,
@@ -116,29 +117,29 @@ async def test_forged_copied_and_special_files_are_not_found(tmp_path: Path) -> 
     assert await files.found(CLUSTER) == [genuine]
 
 
-async def test_link_in_place_of_partial_file_is_not_followed(tmp_path: Path) -> None:
+async def test_symlink_in_place_of_partial_backup_is_not_followed(tmp_path: Path) -> None:
     victim = tmp_path / "victim"
     victim.write_text("untouched")
     (tmp_path / ".cube-n1.partial").symlink_to(victim)
     (tmp_path / f".cube-n1.{'0' * 16}.partial").touch()
-    made = await files_in(tmp_path).save("n1", a_state)
+    saved = await files_in(tmp_path).save("n1", sample_state)
     assert victim.read_bytes() == b"untouched"
-    assert {path.name for path in tmp_path.iterdir()} == {"victim", made.name}
+    assert {path.name for path in tmp_path.iterdir()} == {"victim", saved.name}
 
 
 @pytest.mark.parametrize("path", ["link", "link/below"])
-async def test_directory_behind_link_is_refused(tmp_path: Path, path: str) -> None:
+async def test_backup_directory_behind_symlink_is_rejected(tmp_path: Path, path: str) -> None:
     (tmp_path / "etc/below").mkdir(parents=True)
     (tmp_path / "link").symlink_to(tmp_path / "etc")
     with pytest.raises(Unavailable, match="its path has a symbolic link"):
-        await files_in(tmp_path / path).save("n1", a_state)
+        await files_in(tmp_path / path).save("n1", sample_state)
     assert not list(tmp_path.rglob("*.snapshot"))
 
 
-async def test_link_planted_after_the_cleanup_is_not_followed(
+async def test_symlink_planted_after_backup_cleanup_is_not_followed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The attacker also guesses the random part of the name."""
+    """The test assumes that the attacker also guesses the random part of the file name."""
     victim = tmp_path / "victim"
     victim.write_text("untouched")
     partial = tmp_path / ".cube-n1.guessed.partial"
@@ -147,5 +148,5 @@ async def test_link_planted_after_the_cleanup_is_not_followed(
         backup_files, "_remove_partial_files", lambda *_: partial.symlink_to(victim)
     )
     with pytest.raises(Unavailable, match="exists"):
-        await files_in(tmp_path).save("n1", a_state)
+        await files_in(tmp_path).save("n1", sample_state)
     assert victim.read_bytes() == b"untouched"

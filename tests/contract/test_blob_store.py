@@ -1,4 +1,4 @@
-"""Blobs as files: what others see of them, and what a full or damaged disk does."""
+"""Tests for the file-based blob store, including permissions and full or damaged disks."""
 
 from __future__ import annotations
 
@@ -25,56 +25,58 @@ MIB = 1 << 20
 
 
 async def opened(directory: Path, free_min_bytes: int = 0) -> FileBlobs:
-    made = FileBlobs(directory, free_min_bytes, disk_free_bytes)
-    await made.open()
-    return made
+    blobs = FileBlobs(directory, free_min_bytes, disk_free_bytes)
+    await blobs.open()
+    return blobs
 
 
 @pytest.fixture
 async def store(tmp_path: Path) -> AsyncIterator[FileBlobs]:
-    made = await opened(tmp_path / "blobs")
-    yield made
-    made.close()
+    blobs = await opened(tmp_path / "blobs")
+    yield blobs
+    blobs.close()
 
 
 async def add(store: FileBlobs, data: bytes) -> Path:
-    arriving = await store.begin()
-    await arriving.append(data)
-    assert await arriving.finish(digest_of(data))
+    upload = await store.begin()
+    await upload.append(data)
+    assert await upload.finish(digest_of(data))
     return Path(await store.check(digest_of(data)))
 
 
-async def test_only_the_agents_user_can_read_them(store: FileBlobs, tmp_path: Path) -> None:
+async def test_blob_files_are_readable_only_by_agent_user(store: FileBlobs, tmp_path: Path) -> None:
     path = await add(store, b"secret layer")
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert stat.S_IMODE((tmp_path / "blobs").stat().st_mode) == 0o700
 
 
-async def test_what_a_dead_agent_left(store: FileBlobs, tmp_path: Path) -> None:
+async def test_opening_store_removes_partial_uploads_and_keeps_complete_blobs(
+    store: FileBlobs, tmp_path: Path
+) -> None:
     path = await add(store, b"whole")
-    arriving = await store.begin()
-    await arriving.append(b"half")
+    upload = await store.begin()
+    await upload.append(b"half")
     (tmp_path / "blobs" / "notes.txt").write_text("somebody's own")
-    again = await opened(tmp_path / "blobs")
+    reopened = await opened(tmp_path / "blobs")
     assert list((tmp_path / "blobs" / ARRIVING).iterdir()) == []
-    assert dict(again.sizes) == {digest_of(b"whole"): 5}
-    assert await again.check(digest_of(b"whole")) == str(path)
-    await arriving.discard()
-    again.close()
+    assert dict(reopened.sizes) == {digest_of(b"whole"): 5}
+    assert await reopened.check(digest_of(b"whole")) == str(path)
+    await upload.discard()
+    reopened.close()
 
 
-async def test_nothing_comes_before_it_is_known_what_is_here(tmp_path: Path) -> None:
-    """open() would take it for what a dead agent left."""
+async def test_upload_is_rejected_until_store_is_open(tmp_path: Path) -> None:
+    """Otherwise open() would mistake the upload for a leftover of a crashed agent."""
     (await opened(tmp_path / "blobs")).close()
-    again = FileBlobs(tmp_path / "blobs", 0, disk_free_bytes)
+    reopened = FileBlobs(tmp_path / "blobs", 0, disk_free_bytes)
     with pytest.raises(DiskFailed, match="not ready"):
-        await again.begin()
-    await again.open()
-    await add(again, b"x")
-    again.close()
+        await reopened.begin()
+    await reopened.open()
+    await add(reopened, b"x")
+    reopened.close()
 
 
-async def test_a_link_in_place_of_a_blob_is_not_followed(store: FileBlobs, tmp_path: Path) -> None:
+async def test_symlink_in_place_of_blob_is_not_followed(store: FileBlobs, tmp_path: Path) -> None:
     path = await add(store, b"x")
     (tmp_path / "other").write_bytes(b"x")
     path.unlink()
@@ -84,7 +86,7 @@ async def test_a_link_in_place_of_a_blob_is_not_followed(store: FileBlobs, tmp_p
 
 
 @pytest.mark.parametrize("how", ["changed", "shorter", "replaced", "quiet"])
-async def test_a_wrong_file_is_set_aside(store: FileBlobs, how: str) -> None:
+async def test_corrupted_blob_file_is_quarantined(store: FileBlobs, how: str) -> None:
     data = noise(2 * PIECE_BYTES)
     path = await add(store, data)
     before = path.stat()
@@ -97,7 +99,7 @@ async def test_a_wrong_file_is_set_aside(store: FileBlobs, how: str) -> None:
     else:
         with path.open("r+b") as file:
             file.write(b"wrong")
-    is_quiet = how == "quiet"  # as a disk does it, whose files do not say that they have changed
+    is_quiet = how == "quiet"  # Disk corruption leaves the file's timestamps unchanged.
     if is_quiet:
         os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
     assert await store.check(digest_of(data), again=is_quiet) == ""
@@ -107,7 +109,7 @@ async def test_a_wrong_file_is_set_aside(store: FileBlobs, how: str) -> None:
     assert await add(store, data) == path
 
 
-async def test_a_removed_blob_is_read_to_its_end(store: FileBlobs) -> None:
+async def test_open_reader_can_finish_reading_removed_blob(store: FileBlobs) -> None:
     data = noise(PIECE_BYTES + 5)
     await add(store, data)
     reader = await store.reader(digest_of(data))
@@ -119,10 +121,10 @@ async def test_a_removed_blob_is_read_to_its_end(store: FileBlobs) -> None:
     assert await store.check(digest_of(data)) == ""
 
 
-async def test_the_loop_does_not_give_room_back(
+async def test_removed_blob_is_closed_outside_event_loop_thread(
     store: FileBlobs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever closes a removed file last waits for that: half a second for 10 GB."""
+    """The last close of a removed file blocks while its space is freed, about 0.5 s per 10 GB."""
     await add(store, b"x")
     reader = await store.reader(digest_of(b"x"))
     assert reader is not None
@@ -140,7 +142,7 @@ async def test_the_loop_does_not_give_room_back(
     assert closer is not threading.current_thread()
 
 
-async def test_no_descriptor_is_left_by_who_gives_up(store: FileBlobs) -> None:
+async def test_cancelled_blob_checks_leak_no_file_descriptors(store: FileBlobs) -> None:
     await add(store, b"x")
     count = len(os.listdir("/proc/self/fd"))
     for _ in range(20):
@@ -152,20 +154,20 @@ async def test_no_descriptor_is_left_by_who_gives_up(store: FileBlobs) -> None:
     assert len(os.listdir("/proc/self/fd")) <= count
 
 
-async def test_who_is_cancelled_while_writing_can_go_on(store: FileBlobs) -> None:
+async def test_upload_can_continue_after_append_is_cancelled(store: FileBlobs) -> None:
     data = noise(PIECE_BYTES)
-    arriving = await store.begin()
-    writing = asyncio.create_task(arriving.append(data))
-    await asyncio.sleep(0)  # a thread has it
+    upload = await store.begin()
+    writing = asyncio.create_task(upload.append(data))
+    await asyncio.sleep(0)  # Let the write reach its worker thread.
     writing.cancel()
     await asyncio.wait({writing})
-    assert arriving.size_bytes == len(data)
-    await arriving.append(b"rest")
-    assert await arriving.finish(digest_of(data + b"rest"))
+    assert upload.size_bytes == len(data)
+    await upload.append(b"rest")
+    assert await upload.finish(digest_of(data + b"rest"))
 
 
 @pytest.mark.parametrize("is_checked", [True, False])
-async def test_a_file_with_a_bad_sector_is_not_here(
+async def test_blob_with_bad_sector_is_treated_as_missing(
     store: FileBlobs, monkeypatch: pytest.MonkeyPatch, *, is_checked: bool
 ) -> None:
     data = noise(2 * PIECE_BYTES)
@@ -182,7 +184,7 @@ async def test_a_file_with_a_bad_sector_is_not_here(
                 await reader.read(0, PIECE_BYTES)
             reader.close()
     assert digest_of(data) not in store.sizes
-    assert path.exists()  # should the disk come to itself
+    assert path.exists()  # The file is kept in case the disk recovers.
     assert await add(store, data) == path
 
 
@@ -190,24 +192,24 @@ def _bad_sector(fd: int, count: int, at: int) -> bytes:
     raise OSError(errno.EIO, os.strerror(errno.EIO))
 
 
-async def test_a_slow_look_at_a_large_file_ends_with_the_agent(
+async def test_throttled_hashing_of_large_blob_can_be_cancelled(
     store: FileBlobs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await add(store, noise(3 * PIECE_BYTES))
-    monkeypatch.setattr(blob_store, "SLOWLY_BYTES_PER_S", 1)  # it would take 36 days
-    begun, hash_of = threading.Event(), blob_store._hash_of
+    monkeypatch.setattr(blob_store, "SLOWLY_BYTES_PER_S", 1)  # Hashing would take 36 days.
+    started, hash_of = threading.Event(), blob_store._hash_of
 
     def hashing(fd: int, stop: threading.Event, *, slowly: bool) -> str:
-        begun.set()
+        started.set()
         return hash_of(fd, stop, slowly=slowly)
 
     monkeypatch.setattr(blob_store, "_hash_of", hashing)
-    looking = asyncio.create_task(store.check(digest_of(noise(3 * PIECE_BYTES)), again=True))
-    assert await asyncio.to_thread(begun.wait, 10)
-    looking.cancel()
+    checking = asyncio.create_task(store.check(digest_of(noise(3 * PIECE_BYTES)), again=True))
+    assert await asyncio.to_thread(started.wait, 10)
+    checking.cancel()
     async with asyncio.timeout(10):
-        await asyncio.wait({looking})
-    assert looking.cancelled()
+        await asyncio.wait({checking})
+    assert checking.cancelled()
     assert await store.check(digest_of(noise(3 * PIECE_BYTES)))
 
 
@@ -226,19 +228,21 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 @pytest.mark.root
 @pytest.mark.parametrize("free_min_bytes", [0, 2 * MIB])
-async def test_a_disk_that_fills_up(small_disk: Path, free_min_bytes: int) -> None:
+async def test_upload_to_full_disk_fails_and_discarding_it_frees_space(
+    small_disk: Path, free_min_bytes: int
+) -> None:
     store = await opened(small_disk / "blobs", free_min_bytes)
-    arriving = await store.begin()
+    upload = await store.begin()
 
     async def fill() -> None:
         for _ in range(9):
-            await arriving.append(noise(MIB))
+            await upload.append(noise(MIB))
 
     with pytest.raises(DiskFailed, match="no room for images"):
         await fill()
     free_bytes = disk_free_bytes(str(small_disk))
     assert free_bytes is not None and free_bytes >= free_min_bytes
-    await arriving.discard()
+    await upload.discard()
     assert (disk_free_bytes(str(small_disk)) or 0) > 7 * MIB
     await add(store, noise(MIB))
     store.close()

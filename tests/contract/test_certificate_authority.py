@@ -1,5 +1,7 @@
-"""cube.sites.core.acme_interface.CertificateAuthority: the fake of the tests, and ACME with a
-real server."""
+"""Contract tests for cube.sites.core.acme_interface.CertificateAuthority.
+
+They run against both the fake authority and a real ACME server.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ from cryptography.hazmat.primitives import serialization
 
 from cube.model.errors import Unavailable
 from cube.sites.adapters.acme.authority import MODULE, AcmeAuthority
-from cube.sites.adapters.acme.preflight import HttpNameLooks
+from cube.sites.adapters.acme.preflight import HttpNameChecker
 from cube.sites.core.acme_interface import (
     CertificateAuthority,
     CertificateOrder,
@@ -37,7 +39,7 @@ NAME = "shop.example.com"
 
 
 class Rig(Protocol):
-    """`answers`: token → what every name says to it."""
+    """A certificate authority under test. `answers` maps challenge tokens to responses."""
 
     authority: CertificateAuthority
     answers: dict[str, str]
@@ -82,7 +84,7 @@ class AcmeRig:
 
 @pytest.fixture(scope="module")
 def acme(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AcmeRig]:
-    if not pebble.is_there():
+    if not pebble.is_installed():
         pytest.skip("pebble is missing: apt-get install pebble")
     rig = AcmeRig(tmp_path_factory.mktemp("pebble"))
     try:
@@ -100,8 +102,12 @@ def rig(request: pytest.FixtureRequest) -> Rig:
     return found
 
 
-class Desk:
-    """`dies_at`: the cluster does not agree to this step any more. `leads_here`: names answer."""
+class FakeOrderHost:
+    """A fake of the cluster's side of a certificate order, which records each step.
+
+    The step named `dies_at` fails as if leadership were lost. If `leads_here` is true, the domain
+    points to this cluster and its challenges are answered.
+    """
 
     def __init__(self, rig: Rig, dies_at: str = "", *, leads_here: bool = True) -> None:
         self._leads_here = leads_here
@@ -129,72 +135,79 @@ class Desk:
             self._answers[token] = answer
 
 
-async def ordered(rig: Rig, desk: Desk, order: CertificateOrder | None = None) -> Issued:
-    return await rig.authority.order(order or rig.order, desk)
+async def place_order(
+    rig: Rig, order_host: FakeOrderHost, order: CertificateOrder | None = None
+) -> Issued:
+    return await rig.authority.order(order or rig.order, order_host)
 
 
-async def test_what_another_leader_needs_is_kept_before_the_authority_asks(rig: Rig) -> None:
-    desk = Desk(rig)
-    issued = await ordered(rig, desk)
-    assert desk.steps == ["account", "order", "answer"]
-    assert issued.key == desk.order.certificate_key
+async def test_account_and_order_are_saved_before_challenge_is_answered(rig: Rig) -> None:
+    order_host = FakeOrderHost(rig)
+    issued = await place_order(rig, order_host)
+    assert order_host.steps == ["account", "order", "answer"]
+    assert issued.key == order_host.order.certificate_key
     assert issued.from_ms <= time.time() * 1000 < issued.until_ms
 
 
 @pytest.mark.parametrize("dies_at", ["answer", ""])
-async def test_an_order_goes_on_under_another_leader(rig: Rig, dies_at: str) -> None:
-    """Where the first died in the middle of it, and where it had only not told yet."""
-    first, before = Desk(rig, dies_at), rig.orders
+async def test_certificate_order_resumes_under_new_leader(rig: Rig, dies_at: str) -> None:
+    """The first leader dies either during the order or just before it reports the result."""
+    first, before = FakeOrderHost(rig, dies_at), rig.orders
     issued = None
     if dies_at:
         with pytest.raises(Unavailable):
-            await ordered(rig, first)
+            await place_order(rig, first)
     else:
-        issued = await ordered(rig, first)
-    second = Desk(rig)
-    again = await ordered(rig, second, first.order)
+        issued = await place_order(rig, first)
+    second = FakeOrderHost(rig)
+    again = await place_order(rig, second, first.order)
     assert again.key == first.order.certificate_key
     assert issued is None or again.chain == issued.chain
     assert rig.orders == before + 1
     assert "account" not in second.steps and "order" not in second.steps
 
 
-async def test_an_order_that_the_authority_has_forgotten_is_made_again(rig: Rig) -> None:
-    first = Desk(rig)
-    await ordered(rig, first)
-    second = Desk(rig)
+async def test_order_unknown_to_authority_is_placed_again(rig: Rig) -> None:
+    first = FakeOrderHost(rig)
+    await place_order(rig, first)
+    second = FakeOrderHost(rig)
     stale = msgspec.structs.replace(first.order, order_url=f"{first.order.order_url}x")
-    assert (await ordered(rig, second, stale)).key == second.order.certificate_key
+    assert (await place_order(rig, second, stale)).key == second.order.certificate_key
     assert "order" in second.steps
 
 
-async def test_a_name_that_does_not_answer_is_refused_with_the_reason(rig: Rig) -> None:
-    desk = Desk(rig, leads_here=False)
+async def test_order_is_rejected_with_reason_when_challenge_is_not_answered(rig: Rig) -> None:
+    order_host = FakeOrderHost(rig, leads_here=False)
     with pytest.raises(OrderRefused, match=f"http://{NAME}"):
-        await ordered(rig, desk)
-    with pytest.raises(OrderRefused, match=f"http://{NAME}"):  # also who asks for it later
-        await ordered(rig, Desk(rig), desk.order)
+        await place_order(rig, order_host)
+    with pytest.raises(OrderRefused, match=f"http://{NAME}"):  # Resuming the order later fails too.
+        await place_order(rig, FakeOrderHost(rig), order_host.order)
 
 
-# What only the real one can do wrong
+# Failures specific to a real ACME server
 
 
-async def refusal(rig: AcmeRig, **changes: str) -> str:
+async def error_message(rig: AcmeRig, **changes: str) -> str:
     with pytest.raises(Unavailable) as caught:
-        await ordered(rig, Desk(rig), msgspec.structs.replace(rig.order, **changes))
+        await place_order(rig, FakeOrderHost(rig), msgspec.structs.replace(rig.order, **changes))
     return str(caught.value)
 
 
-async def test_an_authority_that_cannot_be_asked_is_named_with_the_reason(acme: AcmeRig) -> None:
-    assert "its CA is not trusted" in await refusal(acme, ca_pem="")
-    away = f"https://127.0.0.1:{free_port()}/dir"
-    assert await refusal(acme, directory=away) == f"cannot reach {away}: Connection refused"
+async def test_error_for_unusable_acme_server_includes_the_reason(acme: AcmeRig) -> None:
+    assert "its CA is not trusted" in await error_message(acme, ca_pem="")
+    unreachable = f"https://127.0.0.1:{free_port()}/dir"
+    assert (
+        await error_message(acme, directory=unreachable)
+        == f"cannot reach {unreachable}: Connection refused"
+    )
     wrong = f"{acme.order.directory}x"
-    assert await refusal(acme, directory=wrong) == (f"{wrong} is not an ACME server: HTTP 404")
+    assert await error_message(acme, directory=wrong) == (
+        f"{wrong} is not an ACME server: HTTP 404"
+    )
 
 
-async def test_an_authority_whose_accounts_are_made_elsewhere_is_refused(tmp_path: Path) -> None:
-    if not pebble.is_there():
+async def test_order_fails_when_authority_requires_external_account_binding(tmp_path: Path) -> None:
+    if not pebble.is_installed():
         pytest.skip("pebble is missing: apt-get install pebble")
     closed = pebble.Pebble(
         tmp_path, HOST, free_port(), externalAccountBindingRequired=True,
@@ -204,13 +217,13 @@ async def test_an_authority_whose_accounts_are_made_elsewhere_is_refused(tmp_pat
     rig = FakeRig()
     try:
         with pytest.raises(OrderRefused, match="external account binding"):
-            await AcmeAuthority().order(order, Desk(rig))
+            await AcmeAuthority().order(order, FakeOrderHost(rig))
     finally:
         closed.close()
 
 
-def test_an_authority_says_in_words_how_long_it_wants_to_be_left_alone() -> None:
-    """In a process of its own, as it is used: the library stays out of this one."""
+def test_retry_delay_is_parsed_from_acme_rate_limit_message() -> None:
+    """The code runs in a subprocess, as in production, so this process never imports `acme`."""
     code = """
 import datetime
 from acme.messages import Error
@@ -227,7 +240,7 @@ assert type(_judged(Error.with_code("serverInternal", detail="later"))).__name__
 
 
 def children() -> list[psutil.Process]:
-    """Return the processes that work on orders. Earlier tests of this worker may have left zombies."""
+    """Return the subprocesses that work on orders, ignoring zombies left by earlier tests."""
     found = []
     for child in psutil.Process().children():
         with contextlib.suppress(psutil.NoSuchProcess):  # includes ZombieProcess
@@ -237,22 +250,22 @@ def children() -> list[psutil.Process]:
 
 
 @pytest.mark.parametrize("how", ["cancelled", "too slow"])
-async def test_nothing_is_left_of_an_order_that_is_given_up(
+async def test_abandoned_order_leaves_no_process_or_temporary_files(
     acme: AcmeRig, how: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path))
 
-    class Slow(Desk):
+    class Slow(FakeOrderHost):
         async def answer(self, token: str, answer: str) -> None:
-            asked.set()
+            challenged.set()
             await asyncio.Event().wait()
 
-    asked = asyncio.Event()
+    challenged = asyncio.Event()
     authority = AcmeAuthority(timeout_s=5 if how == "too slow" else 60)
     working = asyncio.create_task(authority.order(acme.order, Slow(acme)))
-    asking = asyncio.create_task(asked.wait())
-    await asyncio.wait({asking, working}, return_when=asyncio.FIRST_COMPLETED)
-    assert asking.done(), working.exception()
+    challenge_wait = asyncio.create_task(challenged.wait())
+    await asyncio.wait({challenge_wait, working}, return_when=asyncio.FIRST_COMPLETED)
+    assert challenge_wait.done(), working.exception()
     assert len(children()) == 1
     if how == "cancelled":
         working.cancel()
@@ -265,8 +278,8 @@ async def test_nothing_is_left_of_an_order_that_is_given_up(
     assert list(tmp_path.iterdir()) == []
 
 
-async def test_the_certificate_is_the_names_and_fits_its_key(acme: AcmeRig) -> None:
-    issued = await ordered(acme, Desk(acme))
+async def test_issued_certificate_matches_domain_and_private_key(acme: AcmeRig) -> None:
+    issued = await place_order(acme, FakeOrderHost(acme))
     certificate = x509.load_pem_x509_certificates(issued.chain.encode())[0]
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     assert names.get_values_for_type(x509.DNSName) == [NAME]
@@ -274,41 +287,43 @@ async def test_the_certificate_is_the_names_and_fits_its_key(acme: AcmeRig) -> N
     assert certificate.public_key() == key.public_key()
 
 
-def test_the_agent_never_loads_the_library() -> None:
+def test_agent_does_not_import_acme_library() -> None:
     code = "import sys, cube.agent.run; print([n for n in ('acme', 'josepy') if n in sys.modules])"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"
 
 
-# Looking at a name first
+# Checking a domain before ordering
 
 
-async def test_a_look_at_a_name_says_what_an_authority_would_find() -> None:
+async def test_domain_precheck_reports_what_authority_would_find() -> None:
     answers = {"token": "answer"}
     site = Site(answers.get, HOST, free_port())
     try:
-        looks = HttpNameLooks(site.port)
-        assert (await looks.look("localhost", "token", "answer")).leads_here
-        other = await looks.look("localhost", "token", "another")
+        checker = HttpNameChecker(site.port)
+        assert (await checker.look("localhost", "token", "answer")).leads_here
+        other = await checker.look("localhost", "token", "another")
         assert other.message.endswith("does not lead to a node of this cluster")
-        unknown = await looks.look("no-such-name.invalid", "token", "answer")
+        unknown = await checker.look("no-such-name.invalid", "token", "answer")
         assert unknown.message == (
             "no-such-name.invalid has no address; point its DNS record to a node"
         )
         assert other.is_answered and unknown.is_answered
     finally:
         site.close()
-    silent = await HttpNameLooks(free_port()).look("localhost", "token", "answer")
+    silent = await HttpNameChecker(free_port()).look("localhost", "token", "answer")
     assert not silent.leads_here and not silent.is_answered
 
 
 async def test_stolen_account_is_deactivated_and_stolen_certificate_revoked(rig: Rig) -> None:
-    first = Desk(rig)
-    old = await ordered(rig, first)
+    first = FakeOrderHost(rig)
+    old = await place_order(rig, first)
     stolen = first.order.account_key
-    for _ in range(2):  # the next leader may repeat it
-        second = Desk(rig)
-        await ordered(rig, second, msgspec.structs.replace(rig.order, stolen_account_key=stolen))
+    for _ in range(2):  # The next leader may repeat these steps.
+        second = FakeOrderHost(rig)
+        await place_order(
+            rig, second, msgspec.structs.replace(rig.order, stolen_account_key=stolen)
+        )
         assert second.order.account_key not in ("", stolen)
         await rig.authority.revoke(
             Revocation(
@@ -316,7 +331,9 @@ async def test_stolen_account_is_deactivated_and_stolen_certificate_revoked(rig:
             )
         )
     with pytest.raises(OrderRefused, match="deactivated"):
-        await ordered(rig, Desk(rig), msgspec.structs.replace(rig.order, account_key=stolen))
+        await place_order(
+            rig, FakeOrderHost(rig), msgspec.structs.replace(rig.order, account_key=stolen)
+        )
     if isinstance(rig, AcmeRig):
         serial = x509.load_pem_x509_certificate(old.chain.encode()).serial_number
         assert rig.pebble.status(serial) == "Revoked"

@@ -1,4 +1,4 @@
-"""Clocks: what code may rely on."""
+"""Tests for the guarantees of the system clock and of random ids."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from cube.host import entropy
 from cube.host.system_clock import SystemClock
 
 
-def test_the_wall_clock_is_ms_since_the_epoch() -> None:
+def test_wall_clock_returns_milliseconds_since_epoch() -> None:
     before = time.time_ns() // 1_000_000
     now = SystemClock().now_ms()
     assert type(now) is int
     assert before <= now <= time.time_ns() // 1_000_000
 
 
-def test_monotonic_time_never_goes_back_and_passes() -> None:
+def test_monotonic_clock_advances_and_never_goes_back() -> None:
     clock = SystemClock()
     first = last = clock.monotonic_ms()
     assert type(first) is int
@@ -28,9 +28,9 @@ def test_monotonic_time_never_goes_back_and_passes() -> None:
     assert abs(last - time.monotonic() * 1000) < 5_000
 
 
-def test_ids_are_not_repeated() -> None:
+def test_generated_ids_are_unique() -> None:
     assert len({entropy.new_id() for _ in range(1000)}) == 1000
     short = {entropy.short_id() for _ in range(1000)}
     assert len(short) == 1000
     assert all(len(id_) == 16 and int(id_, 16) >= 0 for id_ in short)
-    assert entropy.dice().random() != entropy.dice().random()
+    assert entropy.new_rng().random() != entropy.new_rng().random()

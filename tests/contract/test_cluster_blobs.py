@@ -1,4 +1,4 @@
-"""The cluster's blobs on real disks, with the real API between nodes."""
+"""Tests for cluster blob storage, using real disks and the real API between nodes."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from cube.images.blob_keeper import UPLOAD_SILENCE_MS, UPLOAD_SILENCE_SHORT_MS
-from cube.images.blob_upkeep import FETCHING_MS
-from cube.images.core.blob_placement import CACHED_MS, CACHED_SHORT_MS, UNNEEDED_MS
+from cube.images.blob_keeper import UPLOAD_IDLE_DISK_FULL_MS, UPLOAD_IDLE_MS
+from cube.images.blob_upkeep import FETCH_BUDGET_MS
+from cube.images.core.blob_placement import CACHED_DISK_FULL_MS, CACHED_MS, UNNEEDED_MS
 from cube.model import commands as c
 from cube.model.diagnostics.node_gc import DiskRoom
 from cube.model.errors import Unavailable
@@ -28,15 +28,15 @@ from tests.support.builders import TERM
 
 @pytest.fixture
 async def three(tmp_path: Path) -> AsyncIterator[BlobWorld]:
-    async with blob_world(tmp_path, 3) as made:
-        yield made
+    async with blob_world(tmp_path, 3) as cluster:
+        yield cluster
 
 
 class TestOneNode(BlobContract):
     @pytest.fixture
     async def blobs(self, tmp_path: Path) -> AsyncIterator[ClusterBlobs]:
-        async with blob_world(tmp_path, 1) as made:
-            yield made.nodes[0].blobs
+        async with blob_world(tmp_path, 1) as cluster:
+            yield cluster.nodes[0].blobs
 
 
 class TestFake(BlobContract):
@@ -51,8 +51,8 @@ class TestThreeNodes(BlobContract):
         return three.nodes[0].blobs
 
 
-async def pushed(world: BlobWorld, node: BlobNode, data: bytes) -> str:
-    """As the registry does it. The digest."""
+async def push_blob(world: BlobWorld, node: BlobNode, data: bytes) -> str:
+    """Push the data the way the registry does, and return its digest."""
     digest = await node.upload(data)
     secured = await node.blobs.secure([Blob(digest, len(data))])
     assert secured == Secured(2), secured
@@ -60,29 +60,29 @@ async def pushed(world: BlobWorld, node: BlobNode, data: bytes) -> str:
     return digest
 
 
-async def test_the_node_that_took_a_push_dies_right_after_it(three: BlobWorld) -> None:
+async def test_blob_survives_when_receiving_node_dies_right_after_push(three: BlobWorld) -> None:
     data = noise(2 * PIECE_BYTES + 1)
     first, *others = three.nodes
-    digest = await pushed(three, first, data)
+    digest = await push_blob(three, first, data)
     await first.die()
     for other in others:
         assert await other.read(digest) == data
 
 
-async def test_the_node_that_is_asked_takes_a_copy_when_nobody_else_can(three: BlobWorld) -> None:
-    """The layer was there already, on the node that dies and on the third."""
+async def test_securing_node_copies_blob_itself_when_no_other_node_can(three: BlobWorld) -> None:
+    """The layer already exists on two nodes, one of which then dies."""
     first, second, third = three.nodes
-    digests = {await pushed(three, third, noise(count)): count for count in range(1, 20)}
-    digest, count = next(one for one in digests.items() if not second.has(one[0]))
+    digests = {await push_blob(three, third, noise(count)): count for count in range(1, 20)}
+    digest, count = next(candidate for candidate in digests.items() if not second.has(candidate[0]))
     await first.die()
     three.world.do(c.SetNodeStatus(TERM, first.id, NodeStatus.DOWN))
     assert await second.blobs.secure([Blob(digest, count)]) == Secured(2)
     assert second.has(digest)
 
 
-async def test_a_removed_nodes_copies_are_put_back(three: BlobWorld) -> None:
+async def test_blobs_of_removed_node_are_replicated_again(three: BlobWorld) -> None:
     first, *others = three.nodes
-    digests = [await pushed(three, first, noise(count)) for count in range(1, 20)]
+    digests = [await push_blob(three, first, noise(count)) for count in range(1, 20)]
     await first.die()
     three.remove(first)
     for node in others:
@@ -90,46 +90,48 @@ async def test_a_removed_nodes_copies_are_put_back(three: BlobWorld) -> None:
     assert all(node.has(digest) for node in others for digest in digests)
 
 
-async def test_a_full_node_is_no_holder_and_gives_away_what_it_has(three: BlobWorld) -> None:
+async def test_full_node_rejects_uploads_and_hands_over_its_blobs(three: BlobWorld) -> None:
     first, *others = three.nodes
-    digests = [await pushed(three, first, noise(count)) for count in range(1, 9)]
-    told = []
-    first.upkeep.on_full = lambda: told.append(first.blobs.full)
+    digests = [await push_blob(three, first, noise(count)) for count in range(1, 9)]
+    reports = []
+    first.upkeep.on_full = lambda: reports.append(first.blobs.full)
     first.room = DiskRoom(total_bytes=100 * GIB, free_bytes=19 * GIB)
     first.upkeep.measure()
-    assert told == ["its disk is more than 80% full ([images] disk_percent)"]
+    assert reports == ["its disk is more than 80% full ([images] disk_percent)"]
     with pytest.raises(Unavailable, match="takes no more images: its disk is more than 80% full"):
         await first.blobs.begin()
     three.fill(first)
     await first.upkeep.look()
-    assert all(first.has(digest) for digest in digests)  # the others may lack some yet
+    # The other nodes may still lack some blobs.
+    assert all(first.has(digest) for digest in digests)
     for node in others:
         await node.upkeep.look()
-    first.clock.advance(CACHED_SHORT_MS)
+    first.clock.advance(CACHED_DISK_FULL_MS)
     await first.upkeep.look()
     assert not any(first.has(digest) for digest in digests)
     assert all(node.has(digest) for node in others for digest in digests)
 
 
-async def test_a_full_node_stays_so_until_its_share_has_room(three: BlobWorld) -> None:
+async def test_node_stays_full_until_it_has_space_for_its_share_of_blobs(three: BlobWorld) -> None:
     first = three.nodes[0]
     digest = f"sha256:{1:064x}"
     image = PushedImage(digest=digest, media_type="x", blobs=(Blob(digest, 30 * GIB),))
     three.world.do(c.PushImage("shop", "1", image, 10))
-    told: list[str] = []
-    first.upkeep.on_full = lambda: told.append(first.blobs.full)
-    for free_gib, is_full in ((19, True), (44, True), (46, False), (44, False)):  # 20 GiB will come
+    reports: list[str] = []
+    first.upkeep.on_full = lambda: reports.append(first.blobs.full)
+    # The node's share is 20 GiB.
+    for free_gib, is_full in ((19, True), (44, True), (46, False), (44, False)):
         first.room = DiskRoom(total_bytes=100 * GIB, free_bytes=free_gib * GIB)
         first.upkeep.measure()
         assert bool(first.blobs.full) == is_full, free_gib
-    assert told == [
+    assert reports == [
         "its disk is more than 80% full ([images] disk_percent)",
         "its disk would be more than 80% full again ([images] disk_percent)",
         "",
     ]
 
 
-async def test_why_there_is_one_copy_only(three: BlobWorld) -> None:
+async def test_securing_blob_explains_why_only_one_copy_exists(three: BlobWorld) -> None:
     first, second, third = three.nodes
     three.fill(second)
     await third.die()
@@ -140,26 +142,26 @@ async def test_why_there_is_one_copy_only(three: BlobWorld) -> None:
     assert "node n3: " in secured.why
 
 
-async def test_a_damaged_file_is_never_served(
+async def test_damaged_blob_file_is_never_served(
     three: BlobWorld, caplog: pytest.LogCaptureFixture
 ) -> None:
     data = noise(2 * PIECE_BYTES)
     first = three.nodes[0]
-    digest = await pushed(three, first, data)
-    holder = next(one for one in three.having(digest) if one is not first)
+    digest = await push_blob(three, first, data)
+    holder = next(candidate for candidate in three.having(digest) if candidate is not first)
     with first.path(digest).open("r+b") as file:
         file.seek(PIECE_BYTES + 3)
         file.write(b"wrong")
-    assert await first.read(digest) == data  # the other's
+    assert await first.read(digest) == data  # served from the other node's copy
     assert "blob_damaged" in caplog.text
     assert first.path(digest).read_bytes() == data == holder.path(digest).read_bytes()
 
 
-async def test_damage_that_the_file_does_not_show(three: BlobWorld) -> None:
-    """Nothing was known of the file when the agent started: it is hashed while it is sent."""
+async def test_damage_to_unverified_blob_is_detected_while_reading(three: BlobWorld) -> None:
+    """After an agent restart the file is unverified, so it is hashed while it is sent."""
     data = noise(3 * PIECE_BYTES)
     first = three.nodes[0]
-    digest = await pushed(three, first, data)
+    digest = await push_blob(three, first, data)
     with first.path(digest).open("r+b") as file:
         file.write(b"wrong")
     await first.store.open()
@@ -168,12 +170,12 @@ async def test_damage_that_the_file_does_not_show(three: BlobWorld) -> None:
     assert await first.read(digest) == data
 
 
-async def test_the_only_good_copy_is_found_behind_a_damaged_one(three: BlobWorld) -> None:
+async def test_reader_falls_back_to_good_copy_when_one_is_damaged(three: BlobWorld) -> None:
     data = noise(3 * PIECE_BYTES)
     first, *_ = three.nodes
-    digest = await pushed(three, first, data)
-    reader = next(one for one in three.nodes if not one.has(digest))
-    bad = next(one for one in three.having(digest) if one is not first)
+    digest = await push_blob(three, first, data)
+    reader = next(candidate for candidate in three.nodes if not candidate.has(digest))
+    bad = next(candidate for candidate in three.having(digest) if candidate is not first)
     with bad.path(digest).open("r+b") as file:
         file.write(b"wrong")
     await bad.store.open()
@@ -181,41 +183,41 @@ async def test_the_only_good_copy_is_found_behind_a_damaged_one(three: BlobWorld
     assert await reader.read(digest) == data
 
 
-async def test_many_readers_are_one_transfer(three: BlobWorld) -> None:
+async def test_concurrent_readers_of_blob_share_one_transfer(three: BlobWorld) -> None:
     data = noise(5 * PIECE_BYTES)
-    digest = await pushed(three, three.nodes[0], data)
-    reader = next(one for one in three.nodes if not one.has(digest))
-    asked = 0
+    digest = await push_blob(three, three.nodes[0], data)
+    reader = next(candidate for candidate in three.nodes if not candidate.has(digest))
+    requests = 0
     read_peer = reader.peers.read
 
     def counted(
         address: str, digest: str, first: int
     ) -> AbstractAsyncContextManager[Sending | None]:
-        nonlocal asked
-        asked += 1
+        nonlocal requests
+        requests += 1
         return read_peer(address, digest, first)
 
     reader.peers.read = counted  # type: ignore[assignment,method-assign]
     found = await asyncio.gather(*(reader.read(digest, first) for first in (0, 0, 7, 0)))
     assert found == [data, data, data[7:], data]
-    assert asked == 1
+    assert requests == 1
 
 
-async def test_a_source_that_dies_is_replaced_and_the_rest_comes_from_another(
+async def test_blob_transfer_resumes_from_another_node_when_source_dies(
     three: BlobWorld,
 ) -> None:
     data = noise(5 * PIECE_BYTES)
-    digest = await pushed(three, three.nodes[0], data)
-    reader = next(one for one in three.nodes if not one.has(digest))
-    asked: list[tuple[str, int]] = []
+    digest = await push_blob(three, three.nodes[0], data)
+    reader = next(candidate for candidate in three.nodes if not candidate.has(digest))
+    requests: list[tuple[str, int]] = []
     read_peer = reader.peers.read
 
     @asynccontextmanager
     async def breaking(address: str, digest: str, first: int) -> AsyncIterator[Sending | None]:
-        asked.append((address, first))
+        requests.append((address, first))
         async with read_peer(address, digest, first) as sending:
             assert sending is not None
-            is_first = len(asked) == 1
+            is_first = len(requests) == 1
             yield Sending(sending.size_bytes, cut(sending.pieces) if is_first else sending.pieces)
 
     async def cut(pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
@@ -228,13 +230,13 @@ async def test_a_source_that_dies_is_replaced_and_the_rest_comes_from_another(
 
     reader.peers.read = breaking  # type: ignore[method-assign]
     assert await reader.read(digest) == data
-    [(dead, start), (other, offset)] = asked
+    [(dead, start), (other, offset)] = requests
     assert dead != other and (start, offset) == (0, 2 * PIECE_BYTES)
 
 
-async def test_questions_do_not_wait_for_transfers_from_the_same_node(three: BlobWorld) -> None:
+async def test_size_requests_do_not_wait_for_transfers_from_same_node(three: BlobWorld) -> None:
     first, second, _ = three.nodes
-    digest = await first.upload(noise(16 * PIECE_BYTES))  # more than buffers take
+    digest = await first.upload(noise(16 * PIECE_BYTES))  # larger than the buffers
     address = first.blobs._members.address(first.id)
     async with AsyncExitStack() as stack:
         for _ in range(9):
@@ -242,7 +244,7 @@ async def test_questions_do_not_wait_for_transfers_from_the_same_node(three: Blo
         assert await second.peers.size(address, digest) == 16 * PIECE_BYTES
 
 
-async def test_an_upload_that_fills_the_disk(three: BlobWorld) -> None:
+async def test_upload_that_fills_disk_is_discarded(three: BlobWorld) -> None:
     first = three.nodes[0]
     upload = await first.blobs.begin()
     await first.blobs.append(upload, pieces(noise(PIECE_BYTES)))
@@ -253,32 +255,32 @@ async def test_an_upload_that_fills_the_disk(three: BlobWorld) -> None:
     assert first.leftovers == []
 
 
-async def test_silent_uploads_are_forgotten(three: BlobWorld) -> None:
+async def test_idle_uploads_expire(three: BlobWorld) -> None:
     first = three.nodes[0]
     old = await first.blobs.begin()
-    first.clock.advance(UPLOAD_SILENCE_MS - 1)
+    first.clock.advance(UPLOAD_IDLE_MS - 1)
     new = await first.blobs.begin()
-    await first.blobs.forget_silent()
+    await first.blobs.expire_idle()
     assert first.blobs.uploaded(old) == 0
     first.clock.advance(1)
-    await first.blobs.forget_silent()
+    await first.blobs.expire_idle()
     assert first.blobs.uploaded(old) is None
     assert first.blobs.uploaded(new) == 0
     assert len(first.leftovers) == 1
 
 
-async def test_a_full_disk_keeps_silent_uploads_for_minutes_only(three: BlobWorld) -> None:
+async def test_idle_uploads_expire_sooner_when_disk_is_full(three: BlobWorld) -> None:
     first = three.nodes[0]
     await first.blobs.begin()
-    first.clock.advance(UPLOAD_SILENCE_SHORT_MS)
-    await first.blobs.forget_silent()
+    first.clock.advance(UPLOAD_IDLE_DISK_FULL_MS)
+    await first.blobs.expire_idle()
     assert len(first.leftovers) == 1
     first.blobs.full = "its disk is full"
-    await first.blobs.forget_silent()
+    await first.blobs.expire_idle()
     assert first.leftovers == []
 
 
-async def test_what_no_image_needs_goes_after_a_while(three: BlobWorld) -> None:
+async def test_unreferenced_blob_is_removed_after_grace_period(three: BlobWorld) -> None:
     first = three.nodes[0]
     digest = await first.upload(b"nobody's")
     await first.blobs.secure([Blob(digest, 8)])
@@ -292,10 +294,10 @@ async def test_what_no_image_needs_goes_after_a_while(three: BlobWorld) -> None:
     assert three.having(digest) == []
 
 
-async def test_a_full_node_keeps_what_may_be_the_second_copy(tmp_path: Path) -> None:
+async def test_full_node_keeps_blob_that_may_be_the_second_copy(tmp_path: Path) -> None:
     async with blob_world(tmp_path, 2) as two:
         first, second = two.nodes
-        digest = await pushed(two, first, b"x")
+        digest = await push_blob(two, first, b"x")
         two.fill(first)
         for node in two.nodes:
             node.clock.advance(CACHED_MS)
@@ -303,22 +305,22 @@ async def test_a_full_node_keeps_what_may_be_the_second_copy(tmp_path: Path) -> 
         assert first.has(digest) and second.has(digest)
 
 
-async def test_nobody_waits_for_old_files_to_be_checked(three: BlobWorld) -> None:
+async def test_finding_blob_after_restart_does_not_wait_for_verification(three: BlobWorld) -> None:
     data = noise(PIECE_BYTES + 1)
     first = three.nodes[0]
-    digest = await pushed(three, first, data)
+    digest = await push_blob(three, first, data)
     assert await first.blobs.find(digest) == FoundBlob(len(data), str(first.path(digest)))
-    await first.store.open()  # as after a restart
+    await first.store.open()  # simulates a restart
     assert await first.blobs.find(digest) == FoundBlob(len(data))
-    assert await first.read(digest) == data  # which checks it
+    assert await first.read(digest) == data  # Reading verifies the file.
     assert await first.blobs.find(digest) == FoundBlob(len(data), str(first.path(digest)))
 
 
-async def test_a_holder_does_not_keep_others_waiting_while_it_hashes(tmp_path: Path) -> None:
+async def test_securing_blob_does_not_wait_for_other_holder_to_hash_it(tmp_path: Path) -> None:
     async with blob_world(tmp_path, 2) as two:
         first, second = two.nodes
-        digest = await pushed(two, first, b"x")
-        await second.store.open()  # as after a restart
+        digest = await push_blob(two, first, b"x")
+        await second.store.open()  # simulates a restart
 
         async def check(digest: str, *, again: bool = False) -> str:
             raise AssertionError("it is hashed")
@@ -327,19 +329,19 @@ async def test_a_holder_does_not_keep_others_waiting_while_it_hashes(tmp_path: P
         assert await first.blobs.secure([Blob(digest, 1)]) == Secured(2)
 
 
-async def test_what_a_push_needs_does_not_go_while_it_is_under_way(three: BlobWorld) -> None:
+async def test_blob_needed_by_push_in_progress_is_not_removed(three: BlobWorld) -> None:
     first = three.nodes[0]
     digest = await first.upload(b"base")
     await first.blobs.secure([Blob(digest, 4)])
     for node in three.nodes:
-        node.clock.advance(UNNEEDED_MS)  # its other layers took so long
+        node.clock.advance(UNNEEDED_MS)  # The image's other layers take this long to push.
     await first.blobs.secure([Blob(digest, 4)])
     for node in three.nodes:
         await node.upkeep.look()
     assert len(three.having(digest)) == 2
 
 
-async def test_a_blob_that_comes_again_just_as_it_goes(three: BlobWorld) -> None:
+async def test_blob_uploaded_again_during_cleanup_is_kept(three: BlobWorld) -> None:
     first = three.nodes[0]
     digest = await first.upload(b"x")
     first.clock.advance(UNNEEDED_MS)
@@ -354,34 +356,37 @@ async def test_a_blob_that_comes_again_just_as_it_goes(three: BlobWorld) -> None
     assert first.has(digest)
 
 
-async def test_blobs_that_nobody_has_do_not_hold_up_the_others(three: BlobWorld) -> None:
-    """As after a cluster was made again from a saved state."""
+async def test_lost_blobs_do_not_starve_other_fetches(three: BlobWorld) -> None:
+    """Blobs can be lost when a cluster is restored from a saved state."""
     first = three.nodes[0]
-    asked: list[str] = []
+    requests: list[str] = []
 
     async def fetch(digest: str, hint: NodeId | None = None) -> None:
-        asked.append(digest)
-        first.clock.advance(FETCHING_MS // 2)
+        requests.append(digest)
+        first.clock.advance(FETCH_BUDGET_MS // 2)
         raise KeyError("no node has it")
 
     first.blobs.transfers.fetch = fetch  # type: ignore[method-assign]
     digests = [f"sha256:{number:064x}" for number in range(30)]
     image = PushedImage(
-        digest=digests[0], media_type="x", blobs=tuple(Blob(one, 1) for one in digests)
+        digest=digests[0], media_type="x", blobs=tuple(Blob(candidate, 1) for candidate in digests)
     )
     three.world.do(c.PushImage("lost", "1", image, 10))
-    missing = sorted(one for one in digests if first.id in first.upkeep._members.holders(one))
+    missing = sorted(
+        candidate for candidate in digests if first.id in first.upkeep._members.holders(candidate)
+    )
     for _ in range(len(missing)):
         await first.upkeep.look()
-    assert asked[: len(missing)] == missing  # each once, before one is asked for again
-    assert asked[len(missing) :] == missing[: len(asked) - len(missing)]
-    assert len(asked) <= 2 * len(missing)
+    assert requests[: len(missing)] == missing  # Every blob is tried once before any is retried.
+    assert requests[len(missing) :] == missing[: len(requests) - len(missing)]
+    assert len(requests) <= 2 * len(missing)
 
 
-async def test_a_push_to_a_new_node_of_layers_that_the_only_other_one_has(tmp_path: Path) -> None:
+async def test_push_to_new_node_copies_existing_layers_from_only_other_node(tmp_path: Path) -> None:
     async with blob_world(tmp_path, 2) as two:
         old, new = two.nodes
-        old.blobs.copies.begin = lambda blob: None  # type: ignore[method-assign]  # it was alone
+        # simulates an upload to a single-node cluster
+        old.blobs.copies.begin = lambda blob: None  # type: ignore[method-assign]
         digest = await old.upload(b"base")
         assert await new.blobs.find(digest) is not None
         assert await new.blobs.secure([Blob(digest, 4)]) == Secured(2)

@@ -1,4 +1,4 @@
-"""The Datagrams port: the same promises of the in-memory net and of real sockets on loopback."""
+"""Contract tests for the Datagrams port, on the in-memory network and on loopback sockets."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ LOOPBACK = "127.0.0.1"
 
 
 class Peer:
-    """An open Datagrams that remembers what came, and answers exchanges as told."""
+    """A test endpoint that records incoming datagrams and gives configurable replies to exchanges."""
 
     def __init__(self, datagrams: Datagrams) -> None:
         self.datagrams = datagrams
@@ -34,7 +34,8 @@ class Peer:
     def address(self) -> str:
         if isinstance(self.datagrams, UdpDatagrams):
             return f"{LOOPBACK}:{self.datagrams.port}"
-        return self.datagrams.address  # type: ignore[attr-defined, no-any-return] # the in-memory one
+        # the in-memory implementation
+        return self.datagrams.address  # type: ignore[attr-defined, no-any-return]
 
     async def open(self) -> Peer:
         async def on_exchange(_sender: str, request: bytes) -> bytes:
@@ -51,17 +52,17 @@ class Peer:
             return await self.came.get()
 
 
-Make = Callable[[], Datagrams]
+DatagramsFactory = Callable[[], Datagrams]
 
 
 @pytest.fixture(params=["memory", "udp"])
-def make(request: pytest.FixtureRequest) -> Make:
+def make(request: pytest.FixtureRequest) -> DatagramsFactory:
     net = MemoryNet()
     return net.datagrams if request.param == "memory" else lambda: UdpDatagrams(LOOPBACK, 0)
 
 
 @pytest.fixture
-async def pair(make: Make) -> AsyncIterator[tuple[Peer, Peer]]:
+async def pair(make: DatagramsFactory) -> AsyncIterator[tuple[Peer, Peer]]:
     a, b = await Peer(make()).open(), await Peer(make()).open()
     yield a, b
     await a.datagrams.close()
@@ -77,13 +78,15 @@ async def real() -> AsyncIterator[tuple[Peer, Peer]]:
     await b.datagrams.close()
 
 
-async def test_a_datagram_arrives_with_its_sender(pair: tuple[Peer, Peer]) -> None:
+async def test_datagram_arrives_with_sender_address(pair: tuple[Peer, Peer]) -> None:
     a, b = pair
     a.datagrams.send(b.address, b"x" * DATAGRAM_BYTES_MAX)
     assert await b.next() == (a.address, b"x" * DATAGRAM_BYTES_MAX)
 
 
-async def test_too_large_a_datagram_is_lost_and_nothing_else(pair: tuple[Peer, Peer]) -> None:
+async def test_oversized_datagram_is_dropped_without_affecting_later_ones(
+    pair: tuple[Peer, Peer],
+) -> None:
     a, b = pair
     a.datagrams.send(b.address, b"x" * (DATAGRAM_BYTES_MAX + 1))
     a.datagrams.send(b.address, b"y" * 100_000)
@@ -94,7 +97,9 @@ async def test_too_large_a_datagram_is_lost_and_nothing_else(pair: tuple[Peer, P
 @pytest.mark.parametrize(
     "address", ["", "nowhere", "127.0.0.1", "127.0.0.1:", "127.0.0.1:0", "127.0.0.1:99999", ":1"]
 )
-async def test_sending_to_no_address_never_raises(pair: tuple[Peer, Peer], address: str) -> None:
+async def test_sending_datagram_to_invalid_address_never_raises(
+    pair: tuple[Peer, Peer], address: str
+) -> None:
     a, b = pair
     a.datagrams.send(address, b"x")
     with pytest.raises(Unavailable):
@@ -103,7 +108,9 @@ async def test_sending_to_no_address_never_raises(pair: tuple[Peer, Peer], addre
     assert await b.next() == (a.address, b"after")
 
 
-async def test_a_closed_peer_costs_nothing(pair: tuple[Peer, Peer], make: Make) -> None:
+async def test_sending_to_closed_peer_does_not_affect_other_peers(
+    pair: tuple[Peer, Peer], make: DatagramsFactory
+) -> None:
     a, b = pair
     gone = await Peer(make()).open()
     address = gone.address
@@ -116,7 +123,7 @@ async def test_a_closed_peer_costs_nothing(pair: tuple[Peer, Peer], make: Make) 
     assert await b.next() == (a.address, b"after")
 
 
-async def test_sending_when_closed_never_raises(make: Make) -> None:
+async def test_sending_from_closed_endpoint_never_raises(make: DatagramsFactory) -> None:
     a = await Peer(make()).open()
     address = a.address
     await a.datagrams.close()
@@ -124,7 +131,7 @@ async def test_sending_when_closed_never_raises(make: Make) -> None:
     await a.datagrams.close()
 
 
-async def test_a_taken_port_is_unavailable(pair: tuple[Peer, Peer]) -> None:
+async def test_opening_port_in_use_raises_unavailable(pair: tuple[Peer, Peer]) -> None:
     a, _ = pair
     if isinstance(a.datagrams, UdpDatagrams):
         with pytest.raises(Unavailable):
@@ -134,7 +141,7 @@ async def test_a_taken_port_is_unavailable(pair: tuple[Peer, Peer]) -> None:
             await Peer(a.datagrams).open()
 
 
-async def test_a_closed_port_can_be_opened_again() -> None:
+async def test_closed_port_can_be_reopened() -> None:
     first = await Peer(UdpDatagrams(LOOPBACK, 0)).open()
     port = int(first.address.rpartition(":")[2])
     await first.datagrams.close()
@@ -143,7 +150,7 @@ async def test_a_closed_port_can_be_opened_again() -> None:
 
 
 @pytest.mark.parametrize("size", [0, 1, 70_000, EXCHANGE_BYTES_MAX])
-async def test_an_exchange_brings_request_and_answer_whole(
+async def test_exchange_delivers_request_and_response_intact(
     pair: tuple[Peer, Peer], size: int
 ) -> None:
     a, b = pair
@@ -154,21 +161,21 @@ async def test_an_exchange_brings_request_and_answer_whole(
     assert b.asked == [request]
 
 
-async def test_too_large_an_exchange_is_refused(pair: tuple[Peer, Peer]) -> None:
+async def test_oversized_exchange_is_rejected(pair: tuple[Peer, Peer]) -> None:
     a, b = pair
     with pytest.raises(Unavailable):
         await a.datagrams.exchange(b.address, b"x" * (EXCHANGE_BYTES_MAX + 1), 5_000)
     assert b.asked == []
 
 
-async def test_an_exchange_has_its_time_and_no_more(pair: tuple[Peer, Peer]) -> None:
+async def test_unanswered_exchange_times_out(pair: tuple[Peer, Peer]) -> None:
     a, b = pair
     b.hold = asyncio.Event()
     with pytest.raises(Unavailable):
         await a.datagrams.exchange(b.address, b"x", 50)
 
 
-async def test_a_request_that_is_refused_is_unavailable(pair: tuple[Peer, Peer]) -> None:
+async def test_exchange_rejected_by_peer_raises_unavailable(pair: tuple[Peer, Peer]) -> None:
     a, b = pair
 
     def refuse(_: bytes) -> bytes:
@@ -181,11 +188,11 @@ async def test_a_request_that_is_refused_is_unavailable(pair: tuple[Peer, Peer])
     assert await a.datagrams.exchange(b.address, b"x", 5_000) == b"fine"
 
 
-async def test_half_open_connections_block_nobody(real: tuple[Peer, Peer]) -> None:
+async def test_half_open_connections_do_not_block_other_traffic(real: tuple[Peer, Peer]) -> None:
     a, b = real
     host, _, port = b.address.rpartition(":")
     silent = [await asyncio.open_connection(host, int(port)) for _ in range(udp.ANSWERING_MAX // 2)]
-    silent[0][1].write(b"\x00\x00")  # half a length
+    silent[0][1].write(b"\x00\x00")  # half of a length prefix
     silent[1][1].write(b"\x00\x00\x00\x09half")
     assert await a.datagrams.exchange(b.address, b"x", 5_000) == b"re: x"
     a.datagrams.send(b.address, b"y")
@@ -194,7 +201,7 @@ async def test_half_open_connections_block_nobody(real: tuple[Peer, Peer]) -> No
         writer.transport.abort()
 
 
-async def test_a_silent_connection_is_closed_in_time(
+async def test_silent_connection_is_closed_after_timeout(
     real: tuple[Peer, Peer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(udp, "ACCEPT_TIMEOUT_S", 0.05)
@@ -206,7 +213,7 @@ async def test_a_silent_connection_is_closed_in_time(
     writer.transport.abort()
 
 
-async def test_a_peer_that_never_reads_its_answer_is_dropped_in_time(
+async def test_peer_that_never_reads_response_is_dropped_after_timeout(
     real: tuple[Peer, Peer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(udp, "ACCEPT_TIMEOUT_S", 0.2)
@@ -222,7 +229,7 @@ async def test_a_peer_that_never_reads_its_answer_is_dropped_in_time(
     sock.close()
 
 
-async def test_more_connections_than_can_be_answered_are_closed(
+async def test_connections_over_the_limit_are_closed(
     real: tuple[Peer, Peer],
 ) -> None:
     a, b = real
@@ -237,7 +244,7 @@ async def test_more_connections_than_can_be_answered_are_closed(
 
 
 @pytest.mark.parametrize("frame", [b"\xff\xff\xff\xff", b"GET / HTTP/1.1\r\n\r\n"])
-async def test_garbage_by_tcp_is_hung_up_on_at_once(
+async def test_tcp_connection_sending_garbage_is_closed_immediately(
     real: tuple[Peer, Peer], monkeypatch: pytest.MonkeyPatch, frame: bytes
 ) -> None:
     monkeypatch.setattr(udp, "ACCEPT_TIMEOUT_S", 10 * DEADLINE_S)
@@ -252,7 +259,7 @@ async def test_garbage_by_tcp_is_hung_up_on_at_once(
     assert b.asked == [b"x"]
 
 
-async def test_an_answer_of_impossible_length_is_unavailable_at_once(
+async def test_response_with_impossible_length_fails_immediately(
     real: tuple[Peer, Peer],
 ) -> None:
     a, _ = real
@@ -273,43 +280,45 @@ async def test_an_answer_of_impossible_length_is_unavailable_at_once(
     await server.wait_closed()
 
 
-async def test_a_host_name_is_looked_up_beside_the_loop(real: tuple[Peer, Peer]) -> None:
+async def test_host_name_is_resolved_in_background_when_sending(real: tuple[Peer, Peer]) -> None:
     a, b = real
     address = f"localhost:{b.address.rpartition(':')[2]}"
     async with asyncio.timeout(DEADLINE_S):
         while b.came.empty():
-            a.datagrams.send(address, b"x")  # the first ones are lost while it is looked up
+            a.datagrams.send(address, b"x")  # Datagrams are dropped until the name is resolved.
             await asyncio.sleep(0.01)
     assert (await b.next())[1] == b"x"
 
 
-async def test_closing_ends_exchanges_under_way(caplog: pytest.LogCaptureFixture) -> None:
+async def test_closing_endpoint_aborts_exchanges_in_progress(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     b = await Peer(UdpDatagrams(LOOPBACK, 0)).open()
     b.hold = asyncio.Event()
     a = await Peer(UdpDatagrams(LOOPBACK, 0)).open()
-    asking = asyncio.create_task(a.datagrams.exchange(b.address, b"x", 30_000))
+    exchange_task = asyncio.create_task(a.datagrams.exchange(b.address, b"x", 30_000))
     await until(lambda: b.asked)
     async with asyncio.timeout(DEADLINE_S):
         await b.datagrams.close()
         with pytest.raises(Unavailable):
-            await asking
+            await exchange_task
     await a.datagrams.close()
     assert [r for r in caplog.records if r.levelname == "ERROR"] == []
 
 
-async def test_closing_ends_a_connection_that_was_accepted_this_very_moment() -> None:
+async def test_closing_endpoint_closes_newly_accepted_connection() -> None:
     datagrams = udp.UdpDatagrams("127.0.0.1", 0)
-    await datagrams.open(lambda _sender, _data: None, _never)
+    await datagrams.open(lambda _sender, _data: None, _never_called)
     ours, theirs = socket.socketpair()
     ours.setblocking(False)
-    datagrams._accept(ours, "a stranger")  # its task has not had its first step
+    datagrams._accept(ours, "a stranger")  # The connection's task has not started yet.
     await datagrams.close()
     assert ours.fileno() == -1
     assert datagrams.answering == 0
     theirs.close()
 
 
-async def _never(_sender: str, _request: bytes) -> bytes:
+async def _never_called(_sender: str, _request: bytes) -> bytes:
     raise AssertionError("nobody asks")
 
 
@@ -324,17 +333,19 @@ def answering(peer: Peer) -> int:
 
 
 @pytest.mark.parametrize("turns", range(6))
-async def test_what_was_accepted_while_it_closes_is_closed(turns: int) -> None:
-    """Or it would be open until the process ends."""
+async def test_connection_accepted_during_close_is_closed(turns: int) -> None:
+    """Otherwise the connection would stay open until the process exits."""
     sock = UdpDatagrams("127.0.0.1", 0)
-    await sock.open(lambda _sender, _data: None, _nobody)
+    await sock.open(lambda _sender, _data: None, _unexpected_exchange)
     with socket.create_connection(("127.0.0.1", sock.port), timeout=2) as client:
-        for _ in range(turns):  # after some of them the loop has it, and nobody has been told
+        # After some number of iterations, the loop has accepted the connection but has not yet
+        # called its handler.
+        for _ in range(turns):
             await asyncio.sleep(0)
         await sock.close()
         with contextlib.suppress(ConnectionResetError):
-            assert client.recv(1) == b""  # no turn of the loop in between
+            assert client.recv(1) == b""  # The event loop has not run since close().
 
 
-async def _nobody(_sender: str, _data: bytes) -> bytes:
+async def _unexpected_exchange(_sender: str, _data: bytes) -> bytes:
     raise AssertionError

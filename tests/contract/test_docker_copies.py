@@ -1,4 +1,4 @@
-"""Files that are copied into volumes, when a task or its image has put something in the way."""
+"""Tests for copying files into volumes when the task or its image interferes."""
 
 from __future__ import annotations
 
@@ -20,8 +20,9 @@ from tests.contract.driver_cases import ended, new_task_id, read, text
 
 pytestmark = pytest.mark.docker
 
-# Found in a review: with a known mount point, these links made the agent read the image's own manifest, run
-# the image's `rm` on the volume, and bind-mount the link that `rm` had left there.
+# Regression test for a review finding. When the mount point was predictable, these links made the
+# agent read a manifest from the image, run the image's `rm` on the volume, and bind-mount the link
+# that `rm` left there.
 HOSTILE = """
 FROM busybox
 RUN mkdir -p /v /a/b/c /e && ln -s /v/l/../../e /cube-volume && ln -s /a/b/c /v/l && ln -s /v /a/e \\
@@ -32,13 +33,13 @@ VOLUME /v/l
 
 
 class Volume:
-    """Runs one task after the other on a volume of its own."""
+    """A private volume on which tasks are run one after another."""
 
     def __init__(self, rig: DockerRig) -> None:
         self.rig, self.name = rig, f"copies-{secrets.token_hex(4)}"
 
     def launch(self, files: dict[str, str], script: str, image: str = IMAGE) -> Launch:
-        """`files` are below /data; the name "" makes /data a single file."""
+        """Return a launch that copies `files` into /data. The name "" makes /data a single file."""
         source = f"{self.name}.cube-file" if "" in files else self.name
         copies = tuple(
             LaunchFile(
@@ -63,15 +64,15 @@ class Volume:
 
 @pytest.fixture
 async def volume(rig: DockerRig) -> AsyncIterator[Volume]:
-    made = Volume(rig)
-    yield made
+    fixture_volume = Volume(rig)
+    yield fixture_volume
     for container in rig.containers():
         rig.client.remove_container(container["Id"], force=True, v=True)
-    for one in rig.client.volumes(filters={"name": made.name})["Volumes"]:
-        rig.client.remove_volume(one["Name"])
+    for entry in rig.client.volumes(filters={"name": fixture_volume.name})["Volumes"]:
+        rig.client.remove_volume(entry["Name"])
 
 
-async def test_image_cannot_turn_a_single_file_into_a_path_of_the_host(
+async def test_malicious_image_cannot_turn_copied_file_into_host_path(
     volume: Volume, tmp_path: Path
 ) -> None:
     (tmp_path / "canary").write_text("stolen")
@@ -91,7 +92,7 @@ async def test_image_cannot_turn_a_single_file_into_a_path_of_the_host(
         "truncate -s 5M /data/sub/file",
     ],
 )
-async def test_file_that_cannot_be_replaced_is_skipped_until_it_can(
+async def test_copied_file_that_cannot_be_replaced_is_skipped_until_it_can_be(
     volume: Volume, obstacle: str
 ) -> None:
     await volume.output({"sub/file": "first", "other": "first"}, obstacle)
@@ -100,7 +101,7 @@ async def test_file_that_cannot_be_replaced_is_skipped_until_it_can(
     assert await volume.output(second, "cat /data/sub/file") == "second"
 
 
-async def test_file_and_directory_can_take_each_others_place(volume: Volume) -> None:
+async def test_copied_file_and_directory_can_replace_each_other(volume: Volume) -> None:
     assert await volume.output({"x": "1"}, "cat /data/x") == "1"
     assert await volume.output({"x/y": "2"}, "cat /data/x/y") == "2"
     assert await volume.output({"x": "3"}, "cat /data/x") == "3"

@@ -1,4 +1,4 @@
-"""What only the docker driver does: limits, ports, names, images, what it must not touch."""
+"""Tests for behaviour specific to the Docker driver: limits, ports, names, images and ownership."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ from cube.model.launch import END_OF_PAST, Launch, LaunchPort, Observation, RunS
 from cube.model.sessions import ExecOrder
 from tests.contract.docker_rig import (
     IMAGE,
-    OBEYS,
-    WAITS,
+    TRAP_SIGTERM,
+    WAIT_FOREVER,
     DockerRig,
-    begun_in,
     processes_in,
     run,
     shell,
+    started_pids,
     with_options,
 )
 from tests.contract.driver_cases import ended, new_task_id, read, text, until, wait_for_output
@@ -40,15 +40,15 @@ from tests.support.ports import free_port
 pytestmark = pytest.mark.docker
 
 
-async def until_told(rig: DockerRig, launch: Launch, state: RunState) -> Observation:
-    def told() -> list[Observation]:
+async def wait_for_report(rig: DockerRig, launch: Launch, state: RunState) -> Observation:
+    def reported() -> list[Observation]:
         return [c for c in rig.changes if c.task_id == launch.task_id and c.state is state]
 
-    async def is_told() -> bool:
-        return bool(told())
+    async def was_reported() -> bool:
+        return bool(reported())
 
-    await until(is_told, rig.patience_s)
-    return told()[-1]
+    await until(was_reported, rig.patience_s)
+    return reported()[-1]
 
 
 def publishing(launch: Launch, host: int, target: int = 80) -> Launch:
@@ -59,7 +59,7 @@ def publishing(launch: Launch, host: int, target: int = 80) -> Launch:
 # -- ports ----------------------------------------------------------------------------------------
 
 
-async def test_a_published_port_answers_on_its_address(rig: DockerRig) -> None:
+async def test_published_port_is_reachable_on_host_address(rig: DockerRig) -> None:
     port = free_port()
     serve = shell(rig.launch(new_task_id()), "echo hello > /tmp/index.html; httpd -f -p 80 -h /tmp")
     await run(rig, publishing(serve, port))
@@ -77,7 +77,7 @@ async def test_a_published_port_answers_on_its_address(rig: DockerRig) -> None:
 
 
 @pytest.mark.parametrize("by_container", [True, False])
-async def test_a_taken_port_is_a_lasting_failure_that_leaves_nothing(
+async def test_port_in_use_fails_permanently_and_leaves_no_container(
     rig: DockerRig, by_container: bool
 ) -> None:
     with contextlib.closing(socket.socket()) as holder:
@@ -99,10 +99,10 @@ async def test_a_taken_port_is_a_lasting_failure_that_leaves_nothing(
 # -- images ---------------------------------------------------------------------------------------
 
 
-async def test_an_image_that_is_not_there_is_missing_or_its_registry_out_of_reach(
+async def test_absent_image_is_reported_as_pull_failed_or_image_missing(
     rig: DockerRig,
 ) -> None:
-    # .invalid never resolves, so that no registry is asked
+    # The .invalid domain never resolves, so no real registry is contacted.
     launch = msgspec.structs.replace(rig.launch(new_task_id()), image="registry.invalid/nothing:1")
     with pytest.raises(DriverFailed, match=r"registry\.invalid/nothing:1") as failed:
         await rig.driver.prepare(launch)
@@ -117,7 +117,7 @@ async def test_an_image_that_is_not_there_is_missing_or_its_registry_out_of_reac
     assert (failed.value.code, failed.value.transient) == ("image_missing", False)
 
 
-async def test_an_image_removed_after_it_was_prepared_is_noticed(rig: DockerRig) -> None:
+async def test_start_pulls_image_again_if_it_was_removed_after_prepare(rig: DockerRig) -> None:
     name = f"registry.invalid/{rig.cluster_id}"
     rig.client.tag(IMAGE, name, "1")
     launch = msgspec.structs.replace(rig.launch(new_task_id()), image=f"{name}:1")
@@ -125,7 +125,7 @@ async def test_an_image_removed_after_it_was_prepared_is_noticed(rig: DockerRig)
     rig.client.remove_image(f"{name}:1")
     with pytest.raises(DriverFailed) as failed:
         await rig.driver.start(launch)
-    assert failed.value.code == "pull_failed"  # it tried to get it back
+    assert failed.value.code == "pull_failed"  # The driver tried to pull it again.
     rig.client.tag(IMAGE, name, "1")
     try:
         assert (await rig.driver.start(launch)).state is RunState.RUNNING
@@ -133,7 +133,7 @@ async def test_an_image_removed_after_it_was_prepared_is_noticed(rig: DockerRig)
         rig.client.remove_image(f"{name}:1", noprune=True)
 
 
-async def test_a_nonsensical_option_is_a_lasting_failure(rig: DockerRig) -> None:
+async def test_invalid_launch_option_is_a_permanent_failure(rig: DockerRig) -> None:
     base = rig.launch(new_task_id())
     for launch, code in (
         (msgspec.structs.replace(base, image="Not A Name"), "image_invalid"),
@@ -153,118 +153,124 @@ async def test_a_nonsensical_option_is_a_lasting_failure(rig: DockerRig) -> None
     assert rig.containers() == []
 
 
-# -- ends -----------------------------------------------------------------------------------------
+# -- exits -----------------------------------------------------------------------------------------
 
 
-async def test_a_task_that_takes_too_much_memory_says_so(rig: DockerRig) -> None:
+async def test_task_over_memory_limit_is_reported_as_oom_killed(rig: DockerRig) -> None:
     launch = shell(rig.launch(new_task_id()), 'x=$(head -c 99999999 /dev/zero | tr "\\0" a)')
     await run(rig, launch)
-    seen = await ended(rig, launch.task_id)
-    assert (seen.exit_code, seen.oom_killed, seen.reason) == (137, True, "oom_killed")
-    assert (await until_told(rig, launch, RunState.EXITED)).oom_killed
+    observation = await ended(rig, launch.task_id)
+    assert (observation.exit_code, observation.oom_killed, observation.reason) == (
+        137,
+        True,
+        "oom_killed",
+    )
+    assert (await wait_for_report(rig, launch, RunState.EXITED)).oom_killed
 
 
-async def test_killed_children_of_a_task_that_goes_on_are_counted_and_told(
+async def test_oom_kills_of_children_are_reported_while_task_keeps_running(
     rig: DockerRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cube.drivers.docker.events.OOM_LOOK_S", 0.1)
-    eat = '(x=$(head -c 99999999 /dev/zero | tr "\\0" a))'
-    launch = shell(rig.launch(new_task_id()), f"{eat}; {eat}; echo ready; sleep 1000")
+    allocate = '(x=$(head -c 99999999 /dev/zero | tr "\\0" a))'
+    launch = shell(rig.launch(new_task_id()), f"{allocate}; {allocate}; echo ready; sleep 1000")
     await run(rig, launch)
     await wait_for_output(rig, launch.task_id, "ready\n")
-    seen = await rig.driver.inspect(launch.task_id, 1)
-    assert (seen.state, seen.oom_killed) == (RunState.RUNNING, False)
-    assert seen.oom_kills >= 2
+    observation = await rig.driver.inspect(launch.task_id, 1)
+    assert (observation.state, observation.oom_killed) == (RunState.RUNNING, False)
+    assert observation.oom_kills >= 2
 
-    async def is_told() -> bool:
-        return any(told.oom_kills for told in rig.changes if told.task_id == launch.task_id)
+    async def was_reported() -> bool:
+        return any(
+            reported.oom_kills for reported in rig.changes if reported.task_id == launch.task_id
+        )
 
-    await until(is_told, rig.patience_s)
+    await until(was_reported, rig.patience_s)
 
 
-async def test_a_container_removed_behind_our_back_is_told_as_gone(rig: DockerRig) -> None:
+async def test_container_removed_outside_cube_is_reported_as_gone(rig: DockerRig) -> None:
     launch = rig.launch(new_task_id())
-    seen = await run(rig, launch)
-    rig.client.remove_container(seen.handle, force=True)
-    await until_told(rig, launch, RunState.GONE)
+    observation = await run(rig, launch)
+    rig.client.remove_container(observation.handle, force=True)
+    await wait_for_report(rig, launch, RunState.GONE)
     assert (await rig.driver.inspect(launch.task_id, 1)).state is RunState.GONE
     assert (await rig.driver.stop(launch.task_id, 1, "SIGTERM", 60_000)).state is RunState.GONE
     assert await rig.driver.recover() == []
 
 
-async def test_a_container_killed_behind_our_back_is_told_with_its_signal(rig: DockerRig) -> None:
+async def test_container_killed_outside_cube_is_reported_with_its_signal(rig: DockerRig) -> None:
     launch = rig.launch(new_task_id())
-    seen = await run(rig, launch)
-    rig.client.kill(seen.handle, "SIGKILL")
-    told = await until_told(rig, launch, RunState.EXITED)
-    assert (told.exit_code, told.oom_killed, told.reason) == (137, False, "")
+    observation = await run(rig, launch)
+    rig.client.kill(observation.handle, "SIGKILL")
+    reported = await wait_for_report(rig, launch, RunState.EXITED)
+    assert (reported.exit_code, reported.oom_killed, reported.reason) == (137, False, "")
     assert (await run(rig, rig.launch(launch.task_id, 2))).state is RunState.RUNNING
 
 
-async def test_what_we_remove_ourselves_is_not_told_as_gone(rig: DockerRig) -> None:
+async def test_container_removed_by_driver_is_not_reported_as_gone(rig: DockerRig) -> None:
     launch = rig.exits(rig.launch(new_task_id()), 0)
     await run(rig, launch)
-    await until_told(rig, launch, RunState.EXITED)
+    await wait_for_report(rig, launch, RunState.EXITED)
     await rig.driver.remove(launch.task_id, keep_logs=False)
-    other = rig.exits(rig.launch(new_task_id()), 0)  # its news come after the removal's
+    other = rig.exits(rig.launch(new_task_id()), 0)  # Its events arrive after the removal's.
     await run(rig, other)
-    await until_told(rig, other, RunState.EXITED)
+    await wait_for_report(rig, other, RunState.EXITED)
     assert {c.state for c in rig.changes if c.task_id == launch.task_id} == {RunState.EXITED}
 
 
-async def test_an_ended_container_removed_behind_our_back_is_told_as_gone(rig: DockerRig) -> None:
+async def test_exited_container_removed_outside_cube_is_reported_as_gone(rig: DockerRig) -> None:
     launch = rig.exits(rig.launch(new_task_id()), 0)
     await run(rig, launch)
-    seen = await until_told(rig, launch, RunState.EXITED)
-    rig.client.remove_container(seen.handle)
-    await until_told(rig, launch, RunState.GONE)
+    observation = await wait_for_report(rig, launch, RunState.EXITED)
+    rig.client.remove_container(observation.handle)
+    await wait_for_report(rig, launch, RunState.GONE)
 
 
-async def test_an_inspection_that_a_removal_overtook_is_not_told(
+async def test_stale_inspection_is_not_reported_after_task_removal(
     rig: DockerRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     launch = rig.launch(new_task_id())
-    seen = await run(rig, launch)
-    is_held, go_on = threading.Event(), threading.Event()
+    observation = await run(rig, launch)
+    is_held, resume = threading.Event(), threading.Event()
     real_look = containers.look
 
     def slow_look(client: Any, marks: Any, task_id: TaskId, attempt: int) -> Observation:
         result = real_look(client, marks, task_id, attempt)
         if task_id == launch.task_id:
             is_held.set()
-            go_on.wait(rig.patience_s)
+            resume.wait(rig.patience_s)
         return result
 
     monkeypatch.setattr(containers, "look", slow_look)
-    rig.client.kill(seen.handle)
+    rig.client.kill(observation.handle)
     assert await asyncio.to_thread(is_held.wait, rig.patience_s)
     await rig.driver.remove(launch.task_id, keep_logs=False)
-    go_on.set()
+    resume.set()
     other = rig.exits(rig.launch(new_task_id()), 0)
     await run(rig, other)
-    await until_told(rig, other, RunState.EXITED)
+    await wait_for_report(rig, other, RunState.EXITED)
     assert [c for c in rig.changes if c.task_id == launch.task_id] == []
 
 
-async def test_an_answer_counts_even_when_our_own_loop_is_late(docker_host: str) -> None:
+async def test_engine_response_is_accepted_even_if_event_loop_stalls(docker_host: str) -> None:
     """A stall of the agent must not look like a hung engine."""
     engine = Engine(DockerSettings(host=docker_host, call_timeout_ms=100, ping_timeout_ms=100))
     try:
-        assert await engine.call(lambda _: 1, timeout_ms=30_000) == 1  # connected
+        assert await engine.call(lambda _: 1, timeout_ms=30_000) == 1  # establishes the connection
         call = asyncio.create_task(engine.call(lambda _: 2))
-        await asyncio.sleep(0)  # it is with the thread now
+        await asyncio.sleep(0)  # Let the call reach its worker thread.
         time.sleep(1.5)  # longer than the call's whole deadline
         assert await call == 2
     finally:
         await engine.close()
 
 
-async def test_settings_that_the_engine_reloads_are_asked_for_again(
+async def test_engine_settings_are_fetched_again_when_cache_expires(
     docker_host: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A SIGHUP gives it other runtimes, and no connection breaks."""
-    told = iter(({"runtimes": "runc"}, {"runtimes": "nvidia,runc"}))
-    monkeypatch.setattr(engine_module, "_read_facts", lambda _: next(told))
+    """SIGHUP can change the engine's runtimes without breaking any connection."""
+    reported = iter(({"runtimes": "runc"}, {"runtimes": "nvidia,runc"}))
+    monkeypatch.setattr(engine_module, "_read_facts", lambda _: next(reported))
     engine = Engine(DockerSettings(host=docker_host))
     try:
         assert await engine.facts() == await engine.facts() == {"runtimes": "runc"}
@@ -274,27 +280,27 @@ async def test_settings_that_the_engine_reloads_are_asked_for_again(
         await engine.close()
 
 
-async def test_a_signal_that_does_not_exist_kills(rig: DockerRig) -> None:
+async def test_stop_with_unknown_signal_kills_container(rig: DockerRig) -> None:
     launch = rig.ignores_sigterm(rig.launch(new_task_id()))
     await run(rig, launch)
-    seen = await rig.driver.stop(launch.task_id, 1, "SIGNONSENSE", 600_000)
-    assert (seen.state, seen.exit_code) == (RunState.EXITED, 137)
+    observation = await rig.driver.stop(launch.task_id, 1, "SIGNONSENSE", 600_000)
+    assert (observation.state, observation.exit_code) == (RunState.EXITED, 137)
 
 
-async def test_a_paused_container_runs_and_can_be_stopped(rig: DockerRig) -> None:
+async def test_paused_container_counts_as_running_and_can_be_stopped(rig: DockerRig) -> None:
     launch = rig.launch(new_task_id())
-    seen = await run(rig, launch)
-    rig.client.pause(seen.handle)
-    seen = await rig.driver.inspect(launch.task_id, 1)
-    assert (seen.state, seen.reason) == (RunState.RUNNING, "paused")
-    seen = await rig.driver.stop(launch.task_id, 1, "SIGTERM", 200)
-    assert seen.state is RunState.EXITED
+    observation = await run(rig, launch)
+    rig.client.pause(observation.handle)
+    observation = await rig.driver.inspect(launch.task_id, 1)
+    assert (observation.state, observation.reason) == (RunState.RUNNING, "paused")
+    observation = await rig.driver.stop(launch.task_id, 1, "SIGTERM", 200)
+    assert observation.state is RunState.EXITED
 
 
-# -- what is ours ---------------------------------------------------------------------------------
+# -- container ownership ---------------------------------------------------------------------------
 
 
-async def test_a_name_that_somebody_else_has_is_refused_and_left_alone(rig: DockerRig) -> None:
+async def test_start_fails_and_spares_foreign_container_with_same_name(rig: DockerRig) -> None:
     launch = rig.launch(new_task_id())
     name = f"cube-{launch.task_id}-1"
     foreign: Any = rig.client.create_container(IMAGE, ["sleep", "1000"], name=name)
@@ -312,49 +318,52 @@ async def test_a_name_that_somebody_else_has_is_refused_and_left_alone(rig: Dock
         rig.client.remove_container(foreign["Id"], force=True)
 
 
-async def test_containers_of_others_are_not_seen_and_not_touched(
+async def test_foreign_containers_are_ignored_and_left_running(
     rig: DockerRig, caplog: pytest.LogCaptureFixture
 ) -> None:
     task_id = new_task_id()
-    marks = {"cube.cluster": rig.cluster_id, "cube.node": rig.node_id, "cube.task": task_id}
-    marks["cube.attempt"] = "1"
+    own_labels = {"cube.cluster": rig.cluster_id, "cube.node": rig.node_id, "cube.task": task_id}
+    own_labels["cube.attempt"] = "1"
     decoys = {
-        "another-node": {**marks, "cube.node": "another"},
-        "another-cluster": {**marks, "cube.cluster": "another"},
-        "no-task": {key: marks[key] for key in ("cube.cluster", "cube.node")},
-        "not-a-number": {**marks, "cube.attempt": "x"},
-        "another-name": marks,  # made by hand, copying our labels
+        "another-node": {**own_labels, "cube.node": "another"},
+        "another-cluster": {**own_labels, "cube.cluster": "another"},
+        "no-task": {key: own_labels[key] for key in ("cube.cluster", "cube.node")},
+        "not-a-number": {**own_labels, "cube.attempt": "x"},
+        "another-name": own_labels,  # created manually with Cube's labels
     }
-    made = []
+    container_ids = []
     try:
         for name, labels in decoys.items():
-            one: Any = rig.client.create_container(
+            decoy: Any = rig.client.create_container(
                 IMAGE, ["sleep", "1000"], name=f"{task_id}-{name}", labels=labels
             )
-            made.append(one["Id"])
-            rig.client.start(one["Id"])
+            container_ids.append(decoy["Id"])
+            rig.client.start(decoy["Id"])
         assert await rig.driver.recover() == []
         await rig.driver.stop(task_id, 1, "SIGKILL", 0)
         await rig.driver.remove(task_id, keep_logs=False)
-        assert all(rig.client.inspect_container(one)["State"]["Running"] for one in made)
-        # The engine's news of their starts have been heard by now, and those of an end that they led to.
+        assert all(
+            rig.client.inspect_container(decoy)["State"]["Running"] for decoy in container_ids
+        )
+        # Once this task's exit is reported, the driver has also handled the decoys' start events
+        # and any exits that they caused.
         other = rig.exits(rig.launch(new_task_id()), 0)
         await run(rig, other)
-        await until_told(rig, other, RunState.EXITED)
+        await wait_for_report(rig, other, RunState.EXITED)
         assert "started_by_hand" not in caplog.text
     finally:
-        for one in made:
-            rig.client.remove_container(one, force=True)
+        for decoy in container_ids:
+            rig.client.remove_container(decoy, force=True)
 
 
-async def test_what_was_created_and_never_started_is_started_by_start(rig: DockerRig) -> None:
+async def test_start_reuses_container_that_was_created_but_never_started(rig: DockerRig) -> None:
     launch = await half_started(rig)
     assert (await rig.driver.inspect(launch.task_id, 1)).state is RunState.GONE
     assert (await rig.driver.start(launch)).state is RunState.RUNNING
     assert len(rig.containers(launch.task_id)) == 1
 
 
-async def test_what_was_created_and_never_started_goes_when_the_agent_comes_back(
+async def test_recovery_removes_container_that_was_created_but_never_started(
     rig: DockerRig,
 ) -> None:
     launch = await half_started(rig)
@@ -363,24 +372,24 @@ async def test_what_was_created_and_never_started_goes_when_the_agent_comes_back
     assert rig.containers(launch.task_id) == []
 
 
-async def test_stopping_what_was_created_and_never_started_removes_it(rig: DockerRig) -> None:
+async def test_stop_removes_container_that_was_created_but_never_started(rig: DockerRig) -> None:
     launch = await half_started(rig)
     assert (await rig.driver.stop(launch.task_id, 1, "SIGTERM", 1000)).state is RunState.GONE
     assert rig.containers(launch.task_id) == []
 
 
 async def half_started(rig: DockerRig) -> Launch:
-    """As an agent that died between create and start leaves it."""
+    """Create a container without starting it, as if the agent had died between the two steps."""
     launch = rig.launch(new_task_id())
-    seen = await run(rig, launch)
+    observation = await run(rig, launch)
     labels = rig.inspected(launch.task_id)["Config"]["Labels"]
     await rig.driver.stop(launch.task_id, 1, "SIGKILL", 0)
     await rig.driver.remove(launch.task_id, keep_logs=False)
     with pytest.raises(docker.errors.NotFound):
-        rig.client.inspect_container(seen.handle)
+        rig.client.inspect_container(observation.handle)
     rig.client.create_container(
         IMAGE,
-        ["sh", "-c", OBEYS + WAITS],
+        ["sh", "-c", TRAP_SIGTERM + WAIT_FOREVER],
         name=f"cube-{launch.task_id}-1",
         labels=labels,
     )
@@ -390,7 +399,7 @@ async def half_started(rig: DockerRig) -> Launch:
 # -- attempts, output, commands -------------------------------------------------------------------
 
 
-async def test_only_the_last_ended_attempts_container_is_kept_for_its_output(
+async def test_only_the_previous_attempt_container_is_kept_for_logs(
     rig: DockerRig,
 ) -> None:
     task_id = new_task_id()
@@ -404,36 +413,36 @@ async def test_only_the_last_ended_attempts_container_is_kept_for_its_output(
     assert text(await read(rig, task_id, tail=1)) == "3 b\n"
 
 
-async def test_an_earlier_attempt_that_runs_is_not_replaced(rig: DockerRig) -> None:
+async def test_new_attempt_cannot_start_while_previous_one_is_running(rig: DockerRig) -> None:
     launch = rig.launch(new_task_id())
-    seen = await run(rig, launch)
+    observation = await run(rig, launch)
     with pytest.raises(DriverFailed) as failed:
         await rig.driver.start(rig.launch(launch.task_id, 2))
     assert (failed.value.code, failed.value.transient) == ("still_running", True)
-    assert await rig.driver.inspect(launch.task_id, 1) == seen
+    assert await rig.driver.inspect(launch.task_id, 1) == observation
 
 
-async def test_a_follower_goes_on_into_the_next_attempt(rig: DockerRig) -> None:
+async def test_following_logs_continues_into_next_attempt(rig: DockerRig) -> None:
     task_id = new_task_id()
-    await run(rig, shell(rig.launch(task_id), f"{OBEYS}echo first; {WAITS}"))
+    await run(rig, shell(rig.launch(task_id), f"{TRAP_SIGTERM}echo first; {WAIT_FOREVER}"))
     following = rig.driver.logs(task_id, streams=("stdout",), tail=None, since_ms=0, follow=True)
     async with asyncio.timeout(rig.patience_s):
         assert (await anext(following)).data == b"first\n"
-        # Both happen before the follower looks again, so it finds the next attempt there.
+        # Both steps finish before the follower reads again, so it finds the next attempt.
         await rig.driver.stop(task_id, 1, "SIGTERM", 60_000)
         await run(rig, rig.prints(rig.launch(task_id, 2), "second\n"))
         assert [chunk.data async for chunk in following] == [b"second\n"]
 
 
-async def test_the_last_lines_of_one_stream_are_not_those_of_both(rig: DockerRig) -> None:
+async def test_tail_counts_only_lines_of_requested_stream(rig: DockerRig) -> None:
     launch = rig.prints(rig.launch(new_task_id()), "out 1\nout 2\n", "err\n" * 50)
     await run(rig, launch)
     await ended(rig, launch.task_id)
     assert text(await read(rig, launch.task_id, streams=("stdout",), tail=1)) == "out 2\n"
 
 
-async def test_following_from_the_last_lines_repeats_and_drops_nothing(rig: DockerRig) -> None:
-    script = f"{OBEYS}i=0; while :; do echo $i; i=$((i+1)); sleep 0.01; done"
+async def test_following_logs_with_tail_neither_repeats_nor_drops_lines(rig: DockerRig) -> None:
+    script = f"{TRAP_SIGTERM}i=0; while :; do echo $i; i=$((i+1)); sleep 0.01; done"
     launch = shell(rig.launch(new_task_id()), script)
     await run(rig, launch)
     numbers: list[int] = []
@@ -446,62 +455,62 @@ async def test_following_from_the_last_lines_repeats_and_drops_nothing(rig: Dock
             numbers += [int(line) for line in chunk.data.split()]
             if len(numbers) >= 60:
                 break
-    await following.aclose()  # type: ignore[attr-defined]  # it is a generator
+    await following.aclose()  # type: ignore[attr-defined]  # logs() returns a generator
     assert numbers == list(range(numbers[0], numbers[0] + len(numbers)))
 
 
-async def test_much_output_arrives_whole_through_a_slow_reader(rig: DockerRig) -> None:
+async def test_slow_reader_receives_all_of_a_large_output(rig: DockerRig) -> None:
     launch = shell(rig.launch(new_task_id()), "seq 1 100000; head -c 100000 /dev/zero | tr '\\0' x")
     await run(rig, launch)
     await ended(rig, launch.task_id)
-    got = bytearray()
+    output = bytearray()
     async for chunk in rig.driver.logs(
         launch.task_id, streams=("stdout",), tail=None, since_ms=0, follow=False
     ):
-        if len(got) % 7 == 0:
+        if len(output) % 7 == 0:
             await asyncio.sleep(0)
-        got += chunk.data
+        output += chunk.data
     wanted = "".join(f"{number}\n" for number in range(1, 100_001)).encode() + b"x" * 100_000
-    assert bytes(got) == wanted
+    assert bytes(output) == wanted
 
 
-async def test_a_command_past_its_deadline_leaves_no_process(rig: DockerRig) -> None:
+async def test_exec_that_times_out_leaves_no_process(rig: DockerRig) -> None:
     launch = rig.launch(new_task_id())
-    seen = await run(rig, launch)
-    before = set(await begun_in(rig, seen.handle))
+    observation = await run(rig, launch)
+    before = set(await started_pids(rig, observation.handle))
     argv = ("sh", "-c", "echo begun; sleep 1234 & sleep 1235")
     result = await rig.driver.execute(launch.task_id, 1, argv, 1500)
     assert (result.exit_code, result.output) == (None, b"begun\n")
 
     async def is_clean() -> bool:
-        return not set(processes_in(seen.handle)) - before
+        return not set(processes_in(observation.handle)) - before
 
     await until(is_clean, rig.patience_s)
 
 
-async def test_commands_of_an_agent_that_was_killed_end_when_it_is_back(rig: DockerRig) -> None:
-    """And no others: not one that was begun by hand, nor one of the agent that is there now."""
+async def test_recovery_kills_exec_sessions_of_previous_agent(rig: DockerRig) -> None:
+    """Commands started manually or by the current agent must keep running."""
     launch = rig.launch(new_task_id())
-    seen = await run(rig, launch)
+    observation = await run(rig, launch)
     order = ExecOrder(argv=("sh", "-c", "sleep 1234 & sleep 1235"))
     lost: Any = await rig.driver.open_exec(launch.task_id, 1, order)
-    lost._connection._writer.transport.abort()  # as the kernel does it for who was killed
-    by_hand = rig.client.exec_create(seen.handle, ["sleep", "1236"])
-    rig.client.exec_start(by_hand["Id"], detach=True)
+    lost._connection._writer.transport.abort()  # as the kernel does when a process is killed
+    manual = rig.client.exec_create(observation.handle, ["sleep", "1236"])
+    rig.client.exec_start(manual["Id"], detach=True)
 
     def sleeping() -> set[str]:
-        words = []
-        for pid in processes_in(seen.handle):
-            with contextlib.suppress(OSError):  # it has just ended
-                words.append(Path(f"/proc/{pid}/cmdline").read_text())
-        return {word.split("\0")[1] for word in words if word.startswith("sleep\x0012")}
+        cmdlines = []
+        for pid in processes_in(observation.handle):
+            with contextlib.suppress(OSError):  # the process has just exited
+                cmdlines.append(Path(f"/proc/{pid}/cmdline").read_text())
+        return {cmdline.split("\0")[1] for cmdline in cmdlines if cmdline.startswith("sleep\x0012")}
 
-    async def are_begun() -> bool:
+    async def have_started() -> bool:
         return sleeping() == {"1234", "1235", "1236"}
 
-    await until(are_begun, rig.patience_s)
+    await until(have_started, rig.patience_s)
     driver = await rig.restart()
-    mine = await driver.open_exec(launch.task_id, 1, ExecOrder(argv=("sleep", "1237")))
+    current = await driver.open_exec(launch.task_id, 1, ExecOrder(argv=("sleep", "1237")))
 
     async def are_two_left() -> bool:
         return sleeping() == {"1236", "1237"}
@@ -509,12 +518,12 @@ async def test_commands_of_an_agent_that_was_killed_end_when_it_is_back(rig: Doc
     await driver.recover()
     await until(are_two_left, rig.patience_s)
     await driver.recover()
-    assert rig.client.exec_inspect(by_hand["Id"])["Running"]
+    assert rig.client.exec_inspect(manual["Id"])["Running"]
     assert await are_two_left()
-    await mine.close()
+    await current.close()
 
 
-async def test_a_command_writes_more_than_is_kept(rig: DockerRig) -> None:
+async def test_large_exec_output_is_truncated(rig: DockerRig) -> None:
     launch = rig.launch(new_task_id())
     await run(rig, launch)
     argv = ("sh", "-c", "seq 1 100000; echo; exit 4")
@@ -524,7 +533,7 @@ async def test_a_command_writes_more_than_is_kept(rig: DockerRig) -> None:
     assert result.output.startswith(b"1\n2\n3\n")
 
 
-async def test_a_command_that_does_not_exist_beside_the_task_exits_as_a_shell_says(
+async def test_exec_of_missing_command_exits_with_126_or_127(
     rig: DockerRig,
 ) -> None:
     launch = rig.launch(new_task_id())
@@ -534,12 +543,12 @@ async def test_a_command_that_does_not_exist_beside_the_task_exits_as_a_shell_sa
     assert b"no-such-command" in result.output
 
 
-async def test_how_long_the_engine_took_is_told_by_operation(docker_host: str) -> None:
-    told: list[tuple[str, float]] = []
-    engine = Engine(DockerSettings(host=docker_host), lambda *answer: told.append(answer))
+async def test_engine_call_duration_is_reported_by_operation(docker_host: str) -> None:
+    reported: list[tuple[str, float]] = []
+    engine = Engine(DockerSettings(host=docker_host), lambda *answer: reported.append(answer))
     try:
         await engine.call(lambda client: client.containers())
     finally:
         await engine.close()
-    assert told[-1][0] == "list"  # after a ping
-    assert 0 < told[-1][1] < 60
+    assert reported[-1][0] == "list"  # A ping is reported first.
+    assert 0 < reported[-1][1] < 60

@@ -10,8 +10,8 @@ pytestmark = pytest.mark.docker
 
 
 class TestDockerDriverContract(DriverContract, SessionContract):
-    """On the rig of conftest.py."""
+    """The driver and session contracts, run against the Docker rig from conftest.py."""
 
 
 class TestDockerFiles(FileContract):
-    """On the same."""
+    """The secrets and configs contract, run against the Docker rig from conftest.py."""

@@ -1,4 +1,4 @@
-"""A Docker Engine that hangs, dies, comes back, or was never there. On an engine of our own."""
+"""Tests for a Docker engine that hangs, dies, restarts or is absent, using a private engine."""
 
 from __future__ import annotations
 
@@ -17,13 +17,20 @@ from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId
 from cube.model.launch import Launch, Observation, RunState
 from cube.ports.images import ImageStore
-from tests.contract.docker_rig import OBEYS, WAITS, DockerRig, run, shell
-from tests.contract.driver_cases import BOTH, new_task_id, read, text, until, wait_for_output
+from tests.contract.docker_rig import TRAP_SIGTERM, WAIT_FOREVER, DockerRig, run, shell
+from tests.contract.driver_cases import (
+    BOTH_STREAMS,
+    new_task_id,
+    read,
+    text,
+    until,
+    wait_for_output,
+)
 from tests.contract.private_engine import PrivateEngine, private_engine
 
-# Short, so that a hang is found soon; a working engine answers in milliseconds.
+# Short timeouts detect a hang quickly. A healthy engine responds within milliseconds.
 CALL_MS, PING_MS = 3_000, 500
-BOUND_S = 30.0  # what "bounded in time" means here, however loaded the machine is
+BOUND_S = 30.0  # time limit for calls that must not hang, even on a loaded machine
 
 
 @pytest.fixture(scope="module")
@@ -50,15 +57,15 @@ async def until_healthy(rig: DockerRig) -> None:
     await until(is_healthy, rig.patience_s)
 
 
-async def until_told(rig: DockerRig, launch: Launch, state: RunState) -> Observation:
-    def told() -> list[Observation]:
+async def wait_for_report(rig: DockerRig, launch: Launch, state: RunState) -> Observation:
+    def reported() -> list[Observation]:
         return [c for c in rig.changes if c.task_id == launch.task_id and c.state is state]
 
-    async def is_told() -> bool:
-        return bool(told())
+    async def was_reported() -> bool:
+        return bool(reported())
 
-    await until(is_told, rig.patience_s)
-    return told()[-1]
+    await until(was_reported, rig.patience_s)
+    return reported()[-1]
 
 
 async def assert_down(call: object) -> None:
@@ -70,7 +77,7 @@ async def assert_down(call: object) -> None:
 @pytest.mark.docker
 @pytest.mark.root
 class TestEngineFaults:
-    async def test_a_hung_engine_is_a_reason_and_never_a_hang(
+    async def test_driver_calls_fail_instead_of_blocking_when_engine_hangs(
         self, engine: PrivateEngine, rig: DockerRig
     ) -> None:
         launch = rig.launch(new_task_id())
@@ -95,10 +102,10 @@ class TestEngineFaults:
         assert await rig.driver.inspect(launch.task_id, 1) == before
         assert (await run(rig, rig.launch(new_task_id()))).state is RunState.RUNNING
 
-    async def test_calls_under_way_when_it_hangs_fail_and_leave_no_thread_behind(
+    async def test_calls_in_progress_fail_and_release_threads_when_engine_hangs(
         self, engine: PrivateEngine, rig: DockerRig
     ) -> None:
-        """Ten times as many as there are threads, before anybody knows that it hangs."""
+        """The test makes ten times as many calls as there are threads before the hang is detected."""
         launch = rig.launch(new_task_id())
         before = await run(rig, launch)
         with engine.hung():
@@ -111,7 +118,7 @@ class TestEngineFaults:
             calls = [rig.driver.inspect(launch.task_id, 1) for _ in range(40)]
             assert set(await asyncio.gather(*calls)) == {before}
 
-    async def test_a_start_whose_answer_was_lost_takes_effect_once(
+    async def test_retried_start_creates_one_container_after_lost_response(
         self, engine: PrivateEngine, rig: DockerRig
     ) -> None:
         launch = rig.launch(new_task_id())
@@ -120,16 +127,18 @@ class TestEngineFaults:
             async with asyncio.timeout(BOUND_S):
                 await assert_down(rig.driver.start(launch))
         await until_healthy(rig)
-        # The engine finds the request in its socket and creates the container, perhaps at this
-        # very moment: start() takes it over or makes its own.
+        # The engine may be handling the queued request and creating the container right now.
+        # start() either adopts that container or creates its own.
         assert (await rig.driver.start(launch)).state is RunState.RUNNING
         assert len(rig.containers(launch.task_id)) == 1
 
-    async def test_a_killed_engine_comes_back_with_the_same_containers(
+    async def test_containers_survive_engine_crash_and_restart(
         self, engine: PrivateEngine, rig: DockerRig
     ) -> None:
         stays, ends, waits = (rig.launch(new_task_id()) for _ in range(3))
-        ends = shell(ends, f"{OBEYS}echo up; while [ ! -e /tmp/end ]; do sleep 0.05; done; exit 9")
+        ends = shell(
+            ends, f"{TRAP_SIGTERM}echo up; while [ ! -e /tmp/end ]; do sleep 0.05; done; exit 9"
+        )
         before = [await run(rig, launch) for launch in (stays, ends, waits)]
         await wait_for_output(rig, ends.task_id, "up")
         pids = [rig.inspected(launch.task_id)["State"]["Pid"] for launch in (stays, ends, waits)]
@@ -139,45 +148,45 @@ class TestEngineFaults:
             async with asyncio.timeout(BOUND_S):
                 await until_down(rig)
                 await assert_down(rig.driver.inspect(stays.task_id, 1))
-            # While nobody manages it, one ends by itself.
+            # One container exits while the engine is down.
             Path(f"/proc/{pids[1]}/root/tmp/end").touch()
         finally:
             engine.start()
         await until_healthy(rig)
-        assert (await until_told(rig, ends, RunState.EXITED)).exit_code == 9
+        assert (await wait_for_report(rig, ends, RunState.EXITED)).exit_code == 9
         assert await rig.driver.inspect(stays.task_id, 1) == before[0]
         assert rig.inspected(stays.task_id)["State"]["Pid"] == pids[0]
         assert {c.task_id for c in rig.changes} == {ends.task_id}
-        # News come again by themselves, not only by the look after the reconnection.
+        # Events must flow again, beyond the single scan after reconnecting.
         await rig.driver.stop(waits.task_id, 1, "SIGTERM", 60_000)
-        await until_told(rig, waits, RunState.EXITED)
+        await wait_for_report(rig, waits, RunState.EXITED)
 
-    async def test_what_vanishes_while_we_are_deaf_is_told(
+    async def test_container_removed_while_disconnected_is_reported_as_gone(
         self, engine: PrivateEngine, rig: DockerRig
     ) -> None:
-        """The container is removed between the engine's return and our look at it."""
+        """The container is removed after the engine restarts but before the driver scans it."""
         launch = rig.launch(new_task_id())
-        seen = await run(rig, launch)
+        observation = await run(rig, launch)
         engine.signal(signal.SIGKILL)
         engine.start()
-        rig.client.remove_container(seen.handle, force=True)
-        await until_told(rig, launch, RunState.GONE)
+        rig.client.remove_container(observation.handle, force=True)
+        await wait_for_report(rig, launch, RunState.GONE)
 
-    async def test_a_follower_of_a_dead_engine_is_told_and_one_of_a_hung_engine_may_leave(
+    async def test_log_follower_fails_if_engine_dies_and_can_close_if_it_hangs(
         self, engine: PrivateEngine, rig: DockerRig
     ) -> None:
-        launch = shell(rig.launch(new_task_id()), f"{OBEYS}echo once; {WAITS}")
+        launch = shell(rig.launch(new_task_id()), f"{TRAP_SIGTERM}echo once; {WAIT_FOREVER}")
         await run(rig, launch)
         following = rig.driver.logs(
-            launch.task_id, streams=BOTH, tail=None, since_ms=0, follow=True
+            launch.task_id, streams=BOTH_STREAMS, tail=None, since_ms=0, follow=True
         )
         async with asyncio.timeout(BOUND_S):
             assert (await anext(following)).data == b"once\n"
             with engine.hung():
-                await following.aclose()  # type: ignore[attr-defined]  # it is a generator
+                await following.aclose()  # type: ignore[attr-defined]  # logs() returns a generator
         await until_healthy(rig)
         following = rig.driver.logs(
-            launch.task_id, streams=BOTH, tail=None, since_ms=0, follow=True
+            launch.task_id, streams=BOTH_STREAMS, tail=None, since_ms=0, follow=True
         )
         async with asyncio.timeout(BOUND_S):
             assert (await anext(following)).data == b"once\n"
@@ -188,15 +197,17 @@ class TestEngineFaults:
                 engine.start()
         await until_healthy(rig)
 
-    async def test_streams_are_bounded_and_given_back(
+    async def test_log_streams_are_limited_and_released_on_close(
         self, engine: PrivateEngine, rig: DockerRig, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr("cube.drivers.docker.engine.engine.STREAM_WAIT_S", 0.1)
-        # Silent after its first line: only closing can wake the threads that wait for a second one.
-        launch = shell(rig.launch(new_task_id()), f"{OBEYS}echo tick; {WAITS}")
+        # The task prints only one line, so only closing can wake the threads that wait for more.
+        launch = shell(rig.launch(new_task_id()), f"{TRAP_SIGTERM}echo tick; {WAIT_FOREVER}")
         await run(rig, launch)
         followers = [
-            rig.driver.logs(launch.task_id, streams=BOTH, tail=None, since_ms=0, follow=True)
+            rig.driver.logs(
+                launch.task_id, streams=BOTH_STREAMS, tail=None, since_ms=0, follow=True
+            )
             for _ in range(LOGS_MAX)
         ]
         for follower in followers:
@@ -205,7 +216,7 @@ class TestEngineFaults:
             await read(rig, launch.task_id)
         assert (failed.value.code, failed.value.transient) == ("too_many_streams", True)
         for follower in followers:
-            await follower.aclose()  # type: ignore[attr-defined]  # it is a generator
+            await follower.aclose()  # type: ignore[attr-defined]  # logs() returns a generator
 
         async def is_free() -> bool:
             with contextlib.suppress(DriverFailed):
@@ -222,7 +233,7 @@ async def until_down(rig: DockerRig) -> None:
     await until(is_down, rig.patience_s)
 
 
-# -- no engine at all: these run everywhere --------------------------------------------------------
+# -- tests that need no engine and run everywhere --------------------------------------------------
 
 
 def driver_without_engine(path: Path) -> DockerDriver:
@@ -230,11 +241,11 @@ def driver_without_engine(path: Path) -> DockerDriver:
     return DockerDriver(ClusterId("c"), NodeId("n"), settings, SystemClock())
 
 
-async def test_an_absent_engine_is_a_clear_reason(tmp_path: Path) -> None:
+async def test_absent_engine_makes_driver_unhealthy_with_clear_reason(tmp_path: Path) -> None:
     driver = driver_without_engine(tmp_path / "docker.sock")
     assert not (await driver.fingerprint()).healthy
     task_id = new_task_id()
-    await assert_down(driver.inspect(task_id, 1))  # not open yet
+    await assert_down(driver.inspect(task_id, 1))  # The driver is not open yet.
     async with asyncio.timeout(BOUND_S):
         await driver.open(lambda _: None)
         try:
@@ -251,22 +262,24 @@ async def test_an_absent_engine_is_a_clear_reason(tmp_path: Path) -> None:
     await assert_down(driver.recover())
 
 
-async def turns() -> None:
-    """Of the loop, enough for what has begun with a connection."""
+async def run_loop_briefly() -> None:
+    """Run the event loop long enough for new connections to reach their handlers."""
     for _ in range(8):
         await asyncio.sleep(0)
 
 
 async def close(server: asyncio.Server) -> None:
-    """Nobody is accepted any more, and who was is known (asyncio 3.11 loses a connection that is between
-    the two)."""
+    """Stop accepting, let pending connections reach their handlers, and close the server.
+
+    asyncio 3.11 leaks a connection that was accepted but has not reached its handler.
+    """
     for listening in server.sockets:
         asyncio.get_running_loop().remove_reader(listening.fileno())
-    await turns()
+    await run_loop_briefly()
     server.close()
 
 
-async def test_an_absent_engine_is_not_waited_for(tmp_path: Path) -> None:
+async def test_opening_driver_does_not_wait_for_absent_engine(tmp_path: Path) -> None:
     settings = DockerSettings(host=f"unix://{tmp_path}/docker.sock", ping_timeout_ms=600_000)
     driver = DockerDriver(ClusterId("c"), NodeId("n"), settings, SystemClock())
     async with asyncio.timeout(BOUND_S):
@@ -274,14 +287,14 @@ async def test_an_absent_engine_is_not_waited_for(tmp_path: Path) -> None:
         await driver.close()
 
 
-async def test_an_engine_that_accepts_and_says_nothing_is_a_hung_one(tmp_path: Path) -> None:
+async def test_engine_that_accepts_but_never_responds_counts_as_hung(tmp_path: Path) -> None:
     held: list[asyncio.StreamWriter] = []
 
-    async def say_nothing(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def never_respond(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         held.append(writer)
 
     path = tmp_path / "docker.sock"
-    server = await asyncio.start_unix_server(say_nothing, path)
+    server = await asyncio.start_unix_server(never_respond, path)
     driver = driver_without_engine(path)
     async with asyncio.timeout(BOUND_S):
         await driver.open(lambda _: None)
@@ -295,17 +308,19 @@ async def test_an_engine_that_accepts_and_says_nothing_is_a_hung_one(tmp_path: P
             await close(server)
             for writer in held:
                 writer.transport.abort()
-            await turns()
+            await run_loop_briefly()
 
 
-async def test_an_engine_that_talks_nonsense_is_no_engine(tmp_path: Path) -> None:
-    async def say_nonsense(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def test_engine_that_returns_garbage_counts_as_down(tmp_path: Path) -> None:
+    async def respond_with_garbage(
+        reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
         await reader.readline()
         writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n<nonsense")
         writer.close()
 
     path = tmp_path / "docker.sock"
-    server = await asyncio.start_unix_server(say_nonsense, path)
+    server = await asyncio.start_unix_server(respond_with_garbage, path)
     driver = driver_without_engine(path)
     async with asyncio.timeout(BOUND_S):
         await driver.open(lambda _: None)

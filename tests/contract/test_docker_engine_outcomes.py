@@ -1,4 +1,4 @@
-"""What becomes of tasks when their engine is restarted, upgraded, full, or when the host was rebooted."""
+"""Tests for how engine restarts, upgrades, full disks and host reboots affect tasks."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId
 from cube.model.launch import RunState
 from cube.worker.core.endings import cause_of
-from tests.contract.docker_rig import WAITS, DockerRig, run, shell
+from tests.contract.docker_rig import WAIT_FOREVER, DockerRig, run, shell
 from tests.contract.driver_cases import ended, new_task_id, until
 from tests.contract.private_engine import PrivateEngine, private_engine
 
@@ -59,71 +59,77 @@ async def rig(engine: PrivateEngine) -> AsyncIterator[DockerRig]:
 @pytest.mark.docker
 @pytest.mark.root
 class TestWithoutLiveRestore:
-    async def test_what_a_crash_of_the_engine_takes_with_it_has_ended_and_says_so(
+    async def test_tasks_stopped_by_engine_crash_are_reported_as_interrupted(
         self, engine: PrivateEngine, rig: DockerRig
     ) -> None:
         runs = shell(rig.launch(new_task_id()), "exec sleep 1000")
-        heeds = rig.launch(new_task_id())  # exits with 0 on TERM
-        over, done = (rig.exits(rig.launch(new_task_id()), code) for code in (7, 0))
-        await asyncio.gather(*(run(rig, launch) for launch in (runs, heeds, over, done)))
-        for launch in (over, done):
+        graceful = rig.launch(new_task_id())  # exits with 0 on TERM
+        failed_task, done = (rig.exits(rig.launch(new_task_id()), code) for code in (7, 0))
+        await asyncio.gather(*(run(rig, launch) for launch in (runs, graceful, failed_task, done)))
+        for launch in (failed_task, done):
             await ended(rig, launch.task_id)
         await stop_engine(engine, signal.SIGKILL)
         engine.start()
         await until_healthy(rig)
 
-        async def is_told() -> bool:
+        async def was_reported() -> bool:
             return any(
-                seen.task_id == runs.task_id and seen.state is RunState.EXITED
-                for seen in rig.changes
+                observation.task_id == runs.task_id and observation.state is RunState.EXITED
+                for observation in rig.changes
             )
 
-        await until(is_told, rig.patience_s)
-        seen = await rig.driver.inspect(runs.task_id, 1)
-        assert (seen.state, seen.exit_code) == (RunState.EXITED, 128 + signal.SIGTERM)
-        assert cause_of(seen).message == "interrupted: its engine was stopped"
-        seen = await rig.driver.inspect(heeds.task_id, 1)
-        assert (seen.exit_code, seen.interrupted) == (0, "its engine was stopped")
-        for launch, code in ((over, 7), (done, 0)):
-            seen = await rig.driver.inspect(launch.task_id, 1)
-            assert (seen.exit_code, seen.interrupted) == (code, "")
-        # The next attempt comes up, and its end by somebody's hand is not the engine's.
+        await until(was_reported, rig.patience_s)
+        observation = await rig.driver.inspect(runs.task_id, 1)
+        assert (observation.state, observation.exit_code) == (RunState.EXITED, 128 + signal.SIGTERM)
+        assert cause_of(observation).message == "interrupted: its engine was stopped"
+        observation = await rig.driver.inspect(graceful.task_id, 1)
+        assert (observation.exit_code, observation.interrupted) == (0, "its engine was stopped")
+        for launch, code in ((failed_task, 7), (done, 0)):
+            observation = await rig.driver.inspect(launch.task_id, 1)
+            assert (observation.exit_code, observation.interrupted) == (code, "")
+        # The next attempt starts normally.
         later = await run(rig, rig.launch(runs.task_id, 2))
         assert later.state is RunState.RUNNING
 
-    async def test_what_an_engine_ends_as_it_stops_is_known_at_once_and_begun_again_later(
+    async def test_tasks_stopped_by_engine_shutdown_are_reported_immediately(
         self, engine: PrivateEngine, rig: DockerRig
     ) -> None:
-        """It goes on answering where it was connected, but the next attempt would end with it."""
-        heeds = rig.launch(new_task_id())
-        slow = shell(rig.launch(new_task_id()), f"trap 'sleep 1; exit 0' TERM; {WAITS}")
-        await asyncio.gather(run(rig, slow), run(rig, heeds))
+        """A stopping engine still responds on open connections, but would kill any new attempt."""
+        graceful = rig.launch(new_task_id())
+        slow = shell(rig.launch(new_task_id()), f"trap 'sleep 1; exit 0' TERM; {WAIT_FOREVER}")
+        await asyncio.gather(run(rig, slow), run(rig, graceful))
         engine.signal(signal.SIGTERM)
 
         async def is_known() -> bool:
-            return (await rig.driver.inspect(heeds.task_id, 1)).state is RunState.EXITED
+            return (await rig.driver.inspect(graceful.task_id, 1)).state is RunState.EXITED
 
         await until(is_known, rig.patience_s)
         with pytest.raises(DriverFailed) as failed:
-            await run(rig, rig.launch(heeds.task_id, 2))
+            await run(rig, rig.launch(graceful.task_id, 2))
         assert failed.value.code == "engine_down"
         await stop_engine(engine, signal.SIGTERM)
 
-        async def are_told() -> bool:
-            ended = {one.task_id for one in rig.changes if one.state is RunState.EXITED}
-            return ended == {slow.task_id, heeds.task_id}
+        async def were_reported() -> bool:
+            ended = {change.task_id for change in rig.changes if change.state is RunState.EXITED}
+            return ended == {slow.task_id, graceful.task_id}
 
-        await until(are_told, rig.patience_s)  # though it is away
-        away = {one.task_id: one for one in rig.changes}
+        await until(were_reported, rig.patience_s)  # even though the engine is down
+        while_down = {change.task_id: change for change in rig.changes}
         await rig.kill_agent()
         engine.start()
-        found = {seen.task_id: seen for seen in await (await rig.restart()).recover()}
-        for launch in (slow, heeds):
-            for seen in (away[launch.task_id], found[launch.task_id]):
-                assert (seen.exit_code, seen.interrupted) == (0, "its engine was stopped")
+        found = {
+            observation.task_id: observation
+            for observation in await (await rig.restart()).recover()
+        }
+        for launch in (slow, graceful):
+            for observation in (while_down[launch.task_id], found[launch.task_id]):
+                assert (observation.exit_code, observation.interrupted) == (
+                    0,
+                    "its engine was stopped",
+                )
             assert await rig.driver.inspect(launch.task_id, 1) == found[launch.task_id]
 
-    async def test_a_reboot_of_the_host_is_told_as_one(
+    async def test_host_reboot_is_reported_as_cause_of_task_exit(
         self, engine: PrivateEngine, rig: DockerRig, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         runs = rig.launch(new_task_id())
@@ -137,15 +143,15 @@ class TestWithoutLiveRestore:
         engine.start()
         driver = await rig.restart()
         await until_healthy(rig)
-        found = {seen.task_id: seen for seen in await driver.recover()}
-        seen = found[runs.task_id]
-        assert (seen.state, seen.exit_code) == (RunState.EXITED, None)
-        assert cause_of(seen).message == "interrupted: its host was rebooted"
+        found = {observation.task_id: observation for observation in await driver.recover()}
+        observation = found[runs.task_id]
+        assert (observation.state, observation.exit_code) == (RunState.EXITED, None)
+        assert cause_of(observation).message == "interrupted: its host was rebooted"
         assert (await run(rig, rig.launch(runs.task_id, 2))).state is RunState.RUNNING
 
 
 async def stop_engine(engine: PrivateEngine, how: signal.Signals) -> None:
-    """It has ended."""
+    """Send the signal to the engine and wait until it has exited."""
     with contextlib.suppress(psutil.NoSuchProcess, ProcessLookupError, FileNotFoundError):
         process = psutil.Process(int((engine.home / "docker.pid").read_text()))
         process.send_signal(how)
@@ -153,7 +159,7 @@ async def stop_engine(engine: PrivateEngine, how: signal.Signals) -> None:
 
 
 def lose_power(engine: PrivateEngine) -> None:
-    """Everything of it is dead at once, and what the engine keeps below /run is gone."""
+    """Simulate a power failure by killing all engine processes and deleting its runtime state."""
     home = str(engine.home)
     doomed = [
         process
@@ -161,7 +167,7 @@ def lose_power(engine: PrivateEngine) -> None:
         if process.pid != os.getpid()
         and any(home in word for word in process.info["cmdline"] or ())
     ]
-    for process in [*doomed, *(child for one in doomed for child in children_of(one))]:
+    for process in [*doomed, *(child for parent in doomed for child in children_of(parent))]:
         with contextlib.suppress(psutil.NoSuchProcess):
             process.kill()
     psutil.wait_procs(doomed, BOUND_S)
@@ -183,7 +189,7 @@ def mounts() -> list[str]:
 
 @pytest.mark.docker
 @pytest.mark.root
-async def test_a_full_disk_is_a_passing_failure_that_leaves_nothing() -> None:
+async def test_start_on_full_disk_fails_transiently_and_leaves_no_container() -> None:
     with private_engine("--disk", "24") as engine:
         rig = await opened(engine)
         try:
@@ -206,14 +212,14 @@ async def test_a_full_disk_is_a_passing_failure_that_leaves_nothing() -> None:
             await rig.close()
 
 
-# -- an engine of another version: a few answers of one are enough, so this runs everywhere --------
+# -- engine versions, tested with a stub engine so that they run everywhere ------------------------
 
 
-ACCEPT_TURNS = 5  # of the event loop, from accept() to the first line of the handler
+ACCEPT_TURNS = 5  # event loop iterations between accept() and the start of the handler
 
 
-class SmallEngine:
-    """Answers pings, info and an event stream that stays open, in the version that it is given."""
+class StubEngine:
+    """A stub Docker engine of a given version that serves pings, info and an idle event stream."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -254,9 +260,9 @@ class SmallEngine:
             self._path.unlink(missing_ok=True)
 
 
-async def test_an_upgraded_engine_is_known_as_such_though_no_call_failed(tmp_path: Path) -> None:
+async def test_engine_upgrade_is_detected_even_if_no_call_failed(tmp_path: Path) -> None:
     path = tmp_path / "docker.sock"
-    engine = SmallEngine(path)
+    engine = StubEngine(path)
     settings = DockerSettings(host=f"unix://{path}", ping_timeout_ms=PING_MS)
     driver = DockerDriver(ClusterId("c"), NodeId("n"), settings, SystemClock())
     try:
@@ -264,7 +270,7 @@ async def test_an_upgraded_engine_is_known_as_such_though_no_call_failed(tmp_pat
             async with engine.running("20.10.24", "1.41"):
                 await driver.open(lambda _: None)
                 assert (await driver.fingerprint()).attributes["version"] == "20.10.24"
-            # Nobody asks it anything meanwhile: only the stream of events breaks.
+            # The driver makes no calls during the upgrade. Only its event stream breaks.
             async with engine.running("28.2.2", "1.50"):
 
                 async def is_listening_again() -> bool:
@@ -279,9 +285,9 @@ async def test_an_upgraded_engine_is_known_as_such_though_no_call_failed(tmp_pat
         await driver.close()
 
 
-async def test_an_engine_that_comes_after_the_agent_is_found(tmp_path: Path) -> None:
+async def test_engine_started_after_agent_is_detected(tmp_path: Path) -> None:
     path = tmp_path / "docker.sock"
-    engine = SmallEngine(path)
+    engine = StubEngine(path)
     settings = DockerSettings(host=f"unix://{path}", ping_timeout_ms=PING_MS)
     driver = DockerDriver(ClusterId("c"), NodeId("n"), settings, SystemClock())
     async with asyncio.timeout(BOUND_S):

@@ -1,4 +1,4 @@
-"""Files out of containers and into them without a `tar` of their own (cube cp)."""
+"""Tests for copying files into and out of containers that have no `tar` (`cube cp`)."""
 
 from __future__ import annotations
 
@@ -16,36 +16,43 @@ from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.job import MountSpec, MountType
 from cube.model.launch import Launch
-from cube.model.sessions import IS_NO_DIRECTORY, ExecOrder, FileOrder, FileOwner
-from tests.contract.docker_rig import OBEYS, WAITS, DockerRig, run, shell, with_options
+from cube.model.sessions import NOT_A_DIRECTORY, ExecOrder, FileOrder, FileOwner
+from tests.contract.docker_rig import (
+    TRAP_SIGTERM,
+    WAIT_FOREVER,
+    DockerRig,
+    run,
+    shell,
+    with_options,
+)
 from tests.contract.driver_cases import new_task_id
 
 pytestmark = pytest.mark.docker
 
 NO_TAR = "rm /bin/tar; "
-NOTHING = ("false",)  # what must not be run
+MUST_NOT_RUN = ("false",)  # a fallback command that must never run
 
 
 async def ready(rig: DockerRig, script: str, **changes: object) -> TaskId:
-    """A task that has done this, and waits."""
+    """Start a task, wait until it has run the script, and return its id. The task keeps running."""
     task_id = new_task_id()
     launch: Launch = msgspec.structs.replace(rig.launch(task_id), **changes)
-    await run(rig, shell(launch, f"{OBEYS}{script} touch /tmp/ready; {WAITS}"))
-    seen = None
+    await run(rig, shell(launch, f"{TRAP_SIGTERM}{script} touch /tmp/ready; {WAIT_FOREVER}"))
+    result = None
     async with asyncio.timeout(rig.patience_s):
-        while seen is None or seen.exit_code != 0:
-            seen = await rig.driver.execute(task_id, 1, ("test", "-e", "/tmp/ready"), 10_000)
+        while result is None or result.exit_code != 0:
+            result = await rig.driver.execute(task_id, 1, ("test", "-e", "/tmp/ready"), 10_000)
     return task_id
 
 
 async def files(
     rig: DockerRig, task_id: TaskId, action: str, path: str, data: bytes = b"",
-    argv: tuple[str, ...] = NOTHING,
+    argv: tuple[str, ...] = MUST_NOT_RUN,
 ) -> tuple[int | None, bytes]:  # fmt: skip
-    """Exit code and output."""
+    """Run a file operation in the task and return its exit code and output."""
     order = ExecOrder(argv=argv, files=FileOrder(action=action, path=path))  # type: ignore[arg-type]
     session = await rig.driver.open_exec(task_id, 1, order)
-    said = b""
+    output = b""
 
     async def feed() -> None:
         for start in range(0, len(data), 50_000):
@@ -55,8 +62,8 @@ async def files(
     feeding = asyncio.create_task(feed())
     try:
         async for piece in session.output():
-            said += piece.data
-        return await session.exit_code(), said
+            output += piece.data
+        return await session.exit_code(), output
     finally:
         feeding.cancel()
         await asyncio.wait({feeding})
@@ -64,46 +71,55 @@ async def files(
 
 
 async def text_in(rig: DockerRig, task_id: TaskId, *argv: str) -> str:
-    seen = await rig.driver.execute(task_id, 1, argv, 10_000)
-    return seen.output.decode()
+    result = await rig.driver.execute(task_id, 1, argv, 10_000)
+    return result.output.decode()
 
 
-async def test_files_come_out_of_an_image_without_tar(rig: DockerRig, tmp_path: Path) -> None:
+async def test_files_are_copied_out_of_container_without_tar(
+    rig: DockerRig, tmp_path: Path
+) -> None:
     script = (
         "mkdir -p /srv/d/e; cd /srv/d; echo one > a; ln -s a near; ln -s /etc far; ln a same;"
         "head -c 3000000 /dev/zero > e/big; mkfifo e/pipe;"
     )
     task_id = await ready(rig, NO_TAR + script, working_dir="/srv")
-    for asked in ("/srv/d", "d"):
-        code, data = await files(rig, task_id, "get", asked)
+    for source in ("/srv/d", "d"):
+        code, data = await files(rig, task_id, "get", source)
         assert code == 0
-        counts = unpack(io.BytesIO(data), tmp_path, f"copy{len(asked)}")
+        counts = unpack(io.BytesIO(data), tmp_path, f"copy{len(source)}")
         assert (counts.files, counts.skipped, counts.links) == (3, 1, 1)
         assert counts.left_out == ["d/far -> /etc"]
-        copy = tmp_path / f"copy{len(asked)}"
+        copy = tmp_path / f"copy{len(source)}"
         assert (copy / "a").read_text() == "one\n"
         assert os.readlink(copy / "near") == "a"
         assert (copy / "same").stat().st_ino == (copy / "a").stat().st_ino
         assert (copy / "e" / "big").stat().st_size == 3_000_000
     code, data = await files(rig, task_id, "get", "d/.")
     unpack(io.BytesIO(data), tmp_path, "all", has_top=False)
-    assert sorted(one.name for one in (tmp_path / "all").iterdir()) == ["a", "e", "near", "same"]
+    assert sorted(entry.name for entry in (tmp_path / "all").iterdir()) == [
+        "a",
+        "e",
+        "near",
+        "same",
+    ]
     code, data = await files(rig, task_id, "get", "d/a")
     unpack(io.BytesIO(data), tmp_path, "b")
     assert (tmp_path / "b").read_text() == "one\n"
 
 
-async def test_files_go_into_a_task_as_its_users(rig: DockerRig, tmp_path: Path) -> None:
+async def test_files_are_copied_into_container_with_given_owner(
+    rig: DockerRig, tmp_path: Path
+) -> None:
     links = "mkdir /srv; cd /; ln -s srv to-srv; ln -s etc/passwd to-passwd;"
     task_id = await ready(rig, NO_TAR + links, working_dir="/srv")
     (tmp_path / "d").mkdir()
     (tmp_path / "d" / "big").write_bytes(os.urandom(2_000_000))
-    code, said = await files(rig, task_id, "look", ".")
-    assert (code, msgspec.json.decode(said, type=FileOwner)) == (0, FileOwner())
-    assert (await files(rig, task_id, "look", "/etc/passwd"))[0] == IS_NO_DIRECTORY
+    code, output = await files(rig, task_id, "look", ".")
+    assert (code, msgspec.json.decode(output, type=FileOwner)) == (0, FileOwner())
+    assert (await files(rig, task_id, "look", "/etc/passwd"))[0] == NOT_A_DIRECTORY
     assert (await files(rig, task_id, "look", "nowhere"))[0] == 1
     assert (await files(rig, task_id, "look", "/to-srv"))[0] == 0
-    assert (await files(rig, task_id, "look", "/to-passwd"))[0] == IS_NO_DIRECTORY
+    assert (await files(rig, task_id, "look", "/to-passwd"))[0] == NOT_A_DIRECTORY
     out = io.BytesIO()
     pack(tmp_path / "d", "in", out, FileOwner(1234, 1235))
     assert await files(rig, task_id, "put", ".", out.getvalue()) == (0, b"")
@@ -112,13 +128,13 @@ async def test_files_go_into_a_task_as_its_users(rig: DockerRig, tmp_path: Path)
     )
 
 
-async def test_who_owns_what_is_put_is_who_the_task_runs_as(rig: DockerRig) -> None:
+async def test_owner_for_copied_files_is_the_task_user(rig: DockerRig) -> None:
     task_id = await ready(rig, "", user="65534:7")
-    _, said = await files(rig, task_id, "look", "/")
-    assert msgspec.json.decode(said, type=FileOwner) == FileOwner(65534, 7)
+    _, output = await files(rig, task_id, "look", "/")
+    assert msgspec.json.decode(output, type=FileOwner) == FileOwner(65534, 7)
 
 
-async def test_what_is_not_there_is_told_before_anything_is_copied(rig: DockerRig) -> None:
+async def test_copy_with_missing_path_fails_before_transfer(rig: DockerRig) -> None:
     task_id = await ready(rig, "")
     with pytest.raises(DriverFailed, match="no such file in the task: /no/such") as caught:
         await files(rig, task_id, "get", "/no/such")
@@ -129,7 +145,7 @@ async def test_what_is_not_there_is_told_before_anything_is_copied(rig: DockerRi
         await files(rig, task_id, "put", "/etc/passwd", b"\0" * 1024)
 
 
-async def test_what_is_no_archive_is_refused_by_the_engine(rig: DockerRig) -> None:
+async def test_invalid_or_malicious_archive_is_rejected(rig: DockerRig) -> None:
     task_id = await ready(rig, "")
     with pytest.raises(DriverFailed):
         await files(rig, task_id, "put", "/tmp", b"nonsense" * 500)
@@ -143,8 +159,8 @@ async def test_what_is_no_archive_is_refused_by_the_engine(rig: DockerRig) -> No
     assert not Path("/evil").exists()
 
 
-async def test_nothing_is_written_where_the_task_may_not_either(rig: DockerRig) -> None:
-    launch = shell(rig.launch(new_task_id()), f"{OBEYS}{WAITS}")
+async def test_copy_into_read_only_container_fails(rig: DockerRig) -> None:
+    launch = shell(rig.launch(new_task_id()), f"{TRAP_SIGTERM}{WAIT_FOREVER}")
     await run(rig, with_options(launch, read_only=True))
     out = io.BytesIO()
     pack(Path("/etc/hostname"), "x", out)
@@ -153,10 +169,11 @@ async def test_nothing_is_written_where_the_task_may_not_either(rig: DockerRig) 
 
 
 @pytest.mark.parametrize("directory", ["/fast", "/tmp/link/fast", "/quick"])
-async def test_where_only_the_container_can_see_its_own_tar_is_run(
-    rig: DockerRig, directory: str
-) -> None:
-    """Also where a link leads there, such as /var/run: below the mount, the task would not see it."""
+async def test_copy_from_tmpfs_runs_tar_inside_container(rig: DockerRig, directory: str) -> None:
+    """This includes paths that reach the mount through a symlink, such as /var/run.
+
+    A file written underneath the mount would be invisible to the task.
+    """
     mounts = (MountSpec(MountType.TMPFS, "/fast"),)
     script = "echo here > /fast/x; ln -s / /tmp/link; ln -s fast /quick;"
     task_id = await ready(rig, script, mounts=mounts)
@@ -167,11 +184,11 @@ async def test_where_only_the_container_can_see_its_own_tar_is_run(
         assert archive.getnames() == ["./x"]
 
 
-async def test_who_goes_in_the_midst_leaves_nothing_open(rig: DockerRig) -> None:
+async def test_aborted_copy_leaks_no_file_descriptors(rig: DockerRig) -> None:
     task_id = await ready(rig, "head -c 50000000 /dev/zero > /big;")
     before = len(os.listdir("/proc/self/fd"))
     for action, path in (("get", "/big"), ("put", "/tmp")):
-        order = ExecOrder(argv=NOTHING, files=FileOrder(action=action, path=path))  # type: ignore[arg-type]
+        order = ExecOrder(argv=MUST_NOT_RUN, files=FileOrder(action=action, path=path))  # type: ignore[arg-type]
         session = await rig.driver.open_exec(task_id, 1, order)
         if action == "get":
             async for piece in session.output():

@@ -1,4 +1,4 @@
-"""What an image says of itself is heard on a real engine: health check, stop signal, volumes."""
+"""Tests that an image's own health check, stop signal and volumes work on a real engine."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.contract.driver_cases import new_task_id, read, text, until
 pytestmark = pytest.mark.docker
 
 SECOND_NS = 1_000_000_000
-SAYS = {
+IMAGE_CONFIG = {
     "Healthcheck": {
         "Test": ["CMD-SHELL", "ls /well"],
         "Interval": SECOND_NS // 5,
@@ -37,9 +37,9 @@ SCRIPT = (
 @pytest.fixture
 def image(rig: DockerRig) -> str:
     name = f"says-{secrets.token_hex(4)}"
-    made = rig.client.create_container(IMAGE, ["true"])["Id"]
-    rig.client.commit(made, name, "1", conf=SAYS)
-    rig.client.remove_container(made)
+    container_id = rig.client.create_container(IMAGE, ["true"])["Id"]
+    rig.client.commit(container_id, name, "1", conf=IMAGE_CONFIG)
+    rig.client.remove_container(container_id)
     return f"{name}:1"
 
 
@@ -52,48 +52,59 @@ def tidy(rig: DockerRig, image: str) -> object:
     rig.client.remove_image(image)
 
 
-def saying(rig: DockerRig, image: str, stop_signal: str = "") -> Launch:
+def launch_from_image(rig: DockerRig, image: str, stop_signal: str = "") -> Launch:
     launch = shell(rig.launch(new_task_id()), SCRIPT)
     return msgspec.structs.replace(launch, image=image, stop_signal=stop_signal)
 
 
-async def test_its_health_is_told_when_it_changes(rig: DockerRig, image: str) -> None:
-    launch = saying(rig, image)
+async def test_image_health_check_changes_are_reported(rig: DockerRig, image: str) -> None:
+    launch = launch_from_image(rig, image)
 
-    async def turns(health: Health) -> Observation:
-        async def is_told() -> bool:
-            return any(one.health is health for one in rig.changes)
+    async def wait_for_health(health: Health) -> Observation:
+        async def was_reported() -> bool:
+            return any(entry.health is health for entry in rig.changes)
 
-        await until(is_told, rig.patience_s)
+        await until(was_reported, rig.patience_s)
         return rig.changes[-1]
 
-    seen = await run(rig, launch)
-    assert (seen.state, seen.health, seen.health_message) == (RunState.RUNNING, Health.UNKNOWN, "")
-    told = await turns(Health.UNHEALTHY)
-    assert told.health_message.startswith("ls /well → exit code 1: ls: /well: No such file")
+    observation = await run(rig, launch)
+    assert (observation.state, observation.health, observation.health_message) == (
+        RunState.RUNNING,
+        Health.UNKNOWN,
+        "",
+    )
+    reported = await wait_for_health(Health.UNHEALTHY)
+    assert reported.health_message.startswith("ls /well → exit code 1: ls: /well: No such file")
     await rig.restart()
     [found] = await rig.driver.recover()
     assert found.health is Health.UNHEALTHY
     done = await rig.driver.execute(launch.task_id, 1, ("touch", "/well"), 10_000)
     assert done.exit_code == 0
-    await turns(Health.HEALTHY)
+    await wait_for_health(Health.HEALTHY)
     assert (await rig.driver.inspect(launch.task_id, 1)).health_message == ""
-    off = msgspec.structs.replace(saying(rig, image), docker=DockerOptions(healthcheck=False))
+    off = msgspec.structs.replace(
+        launch_from_image(rig, image), docker=DockerOptions(healthcheck=False)
+    )
     assert (await run(rig, off)).health is Health.NONE
     assert "Health" not in rig.inspected(off.task_id)["State"]
 
 
-async def test_its_stop_signal_is_sent_unless_the_job_names_one(rig: DockerRig, image: str) -> None:
-    launches = [(saying(rig, image, named), got) for named, got in (("", "QUIT"), ("TERM", "TERM"))]
+async def test_image_stop_signal_is_used_unless_job_overrides_it(
+    rig: DockerRig, image: str
+) -> None:
+    launches = [
+        (launch_from_image(rig, image, named), received)
+        for named, received in (("", "QUIT"), ("TERM", "TERM"))
+    ]
     await asyncio.gather(*(run(rig, launch) for launch, _ in launches))
     mounts = [rig.inspected(launch.task_id)["Mounts"] for launch, _ in launches]
     volumes = {mount["Name"] for each in mounts for mount in each}
     assert len(volumes) == 2
-    await rig.restart()  # whoever adopts it knows as little
-    for launch, got in launches:
-        seen = await rig.driver.stop(launch.task_id, 1, launch.stop_signal, 30_000)
-        assert seen.exit_code == 0
-        assert text(await read(rig, launch.task_id)) == f"got {got}\n"
+    await rig.restart()  # A restarted driver does not know the image's signal either.
+    for launch, received in launches:
+        observation = await rig.driver.stop(launch.task_id, 1, launch.stop_signal, 30_000)
+        assert observation.exit_code == 0
+        assert text(await read(rig, launch.task_id)) == f"got {received}\n"
         await rig.driver.remove(launch.task_id, keep_logs=False)
-    left = {one["Name"] for one in rig.client.volumes()["Volumes"] or ()}
+    left = {entry["Name"] for entry in rig.client.volumes()["Volumes"] or ()}
     assert not volumes & left, "nobody else would remove it"

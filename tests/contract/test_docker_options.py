@@ -1,4 +1,4 @@
-"""What a container is made with: limits, rights, networks, and what its node allows."""
+"""Tests for container limits, privileges and networks, and for the options that a node allows."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ from tests.contract.driver_cases import ended, new_task_id, read, text
 pytestmark = pytest.mark.docker
 
 
-# -- what the engine is asked for -----------------------------------------------------------------
+# -- options passed to the engine ------------------------------------------------------------------
 
 
-async def test_limits_and_options_are_the_containers(rig: DockerRig) -> None:
+async def test_launch_limits_and_options_are_applied_to_container(rig: DockerRig) -> None:
     launch = msgspec.structs.replace(
         rig.launch(new_task_id()),
         env={"A": "1"},
@@ -58,10 +58,10 @@ async def test_limits_and_options_are_the_containers(rig: DockerRig) -> None:
             labels={"team": "web", "cube.node": "a lie"},
         ),
     )
-    seen = await run(rig, launch)
+    observation = await run(rig, launch)
     inspected = rig.inspected(launch.task_id)
-    assert inspected["Id"] == seen.handle
-    assert len(seen.handle) == 64
+    assert inspected["Id"] == observation.handle
+    assert len(observation.handle) == 64
     host, config = inspected["HostConfig"], inspected["Config"]
     wanted = {
         "CpuShares": 256,
@@ -93,18 +93,18 @@ async def test_limits_and_options_are_the_containers(rig: DockerRig) -> None:
     assert config["Labels"]["team"] == "web"
     assert config["Labels"]["cube.node"] == rig.node_id
     for path, value in (("memory/memory.limit_in_bytes", "67108864"), ("pids/pids.max", "77")):
-        said = await rig.driver.execute(
+        result = await rig.driver.execute(
             launch.task_id,
             1,
             ("sh", "-c", f"cat /sys/fs/cgroup/{path} || cat /sys/fs/cgroup/*.max"),
             30_000,
         )
-        assert value in said.output.decode()
-    said = await rig.driver.execute(
+        assert value in result.output.decode()
+    result = await rig.driver.execute(
         launch.task_id, 1, ("sh", "-c", "id -u; hostname; mount"), 30_000
     )
-    assert said.output.decode().startswith("1000\ninside\n")
-    assert "/scratch type tmpfs" in said.output.decode()
+    assert result.output.decode().startswith("1000\ninside\n")
+    assert "/scratch type tmpfs" in result.output.decode()
     await rig.driver.stop(launch.task_id, 1, "SIGKILL", 0)
     await rig.driver.remove(launch.task_id, keep_logs=False)
     rig.client.remove_volume(f"v-{rig.node_id}")
@@ -125,7 +125,7 @@ async def test_limits_and_options_are_the_containers(rig: DockerRig) -> None:
         ("bind", {"mounts": (MountSpec(MountType.BIND, "/x", source="/etc"),)}),
     ],
 )
-async def test_what_the_node_does_not_allow_is_refused(
+async def test_option_not_allowed_by_node_is_rejected(
     rig: DockerRig, word: str, changes: dict[str, Any]
 ) -> None:
     launch = msgspec.structs.replace(rig.launch(new_task_id()), **changes)
@@ -136,7 +136,7 @@ async def test_what_the_node_does_not_allow_is_refused(
     assert rig.containers() == []
 
 
-async def test_what_the_node_allows_is_done(docker_host: str) -> None:
+async def test_option_allowed_by_node_is_applied(docker_host: str) -> None:
     settings = DockerSettings(host=docker_host, allow=("bind", "cap_add"))
     rig = DockerRig(docker_host, settings)
     await rig.open()
@@ -157,7 +157,7 @@ async def test_what_the_node_allows_is_done(docker_host: str) -> None:
 async def test_container_is_created_below_the_parent_cgroup(
     rig: DockerRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The request is recorded, because this host need not have cgroup v2."""
+    """The test only records the request, because this host may not have cgroup v2."""
     parents = []
 
     def start(_client: object, _marks: object, _launch: object, config: Any, **_: object) -> None:
@@ -171,28 +171,28 @@ async def test_container_is_created_below_the_parent_cgroup(
     assert parents == ["cube.slice"]
 
 
-async def test_rights_are_those_that_are_documented(rig: DockerRig) -> None:
-    """As the kernel sees them in the container: the bits of CapEff."""
+async def test_container_capabilities_match_documented_set(rig: DockerRig) -> None:
+    """The test reads the capability bits that the kernel reports inside the container."""
     numbers = {"CHOWN": 0, "DAC_OVERRIDE": 1, "FOWNER": 3, "FSETID": 4, "KILL": 5, "SETGID": 6,
                "SETUID": 7, "SETPCAP": 8, "NET_BIND_SERVICE": 10, "NET_RAW": 13, "SYS_CHROOT": 18,
                "MKNOD": 27, "AUDIT_WRITE": 29, "SETFCAP": 31}  # fmt: skip
     assert set(numbers) == CAPABILITIES
     plain = shell(rig.launch(new_task_id()), "grep -E 'CapBnd|NoNewPrivs' /proc/1/status")
-    less = msgspec.structs.replace(
+    restricted = msgspec.structs.replace(
         shell(rig.launch(new_task_id()), "grep CapBnd /proc/1/status"),
         docker=DockerOptions(cap_drop=("ALL",), cap_add=("CHOWN",)),
     )
-    said = []
-    for launch in (plain, less):
+    outputs = []
+    for launch in (plain, restricted):
         await run(rig, launch)
         await ended(rig, launch.task_id)
-        said.append(text(await read(rig, launch.task_id)).split())
-    assert int(said[0][1], 16) == sum(1 << number for number in numbers.values())
-    assert said[0][3] == "1"
-    assert int(said[1][1], 16) == 1
+        outputs.append(text(await read(rig, launch.task_id)).split())
+    assert int(outputs[0][1], 16) == sum(1 << number for number in numbers.values())
+    assert outputs[0][3] == "1"
+    assert int(outputs[1][1], 16) == 1
 
 
-async def test_what_confines_a_container_less_works_where_it_is_allowed(docker_host: str) -> None:
+async def test_options_that_weaken_isolation_work_when_allowed(docker_host: str) -> None:
     settings = DockerSettings(host=docker_host, allow=ALLOW_WORDS)
     rig = DockerRig(docker_host, settings)
     await rig.open()
@@ -213,13 +213,13 @@ async def test_what_confines_a_container_less_works_where_it_is_allowed(docker_h
             shell(rig.launch(new_task_id()), "grep -E 'Seccomp:' /proc/1/status"),
             docker=DockerOptions(security_opt=("seccomp=unconfined",)),
         )
-        said = []
+        outputs = []
         for launch in (device, host, none, unconfined):
             await run(rig, launch)
             await ended(rig, launch.task_id)
-            said.append(text(await read(rig, launch.task_id)).split())
+            outputs.append(text(await read(rig, launch.task_id)).split())
         network = os.readlink("/proc/self/ns/net")
-        assert said == [["3"], [network], ["lo"], ["Seccomp:", "0"]]
+        assert outputs == [["3"], [network], ["lo"], ["Seccomp:", "0"]]
         gpu = msgspec.structs.replace(rig.launch(new_task_id()), docker=DockerOptions(gpus="all"))
         if "nvidia" not in (await rig.driver.fingerprint()).attributes["runtimes"]:
             with pytest.raises(DriverFailed) as failed:
@@ -245,30 +245,32 @@ async def test_what_confines_a_container_less_works_where_it_is_allowed(docker_h
         await rig.close()
 
 
-async def test_a_privileged_container_has_every_right_that_the_engine_has(docker_host: str) -> None:
+async def test_privileged_container_has_all_capabilities_of_engine(docker_host: str) -> None:
     rig = DockerRig(docker_host, DockerSettings(host=docker_host, allow=("privileged",)))
     await rig.open()
     last = int(Path("/proc/sys/kernel/cap_last_cap").read_text())
     status = Path("/proc/self/status").read_text()
-    mine = int(next(line for line in status.splitlines() if "CapBnd" in line).split()[1], 16)
+    own_capabilities = int(
+        next(line for line in status.splitlines() if "CapBnd" in line).split()[1], 16
+    )
     try:
         launch = with_options(
             shell(rig.launch(new_task_id()), "grep CapBnd /proc/1/status"), privileged=True
         )
         if (
-            mine != (1 << last + 1) - 1
-        ):  # in a container ourselves, which cannot give what it has not
+            own_capabilities != (1 << last + 1) - 1
+        ):  # The tests run in a container, which cannot grant capabilities that it lacks.
             with pytest.raises(DriverFailed, match="caps"):
                 await run(rig, launch)
             return
         await run(rig, launch)
         await ended(rig, launch.task_id)
-        assert int(text(await read(rig, launch.task_id)).split()[1], 16) == mine
+        assert int(text(await read(rig, launch.task_id)).split()[1], 16) == own_capabilities
     finally:
         await rig.close()
 
 
-async def test_an_existing_network_is_joined_and_a_missing_one_named(docker_host: str) -> None:
+async def test_existing_network_is_joined_and_missing_network_is_reported(docker_host: str) -> None:
     rig = DockerRig(docker_host, DockerSettings(host=docker_host, allow=("network",)))
     await rig.open()
     name = f"net-{rig.node_id}"
@@ -287,30 +289,32 @@ async def test_an_existing_network_is_joined_and_a_missing_one_named(docker_host
 
 
 @pytest.mark.parametrize("path", ["/no/such/command", "/etc/passwd"])
-async def test_what_the_init_cannot_execute_is_named(rig: DockerRig, path: str) -> None:
+async def test_command_that_init_cannot_execute_is_named_in_exit_reason(
+    rig: DockerRig, path: str
+) -> None:
     launch = msgspec.structs.replace(rig.launch(new_task_id()), command=(path,))
     await run(rig, launch)
-    seen = await ended(rig, launch.task_id)
-    assert seen.exit_code in (126, 127)
-    assert path in seen.reason
+    observation = await ended(rig, launch.task_id)
+    assert observation.exit_code in (126, 127)
+    assert path in observation.reason
 
 
-async def test_an_exit_of_its_own_with_such_a_code_is_not_misread(rig: DockerRig) -> None:
+async def test_task_exit_code_127_is_not_mistaken_for_init_failure(rig: DockerRig) -> None:
     launch = rig.exits(rig.launch(new_task_id()), 127)
     await run(rig, launch)
-    seen = await ended(rig, launch.task_id)
-    assert (seen.exit_code, seen.reason) == (127, "")
+    observation = await ended(rig, launch.task_id)
+    assert (observation.exit_code, observation.reason) == (127, "")
 
 
 @pytest.mark.parametrize("init", [True, False])
-async def test_a_program_that_handles_no_signal_obeys_with_an_init_only(
+async def test_program_without_signal_handler_obeys_sigterm_only_with_init(
     rig: DockerRig, init: bool
 ) -> None:
-    """Why it is on: the kernel gives process 1 no signal that it has no handler for."""
+    """The kernel delivers no unhandled signals to PID 1, which is why init is on by default."""
     launch = msgspec.structs.replace(
         rig.launch(new_task_id()), command=("sleep", "1000"), docker=DockerOptions(init=init)
     )
     await run(rig, launch)
     await rig.driver.stop(launch.task_id, 1, "SIGTERM", 60_000 if init else 300)
-    seen = await rig.driver.inspect(launch.task_id, 1)
-    assert seen.exit_code == (128 + 15 if init else 128 + 9)
+    observation = await rig.driver.inspect(launch.task_id, 1)
+    assert observation.exit_code == (128 + 15 if init else 128 + 9)

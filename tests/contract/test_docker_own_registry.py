@@ -1,5 +1,7 @@
-"""Images that the cluster has itself: a real engine takes them from this node's registry, for which another
-registry stands here."""
+"""Tests that a real engine pulls the cluster's own images from the node's registry.
+
+A separate registry server stands in for the node's registry.
+"""
 
 from __future__ import annotations
 
@@ -30,16 +32,17 @@ from tests.support.distribution import Distribution, distribution
 from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.docker
-JOBS = "shop/web:1"  # how jobs name the image
+JOB_IMAGE = "shop/web:1"  # the image name used in job specs
 
 
 class OwnRig(DockerRig):
-    """`digests`: what the cluster has as shop/web."""
+    """A Docker rig with a node registry. `digests` lists the cluster's images of shop/web."""
 
     def __init__(self, host: str, port: int) -> None:
         self.port = port
         self.digests: set[str] = set()
-        self.shared: dict[str, tuple[str, str]] | None = None  # with [images] share: by image
+        # shared repository and digest by image, if [images] share is on
+        self.shared: dict[str, tuple[str, str]] | None = None
         self.asked_to_share: list[tuple[str, str]] = []
         super().__init__(host)
 
@@ -64,22 +67,22 @@ class OwnRig(DockerRig):
     def asking(self, digest: str, pull: str = "missing", **changes: Any) -> Launch:
         launch = shell(self.launch(new_task_id()), "cat /version")
         return msgspec.structs.replace(
-            launch, image=JOBS, image_digest=digest, docker=DockerOptions(pull=pull), **changes
+            launch, image=JOB_IMAGE, image_digest=digest, docker=DockerOptions(pull=pull), **changes
         )
 
     async def said(self, launch: Launch) -> str:
-        """What the image says it is."""
+        """Run the launch and return the version that the image prints."""
         assert await self.driver.prepare(launch) == launch.image_digest
         await self.driver.start(launch)
         await ended(self, launch.task_id)
         return text(await read(self, launch.task_id))
 
     def names(self) -> set[str]:
-        """All that images have on the engine."""
+        """Return all image tags and digest references on the engine."""
         return {
             name
-            for one in self.client.images()
-            for name in [*(one["RepoTags"] or ()), *(one["RepoDigests"] or ())]
+            for entry in self.client.images()
+            for name in [*(entry["RepoTags"] or ()), *(entry["RepoDigests"] or ())]
         }
 
 
@@ -104,37 +107,37 @@ async def rig(docker_host: str, store: Distribution) -> AsyncIterator[OwnRig]:
 
 
 def push(rig: OwnRig, store: Distribution, content: str, user: str = "") -> str:
-    """The cluster has such an image; its digest."""
-    with registry() as made:
-        digest = made.push("web", "1", content, user)
-        store.copy(f"{made.address}/web:1", JOBS)
+    """Push an image with this content to the cluster and return its digest."""
+    with registry() as origin:
+        digest = origin.push("web", "1", content, user)
+        store.copy(f"{origin.address}/web:1", JOB_IMAGE)
     rig.digests.add(digest)
     return digest
 
 
-async def test_it_comes_from_the_nodes_registry_and_moves_no_tag(
+async def test_cluster_image_is_pulled_from_node_registry_without_moving_local_tag(
     rig: OwnRig, store: Distribution
 ) -> None:
     rig.client.tag(IMAGE, "shop/web", "1")  # a developer's own build
-    mine = rig.client.inspect_image(JOBS)["Id"]
+    local_image_id = rig.client.inspect_image(JOB_IMAGE)["Id"]
     digest = push(rig, store, "the cluster's")
-    launch = rig.asking(digest, login="user:password")  # which is for another registry
+    launch = rig.asking(digest, login="user:password")  # The login is meant for another registry.
     assert await rig.said(launch) == "the cluster's"
-    assert rig.client.inspect_image(JOBS)["Id"] == mine
+    assert rig.client.inspect_image(JOB_IMAGE)["Id"] == local_image_id
     source = f"127.0.0.1:{store.port}/shop/web@{digest}"
     assert rig.inspected(launch.task_id)["Config"]["Image"] == source
     assert [name for name in rig.names() if str(store.port) in name] == [source]
 
 
-async def test_what_the_engine_has_is_not_pulled_wherever_it_came_from(
+async def test_cluster_image_already_on_engine_is_not_pulled_again(
     rig: OwnRig, store: Distribution
 ) -> None:
     digest = push(rig, store, "one")
     assert await rig.said(rig.asking(digest)) == "one"
-    asked = len(store.asked())
+    request_count = len(store.asked())
     for pull in ("missing", "always", "never"):
         await rig.driver.prepare(rig.asking(digest, pull))
-    # The agent comes back with another port, at which nothing answers; later the cluster has forgotten it.
+    # The agent restarts with an unreachable registry port. Later, the cluster forgets the image.
     [rig.port] = free_ports(1)
     await rig.restart()
     await rig.driver.prepare(rig.asking(digest))
@@ -142,10 +145,10 @@ async def test_what_the_engine_has_is_not_pulled_wherever_it_came_from(
     rig.port = 0
     await rig.restart()
     assert await rig.said(rig.asking(digest)) == "one"
-    assert len(store.asked()) == asked
+    assert len(store.asked()) == request_count
 
 
-async def test_a_layer_is_pulled_once(rig: OwnRig, store: Distribution) -> None:
+async def test_layer_shared_by_two_images_is_pulled_once(rig: OwnRig, store: Distribution) -> None:
     first, second = push(rig, store, "one"), push(rig, store, "one", user="1000")
     assert first != second
     await rig.said(rig.asking(first))
@@ -154,7 +157,7 @@ async def test_a_layer_is_pulled_once(rig: OwnRig, store: Distribution) -> None:
     assert store.blobs_sent() == 3, "another configuration"
 
 
-async def test_what_was_removed_behind_our_back_comes_again(
+async def test_cluster_image_removed_outside_cube_is_pulled_again(
     rig: OwnRig, store: Distribution
 ) -> None:
     launch = rig.asking(push(rig, store, "one"))
@@ -165,57 +168,61 @@ async def test_what_was_removed_behind_our_back_comes_again(
     assert text(await read(rig, launch.task_id)) == "one"
 
 
-async def test_it_is_told_as_pulled_and_can_be_removed(rig: OwnRig, store: Distribution) -> None:
+async def test_cluster_image_is_reported_as_pulled_and_can_be_removed(
+    rig: OwnRig, store: Distribution
+) -> None:
     driver = rig.driver
     assert isinstance(driver, ImageStore)
-    told: list[ImagePulled] = []
-    driver.tell_pulls(told.append)
+    pulls: list[ImagePulled] = []
+    driver.report_pulls(pulls.append)
     digest = push(rig, store, "one")
     for _ in range(2):
         await rig.driver.prepare(rig.asking(digest))
-    [pulled] = told
+    [pulled] = pulls
     assert pulled.name == f"127.0.0.1:{store.port}/shop/web@{digest}"
-    [found] = [one for one in await driver.images() if one.id == pulled.id]
+    [found] = [entry for entry in await driver.images() if entry.id == pulled.id]
     assert found.names == (pulled.name,)
     assert await driver.remove_image(found.id, found.names) is True
     assert pulled.name not in rig.names()
 
 
-async def refused(rig: OwnRig, launch: Launch) -> DriverFailed:
+async def prepare_error(rig: OwnRig, launch: Launch) -> DriverFailed:
     with pytest.raises(DriverFailed) as failed:
         await rig.driver.prepare(launch)
     return failed.value
 
 
-async def test_why_it_cannot_be_pulled_is_said(rig: OwnRig, store: Distribution) -> None:
+async def test_failed_pull_of_cluster_image_reports_the_cause(
+    rig: OwnRig, store: Distribution
+) -> None:
     digest = push(rig, store, "one")
-    never = await refused(rig, rig.asking(digest, "never"))
+    never = await prepare_error(rig, rig.asking(digest, "never"))
     assert f"docker pull 127.0.0.1:{store.port}/shop/web@{digest}" in never.message
-    # Both nodes that have it are down.
+    # Simulate that both nodes holding the blob are down.
     store.lose_blob(digest)
-    gone = await refused(rig, rig.asking(digest))
+    gone = await prepare_error(rig, rig.asking(digest))
     assert (gone.code, gone.transient) == ("image_unavailable", True)
     assert "cannot pull shop/web:1 from this cluster" in gone.message
     assert "no node that responds has all of it" in gone.message
     [rig.port] = free_ports(1)
     await rig.restart()
-    silent = await refused(rig, rig.asking(digest))
+    silent = await prepare_error(rig, rig.asking(digest))
     assert (silent.code, silent.transient) == ("registry_unreachable", True)
     assert f"this node's registry at 127.0.0.1:{rig.port} is not responding" in silent.message
     rig.port = 0
     await rig.restart()
-    off = await refused(rig, rig.asking(digest))
+    off = await prepare_error(rig, rig.asking(digest))
     assert (off.code, off.transient) == ("registry_off", False)
     assert "[images] port is 0" in off.message
 
 
 @pytest.mark.root
-async def test_an_engine_in_a_network_of_its_own_is_named(store: Distribution) -> None:
+async def test_pull_error_names_engine_that_cannot_reach_node_registry(store: Distribution) -> None:
     with private_engine(own_network=True) as engine:
         rig = OwnRig(engine.host, store.port)
         await rig.open()
         try:
-            failure = await refused(rig, rig.asking(push(rig, store, "one")))
+            failure = await prepare_error(rig, rig.asking(push(rig, store, "one")))
         finally:
             await rig.close()
     assert (failure.code, failure.transient) == ("registry_unreachable", True)
@@ -227,39 +234,39 @@ PUBLIC = "registry.test/app:1"
 
 @pytest.fixture
 async def public(rig: OwnRig, store: Distribution) -> AsyncIterator[str]:
-    """The digest of an image that this node's registry gives in a public one's place."""
-    with registry() as made:
-        digest = made.push("app", "1", "public")
-        store.copy(f"{made.address}/app:1", PUBLIC)
+    """Yield the digest of a public image that the node's registry mirrors."""
+    with registry() as origin:
+        digest = origin.push("app", "1", "public")
+        store.copy(f"{origin.address}/app:1", PUBLIC)
     rig.shared = {PUBLIC: ("registry.test/app", digest)}
     yield digest
     with contextlib.suppress(docker.errors.NotFound):
         rig.client.remove_image(PUBLIC, force=True)
 
 
-async def test_a_public_image_is_as_if_it_had_been_pulled(
+async def test_shared_public_image_behaves_like_directly_pulled_image(
     rig: OwnRig, store: Distribution, public: str
 ) -> None:
     driver = rig.driver
     assert isinstance(driver, ImageStore)
-    told: list[ImagePulled] = []
-    driver.tell_pulls(told.append)
+    pulls: list[ImagePulled] = []
+    driver.report_pulls(pulls.append)
     launch = msgspec.structs.replace(rig.asking(""), image=PUBLIC)
     assert await driver.prepare(launch) == public
     await driver.start(launch)
     await ended(rig, launch.task_id)
     assert text(await read(rig, launch.task_id)) == "public"
-    [found] = [one for one in await driver.images() if PUBLIC in one.names]
-    assert {one.name for one in told} == set(found.names), "or it would never be cleaned up"
+    [found] = [entry for entry in await driver.images() if PUBLIC in entry.names]
+    assert {entry.name for entry in pulls} == set(found.names), "or it would never be cleaned up"
     await rig.restart()
-    asked = len(store.asked())
+    request_count = len(store.asked())
     for digest in ("", public):
         again = msgspec.structs.replace(rig.asking(digest), image=PUBLIC)
         assert await rig.driver.prepare(again) == public
-    assert (len(store.asked()), rig.asked_to_share) == (asked, [(PUBLIC, "")])
+    assert (len(store.asked()), rig.asked_to_share) == (request_count, [(PUBLIC, "")])
 
 
-async def test_what_cannot_be_shared_comes_from_its_registry(
+async def test_image_that_cannot_be_shared_is_pulled_from_its_own_registry(
     rig: OwnRig,
     public: str,
     caplog: pytest.LogCaptureFixture,
@@ -267,15 +274,16 @@ async def test_what_cannot_be_shared_comes_from_its_registry(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     caplog.set_level("INFO")
-    with registry() as theirs:
-        digest = theirs.push("app", "1", "theirs")
-        image = f"{theirs.address}/app:1"
+    with registry() as upstream:
+        digest = upstream.push("app", "1", "theirs")
+        image = f"{upstream.address}/app:1"
         rig.shared = {image: ("registry.test/app", "sha256:" + 64 * "0")}
         launch = msgspec.structs.replace(rig.asking(""), image=image)
         assert await rig.driver.prepare(launch) == digest
         assert caplog.text.count("docker_pull_not_shared") == 1
-        # What may be private, and a tag whose meaning is asked for, are not even looked for.
-        theirs.push("app", "1", "newer")
+        # Sharing is not even attempted for possibly private images or when the pull policy is
+        # "always".
+        upstream.push("app", "1", "newer")
         rig.asked_to_share.clear()
         always = msgspec.structs.replace(launch, docker=DockerOptions(pull="always"))
         await rig.driver.prepare(always)
@@ -284,7 +292,9 @@ async def test_what_cannot_be_shared_comes_from_its_registry(
         await rig.driver.prepare(msgspec.structs.replace(launch, login="user:password"))
         rig.client.remove_image(image, force=True)
         await rig.restart()
-        config = {"auths": {theirs.address: {"auth": base64.b64encode(b"user:password").decode()}}}
+        config = {
+            "auths": {upstream.address: {"auth": base64.b64encode(b"user:password").decode()}}
+        }
         (tmp_path / "config.json").write_text(json.dumps(config))
         monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
         await rig.driver.prepare(launch)

@@ -1,4 +1,4 @@
-"""What job files may not say since every engine refuses it: a real one does, and takes what is near."""
+"""Tests that a real engine rejects the specs that validation rejects, and accepts similar ones."""
 
 from __future__ import annotations
 
@@ -14,28 +14,28 @@ from tests.support.engine_refusals import ACCEPTED, REFUSED, REFUSED_AT_START
 pytestmark = pytest.mark.docker
 
 
-def is_taken(client: Any, body: dict[str, Any], *, starts: bool = False) -> bool:
+def is_accepted(client: Any, body: dict[str, Any], *, starts: bool = False) -> bool:
     command = {} if "Entrypoint" in body else {"Cmd": ["true"]}
-    made = ""
+    container_id = ""
     try:
-        made = client.create_container_from_config({"Image": "busybox", **command, **body}, None)[
-            "Id"
-        ]
+        container_id = client.create_container_from_config(
+            {"Image": "busybox", **command, **body}, None
+        )["Id"]
         if starts:
-            client.start(made)
+            client.start(container_id)
     except docker.errors.APIError:
         return False
     else:
         return True
     finally:
-        if made:
+        if container_id:
             with contextlib.suppress(docker.errors.NotFound):
-                client.remove_container(made, force=True, v=True)
+                client.remove_container(container_id, force=True, v=True)
 
 
-def test_the_engine_refuses_what_validate_does(docker_host: str) -> None:
+def test_engine_rejects_the_same_specs_as_job_validation(docker_host: str) -> None:
     with connect(docker_host) as client:
-        assert [lines for lines, _, _, body in REFUSED if is_taken(client, body)] == []
-        late = [row[0] for row in REFUSED_AT_START if is_taken(client, row[3], starts=True)]
+        assert [lines for lines, _, _, body in REFUSED if is_accepted(client, body)] == []
+        late = [row[0] for row in REFUSED_AT_START if is_accepted(client, row[3], starts=True)]
         assert late == []
-        assert [lines for lines, body in ACCEPTED if not is_taken(client, body)] == []
+        assert [lines for lines, body in ACCEPTED if not is_accepted(client, body)] == []

@@ -1,5 +1,7 @@
-"""An engine that is reached over TCP, in the clear and with certificates on both sides, as DOCKER_HOST,
-DOCKER_TLS_VERIFY and DOCKER_CERT_PATH say it."""
+"""Tests for an engine reached over plain TCP or mutual TLS.
+
+The connection is configured through DOCKER_HOST, DOCKER_TLS_VERIFY and DOCKER_CERT_PATH.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,7 @@ from cube.model.errors import DriverFailed
 from cube.model.launch import RunState
 from cube.model.sessions import ExecOrder, FileOrder
 from cube.ports.session import Session
-from tests.contract.docker_rig import OBEYS, WAITS, DockerRig, run, shell
+from tests.contract.docker_rig import TRAP_SIGTERM, WAIT_FOREVER, DockerRig, run, shell
 from tests.contract.driver_cases import new_task_id, read, text, until
 from tests.contract.private_engine import PrivateEngine, private_engine
 from tests.support.engine_certificates import make_certificates
@@ -22,8 +24,8 @@ from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.docker, pytest.mark.root]
 
-PATIENCE_S = 60.0
-BIG = 3_000_000  # bytes: many times what any buffer on the way holds
+TIMEOUT_S = 60.0
+LARGE_BYTES = 3_000_000  # many times larger than any buffer along the way
 
 
 class Remote:
@@ -51,7 +53,7 @@ def remote(
 
 @pytest.fixture
 async def rig(remote: Remote, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[DockerRig]:
-    """The driver goes the long way, and the rig's own looks through the socket."""
+    """Yield a rig whose driver connects over TCP while its own client uses the Unix socket."""
     for name, value in remote.environment.items():
         monkeypatch.setenv(name, value)
     rig = DockerRig(remote.engine.host, DockerSettings(host=None))
@@ -60,8 +62,8 @@ async def rig(remote: Remote, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
     await rig.close()
 
 
-async def all_of(session: Session, *data: bytes) -> tuple[bytes, int | None]:
-    """What it says to this input, and its exit code."""
+async def communicate(session: Session, *data: bytes) -> tuple[bytes, int | None]:
+    """Send the input to the session and return its output and exit code."""
 
     async def feed() -> None:
         for piece in data:
@@ -69,24 +71,24 @@ async def all_of(session: Session, *data: bytes) -> tuple[bytes, int | None]:
         await session.end_input()
 
     feeding = asyncio.create_task(feed())
-    said = b""
+    output = b""
     try:
-        async with asyncio.timeout(PATIENCE_S):
-            async for one in session.output():
-                said += one.data
+        async with asyncio.timeout(TIMEOUT_S):
+            async for entry in session.output():
+                output += entry.data
             code = await session.exit_code()
             await feeding
     finally:
         feeding.cancel()
         await session.close()
-    return said, code
+    return output, code
 
 
-async def test_a_task_runs_is_looked_into_and_ends(rig: DockerRig) -> None:
-    launch = shell(rig.launch(new_task_id()), f"{OBEYS}echo hello; {WAITS}")
-    seen = await run(rig, launch)
-    assert seen.state is RunState.RUNNING
-    assert [one.task_id for one in await rig.driver.recover()] == [launch.task_id]
+async def test_task_on_remote_engine_starts_runs_exec_and_stops(rig: DockerRig) -> None:
+    launch = shell(rig.launch(new_task_id()), f"{TRAP_SIGTERM}echo hello; {WAIT_FOREVER}")
+    observation = await run(rig, launch)
+    assert observation.state is RunState.RUNNING
+    assert [entry.task_id for entry in await rig.driver.recover()] == [launch.task_id]
     done = await rig.driver.execute(launch.task_id, 1, ("sh", "-c", "echo one; exit 3"), 30_000)
     assert (done.exit_code, done.output) == (3, b"one\n")
     ended = await rig.driver.stop(launch.task_id, 1, "SIGTERM", 30_000)
@@ -94,73 +96,76 @@ async def test_a_task_runs_is_looked_into_and_ends(rig: DockerRig) -> None:
     assert text(await read(rig, launch.task_id)) == "hello\n"
 
 
-async def test_a_command_reads_to_the_end_of_its_input(rig: DockerRig) -> None:
-    """And what it says after that end still comes."""
+async def test_remote_exec_reads_input_until_eof(rig: DockerRig) -> None:
+    """Output that the command writes after EOF must still arrive."""
     launch = rig.launch(new_task_id())
     await run(rig, launch)
     order = ExecOrder(argv=("sh", "-c", "wc -c; echo after; exit 5"))
     session = await rig.driver.open_exec(launch.task_id, 1, order)
-    pieces = [b"x" * 60_000] * (BIG // 60_000)
-    assert await all_of(session, *pieces) == (f"{BIG}\nafter\n".encode(), 5)
+    pieces = [b"x" * 60_000] * (LARGE_BYTES // 60_000)
+    assert await communicate(session, *pieces) == (f"{LARGE_BYTES}\nafter\n".encode(), 5)
     session = await rig.driver.open_exec(launch.task_id, 1, ExecOrder(argv=("cat",)))
-    assert await all_of(session) == (b"", 0)
+    assert await communicate(session) == (b"", 0)
 
 
-async def test_much_output_waits_for_a_slow_reader_and_comes_whole(rig: DockerRig) -> None:
+async def test_slow_reader_receives_all_output_from_remote_engine(rig: DockerRig) -> None:
     launch = rig.launch(new_task_id())
     await run(rig, launch)
-    argv = ("head", "-c", str(BIG), "/dev/zero")
+    argv = ("head", "-c", str(LARGE_BYTES), "/dev/zero")
     session = await rig.driver.open_exec(launch.task_id, 1, ExecOrder(argv=argv))
     size = 0
     async for piece in session.output():
         size += len(piece.data)
         await asyncio.sleep(0)
-    assert (size, await session.exit_code()) == (BIG, 0)
+    assert (size, await session.exit_code()) == (LARGE_BYTES, 0)
     await session.close()
 
 
-async def test_a_terminal_is_talked_to(rig: DockerRig) -> None:
+async def test_terminal_session_works_on_remote_engine(rig: DockerRig) -> None:
     launch = rig.launch(new_task_id())
     await run(rig, launch)
     order = ExecOrder(argv=("sh",), tty=True, rows=33, columns=77)
     session = await rig.driver.open_exec(launch.task_id, 1, order)
-    said, code = await all_of(session, b"stty size; exit 4\n")
+    output, code = await communicate(session, b"stty size; exit 4\n")
     assert code == 4
-    assert b"stty size" in said
+    assert b"stty size" in output
 
 
-async def test_files_go_in_and_out(rig: DockerRig) -> None:
-    launch = shell(rig.launch(new_task_id()), f"{OBEYS}rm /bin/tar; {WAITS}")
+async def test_files_are_copied_in_and_out_on_remote_engine(rig: DockerRig) -> None:
+    launch = shell(rig.launch(new_task_id()), f"{TRAP_SIGTERM}rm /bin/tar; {WAIT_FOREVER}")
     await run(rig, launch)
     get = ExecOrder(argv=("false",), files=FileOrder(action="get", path="/bin/sh"))
-    archive, code = await all_of(await rig.driver.open_exec(launch.task_id, 1, get))
+    archive, code = await communicate(await rig.driver.open_exec(launch.task_id, 1, get))
     assert code == 0
     put = ExecOrder(argv=("false",), files=FileOrder(action="put", path="/tmp"))
     pieces = [archive[start : start + 60_000] for start in range(0, len(archive), 60_000)]
-    assert await all_of(await rig.driver.open_exec(launch.task_id, 1, put), *pieces) == (b"", 0)
+    assert await communicate(await rig.driver.open_exec(launch.task_id, 1, put), *pieces) == (
+        b"",
+        0,
+    )
     done = await rig.driver.execute(launch.task_id, 1, ("cmp", "/bin/sh", "/tmp/sh"), 30_000)
     assert done.exit_code == 0
 
 
-async def test_a_session_whose_caller_goes_leaves_no_command(rig: DockerRig) -> None:
+async def test_closing_remote_session_kills_its_command(rig: DockerRig) -> None:
     launch = rig.launch(new_task_id())
-    seen = await run(rig, launch)
+    observation = await run(rig, launch)
     session = await rig.driver.open_exec(launch.task_id, 1, ExecOrder(argv=("sleep", "1239")))
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         await session.close()
 
-    async def is_over() -> bool:  # the engine notes it a little later
-        running = rig.client.inspect_container(seen.handle)["ExecIDs"]
-        return not any(rig.client.exec_inspect(one)["Running"] for one in running or ())
+    async def has_exited() -> bool:  # The engine notices the exit a little later.
+        running = rig.client.inspect_container(observation.handle)["ExecIDs"]
+        return not any(rig.client.exec_inspect(entry)["Running"] for entry in running or ())
 
-    await until(is_over, PATIENCE_S)
+    await until(has_exited, TIMEOUT_S)
 
 
-async def test_an_engine_lets_in_only_whom_its_ca_knows(
+async def test_tls_engine_rejects_client_certificate_from_unknown_ca(
     remote: Remote, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     if remote.certs is None:
-        return  # everybody may, there
+        return  # Plain TCP has no authentication.
     for name, source in (("ca", "ca"), ("cert", "other"), ("key", "other-key")):
         (tmp_path / f"{name}.pem").write_bytes((remote.certs / f"{source}.pem").read_bytes())
     for name, value in {**remote.environment, "DOCKER_CERT_PATH": str(tmp_path)}.items():

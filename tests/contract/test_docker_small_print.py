@@ -1,4 +1,4 @@
-"""What ordinary compose files ask of the engine beside the image: terminals, kernel parameters, memory."""
+"""Tests for container options common in compose files: terminals, sysctls and memory."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.docker
 TERMINAL = DockerOptions(init=False, tty=True, stdin_open=True)
 
 
-async def test_the_output_of_a_terminal_is_read_line_by_line(rig: DockerRig) -> None:
+async def test_terminal_output_is_logged_as_timestamped_stdout_lines(rig: DockerRig) -> None:
     script = "test -t 0 && test -t 1 && echo one; echo two >&2; head -c 40000 /dev/zero | tr '\\0' x; echo"
     launch = msgspec.structs.replace(shell(rig.launch(new_task_id()), script), docker=TERMINAL)
     await run(rig, launch)
@@ -26,16 +26,16 @@ async def test_the_output_of_a_terminal_is_read_line_by_line(rig: DockerRig) -> 
     assert all(chunk.at_ms for chunk in chunks)
 
 
-async def test_a_shell_with_open_input_waits(rig: DockerRig) -> None:
+async def test_shell_with_open_stdin_keeps_running(rig: DockerRig) -> None:
     launch = msgspec.structs.replace(
         rig.launch(new_task_id()), command=("sh",), docker=TERMINAL, stop_signal="SIGKILL"
     )
     await run(rig, launch)
-    said = await rig.driver.execute(launch.task_id, 1, ("pidof", "sh"), 30_000)
-    assert said.output.split() == [b"1"]
+    result = await rig.driver.execute(launch.task_id, 1, ("pidof", "sh"), 30_000)
+    assert result.output.split() == [b"1"]
 
 
-async def test_options_are_the_containers(docker_host: str) -> None:
+async def test_sysctl_dns_and_namespace_options_are_applied_to_container(docker_host: str) -> None:
     rig = DockerRig(docker_host, DockerSettings(host=docker_host, allow=("host_namespaces",)))
     await rig.open()
     try:
@@ -56,18 +56,18 @@ async def test_options_are_the_containers(docker_host: str) -> None:
         )  # fmt: skip
         await run(rig, launch)
         await ended(rig, launch.task_id)
-        *said, processes = text(await read(rig, launch.task_id)).splitlines()
-        assert said[:3] == ["77", "1", "my_app"]
-        assert "44" in said[3].split()
-        assert sorted(said[4:]) == ["options use-vc", "runs", "search a.example"]
+        *lines, processes = text(await read(rig, launch.task_id)).splitlines()
+        assert lines[:3] == ["77", "1", "my_app"]
+        assert "44" in lines[3].split()
+        assert sorted(lines[4:]) == ["options use-vc", "runs", "search a.example"]
         assert int(processes) > 3
     finally:
         await rig.close()
 
 
-async def test_what_is_reserved_is_no_limit(rig: DockerRig) -> None:
+async def test_memory_reservation_does_not_act_as_limit(rig: DockerRig) -> None:
     script = "dd if=/dev/zero of=/dev/null bs=200M count=1 2>/dev/null && echo enough; sleep 1000"
-    for reserved in (1 << 20, 64 << 20):  # the engine refuses to reserve less than 6 MiB
+    for reserved in (1 << 20, 64 << 20):  # The engine rejects reservations below 6 MiB.
         launch = msgspec.structs.replace(
             shell(rig.launch(new_task_id()), script), memory_bytes=reserved, memory_limit_bytes=0
         )

@@ -1,4 +1,4 @@
-"""What a real engine refuses to start, and whose port it was."""
+"""Tests for start failures on a real engine, including port conflicts."""
 
 from __future__ import annotations
 
@@ -16,19 +16,21 @@ from tests.support.ports import free_port
 pytestmark = pytest.mark.docker
 
 
-async def test_a_refusal_that_no_patience_helps_is_final(rig: DockerRig) -> None:
+async def test_engine_rejection_that_retries_cannot_fix_is_permanent(rig: DockerRig) -> None:
     limits = DockerOptions(ulimits=(Ulimit("nofile", 1 << 40, 1 << 40),))
-    for changes, said in (
+    for changes, message in (
         ({"working_dir": "/bin/sh"}, "is not a directory"),
         ({"docker": limits}, "operation not permitted"),
     ):
         launch = msgspec.structs.replace(rig.launch(new_task_id()), **changes)
-        with pytest.raises(DriverFailed, match=said) as failed:
+        with pytest.raises(DriverFailed, match=message) as failed:
             await run(rig, launch)
         assert (failed.value.code, failed.value.transient) == ("engine_refused", False)
 
 
-async def test_a_port_of_a_container_that_cube_did_not_start(rig: DockerRig) -> None:
+async def test_port_held_by_foreign_container_is_identified_and_blocks_start(
+    rig: DockerRig,
+) -> None:
     driver, port, name = rig.driver, free_port(), f"other-{rig.node_id}"
     assert isinstance(driver, PortPublisher)
     bound = rig.client.create_host_config(port_bindings={"80/tcp": ("127.0.0.1", port)})

@@ -1,4 +1,4 @@
-"""Volumes on an engine: what this cluster made is listed and removed, what others made never is."""
+"""Tests that the driver lists and removes only the volumes that its own cluster created."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from tests.contract.driver_cases import new_task_id
 pytestmark = pytest.mark.docker
 
 
-async def test_a_volume_that_others_made_is_theirs(rig: DockerRig) -> None:
-    """It may be a database's, or bound to a directory of the host."""
+async def test_foreign_volume_is_mounted_only_if_node_allows_it(rig: DockerRig) -> None:
+    """A foreign volume may hold a database or be bound to a host directory."""
     foreign = f"test-{new_task_id()}"
     launch = msgspec.structs.replace(
         shell(rig.launch(new_task_id()), "ls /data"),
@@ -42,7 +42,7 @@ async def test_a_volume_that_others_made_is_theirs(rig: DockerRig) -> None:
         rig.client.remove_volume(foreign)
 
 
-async def test_a_volume_lives_and_ends_by_request_only(rig: DockerRig) -> None:
+async def test_volume_outlives_tasks_and_is_removed_only_on_request(rig: DockerRig) -> None:
     store = rig.driver
     assert isinstance(store, VolumeStore)
     name, foreign = f"test-{new_task_id()}", f"test-{new_task_id()}"
@@ -66,12 +66,12 @@ async def test_a_volume_lives_and_ends_by_request_only(rig: DockerRig) -> None:
         assert await store.remove_volume(name) is False
         assert await store.volume_names() == []
     finally:
-        for one in (name, foreign):
+        for volume in (name, foreign):
             with contextlib.suppress(docker.errors.APIError):
-                rig.client.remove_volume(one)
+                rig.client.remove_volume(volume)
 
 
-async def test_application_gets_a_claimed_volume_only_if_it_was_created_for_it(
+async def test_application_gets_claimed_volume_only_if_created_for_that_application(
     rig: DockerRig,
 ) -> None:
     new, composed, forgotten = (f"test-{new_task_id()}" for _ in range(3))

@@ -1,4 +1,7 @@
-"""The fake driver keeps the contract that the real ones keep, or tests over it prove nothing."""
+"""Tests that the fake driver obeys the same contract as the real drivers.
+
+Otherwise, tests that use the fake would prove nothing.
+"""
 
 from __future__ import annotations
 
@@ -80,7 +83,7 @@ class FakeRig:
     def prints(self, launch: Launch, stdout: str, stderr: str = "") -> Launch:
         return with_env(launch, FAKE_RUN_FOR_MS="10", FAKE_STDOUT=stdout, FAKE_STDERR=stderr)
 
-    def prints_for_ever(self, launch: Launch, line: str) -> Launch:
+    def prints_forever(self, launch: Launch, line: str) -> Launch:
         return with_env(launch, FAKE_TICK=line)
 
     def ignores_sigterm(self, launch: Launch) -> Launch:
@@ -92,43 +95,43 @@ class FakeRig:
     def cannot_start(self, launch: Launch) -> Launch:
         return msgspec.structs.replace(launch, command=("/no/such/command",))
 
-    def argv_that_says(self, text: str, code: int) -> tuple[str, ...]:
+    def argv_that_prints(self, text: str, code: int) -> tuple[str, ...]:
         return ("say", text, str(code))
 
-    def argv_that_never_ends(self) -> tuple[str, ...]:
+    def argv_that_never_exits(self) -> tuple[str, ...]:
         return ("hang",)
 
     def argv_that_copies(self) -> tuple[str, ...]:
         return ("copy",)
 
-    def argv_that_tells_its_size(self) -> tuple[str, ...]:
+    def argv_that_prints_terminal_size(self) -> tuple[str, ...]:
         return ("size",)
 
-    def argv_that_pours(self) -> tuple[str, ...]:
+    def argv_that_floods_stdout(self) -> tuple[str, ...]:
         return ("pour", str(64 << 20))
 
-    # tests.contract.image_cases.ImageRig
+    # Methods required by tests.contract.image_cases.ImageRig
 
     def publish(self, name: str, tag: str, content: str) -> str:
         image = f"registry.test/{name}:{tag}"
         self.host.digests[image] = f"sha256:{hashlib.sha256(content.encode()).hexdigest()}"
         return image
 
-    def pull_by_hand(self, image: str) -> None:
+    def pull_manually(self, image: str) -> None:
         self.host.images.pull(image, self.host.digests[image])
 
-    def tag_by_hand(self, image: str, other: str) -> str:
+    def tag_manually(self, image: str, other: str) -> str:
         found = self.host.images.find(image)
         assert found is not None
         self.host.images.names[found].add(canonical(other))
         return canonical(other)
 
-    def build_by_hand(self, image: str) -> None:
+    def build_manually(self, image: str) -> None:
         found = self.host.images.find(image)
         assert found is not None
         self.host.images.bases.add(found)
 
-    def run_by_hand(self, image: str) -> str:
+    def run_manually(self, image: str) -> str:
         found = self.host.images.find(image)
         assert found is not None
         self.host.images.containers["somebody"] = found
@@ -153,23 +156,23 @@ def image_rig(rig: FakeRig) -> FakeRig:
 
 
 class TestFakeDriver(DriverContract, SessionContract, ImageContract):
-    """All cases."""
+    """The driver, session and image contracts, run against the fake driver."""
 
 
-async def test_what_the_environment_asks_for_happens(rig: FakeRig) -> None:
-    lasting = with_env(rig.launch(new_task_id()), FAKE_PREPARE_ERROR="image_missing")
+async def test_fake_driver_fails_as_configured_by_environment_variables(rig: FakeRig) -> None:
+    permanent = with_env(rig.launch(new_task_id()), FAKE_PREPARE_ERROR="image_missing")
     with pytest.raises(DriverFailed) as failed:
-        await rig.driver.prepare(lasting)
+        await rig.driver.prepare(permanent)
     assert (failed.value.code, failed.value.transient) == ("image_missing", False)
 
-    passing = with_env(rig.launch(new_task_id()), FAKE_START_ERROR="engine_busy:transient")
+    transient = with_env(rig.launch(new_task_id()), FAKE_START_ERROR="engine_busy:transient")
     with pytest.raises(DriverFailed) as failed:
-        await rig.driver.start(passing)
+        await rig.driver.start(transient)
     assert (failed.value.code, failed.value.transient) == ("engine_busy", True)
     assert rig.host.starts == {}
 
 
-async def test_an_engine_that_is_down_fails_every_call_and_says_why(rig: FakeRig) -> None:
+async def test_fake_driver_fails_with_engine_down_when_engine_is_down(rig: FakeRig) -> None:
     rig.host.engine_down = True
     assert not (await rig.driver.fingerprint()).healthy
     with pytest.raises(DriverFailed) as failed:
@@ -177,6 +180,6 @@ async def test_an_engine_that_is_down_fails_every_call_and_says_why(rig: FakeRig
     assert (failed.value.code, failed.value.transient) == ("engine_down", True)
 
 
-def test_the_rig_is_a_rig() -> None:
+def test_fake_rig_satisfies_rig_protocol() -> None:
     rig: Rig = FakeRig()
     assert rig.driver.name == "fake"

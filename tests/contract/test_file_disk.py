@@ -1,4 +1,4 @@
-"""Small files that are replaced whole, in a directory that one agent holds."""
+"""Tests for atomically replaced small files in a data directory locked by one agent."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Disk]:
     if request.param == "fake":
         yield FakeDisk()
         return
-    made = FileDisk(tmp_path / "data")
-    yield made
-    made.close()
+    instance = FileDisk(tmp_path / "data")
+    yield instance
+    instance.close()
 
 
-def test_what_was_replaced_is_read(disk: Disk) -> None:
+def test_read_returns_most_recently_written_content(disk: Disk) -> None:
     assert disk.read("a.json") is None
     for data in (b"one", b"", b"a longer second one", bytes(range(256)) * 1000):
         disk.replace("a.json", data)
@@ -37,19 +37,19 @@ def test_what_was_replaced_is_read(disk: Disk) -> None:
     assert disk.read("b.json") is None
 
 
-def test_names_may_have_directories(disk: Disk) -> None:
+def test_file_name_may_contain_directories(disk: Disk) -> None:
     disk.replace("a/b/c", b"x")
     assert disk.read("a/b/c") == b"x"
 
 
-def test_what_was_deleted_is_not_there(disk: Disk) -> None:
+def test_deleted_file_reads_as_none(disk: Disk) -> None:
     disk.delete("a")
     disk.replace("a", b"x")
     disk.delete("a")
     assert disk.read("a") is None
 
 
-# What only a real one can show
+# Tests that need a real disk
 
 
 @pytest.fixture
@@ -59,24 +59,24 @@ def place(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def files(place: Path) -> Iterator[FileDisk]:
-    made = FileDisk(place)
-    yield made
-    made.close()
+    instance = FileDisk(place)
+    yield instance
+    instance.close()
 
 
 @pytest.mark.parametrize("name", ["/etc/x", "../x", "a/../../x"])
-def test_a_name_leads_nowhere_else(files: FileDisk, name: str) -> None:
+def test_file_name_cannot_escape_data_directory(files: FileDisk, name: str) -> None:
     with pytest.raises(AssertionError):
         files.replace(name, b"x")
 
 
-def test_only_its_owner_may_look(files: FileDisk, place: Path) -> None:
+def test_data_files_are_accessible_only_to_owner(files: FileDisk, place: Path) -> None:
     files.replace("sub/a", b"x")
     for path, mode in ((place, 0o700), (place / "sub", 0o700), (place / "sub" / "a", 0o600)):
         assert stat.S_IMODE(path.stat().st_mode) == mode
 
 
-def test_what_a_crash_left_behind_is_not_read_and_does_no_harm(place: Path) -> None:
+def test_temporary_file_left_by_crash_is_ignored(place: Path) -> None:
     disk = FileDisk(place)
     disk.replace("a", b"old")
     disk.close()
@@ -112,31 +112,31 @@ def test_a_failed_write_leaves_the_old_content(
     assert files.read("a") == b"newer"
 
 
-def test_it_is_on_disk_before_it_is_named_and_the_name_before_the_return(
+def test_replace_syncs_file_then_renames_then_syncs_directory(
     files: FileDisk, place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     order: list[str] = []
     fsync, replace = os.fsync, os.replace
 
-    def noted_fsync(fd: int) -> None:
+    def recording_fsync(fd: int) -> None:
         is_directory = stat.S_ISDIR(os.fstat(fd).st_mode)
         order.append(f"sync {os.readlink(f'/proc/self/fd/{fd}')}" if is_directory else "sync file")
         fsync(fd)
 
-    def noted_replace(old: str, new: str) -> None:
+    def recording_replace(old: str, new: str) -> None:
         order.append("rename")
         replace(old, new)
 
-    monkeypatch.setattr(os, "fsync", noted_fsync)
-    monkeypatch.setattr(os, "replace", noted_replace)
+    monkeypatch.setattr(os, "fsync", recording_fsync)
+    monkeypatch.setattr(os, "replace", recording_replace)
     files.replace("a", b"x")
     assert order == ["sync file", "rename", f"sync {place}"]
     order.clear()
-    files.replace("sub/a", b"x")  # a directory that is not on disk itself holds nothing
+    files.replace("sub/a", b"x")  # The new directory must be synced too, or its file could be lost.
     assert order == [f"sync {place}", "sync file", "rename", f"sync {place / 'sub'}"]
 
 
-def test_an_unreadable_file_is_not_taken_for_an_absent_one(files: FileDisk, place: Path) -> None:
+def test_unreadable_file_is_not_treated_as_missing(files: FileDisk, place: Path) -> None:
     (place / "a").mkdir()
     with pytest.raises(Unavailable):
         files.read("a")
@@ -146,7 +146,9 @@ def test_an_unreadable_file_is_not_taken_for_an_absent_one(files: FileDisk, plac
         files.delete("a")
 
 
-def test_a_file_beyond_measure_is_damage(files: FileDisk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_over_size_limit_cannot_be_written_or_read(
+    files: FileDisk, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(file_disk, "FILE_BYTES_MAX", 3)
     files.replace("a", b"123")
     assert files.read("a") == b"123"
@@ -157,13 +159,13 @@ def test_a_file_beyond_measure_is_damage(files: FileDisk, monkeypatch: pytest.Mo
         files.read("a")
 
 
-def test_a_directory_that_cannot_be_is_said(tmp_path: Path) -> None:
+def test_unusable_data_directory_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"")
     with pytest.raises(Unavailable, match="cannot use data directory"):
         FileDisk(tmp_path / "file" / "data")
 
 
-def test_one_agent_holds_the_directory(place: Path) -> None:
+def test_only_one_agent_can_lock_data_directory(place: Path) -> None:
     first = FileDisk(place)
     with pytest.raises(Unavailable, match="another agent"):
         FileDisk(place)
@@ -182,7 +184,7 @@ HOLDER = """
 """
 
 
-def test_a_killed_agent_holds_nothing_and_its_children_neither(place: Path) -> None:
+def test_lock_is_released_when_agent_is_killed_even_if_children_survive(place: Path) -> None:
     holder = subprocess.Popen(
         [sys.executable, "-c", textwrap.dedent(HOLDER), str(place)],
         stdin=subprocess.PIPE,
@@ -204,7 +206,7 @@ def test_a_killed_agent_holds_nothing_and_its_children_neither(place: Path) -> N
 
 
 def test_links_in_data_directory_are_not_written_through(tmp_path: Path) -> None:
-    """Root runs commands in the directory of an agent that has another account."""
+    """Root may run commands in the data directory of an agent that runs as another user."""
     data, victim = tmp_path / "data", tmp_path / "victim"
     data.mkdir()
     (data / "a.new").symlink_to(victim)

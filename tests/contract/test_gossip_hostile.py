@@ -1,5 +1,7 @@
-"""A hundred thousand hostile packets at a member's gossip port, over real sockets: nobody is taken
-for dead, nothing is believed, nothing grows."""
+"""Tests that flood a member's gossip port with 100,000 hostile packets over real sockets.
+
+No member may be declared dead, no packet may be trusted, and memory use must stay bounded.
+"""
 
 from __future__ import annotations
 
@@ -29,17 +31,19 @@ from tests.support.ports import free_port
 from tests.support.waiting import until
 
 PACKETS = 100_000
-CONNECTIONS = 200  # at the TCP half
-BATCH = 1  # before the victims, which share this process, have a turn: else the kernel drops most
+CONNECTIONS = 200  # TCP connections
+# Packets sent before yielding to the members, which share this process. With larger batches the
+# kernel drops most packets.
+BATCH = 1
 GROWTH_BYTES_MAX = 64 << 20
 DEADLINE_S = 60.0
 CLUSTER, KEY = ClusterId("cluster-1"), b"k" * 32
-# As in production, but for looking more often; a lost probe has as long to be repaired.
+# Production settings with faster probes. The time to recover from a lost probe is unchanged.
 SETTINGS = GossipSettings(probe_ms=300, probe_timeout_ms=200, gossip_ms=50, tick_ms=20).check()
 
 
 class Gadget:
-    """What a pickle would do to whoever loads it."""
+    """A malicious object that aborts the process that unpickles it."""
 
     def __reduce__(self) -> tuple[Callable[..., object], tuple[object, ...]]:
         return os.abort, ()
@@ -73,35 +77,38 @@ def all_alive(members: list[Member]) -> bool:
     return all(m.loop.states() == everyone for m in members)
 
 
-def hostile(dice: random.Random, recorded: list[bytes]) -> list[Callable[[], bytes]]:
-    """The kinds of attack. `recorded`: packets of members that were understood once."""
+def attack_generators(rng: random.Random, recorded: list[bytes]) -> list[Callable[[], bytes]]:
+    """Return one packet generator per kind of attack.
+
+    `recorded` holds sealed packets captured from real members.
+    """
     now_ms = SystemClock().now_ms()
-    stranger = AesSeal(CLUSTER, NodeId("s"), [b"x" * 32], FakeDisk(), now_ms)
+    wrong_key_seal = AesSeal(CLUSTER, NodeId("s"), [b"x" * 32], FakeDisk(), now_ms)
     neighbour = AesSeal(ClusterId("cluster-2"), NodeId("n"), [KEY], FakeDisk(), now_ms)
     ping = encode(Ping(source=NodeId("b"), target=NodeId("a"), sequence=1))
     gadget = pickle.dumps(Gadget())
 
     def flipped() -> bytes:
-        data = bytearray(dice.choice(recorded))
-        data[dice.randrange(len(data))] ^= 1 << dice.randrange(8)
+        data = bytearray(rng.choice(recorded))
+        data[rng.randrange(len(data))] ^= 1 << rng.randrange(8)
         return bytes(data)
 
     return [
-        lambda: dice.randbytes(dice.randrange(1_500)),
-        lambda: dice.choice(recorded)[: dice.randrange(200)],
-        lambda: dice.choice(recorded) + dice.randbytes(dice.randrange(1, 50_000)),
-        lambda: dice.choice(recorded),
+        lambda: rng.randbytes(rng.randrange(1_500)),
+        lambda: rng.choice(recorded)[: rng.randrange(200)],
+        lambda: rng.choice(recorded) + rng.randbytes(rng.randrange(1, 50_000)),
+        lambda: rng.choice(recorded),
         flipped,
         lambda: gadget,
         lambda: recorded[0][:40] + gadget,
         lambda: ping,
-        lambda: stranger.seal(ping),
+        lambda: wrong_key_seal.seal(ping),
         lambda: neighbour.seal(ping),
         lambda: b"",
     ]
 
 
-async def test_hostile_packets_change_nothing(
+async def test_hostile_gossip_packets_do_not_affect_membership(
     members: list[Member], caplog: pytest.LogCaptureFixture
 ) -> None:
     changes: list[MemberChanged] = []
@@ -114,7 +121,7 @@ async def test_hostile_packets_change_nothing(
     for packet in recorded:
         attacker.sendto(packet, victim)
     await until(lambda: members[0].loop.counts["bad"] >= len(recorded))
-    kinds = hostile(random.Random(1), recorded)
+    kinds = attack_generators(random.Random(1), recorded)
     before = psutil.Process().memory_info().rss
     try:
         for number in range(PACKETS):
@@ -127,31 +134,33 @@ async def test_hostile_packets_change_nothing(
                 await asyncio.sleep(0)
     finally:
         attacker.close()
-    seen = members[0].loop.counts
-    arrived = seen["bad"] + members[0].socket.dropped
-    assert arrived > PACKETS / 2, dict(seen)
+    counts = members[0].loop.counts
+    arrived = counts["bad"] + members[0].socket.dropped
+    assert arrived > PACKETS / 2, dict(counts)
     assert psutil.Process().memory_info().rss - before < GROWTH_BYTES_MAX
-    # A machine that is busy with the flood may be late with an answer: it is suspected, and says no.
+    # A member busy with the flood may respond late, become suspect and then refute the suspicion.
     harmless = {
         (m.name, state) for m in members for state in (MemberState.ALIVE, MemberState.SUSPECT)
     }
     assert {(c.after.node_id, c.after.state) for c in changes if c.after is not None} <= harmless
     assert all(change.after is not None for change in changes)
     await until(lambda: all_alive(members))
-    asked = {member.name: member.loop.counts["received"] for member in members}
-    await until(lambda: all(m.loop.counts["received"] > asked[m.name] + 3 for m in members))
+    received_before = {member.name: member.loop.counts["received"] for member in members}
+    await until(
+        lambda: all(m.loop.counts["received"] > received_before[m.name] + 3 for m in members)
+    )
     assert not [r for r in caplog.records if r.levelno >= logging.ERROR]
 
 
-async def test_hostile_connections_change_nothing(
+async def test_hostile_gossip_connections_do_not_affect_membership(
     members: list[Member], caplog: pytest.LogCaptureFixture
 ) -> None:
     changes: list[MemberChanged] = []
     for member in members:
         member.loop.subscribe(changes.append)
-    dice = random.Random(2)
+    rng = random.Random(2)
     recorded = [members[1].seal.seal(b"\x01 once it was whole")]
-    kinds = hostile(dice, recorded)
+    kinds = attack_generators(rng, recorded)
     before = psutil.Process().memory_info().rss
     for number in range(CONNECTIONS):
         data = kinds[number % len(kinds)]()
@@ -165,7 +174,7 @@ async def test_hostile_connections_change_nothing(
                 async with asyncio.timeout(DEADLINE_S):
                     await reader.read()
         except OSError:
-            pass  # it hung up on us before we had said all
+            pass  # The member closed the connection before all data was sent.
         finally:
             writer.transport.abort()
     assert psutil.Process().memory_info().rss - before < GROWTH_BYTES_MAX

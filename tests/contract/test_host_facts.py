@@ -1,4 +1,4 @@
-"""What a host says of itself is what constraints find."""
+"""Tests for the attributes that a host reports and for constraints that match them."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from cube.host import machine as host
 from cube.host import shutdown
-from cube.host.shutdown import is_host_ending
+from cube.host.shutdown import is_host_shutting_down
 from cube.model import commands as c
 from cube.model.job import Constraint, Operator, Placement
 from cube.scheduler.attributes import attribute
@@ -16,7 +16,7 @@ from cube.scheduler.plan import Scheduler
 from tests.support.builders import Machine, facts, group, job
 
 
-def test_the_facts_are_there(tmp_path: Path) -> None:
+def test_host_reports_attributes_capacity_and_stats(tmp_path: Path) -> None:
     found = host.attributes()
     assert sorted(found) == ["node.arch", "node.cores", "node.kernel", "node.os"]
     assert all(found.values())
@@ -29,7 +29,7 @@ def test_the_facts_are_there(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("machine", "arch"), [("x86_64", "amd64"), ("aarch64", "arm64"), ("riscv64", "riscv64")]
 )
-def test_architectures_have_the_names_that_images_have(
+def test_host_architecture_uses_container_image_naming(
     monkeypatch: pytest.MonkeyPatch, machine: str, arch: str
 ) -> None:
     monkeypatch.setattr("platform.machine", lambda: machine)
@@ -47,13 +47,15 @@ def test_architectures_have_the_names_that_images_have(
         ("node.kernel", Operator.GE, "1.0", True),
     ],
 )
-def test_constraints_find_them(name: str, operator: Operator, value: str, is_placed: bool) -> None:
+def test_placement_constraints_match_host_attributes(
+    name: str, operator: Operator, value: str, is_placed: bool
+) -> None:
     machine = Machine()
     machine.do(c.RegisterNode(facts("n1", attributes=host.attributes())))
     (node,) = machine.state.nodes.values()
     assert attribute(node, name)
-    wish = Placement(constraints=(Constraint(name, operator, value),))
-    machine.submit(job("web", {"g": group(placement=wish)}))
+    placement = Placement(constraints=(Constraint(name, operator, value),))
+    machine.submit(job("web", {"g": group(placement=placement)}))
     plan = Scheduler().plan(machine.state, machine.now_ms, 1, "seed")
     placed = 0 if plan.command is None else len(plan.command.placements)
     assert placed == is_placed
@@ -63,16 +65,16 @@ def test_constraints_find_them(name: str, operator: Operator, value: str, is_pla
     ("answer", "is_ending"),
     [("echo stopping; exit 1", True), ("echo degraded; exit 1", False), ("sleep 100", False)],
 )
-async def test_a_host_that_shuts_down_says_so(
+async def test_host_shutdown_is_detected_through_systemctl(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answer: str, is_ending: bool
 ) -> None:
     systemctl = tmp_path / "systemctl"
     systemctl.write_text(f"#!/bin/sh\n[ $1 = is-system-running ] && exec sh -c '{answer}'\n")
     systemctl.chmod(0o755)
     monkeypatch.setattr(shutdown, "ANSWER_S", 0.3 if "sleep" in answer else 30.0)
-    assert await is_host_ending(str(systemctl), tmp_path) is is_ending
+    assert await is_host_shutting_down(str(systemctl), tmp_path) is is_ending
 
 
-async def test_a_host_without_systemd_does_not(tmp_path: Path) -> None:
-    assert not await is_host_ending("/nowhere/systemctl", tmp_path)
-    assert not await is_host_ending("true", tmp_path / "none")
+async def test_host_without_systemd_is_never_considered_shutting_down(tmp_path: Path) -> None:
+    assert not await is_host_shutting_down("/nowhere/systemctl", tmp_path)
+    assert not await is_host_shutting_down("true", tmp_path / "none")

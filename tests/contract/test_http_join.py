@@ -1,4 +1,4 @@
-"""ports.trust.JoinRemote over real TLS: what leaves this host, and to whom."""
+"""Tests for ports.trust.JoinRemote over real TLS, including which servers receive the secret."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ GRANT = EnrolGrant(certificate_pem="pem", keys=KEYS)
 REFUSAL = EnrolRefusal(RefusalCode.WRONG_SECRET, "no")
 REQUEST = EnrolRequest(node_id=NodeId("n"), secret=b"s" * 16, request_pem="csr")
 
-Answer = Callable[[web.Request], Awaitable[web.StreamResponse]]
+Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 @contextlib.asynccontextmanager
-async def served(context: ssl.SSLContext | None, ca: Answer, enrol: Answer) -> AsyncIterator[str]:
+async def served(context: ssl.SSLContext | None, ca: Handler, enrol: Handler) -> AsyncIterator[str]:
     app = web.Application()
     app.router.add_get(CA_PATH, ca)
     app.router.add_post(ENROL_PATH, enrol)
@@ -47,7 +47,7 @@ async def served(context: ssl.SSLContext | None, ca: Answer, enrol: Answer) -> A
         await runner.cleanup()
 
 
-def says(body: bytes | str, status: int = 200) -> Answer:
+def responding_with(body: bytes | str, status: int = 200) -> Handler:
     async def answer(request: web.Request) -> web.StreamResponse:
         data = body.encode() if isinstance(body, str) else body
         return web.Response(body=data, status=status)
@@ -61,39 +61,41 @@ def node(tmp_path: Path) -> tuple[Authority, NodeTls]:
     return ca, NodeTls(ca.node(tmp_path / "a", "a"), CLUSTER)
 
 
-async def test_a_grant_and_a_refusal_come_through(node: tuple[Authority, NodeTls]) -> None:
+async def test_enrolment_grant_and_rejection_reach_the_client(
+    node: tuple[Authority, NodeTls],
+) -> None:
     ca, tls = node
-    told: list[EnrolRequest] = []
+    received: list[EnrolRequest] = []
 
     async def enrol(request: web.Request) -> web.StreamResponse:
-        told.append(msgspec.json.decode(await request.read(), type=EnrolRequest))
-        answer, status = (GRANT, 200) if len(told) == 1 else (REFUSAL, 403)
+        received.append(msgspec.json.decode(await request.read(), type=EnrolRequest))
+        answer, status = (GRANT, 200) if len(received) == 1 else (REFUSAL, 403)
         return web.Response(body=msgspec.json.encode(answer), status=status)
 
-    async with served(tls.api_server, says(ca.pem), enrol) as address:
+    async with served(tls.api_server, responding_with(ca.pem), enrol) as address:
         assert await HttpJoin().ca(address) == ca.pem
         assert await HttpJoin().enrol(address, ca.pem, REQUEST) == GRANT
         assert await HttpJoin().enrol(address, ca.pem, REQUEST) == REFUSAL
-    assert told == [REQUEST, REQUEST]
+    assert received == [REQUEST, REQUEST]
 
 
-async def test_who_only_shows_the_ca_is_told_nothing(
+async def test_join_secret_is_not_sent_to_server_that_only_presents_the_ca(
     node: tuple[Authority, NodeTls], tmp_path: Path
 ) -> None:
-    """In between: it passes the real CA on, and has no certificate of it."""
+    """A man in the middle can relay the real CA certificate, but has no certificate signed by it."""
     ca, _ = node
     impostor = NodeTls(Authority().node(tmp_path / "i", "a"), CLUSTER)
-    told: list[bytes] = []
+    received: list[bytes] = []
 
     async def enrol(request: web.Request) -> web.StreamResponse:
-        told.append(await request.read())
+        received.append(await request.read())
         return web.Response(body=msgspec.json.encode(GRANT))
 
-    for context in (impostor.api_server, None):  # and one that speaks no TLS at all
-        async with served(context, says(ca.pem), enrol) as address:
+    for context in (impostor.api_server, None):  # None is a server without TLS.
+        async with served(context, responding_with(ca.pem), enrol) as address:
             with pytest.raises(Unavailable):
                 await HttpJoin().enrol(address, ca.pem, REQUEST)
-    assert told == []
+    assert received == []
 
 
 @pytest.mark.parametrize(
@@ -104,11 +106,13 @@ async def test_who_only_shows_the_ca_is_told_nothing(
         (b'{"certificate_pem": "", "keys": {"cluster_key": "c2VjcmV0", "gossip_keys": []}}', 200),
     ],
 )  # fmt: skip
-async def test_other_answers_are_weather(
+async def test_unexpected_enrolment_response_is_a_transient_error(
     node: tuple[Authority, NodeTls], body: bytes, status: int
 ) -> None:
     ca, tls = node
-    async with served(tls.api_server, says(body, status), says(body, status)) as address:
+    async with served(
+        tls.api_server, responding_with(body, status), responding_with(body, status)
+    ) as address:
         with pytest.raises(Unavailable) as found:
             await HttpJoin().enrol(address, ca.pem, REQUEST)
         assert "c2Vjc" not in str(found.value)
@@ -121,12 +125,12 @@ async def test_other_answers_are_weather(
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:1", "nonsense", "", "127.0.0.1:99999"])
-async def test_nobody_there(address: str) -> None:
+async def test_fetching_ca_from_unreachable_address_raises_unavailable(address: str) -> None:
     with pytest.raises(Unavailable):
         await HttpJoin().ca(address)
 
 
-async def test_a_whole_join_by_token(tmp_path: Path) -> None:
+async def test_node_joins_with_valid_token_but_not_with_wrong_secret(tmp_path: Path) -> None:
     desk = Desk()
     authority = Authority("cluster")
     authority.pem = desk.ca
@@ -134,14 +138,14 @@ async def test_a_whole_join_by_token(tmp_path: Path) -> None:
     tls = NodeTls(authority.node(tmp_path / "a", "a"), ClusterId("cluster"))
 
     async def enrol(request: web.Request) -> web.StreamResponse:
-        asked = msgspec.json.decode(await request.read(), type=EnrolRequest)
-        answer = await desk.desk.enrol(request.remote or "", asked)
+        enrol_request = msgspec.json.decode(await request.read(), type=EnrolRequest)
+        answer = await desk.desk.enrol(request.remote or "", enrol_request)
         status = 403 if isinstance(answer, EnrolRefusal) else 200
         return web.Response(body=msgspec.json.encode(answer), status=status)
 
     disk = FakeDisk()
     enrolment = Enrolment(disk, Keyring(disk), HttpJoin(), X509Certificates(), lambda _: None)
-    async with served(tls.api_server, says(desk.ca), enrol) as address:
+    async with served(tls.api_server, responding_with(desk.ca), enrol) as address:
         wrong = JoinToken(desk.token.fingerprint, b"x" * 16)
         refusal = await enrolment.run([address], wrong, NodeId("n3"), ["127.0.0.1"])
         assert refusal is not None and refusal.code is RefusalCode.WRONG_SECRET

@@ -1,4 +1,4 @@
-"""What other nodes may answer, and what becomes of it."""
+"""Tests for how the HTTP peer client handles the responses of other nodes."""
 
 from __future__ import annotations
 
@@ -36,20 +36,20 @@ VIEW = BootstrapView(node_id=NodeId("n"), cluster_id=None, expect=3, vouches_for
 
 @pytest.fixture
 async def peers() -> AsyncIterator[HttpPeers]:
-    made = HttpPeers()
-    yield made
-    await made.close()
+    instance = HttpPeers()
+    yield instance
+    await instance.close()
 
 
 class Server:
-    """Somebody who answers everything in one way."""
+    """A stub HTTP server that gives the same response to every request."""
 
     def __init__(self) -> None:
-        self.answer: Handler = self._nothing
+        self.answer: Handler = self._empty_response
         self.seen: list[tuple[str, str, bytes]] = []
         self.address = ""
 
-    async def _nothing(self, _request: web.Request) -> web.StreamResponse:
+    async def _empty_response(self, _request: web.Request) -> web.StreamResponse:
         return web.Response()
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
@@ -80,8 +80,8 @@ async def serve(host: str) -> AsyncIterator[Server]:
 
 @pytest.fixture
 async def server() -> AsyncIterator[Server]:
-    async for made in serve("127.0.0.1"):
-        yield made
+    async for instance in serve("127.0.0.1"):
+        yield instance
 
 
 def calls(peers: HttpPeers, address: str) -> list[Callable[[], Awaitable[Any]]]:
@@ -94,7 +94,9 @@ def calls(peers: HttpPeers, address: str) -> list[Callable[[], Awaitable[Any]]]:
     ]
 
 
-async def test_what_is_asked_and_answered(peers: HttpPeers, server: Server) -> None:
+async def test_peer_calls_send_expected_requests_and_parse_responses(
+    peers: HttpPeers, server: Server
+) -> None:
     server.says(200, GRANT)
     assert await peers.join(server.address, REQUEST) == GRANT
     await peers.remove_vote(server.address, NodeId("n"))
@@ -115,8 +117,8 @@ async def test_what_is_asked_and_answered(peers: HttpPeers, server: Server) -> N
     ]
 
 
-class Compared:
-    """ports.remote.ComparedState"""
+class FakeComparedState:
+    """A fake ports.remote.ComparedState that records the leader's verdicts."""
 
     def __init__(self) -> None:
         self.heard: list[tuple[str, Judged]] = []
@@ -128,8 +130,8 @@ class Compared:
         self.heard.append((leader, judged))
 
 
-async def test_a_leader_is_told_a_digest_and_says_what_it_thinks_of_it(server: Server) -> None:
-    compared = Compared()
+async def test_heartbeat_sends_state_digest_and_receives_leader_verdict(server: Server) -> None:
+    compared = FakeComparedState()
     peers = HttpPeers(state=compared)
     answers: list[dict[str, object]] = [
         {"noted": True, "index": 1},
@@ -144,15 +146,15 @@ async def test_a_leader_is_told_a_digest_and_says_what_it_thinks_of_it(server: S
         assert await peers.state(server.address) == b"state"
     finally:
         await peers.close()
-    told = [msgspec.json.decode(body).get("state") for _, _, body in server.seen[:-1]]
+    sent_digests = [msgspec.json.decode(body).get("state") for _, _, body in server.seen[:-1]]
     digest = {"index": 20, "digest": "d16e57"}
-    assert told == [digest] * 3
+    assert sent_digests == [digest] * 3
     here = server.address
     assert compared.heard == [(here, Judged()), (here, Judged(20, "differs"))]
     assert server.seen[-1] == ("GET", "/v1/internal/state", b"")
 
 
-async def test_an_ipv6_peer(peers: HttpPeers) -> None:
+async def test_peer_is_reachable_over_ipv6(peers: HttpPeers) -> None:
     if not socket.has_ipv6:
         pytest.skip("no IPv6 here")
     async for server in serve("::1"):
@@ -161,7 +163,9 @@ async def test_an_ipv6_peer(peers: HttpPeers) -> None:
 
 
 @pytest.mark.parametrize("number", range(5))
-async def test_another_node_is_to_be_asked(peers: HttpPeers, server: Server, number: int) -> None:
+async def test_response_naming_leader_raises_redirected(
+    peers: HttpPeers, server: Server, number: int
+) -> None:
     server.says(409, {"status": 409, "leader": "10.0.0.9:7700", "detail": "not me"})
     with pytest.raises(Redirected) as caught:
         await calls(peers, server.address)[number]()
@@ -182,23 +186,27 @@ async def test_another_node_is_to_be_asked(peers: HttpPeers, server: Server, num
         (301, b""),
     ],
 )
-async def test_a_refusal_is_unavailable(
+async def test_error_response_from_peer_raises_unavailable(
     peers: HttpPeers, server: Server, number: int, status: int, body: bytes
 ) -> None:
     server.says(status, body, Location=f"http://{server.address}/elsewhere")
     with pytest.raises(Unavailable, match=str(status)):
         await calls(peers, server.address)[number]()
-    assert len(server.seen) == 1  # nobody is followed anywhere
+    assert len(server.seen) == 1  # HTTP redirects are not followed.
 
 
-async def test_the_reason_is_told(peers: HttpPeers, server: Server) -> None:
+async def test_error_detail_from_peer_is_included_in_exception(
+    peers: HttpPeers, server: Server
+) -> None:
     server.says(503, {"detail": "the moon is in the wrong place"})
     with pytest.raises(Unavailable, match="moon"):
         await peers.join(server.address, REQUEST)
 
 
-async def test_only_a_change_of_votes_can_be_unknown(peers: HttpPeers, server: Server) -> None:
-    """The others change nothing at the peer; who calls them does not expect it."""
+async def test_only_remove_vote_raises_outcome_unknown_on_504(
+    peers: HttpPeers, server: Server
+) -> None:
+    """The other calls change nothing on the peer, so their callers do not expect OutcomeUnknown."""
     server.says(504, {"detail": "on the way"})
     join, remove_vote, heartbeat, bootstrap, log = calls(peers, server.address)
     for call in (join, heartbeat, bootstrap, log):
@@ -210,7 +218,9 @@ async def test_only_a_change_of_votes_can_be_unknown(peers: HttpPeers, server: S
 
 @pytest.mark.parametrize("body", [b"", b"no JSON", b"{}", b"[]", b'{"cluster_id": "\xff"}',
                                   b"[" * 100_000, b'{"cluster_id": 1}'])  # fmt: skip
-async def test_garbage_is_unavailable(peers: HttpPeers, server: Server, body: bytes) -> None:
+async def test_malformed_peer_response_raises_unavailable(
+    peers: HttpPeers, server: Server, body: bytes
+) -> None:
     server.says(200, body)
     with pytest.raises(Unavailable, match="not a Cube agent"):
         await peers.join(server.address, REQUEST)
@@ -218,8 +228,8 @@ async def test_garbage_is_unavailable(peers: HttpPeers, server: Server, body: by
         await peers.bootstrap(server.address)
 
 
-async def test_an_answer_in_pieces_is_read_whole(peers: HttpPeers, server: Server) -> None:
-    """A cluster of hundreds has an answer of several packets."""
+async def test_chunked_peer_response_is_read_completely(peers: HttpPeers, server: Server) -> None:
+    """In a cluster of hundreds of nodes, the join response spans several packets."""
     seeds = tuple(f"10.0.{n // 250}.{n % 250}:7702" for n in range(5_000))
     grant = msgspec.structs.replace(GRANT, gossip_seeds=seeds)
     data = msgspec.json.encode(grant)
@@ -237,7 +247,7 @@ async def test_an_answer_in_pieces_is_read_whole(peers: HttpPeers, server: Serve
     assert await peers.join(server.address, REQUEST) == grant
 
 
-async def test_an_endless_answer_is_not_read(peers: HttpPeers, server: Server) -> None:
+async def test_endless_peer_response_is_cut_off(peers: HttpPeers, server: Server) -> None:
     sent = [0]
 
     async def endless(request: web.Request) -> web.StreamResponse:
@@ -253,7 +263,7 @@ async def test_an_endless_answer_is_not_read(peers: HttpPeers, server: Server) -
     assert sent[0] < 20 * ANSWER_BYTES_MAX
 
 
-async def test_a_piece_of_the_log_is_asked_for_and_bounded(
+async def test_log_request_sends_position_and_limits_response_size(
     peers: HttpPeers, server: Server
 ) -> None:
     queries: list[dict[str, str]] = []
@@ -276,7 +286,7 @@ async def test_a_piece_of_the_log_is_asked_for_and_bounded(
         await peers.log(server.address, LOG_REQUEST)
 
 
-async def test_silence_ends(
+async def test_calls_to_silent_peer_time_out(
     peers: HttpPeers, server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("JOIN_TIMEOUT_S", "VOTE_TIMEOUT_S", "HEARTBEAT_TIMEOUT_S", "LOG_LATE_S"):
@@ -292,10 +302,12 @@ async def test_silence_ends(
         with pytest.raises(Unavailable):
             await call()
     with pytest.raises(OutcomeUnknown):
-        await remove_vote()  # it was asked for, and may be on its way
+        await remove_vote()  # The request was sent and may still take effect.
 
 
-async def test_who_hangs_up_was_not_there(peers: HttpPeers, server: Server) -> None:
+async def test_peer_that_drops_connection_raises_unavailable(
+    peers: HttpPeers, server: Server
+) -> None:
     async def hang_up(request: web.Request) -> web.StreamResponse:
         assert request.transport is not None
         request.transport.abort()
@@ -307,9 +319,9 @@ async def test_who_hangs_up_was_not_there(peers: HttpPeers, server: Server) -> N
 
 
 @pytest.mark.parametrize("number", range(5))
-async def test_nobody_at_the_address(peers: HttpPeers, number: int) -> None:
+async def test_calls_to_closed_port_raise_unavailable(peers: HttpPeers, number: int) -> None:
     with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))  # bound, and nobody listens
+        taken.bind(("127.0.0.1", 0))  # bound, but not listening
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         with pytest.raises(Unavailable, match=f"cannot reach {address}"):
             await calls(peers, address)[number]()
@@ -318,13 +330,13 @@ async def test_nobody_at_the_address(peers: HttpPeers, number: int) -> None:
 @pytest.mark.parametrize(
     "address", ["", ":", "host:99999", "[::1", "a b:80", "host:80/path", "user@host:80", "x" * 5000]
 )
-async def test_what_is_no_address_is_unavailable(peers: HttpPeers, address: str) -> None:
-    """A redirect may name anything."""
+async def test_invalid_peer_address_raises_unavailable(peers: HttpPeers, address: str) -> None:
+    """A redirect can contain any string as the leader's address."""
     with pytest.raises(Unavailable):
         await peers.join(address, REQUEST)
 
 
-async def test_a_heartbeat_brings_the_clock_and_its_answer_how_far_it_is_off(
+async def test_heartbeat_sends_clock_and_receives_clock_offset(
     server: Server,
 ) -> None:
     class Own:
@@ -339,7 +351,7 @@ async def test_a_heartbeat_brings_the_clock_and_its_answer_how_far_it_is_off(
     peers = HttpPeers(clock=Own())
     server.says(200, {"noted": True, "index": 1, "clock_off_ms": -7})
     assert await peers.heartbeat(server.address, NodeId("n"), 7) is None
-    server.says(200, {"noted": True, "index": 1})  # of an older release
+    server.says(200, {"noted": True, "index": 1})  # response of an older release
     await peers.heartbeat(server.address, NodeId("n"), 7)
     await peers.close()
     assert Own.told == [-7]

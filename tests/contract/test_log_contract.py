@@ -1,4 +1,4 @@
-"""The contract of cube.ports.log.Log, kept by the fake and by Raft alike."""
+"""Contract tests for cube.ports.log.Log, run against both the fakes and real Raft."""
 
 from __future__ import annotations
 
@@ -17,26 +17,26 @@ from tests.support.raft_support import (
     FakeCluster,
     RealCluster,
     SimulatedCluster,
-    propose_surely,
+    propose_until_committed,
 )
 from tests.support.waiting import until
 
 
 @pytest.fixture(params=["fake", "simulated", "raft", "raft-tls"])
 async def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Cluster]:
-    made: Cluster
+    instance: Cluster
     if request.param == "fake":
-        made = FakeCluster()
+        instance = FakeCluster()
     elif request.param == "simulated":
-        made = SimulatedCluster()
+        instance = SimulatedCluster()
     else:
         has_tls = request.param == "raft-tls"
-        made = RealCluster(tmp_path, RaftSettings(snapshot_tail=5), has_tls=has_tls)
-    yield made
-    await made.close()
+        instance = RealCluster(tmp_path, RaftSettings(snapshot_tail=5), has_tls=has_tls)
+    yield instance
+    await instance.close()
 
 
-async def test_one_member_leads_at_once_and_commits(cluster: Cluster) -> None:
+async def test_single_member_becomes_leader_and_commits_immediately(cluster: Cluster) -> None:
     log = await cluster.found(1)
     committed = await log.propose(b"a", PROPOSE_MS)
     assert committed.result == ("replica-0", committed.index)
@@ -45,7 +45,7 @@ async def test_one_member_leads_at_once_and_commits(cluster: Cluster) -> None:
     assert log.status().quorum
 
 
-async def test_concurrent_proposals_from_all_members_have_one_order(cluster: Cluster) -> None:
+async def test_concurrent_proposals_commit_in_same_order_on_all_members(cluster: Cluster) -> None:
     await cluster.found(3)
 
     async def propose_many(number: int) -> list[Committed]:
@@ -56,13 +56,13 @@ async def test_concurrent_proposals_from_all_members_have_one_order(cluster: Clu
     payloads = await cluster.agree()
     assert sorted(payloads) == sorted(f"{n}-{i}".encode() for n in range(3) for i in range(40))
     for number, committed in enumerate(results):
-        # A proposer's own order is kept, and it gets what its own replica returned.
-        mine = [p for p in payloads if p.startswith(f"{number}-".encode())]
-        assert mine == [f"{number}-{i}".encode() for i in range(40)]
+        # Each proposer's order is preserved, and it gets the results of its own replica.
+        own_payloads = [p for p in payloads if p.startswith(f"{number}-".encode())]
+        assert own_payloads == [f"{number}-{i}".encode() for i in range(40)]
         assert [c.result for c in committed] == [(f"replica-{number}", c.index) for c in committed]
 
 
-async def test_a_burst_is_committed_whole(cluster: Cluster) -> None:
+async def test_burst_of_proposals_is_fully_committed(cluster: Cluster) -> None:
     await cluster.found(3)
     log = cluster.logs[1]
     wanted = [b"%d" % i for i in range(500)]
@@ -70,20 +70,20 @@ async def test_a_burst_is_committed_whole(cluster: Cluster) -> None:
     assert sorted(await cluster.agree()) == sorted(wanted)
 
 
-async def test_entries_carry_the_stamp_of_the_leader_that_appended_them(cluster: Cluster) -> None:
+async def test_entries_carry_timestamp_of_leader_that_appended_them(cluster: Cluster) -> None:
     await cluster.found(3)
     await cluster.logs[2].propose(b"forwarded", PROPOSE_MS)
     await cluster.leader().transfer_leadership(PROPOSE_MS)
     await until(lambda: bool(cluster.leaders()))
     new_leader = cluster.leader_number()
     assert new_leader != 0
-    await propose_surely(cluster.logs[0], b"later")
+    await propose_until_committed(cluster.logs[0], b"later")
     await cluster.agree()
     stamps = {data: at_ms for _, _, at_ms, data in cluster.replicas[1].entries}
     assert stamps == {b"forwarded": 1_000, b"later": 1_000 * (new_leader + 1)}
 
 
-async def test_the_largest_entry_is_committed_and_a_larger_one_refused(cluster: Cluster) -> None:
+async def test_entry_at_size_limit_commits_and_larger_entry_is_rejected(cluster: Cluster) -> None:
     await cluster.found(2)
     largest = bytes(ENTRY_BYTES_MAX)
     await cluster.logs[1].propose(largest, PROPOSE_MS)
@@ -93,7 +93,7 @@ async def test_the_largest_entry_is_committed_and_a_larger_one_refused(cluster: 
     assert await cluster.agree() == [largest, largest]
 
 
-async def test_the_others_go_on_when_the_leader_stops(cluster: Cluster) -> None:
+async def test_remaining_members_keep_committing_when_leader_stops(cluster: Cluster) -> None:
     leader = await cluster.found(3)
     await leader.propose(b"before", PROPOSE_MS)
     await cluster.stop(0)
@@ -101,13 +101,13 @@ async def test_the_others_go_on_when_the_leader_stops(cluster: Cluster) -> None:
         await leader.propose(b"too late", PROPOSE_MS)
     await until(lambda: bool(cluster.leaders()))
     for number in (1, 2):
-        await propose_surely(cluster.logs[number], b"after-%d" % number)
+        await propose_until_committed(cluster.logs[number], b"after-%d" % number)
     returned = await cluster.start(0)
-    await propose_surely(returned, b"back")
+    await propose_until_committed(returned, b"back")
     assert set(await cluster.agree()) == {b"before", b"after-1", b"after-2", b"back"}
 
 
-async def test_all_stopped_and_started_again_have_everything(cluster: Cluster) -> None:
+async def test_log_survives_restart_of_all_members(cluster: Cluster) -> None:
     await cluster.found(3)
     wanted = [b"%d" % i for i in range(30)]
     for data in wanted:
@@ -121,13 +121,13 @@ async def test_all_stopped_and_started_again_have_everything(cluster: Cluster) -
     assert cluster.logs[2].status().voters == voters
 
 
-async def test_voters_come_and_go(cluster: Cluster) -> None:
+async def test_voters_can_be_added_and_removed(cluster: Cluster) -> None:
     leader = await cluster.found(1)
     await leader.propose(b"1", PROPOSE_MS)
     await cluster.join(1)
     await cluster.join(2)
     await cluster.logs[2].propose(b"2", PROPOSE_MS)
-    await leader.add_voter(cluster.addresses[2], PROPOSE_MS)  # already there: success
+    await leader.add_voter(cluster.addresses[2], PROPOSE_MS)  # Adding an existing voter succeeds.
     assert {v.address for v in leader.status().voters} == set(cluster.addresses.values())
     await leader.remove_voter(cluster.addresses[1], PROPOSE_MS)
     await cluster.stop(1)
@@ -139,7 +139,7 @@ async def test_voters_come_and_go(cluster: Cluster) -> None:
     assert await cluster.agree() == [b"1", b"2", b"3"]
 
 
-async def test_changes_asked_for_at_once_are_made_one_after_the_other(cluster: Cluster) -> None:
+async def test_concurrent_voter_changes_are_applied_sequentially(cluster: Cluster) -> None:
     leader = await cluster.found(1)
     for number in (1, 2, 3):
         await cluster.start(number, (cluster.addresses[0],), joining=True)
@@ -154,7 +154,7 @@ async def test_changes_asked_for_at_once_are_made_one_after_the_other(cluster: C
     await leader.propose(b"y", PROPOSE_MS)
 
 
-async def test_only_the_leader_changes_voters_and_not_itself(cluster: Cluster) -> None:
+async def test_only_leader_can_change_voters_and_it_cannot_remove_itself(cluster: Cluster) -> None:
     leader = await cluster.found(2)
     with pytest.raises(Unavailable):
         await cluster.logs[1].add_voter("127.0.0.1:9", 300)
@@ -165,7 +165,7 @@ async def test_only_the_leader_changes_voters_and_not_itself(cluster: Cluster) -
     assert len(leader.status().voters) == 2
 
 
-async def test_a_voter_that_is_not_up_is_not_added(cluster: Cluster) -> None:
+async def test_unreachable_member_is_not_added_as_voter(cluster: Cluster) -> None:
     leader = await cluster.found(1)
     with pytest.raises(Unavailable):
         await leader.add_voter("127.0.0.1:9", 300)
@@ -173,7 +173,7 @@ async def test_a_voter_that_is_not_up_is_not_added(cluster: Cluster) -> None:
     assert len(leader.status().voters) == 1
 
 
-async def test_without_a_quorum_nothing_is_promised(cluster: Cluster) -> None:
+async def test_proposals_and_barriers_fail_without_quorum(cluster: Cluster) -> None:
     await cluster.found(3)
     # Stop the followers: a leader that stops starts an election, which the last member may still win.
     await cluster.agree()
@@ -189,11 +189,11 @@ async def test_without_a_quorum_nothing_is_promised(cluster: Cluster) -> None:
     with pytest.raises(Unavailable):
         await log.barrier(300)
     await cluster.start(followers[0])
-    await propose_surely(log, b"again")
+    await propose_until_committed(log, b"again")
     assert b"x" not in await cluster.agree()
 
 
-async def test_every_proposal_is_settled_when_the_log_stops(cluster: Cluster) -> None:
+async def test_every_pending_proposal_resolves_when_log_stops(cluster: Cluster) -> None:
     await cluster.found(3)
     log = cluster.logs[1]
     tasks = [asyncio.create_task(log.propose(b"%d" % i, PROPOSE_MS)) for i in range(200)]
@@ -213,7 +213,7 @@ async def test_every_proposal_is_settled_when_the_log_stops(cluster: Cluster) ->
             assert times == 0
 
 
-async def test_a_barrier_sees_what_was_committed_before_it(cluster: Cluster) -> None:
+async def test_barrier_waits_for_all_previously_committed_entries(cluster: Cluster) -> None:
     await cluster.found(3)
     for i in range(20):
         committed = await cluster.logs[0].propose(b"%d" % i, PROPOSE_MS)
@@ -229,18 +229,18 @@ async def test_leadership_is_handed_over_on_request(cluster: Cluster) -> None:
     assert cluster.leader_number() != 0
     with pytest.raises(Unavailable):
         await leader.transfer_leadership(300)
-    await propose_surely(leader, b"x")
+    await propose_until_committed(leader, b"x")
     assert await cluster.agree() == [b"x"]
 
 
-async def test_leadership_is_handed_to_the_one_that_is_named(cluster: Cluster) -> None:
+async def test_leadership_is_transferred_to_named_voter(cluster: Cluster) -> None:
     await cluster.found(3)
     addresses = cluster.addresses
     for number in (2, 1, 0, 2):
         await cluster.leader().transfer_leadership(PROPOSE_MS, addresses[number])
         await until(lambda: bool(cluster.leaders()))
         assert cluster.leader_number() == number
-    await cluster.leader().transfer_leadership(PROPOSE_MS, addresses[2])  # it leads already
+    await cluster.leader().transfer_leadership(PROPOSE_MS, addresses[2])  # already the leader
     assert cluster.leader_number() == 2
     with pytest.raises(Unavailable):
         await cluster.leader().transfer_leadership(300, "127.0.0.1:9")
@@ -250,99 +250,101 @@ async def test_leadership_is_handed_to_the_one_that_is_named(cluster: Cluster) -
     assert cluster.leader_number() == 2
 
 
-async def test_alone_there_is_nobody_to_hand_over_to(cluster: Cluster) -> None:
+async def test_leadership_transfer_fails_in_single_member_cluster(cluster: Cluster) -> None:
     leader = await cluster.found(1)
     with pytest.raises(Unavailable):
         await leader.transfer_leadership(300)
     await leader.propose(b"x", PROPOSE_MS)
 
 
-async def test_watchers_hear_of_changes_on_their_own_loop(cluster: Cluster) -> None:
+async def test_status_watchers_are_notified_on_their_own_event_loop(cluster: Cluster) -> None:
     leader = await cluster.found(2)
     loop = asyncio.get_running_loop()
-    seen: list[LogStatus] = []
+    statuses: list[LogStatus] = []
 
     def watcher(status: LogStatus) -> None:
         assert asyncio.get_running_loop() is loop
-        seen.append(status)
+        statuses.append(status)
 
     cluster.logs[1].watch(watcher)
     await leader.transfer_leadership(PROPOSE_MS)
-    await until(lambda: any(status.role is RaftRole.LEADER for status in seen))
-    before = len(seen)
-    await propose_surely(leader, b"no news")
-    assert {status.term for status in seen[before:]} <= {cluster.leader().status().term}
+    await until(lambda: any(status.role is RaftRole.LEADER for status in statuses))
+    before = len(statuses)
+    await propose_until_committed(leader, b"no news")
+    assert {status.term for status in statuses[before:]} <= {cluster.leader().status().term}
 
 
-async def test_a_joiner_is_a_learner_until_it_is_added(cluster: Cluster) -> None:
+async def test_joining_member_is_learner_until_added_as_voter(cluster: Cluster) -> None:
     leader = await cluster.found(1)
     await leader.propose(b"x", PROPOSE_MS)
     joiner = await cluster.start(1, (cluster.addresses[0],), joining=True)
     assert joiner.status().role is RaftRole.LEARNER
     await cluster.stop(1)
-    joiner = await cluster.start(1)  # restarted: still joining, whatever it is told
+    joiner = await cluster.start(1)  # It stays a learner even when restarted without `joining`.
     assert joiner.status().role is RaftRole.LEARNER
     await leader.add_voter(cluster.addresses[1], PROPOSE_MS)
     await until(lambda: joiner.status().role is RaftRole.VOTER)
     assert await cluster.agree() == [b"x"]
 
 
-async def follow(cluster: Cluster, *numbers: int) -> None:
-    """These have heard of a leader from whomever they follow."""
+async def wait_for_leader(cluster: Cluster, *numbers: int) -> None:
+    """Wait until the given members know who the leader is."""
     await until(lambda: all(cluster.logs[n].status().leader is not None for n in numbers))
 
 
-async def test_a_learner_follows_applies_and_forwards_without_a_vote(cluster: Cluster) -> None:
+async def test_learner_applies_entries_and_forwards_proposals_without_voting(
+    cluster: Cluster,
+) -> None:
     leader = await cluster.found(1)
     await leader.propose(b"before", PROPOSE_MS)
     learner = await cluster.start(1, (cluster.addresses[0],), joining=True)
-    await follow(cluster, 1)
-    await learner.barrier(PROPOSE_MS)  # until its connections are there
+    await wait_for_leader(cluster, 1)
+    await learner.barrier(PROPOSE_MS)  # waits for its connections
     committed = await learner.propose(b"through it", PROPOSE_MS)
     assert committed.result == ("replica-1", committed.index)
     assert await learner.barrier(PROPOSE_MS) >= committed.index
     status = learner.status()
     assert (status.role, status.quorum) == (RaftRole.LEARNER, True)
     assert [v.address for v in status.voters] == [cluster.addresses[0]]
-    # It is no part of the quorum: the leader commits without it.
+    # The learner is not part of the quorum, so the leader commits without it.
     await cluster.stop(1)
     await leader.propose(b"alone", PROPOSE_MS)
     await cluster.start(1)
-    await follow(cluster, 1)
+    await wait_for_leader(cluster, 1)
     assert await cluster.agree() == [b"before", b"through it", b"alone"]
 
 
-async def test_a_learner_goes_on_with_the_next_leader(cluster: Cluster) -> None:
+async def test_learner_keeps_working_after_leader_change(cluster: Cluster) -> None:
     await cluster.found(3)
     learner = await cluster.start(3, tuple(cluster.addresses.values()), joining=True)
-    await follow(cluster, 3)
-    await propose_surely(learner, b"first")
+    await wait_for_leader(cluster, 3)
+    await propose_until_committed(learner, b"first")
     await cluster.stop(cluster.leader_number())
-    await propose_surely(learner, b"second")
+    await propose_until_committed(learner, b"second")
     await until(lambda: bool(cluster.leaders()))
     await cluster.leader().transfer_leadership(PROPOSE_MS)
-    await propose_surely(learner, b"third")
+    await propose_until_committed(learner, b"third")
     assert learner.status().role is RaftRole.LEARNER
     assert set(await cluster.agree()) == {b"first", b"second", b"third"}
 
 
-async def test_a_learner_becomes_a_voter_in_process_and_a_voter_a_learner(cluster: Cluster) -> None:
+async def test_learner_and_voter_swap_roles_without_restart(cluster: Cluster) -> None:
     leader = await cluster.found(3)
     learner = await cluster.start(3, tuple(cluster.addresses.values()), joining=True)
-    await follow(cluster, 3)
-    await propose_surely(learner, b"1")
+    await wait_for_leader(cluster, 3)
+    await propose_until_committed(learner, b"1")
     await leader.remove_voter(cluster.addresses[2], PROPOSE_MS)
     await leader.add_voter(cluster.addresses[3], PROPOSE_MS)
-    await follow(cluster, 2)
+    await wait_for_leader(cluster, 2)
     await until(lambda: learner.status().role is RaftRole.VOTER)
     await until(lambda: cluster.logs[2].status().role is RaftRole.LEARNER)
-    await propose_surely(cluster.logs[2], b"2")
+    await propose_until_committed(cluster.logs[2], b"2")
     await cluster.stop(1)  # the new voter's vote counts
-    await propose_surely(cluster.logs[2], b"3")
+    await propose_until_committed(cluster.logs[2], b"3")
     assert await cluster.agree() == [b"1", b"2", b"3"]
 
 
-async def test_a_leader_sees_how_far_the_others_are(cluster: Cluster) -> None:
+async def test_leader_reports_replication_progress_of_other_voters(cluster: Cluster) -> None:
     leader = await cluster.found(3)
     committed = await leader.propose(b"x", PROPOSE_MS)
 
@@ -361,7 +363,7 @@ async def test_a_leader_sees_how_far_the_others_are(cluster: Cluster) -> None:
     await until(lambda: set(matched()) == {cluster.addresses[1]})
 
 
-async def test_a_snapshot_replaces_the_log_behind_it(cluster: Cluster) -> None:
+async def test_members_recover_from_snapshot_after_compaction(cluster: Cluster) -> None:
     leader = await cluster.found(3)
     await cluster.stop(2)
     wanted = [b"%d" % i for i in range(60)]

@@ -1,4 +1,4 @@
-"""Members without a vote follow any voter: over real logs, whoever dies, leads or compacts meanwhile."""
+"""Tests that learners can follow any voter through failures, elections and compaction."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ from cube.raft.feeding import (
 )
 from cube.raft.library import Peer
 from cube.raft.node import RaftNode
-from tests.support.raft_support import PROPOSE_MS, RealCluster, propose_surely
+from tests.support.raft_support import PROPOSE_MS, RealCluster, propose_until_committed
 from tests.support.waiting import until
 
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[RealCluster]:
-    made = RealCluster(tmp_path, RaftSettings(snapshot_tail=5))
-    yield made
-    await made.close()
+    instance = RealCluster(tmp_path, RaftSettings(snapshot_tail=5))
+    yield instance
+    await instance.close()
 
 
 def node_of(cluster: RealCluster, number: int) -> RaftNode:
@@ -40,32 +40,32 @@ def node_of(cluster: RealCluster, number: int) -> RaftNode:
     return log._thread.node
 
 
-async def learn(cluster: RealCluster, number: int) -> PySyncObjLog:
+async def start_learner(cluster: RealCluster, number: int) -> PySyncObjLog:
     log = await cluster.start(number, tuple(cluster.addresses.values()), joining=True)
     await until(lambda: log.status().leader is not None)
     assert isinstance(log, PySyncObjLog)
     return log
 
 
-def watch_sent(node: RaftNode, address: str, told: Callable[[], None]) -> None:
-    """`told` is called for each frame that the node sends there."""
+def watch_sent(node: RaftNode, address: str, on_send: Callable[[], None]) -> None:
+    """Call `on_send` for each frame that the node sends to the address."""
     send = node.transport.send_frame
 
     def watch(peer: Peer, frame: bytes) -> bool:
         if peer.id == address:
-            told()
+            on_send()
         return send(peer, frame)
 
     node.transport.send_frame = watch  # type: ignore[method-assign]
 
 
-async def test_the_leader_sends_a_learner_nothing(cluster: RealCluster) -> None:
-    """Its Raft connections are for what the learner proposes; without them it follows all the same."""
+async def test_leader_sends_no_raft_frames_to_learner(cluster: RealCluster) -> None:
+    """A learner uses its Raft connections only for proposals, and follows the log without them."""
     leader = await cluster.found(3)
-    cluster.cut.add(0)  # nor is it asked
-    learner = await learn(cluster, 3)
+    cluster.cut.add(0)  # The learner does not poll the leader either.
+    learner = await start_learner(cluster, 3)
     sent: list[int] = []
-    for number in range(3):  # an election may come in between: the rule is for whoever leads
+    for number in range(3):  # Watch every voter, because an election may change the leader.
         watch_sent(node_of(cluster, number), cluster.addresses[3], partial(sent.append, number))
     last = 0
     for number in range(50):
@@ -85,9 +85,9 @@ async def test_the_leader_sends_a_learner_nothing(cluster: RealCluster) -> None:
     await cluster.agree()
 
 
-async def test_it_goes_to_another_voter_when_its_own_dies(cluster: RealCluster) -> None:
+async def test_learner_switches_to_another_voter_when_its_source_dies(cluster: RealCluster) -> None:
     leader = await cluster.found(3)
-    learner = await learn(cluster, 3)
+    learner = await start_learner(cluster, 3)
     follower = cluster.followers[3]
     for round_number in range(2):
         await until(lambda: follower.source is not None)
@@ -96,54 +96,54 @@ async def test_it_goes_to_another_voter_when_its_own_dies(cluster: RealCluster) 
             await leader.transfer_leadership(PROPOSE_MS)
             await until(lambda: bool(cluster.leaders()))
         await cluster.stop(dead)
-        await propose_surely(learner, b"round %d" % round_number)
+        await propose_until_committed(learner, b"round %d" % round_number)
         assert follower.source != cluster.addresses[dead]
         await cluster.start(dead)
-    await propose_surely(learner, b"all are back")
+    await propose_until_committed(learner, b"all are back")
     await cluster.agree()
 
 
-async def test_it_keeps_the_way_to_a_leader_that_once_did_not_vote(
+async def test_learner_stays_connected_to_leader_that_was_once_demoted(
     cluster: RealCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is told who leads before it has come to the entries in which that member lost its vote and
-    got it back."""
+    """The learner hears of the leader before it replays that member's demotion and promotion."""
     leader = await cluster.found(3)
-    once = cluster.addresses[1]
-    await leader.remove_voter(once, PROPOSE_MS)
+    demoted = cluster.addresses[1]
+    await leader.remove_voter(demoted, PROPOSE_MS)
     await leader.propose(b"in between", PROPOSE_MS)
-    await leader.add_voter(once, PROPOSE_MS)
-    await cluster.stop(2)  # so that no other can take over
+    await leader.add_voter(demoted, PROPOSE_MS)
+    await cluster.stop(2)  # so that only member 1 can take over
     await leader.transfer_leadership(PROPOSE_MS)
     await until(lambda: cluster.leaders() == [1])
     await cluster.start(2)
-    monkeypatch.setattr(feeding, "ANSWER_ENTRIES_MAX", 1)  # it learns its past step by step
-    learner = await learn(cluster, 3)
-    await propose_surely(learner, b"it is heard")
+    # The learner replays one entry at a time.
+    monkeypatch.setattr(feeding, "ANSWER_ENTRIES_MAX", 1)
+    learner = await start_learner(cluster, 3)
+    await propose_until_committed(learner, b"it is heard")
     await cluster.agree()
 
 
-async def test_it_goes_to_another_voter_when_the_disk_of_its_own_fails(
+async def test_learner_switches_to_another_voter_when_disk_of_its_source_fails(
     cluster: RealCluster,
 ) -> None:
     leader = await cluster.found(3)
-    learner = await learn(cluster, 3)
+    learner = await start_learner(cluster, 3)
     follower = cluster.followers[3]
     await until(lambda: follower.source is not None)
-    sick = next(n for n, a in cluster.addresses.items() if a == follower.source)
-    journal = node_of(cluster, sick).journal
+    failing = next(n for n, a in cluster.addresses.items() if a == follower.source)
+    journal = node_of(cluster, failing).journal
     journal.retry = lambda: False  # type: ignore[method-assign]
-    node_of(cluster, sick).journal.fail(OSError(5, "Input/output error"))
-    await until(lambda: follower.source not in (None, cluster.addresses[sick]))
-    writer = leader if sick else cluster.logs[1]
-    await propose_surely(writer, b"it goes on")
+    node_of(cluster, failing).journal.fail(OSError(5, "Input/output error"))
+    await until(lambda: follower.source not in (None, cluster.addresses[failing]))
+    writer = leader if failing else cluster.logs[1]
+    await propose_until_committed(writer, b"it goes on")
     await until(lambda: b"it goes on" in cluster.replicas[3].payloads)
     assert learner.status().role is RaftRole.LEARNER
     del journal.retry
     await cluster.agree()
 
 
-async def test_a_snapshot_in_many_pieces_then_entries_and_a_restart(
+async def test_learner_loads_chunked_snapshot_and_resumes_after_restart(
     cluster: RealCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cube.raft.storage.snapshots.PIECE_BYTES", 1_000)
@@ -153,21 +153,21 @@ async def test_a_snapshot_in_many_pieces_then_entries_and_a_restart(
     for number in range(3):
         await cluster.logs[number].compact()
     await until(lambda: all(node_of(cluster, n).snapshots.index for n in range(3)))
-    learner = await learn(cluster, 3)
-    await propose_surely(learner, b"after")
+    learner = await start_learner(cluster, 3)
+    await propose_until_committed(learner, b"after")
     await cluster.agree()
     assert cluster.replicas[3].loads == 1
-    # Restarted, it has all that it had, and goes on from there.
+    # After a restart, the learner keeps its entries and resumes from there.
     await cluster.stop(3)
     await leader.propose(b"while it was away", PROPOSE_MS)
     again = await cluster.start(3)
     assert again.status().role is RaftRole.LEARNER
     assert len(cluster.replicas[3].payloads) >= 300
-    await propose_surely(again, b"back")
+    await propose_until_committed(again, b"back")
     await cluster.agree()
 
 
-async def test_a_snapshot_that_is_replaced_while_it_is_fetched_is_fetched_whole(
+async def test_snapshot_replaced_during_fetch_is_still_served_completely(
     cluster: RealCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cube.raft.storage.snapshots.PIECE_BYTES", 200)
@@ -183,7 +183,7 @@ async def test_a_snapshot_that_is_replaced_while_it_is_fetched_is_fetched_whole(
             await leader.propose(b"%d" % number, PROPOSE_MS)
         before = node_of(cluster, 0).snapshots.index
         await leader.compact()
-        # Until those who ask are answered from the shorter journal.
+        # Wait until followers are served from the compacted journal.
         await until(lambda: leader._feed.view is not None and first_index() > max(before, 1))
         return node_of(cluster, 0).snapshots.index
 
@@ -206,8 +206,11 @@ async def test_a_snapshot_that_is_replaced_while_it_is_fetched_is_fetched_whole(
     assert newest.index == second
 
 
-async def test_a_removed_voter_takes_its_uncommitted_tail_back(cluster: RealCluster) -> None:
-    """It led, and appended what nobody else has; the others elected another and removed it."""
+async def test_removed_voter_discards_its_uncommitted_entries(cluster: RealCluster) -> None:
+    """The old leader appended entries that it never replicated.
+
+    The other voters then elected a new leader and removed the old one.
+    """
     leader = await cluster.found(3)
     await leader.propose(b"kept", PROPOSE_MS)
     await cluster.agree()
@@ -223,72 +226,74 @@ async def test_a_removed_voter_takes_its_uncommitted_tail_back(cluster: RealClus
     await until(lambda: bool(cluster.leaders()))
     await cluster.leader().remove_voter(cluster.addresses[0], PROPOSE_MS)
     for number in range(20):
-        await propose_surely(cluster.leader(), b"%d" % number)
+        await propose_until_committed(cluster.leader(), b"%d" % number)
     back = await cluster.start(0)
     assert node_of(cluster, 0).journal.last_index >= committed + 5
-    # By its own log it votes; nobody leads it, so it looks around, and learns better.
+    # Its own log says that it is a voter. When no leader contacts it, it polls the other members
+    # and learns that it was removed.
     await until(lambda: back.status().role is RaftRole.LEARNER)
-    await propose_surely(back, b"as a learner")
+    await propose_until_committed(back, b"as a learner")
     payloads = await cluster.agree()
     assert not any(payload.startswith(b"lost") for payload in payloads)
 
 
-async def test_compaction_in_the_middle_loses_nothing(tmp_path: Path) -> None:
-    """The journal is trimmed under those who read it, again and again."""
+async def test_learner_loses_no_entries_during_compaction(tmp_path: Path) -> None:
+    """The journal is trimmed repeatedly while the learner reads it."""
     settings = RaftSettings(snapshot_every=20, snapshot_tail=2, segment_bytes=4_096)
     cluster = RealCluster(tmp_path, settings)
     try:
         leader = await cluster.found(3)
-        learner = await learn(cluster, 3)
+        learner = await start_learner(cluster, 3)
         cluster_wide = [b"%d" % number for number in range(600)]
         for start in range(0, 600, 20):
             batch = cluster_wide[start : start + 20]
             await asyncio.gather(*(leader.propose(data, PROPOSE_MS) for data in batch))
             if start % 100 == 0:
                 await cluster.stop(3)
-                learner = await learn_again(cluster)
-        await propose_surely(learner, b"end")
+                learner = await restart_learner(cluster)
+        await propose_until_committed(learner, b"end")
         payloads = await cluster.agree()
-        assert b"end" in payloads  # once or, after an outcome unknown, again
+        assert b"end" in payloads  # possibly twice, if retried after an unknown outcome
         assert sorted(cluster_wide) == sorted(p for p in payloads if p != b"end")
         assert node_of(cluster, 3).journal.first_index > 400
     finally:
         await cluster.close()
 
 
-async def learn_again(cluster: RealCluster) -> PySyncObjLog:
+async def restart_learner(cluster: RealCluster) -> PySyncObjLog:
     log = await cluster.start(3)
     assert isinstance(log, PySyncObjLog)
     return log
 
 
-async def test_large_entries_come_in_bounded_answers(cluster: RealCluster) -> None:
+async def test_large_entries_are_fed_in_responses_of_bounded_size(cluster: RealCluster) -> None:
     leader = await cluster.found(1)
     large = bytes(ENTRY_BYTES_MAX)
     for _ in range(4):
         await leader.propose(large, PROPOSE_MS)
     position = LogPosition(1, 0)
-    seen = 0
+    large_count = 0
     while position.index < leader.status().commit_index:
         data = await leader.feed(position, 0)
         assert len(data) <= FEED_BYTES_MAX
         answer = decode_answer(data)
         assert isinstance(answer, Entries)
         assert 0 < len(answer.entries) <= ANSWER_ENTRIES_MAX
-        seen += sum(len(entry[0]) > ENTRY_BYTES_MAX for entry in answer.entries)
+        large_count += sum(len(entry[0]) > ENTRY_BYTES_MAX for entry in answer.entries)
         position = LogPosition(answer.entries[-1][1], answer.entries[-1][2])
-    assert seen == 4
-    learner = await learn(cluster, 1)
-    await propose_surely(learner, b"x")
+    assert large_count == 4
+    learner = await start_learner(cluster, 1)
+    await propose_until_committed(learner, b"x")
     await cluster.agree()
 
 
-async def test_all_who_stand_at_the_same_place_share_one_answer(cluster: RealCluster) -> None:
+async def test_followers_at_same_position_share_one_response(cluster: RealCluster) -> None:
     leader = await cluster.found(1)
     await leader.barrier(PROPOSE_MS)
     position = leader.position()
     waiting = [asyncio.create_task(leader.feed(position, 5_000)) for _ in range(20)]
-    first = await asyncio.gather(*waiting)  # nobody knew who leads: that is news
+    # These return at once, because the followers do not know the leader yet.
+    first = await asyncio.gather(*waiting)
     assert all(answer is first[0] for answer in first)
     office = str(decode_answer(first[0]).office)
     position = LogPosition(position.index, position.term, office)
@@ -303,7 +308,9 @@ async def test_all_who_stand_at_the_same_place_share_one_answer(cluster: RealClu
     assert [entry[1] for entry in decoded.entries] == [position.index + 1]
 
 
-async def test_what_is_not_answered(cluster: RealCluster) -> None:
+async def test_feed_rejects_bad_position_too_many_followers_and_stopped_log(
+    cluster: RealCluster,
+) -> None:
     leader = await cluster.found(1)
     await leader.propose(b"x", PROPOSE_MS)
     last = leader.position()
@@ -324,10 +331,10 @@ async def test_what_is_not_answered(cluster: RealCluster) -> None:
         await leader.feed(last, 0)
 
 
-async def test_another_history_changes_nothing(cluster: RealCluster) -> None:
+async def test_learner_rejects_entries_from_conflicting_history(cluster: RealCluster) -> None:
     leader = await cluster.found(1)
     await leader.propose(b"x", PROPOSE_MS)
-    learner = await learn(cluster, 1)
+    learner = await start_learner(cluster, 1)
     await until(lambda: learner.status().commit_index >= leader.status().commit_index)
     cluster.cut.add(1)
     await until(lambda: cluster.followers[1].source is None)
@@ -361,7 +368,7 @@ async def test_another_history_changes_nothing(cluster: RealCluster) -> None:
             ),
         )
     assert list(node_of(cluster, 1).journal.entries()) == before
-    # Nor does a leader take anything, and an old answer is no answer.
+    # A leader ignores fed entries, and a learner ignores stale responses.
     await leader.take("x", encode(last.index, last.term, (no_op, last.index + 1, last.term)))
     await learner.take("x", encode(last.index + 9, last.term))
     assert list(node_of(cluster, 1).journal.entries()) == before

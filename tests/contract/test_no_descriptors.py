@@ -1,4 +1,7 @@
-"""What an adapter says when this process can open nothing: weather, and never that something is gone."""
+"""Tests for adapters in a process that has run out of file descriptors.
+
+Adapters must report a transient error, and never conclude that something is gone.
+"""
 
 from __future__ import annotations
 
@@ -34,22 +37,22 @@ async def is_true(value: object) -> bool:
 
 @pytest.fixture
 async def rig(tmp_path: Path) -> AsyncIterator[ProcessRig]:
-    async with process_rig(tmp_path / "tasks", ProcessSettings(files_max=77)) as made:
-        yield made
+    async with process_rig(tmp_path / "tasks", ProcessSettings(files_max=77)) as instance:
+        yield instance
 
 
-def test_the_host_cannot_be_measured(tmp_path: Path) -> None:
+def test_host_stats_are_unavailable_without_file_descriptors(tmp_path: Path) -> None:
     with no_descriptors(), pytest.raises(Unavailable):
         machine.stats(tmp_path)
 
 
-def test_a_port_cannot_be_tested_and_is_not_taken() -> None:
+def test_port_check_fails_transiently_without_file_descriptors() -> None:
     with no_descriptors(), pytest.raises(DriverFailed) as failed:
         port_free(HOST, 1234, Protocol.TCP)
     assert failed.value.transient
 
 
-async def test_a_check_that_could_not_ask_says_nothing_of_the_task() -> None:
+async def test_health_check_is_inconclusive_without_file_descriptors() -> None:
     prober = SocketProber()
     with socket.create_server((HOST, 0)) as listening:
         port = listening.getsockname()[1]
@@ -59,47 +62,47 @@ async def test_a_check_that_could_not_ask_says_nothing_of_the_task() -> None:
                 await prober.http(HOST, port, "/", 1_000),
             ]
     await prober.close()
-    assert [one.is_healthy for one in probed] == [None, None]
+    assert [result.is_healthy for result in probed] == [None, None]
 
 
 @pytest.mark.parametrize("left", [0, 1])
-def test_who_lives_is_not_taken_for_dead(left: int) -> None:
-    """Whether it is the handle or what /proc says that cannot be opened."""
-    me = os.getpid()
-    started = start_time(me)
+def test_live_process_is_not_reported_dead_without_file_descriptors(left: int) -> None:
+    """Either the process handle or the /proc entry may be the file that cannot be opened."""
+    own_pid = os.getpid()
+    started = start_time(own_pid)
     with no_descriptors(left), pytest.raises(OSError, match="open files"):
-        is_process(me, started)
-    assert is_process(me, started)
+        is_process(own_pid, started)
+    assert is_process(own_pid, started)
 
 
-async def test_the_process_driver_waits_until_it_can_read_an_end(rig: ProcessRig) -> None:
+async def test_process_driver_reports_exit_once_file_descriptors_are_free(rig: ProcessRig) -> None:
     launch = rig.launch(new_task_id())
-    seen = await rig.driver.start(launch)
+    observation = await rig.driver.start(launch)
     with no_descriptors():
         with pytest.raises(DriverFailed) as failed:
             await rig.driver.inspect(launch.task_id, 1)
         assert failed.value.transient
-        os.kill(int(seen.handle), 9)
+        os.kill(int(observation.handle), 9)
         await until(lambda: is_true(not rig.process_driver._watches), rig.patience_s)
         assert rig.changes == []
     assert (await ended(rig, launch.task_id)).exit_code == 137
     await until(lambda: is_true(rig.changes), rig.patience_s)
-    assert [one.state for one in rig.changes] == [RunState.EXITED]
+    assert [result.state for result in rig.changes] == [RunState.EXITED]
 
 
-async def test_removed_nodes_are_looked_for_later(rig: ProcessRig) -> None:
+async def test_reaping_removed_nodes_fails_without_file_descriptors(rig: ProcessRig) -> None:
     with no_descriptors(), pytest.raises(DriverFailed):
         await rig.process_driver.reap({NodeId("removed")})
 
 
-async def test_tasks_have_the_limit_that_the_agent_had(rig: ProcessRig) -> None:
-    """Which raises its own."""
+async def test_tasks_get_the_agent_original_open_file_limit(rig: ProcessRig) -> None:
+    """The agent raises its own limit, which tasks must not inherit."""
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    told = await output_of(rig, rig.shell(rig.launch(new_task_id()), "ulimit -Sn; ulimit -Hn"))
-    assert told.split() == ["77", str(hard)]
+    output = await output_of(rig, rig.shell(rig.launch(new_task_id()), "ulimit -Sn; ulimit -Hn"))
+    assert output.split() == ["77", str(hard)]
 
 
-def test_an_agent_may_open_what_its_hard_limit_lets_it() -> None:
+def test_agent_raises_open_file_limit_to_hard_limit() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft // 2, hard))
     try:

@@ -1,4 +1,4 @@
-"""What a process task started ends with it, whoever is there to see to that."""
+"""Tests that all processes of a task exit with it, even when no agent is running."""
 
 from __future__ import annotations
 
@@ -24,65 +24,65 @@ from tests.contract.test_process_driver_life import (
     lease_file,
     leased,
     monotonic_ms,
-    none_left,
     plain_rig,
     rig,
-    said,
+    wait_for_no_processes,
+    wait_for_text,
 )
 
 __all__ = ["plain_rig", "rig"]  # fixtures
 
-# -- whose doing it was -----------------------------------------------------------------------------
+# -- cause of the exit -----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     ("is_shut_down", "interrupted"), [(True, "its host was shut down"), (False, "")]
 )
-async def test_a_host_that_shuts_down_tells_every_process(
+async def test_exit_during_host_shutdown_is_reported_as_interrupted(
     plain_rig: ProcessRig, is_shut_down: bool, interrupted: str
 ) -> None:
-    """Its supervisor, too: so it knows why a command ends that heeds the signal and exits with 0."""
+    """A host shutdown signals the supervisor too, so it knows why the command exited with 0."""
     rig = plain_rig
     launch = rig.shell(
         rig.launch(new_task_id()), "trap 'exit 0' TERM; echo ready; while :; do sleep 0.05; done"
     )
-    seen = await rig.driver.start(launch)
-    await said(rig, launch.task_id, "ready\n")
+    observed = await rig.driver.start(launch)
+    await wait_for_text(rig, launch.task_id, "ready\n")
     if is_shut_down:
         os.kill(claim_of(rig, launch.task_id).supervisor_pid, signal.SIGTERM)
-    os.kill(int(seen.handle), signal.SIGTERM)
-    seen = await ended(rig, launch.task_id)
-    assert (seen.exit_code, seen.interrupted) == (0, interrupted)
+    os.kill(int(observed.handle), signal.SIGTERM)
+    observed = await ended(rig, launch.task_id)
+    assert (observed.exit_code, observed.interrupted) == (0, interrupted)
 
 
-# -- all that it started ----------------------------------------------------------------------------
+# -- child processes -------------------------------------------------------------------------------
 
 
-async def test_a_daemon_does_not_outlive_a_command_that_ends(rig: ProcessRig) -> None:
+async def test_daemon_is_killed_when_task_command_exits(rig: ProcessRig) -> None:
     launch = daemon_launch(rig, rig.launch(new_task_id()), "exit 3")
     await rig.driver.start(launch)
-    seen = await ended(rig, launch.task_id)
-    assert seen.exit_code == 3
+    observed = await ended(rig, launch.task_id)
+    assert observed.exit_code == 3
     assert pids_of(launch.task_id) == set()
     assert text(await read(rig, launch.task_id)) == "ready\n"
 
 
-async def test_a_daemon_does_not_outlive_a_stop(rig: ProcessRig) -> None:
+async def test_daemon_is_killed_when_task_is_stopped(rig: ProcessRig) -> None:
     launch = daemon_launch(rig, rig.launch(new_task_id()), "sleep 1000; true")
     await rig.driver.start(launch)
-    await said(rig, launch.task_id, "ready\n")
+    await wait_for_text(rig, launch.task_id, "ready\n")
 
-    async def is_a_daemon_too() -> bool:  # a look may miss it between two of its forks
+    async def daemon_is_running() -> bool:  # A scan may miss the daemon between its two forks.
         return len(pids_of(launch.task_id)) >= 3
 
-    await until(is_a_daemon_too, rig.patience_s)
-    seen = await rig.driver.stop(launch.task_id, 1, "SIGTERM", NEVER_MS)
-    assert seen.state is RunState.EXITED
+    await until(daemon_is_running, rig.patience_s)
+    observed = await rig.driver.stop(launch.task_id, 1, "SIGTERM", NEVER_MS)
+    assert observed.state is RunState.EXITED
     assert pids_of(launch.task_id) == set()
 
 
 @pytest.mark.parametrize("is_killed", [True, False])
-async def test_what_a_command_beside_it_left_ends_with_the_task(
+async def test_processes_left_by_exec_are_killed_with_task(
     rig: ProcessRig, is_killed: bool
 ) -> None:
     launch = rig.shell(rig.launch(new_task_id()), "while [ ! -e go ]; do sleep 0.01; done")
@@ -95,40 +95,40 @@ async def test_what_a_command_beside_it_left_ends_with_the_task(
     else:
         (rig.work(launch.task_id) / "go").touch()
         await ended(rig, launch.task_id)
-    await none_left(launch.task_id)
+    await wait_for_no_processes(launch.task_id)
 
 
-async def test_each_signal_by_its_name(plain_rig: ProcessRig) -> None:
+async def test_stop_signal_can_be_given_by_name_or_number(plain_rig: ProcessRig) -> None:
     rig = plain_rig
     for name, number in (("SIGUSR1", 10), ("INT", 2), ("15", 15), ("SIGKILL", 9)):
         launch = rig.launch(new_task_id())
         await rig.driver.start(launch)
-        seen = await rig.driver.stop(launch.task_id, 1, name, NEVER_MS)
-        assert seen.exit_code == 128 + number
+        observed = await rig.driver.stop(launch.task_id, 1, name, NEVER_MS)
+        assert observed.exit_code == 128 + number
     with pytest.raises(DriverFailed) as failed:
         await rig.driver.stop(new_task_id(), 1, "SIGSOMETHING", 0)
     assert (failed.value.code, failed.value.transient) == ("bad_signal", False)
 
 
-async def test_a_kill_does_not_wait_for_a_patient_stop(plain_rig: ProcessRig) -> None:
+async def test_kill_does_not_wait_for_graceful_stop_in_progress(plain_rig: ProcessRig) -> None:
     rig = plain_rig
     launch = rig.ignores_sigterm(rig.launch(new_task_id()))
     await rig.driver.start(launch)
-    await said(rig, launch.task_id, "ready\n")
-    patient = asyncio.create_task(rig.driver.stop(launch.task_id, 1, "SIGTERM", NEVER_MS))
+    await wait_for_text(rig, launch.task_id, "ready\n")
+    graceful = asyncio.create_task(rig.driver.stop(launch.task_id, 1, "SIGTERM", NEVER_MS))
     await asyncio.sleep(0)
-    seen = await rig.driver.stop(launch.task_id, 1, "SIGKILL", 0)
-    assert seen.exit_code == 137
-    assert await patient == seen
+    observed = await rig.driver.stop(launch.task_id, 1, "SIGKILL", 0)
+    assert observed.exit_code == 137
+    assert await graceful == observed
 
 
-async def test_fifty_at_once(rig: ProcessRig) -> None:
+async def test_fifty_tasks_start_recover_and_stop_concurrently(rig: ProcessRig) -> None:
     launches = [rig.launch(new_task_id()) for _ in range(50)]
-    seen = await asyncio.gather(*(rig.driver.start(launch) for launch in launches))
-    assert {o.state for o in seen} == {RunState.RUNNING}
-    assert len({o.handle for o in seen}) == 50
+    observed = await asyncio.gather(*(rig.driver.start(launch) for launch in launches))
+    assert {o.state for o in observed} == {RunState.RUNNING}
+    assert len({o.handle for o in observed}) == 50
     await rig.restart()
-    by_id = {o.task_id: o for o in seen}
+    by_id = {o.task_id: o for o in observed}
     assert {o.task_id: o for o in await rig.driver.recover()} == by_id
 
     async def end(launch: Launch) -> Observation:
@@ -141,32 +141,32 @@ async def test_fifty_at_once(rig: ProcessRig) -> None:
     assert list((rig.directory / rig.node_id).iterdir()) == []
 
 
-async def test_an_agent_buries_its_supervisors(plain_rig: ProcessRig) -> None:
-    rig, me = plain_rig, os.getpid()
+async def test_agent_reaps_exited_supervisors(plain_rig: ProcessRig) -> None:
+    rig, own_pid = plain_rig, os.getpid()
     launch = rig.exits(rig.launch(new_task_id()), 0)
     await rig.driver.start(launch)
     pid = claim_of(rig, launch.task_id).supervisor_pid
     await ended(rig, launch.task_id)
 
-    async def is_buried() -> bool:
+    async def is_reaped() -> bool:
         stat = stat_of(pid)
-        return stat is None or stat[1] != me
+        return stat is None or stat[1] != own_pid
 
-    await until(is_buried, rig.patience_s)
+    await until(is_reaped, rig.patience_s)
 
 
-def test_an_order_is_read_as_it_was_written() -> None:
+def test_supervisor_arguments_survive_pack_and_unpack() -> None:
     fields = [("argv", b"a=b"), ("argv", b""), ("env", b"X=\n\xff=")]
     assert unpack(pack(fields)) == {"argv": [b"a=b", b""], "env": [b"X=\n\xff="]}
     assert unpack(b"") == {}
     assert len(boot_id()) == 36
 
 
-# -- leases: nobody but the supervisor is there to end the task ------------------------------------
+# -- leases, enforced by the supervisor alone ------------------------------------------------------
 
 
 @pytest.mark.parametrize("stubborn", [False, True])
-async def test_without_a_lease_a_task_ends_though_its_agent_is_dead(
+async def test_task_is_stopped_when_lease_expires_even_if_agent_is_dead(
     rig: ProcessRig, stubborn: bool
 ) -> None:
     launch = rig.launch(new_task_id())
@@ -181,25 +181,25 @@ async def test_without_a_lease_a_task_ends_though_its_agent_is_dead(
     assert launch.lease is not None
     assert monotonic_ms() >= launch.lease.from_ms + LOST_AFTER_MS, "before its time"
     await rig.open()
-    seen = await ended(rig, launch.task_id)
-    assert seen.exit_code == (137 if stubborn else 143)
-    assert seen.interrupted == "its node had no contact with a leader"
+    observed = await ended(rig, launch.task_id)
+    assert observed.exit_code == (137 if stubborn else 143)
+    assert observed.interrupted == "its node had no contact with a leader"
 
 
-async def test_a_lease_that_is_renewed_keeps_the_task(plain_rig: ProcessRig) -> None:
+async def test_renewed_lease_keeps_task_running(plain_rig: ProcessRig) -> None:
     rig = plain_rig
     launch = leased(rig, rig.launch(new_task_id()))
     other = leased(rig, rig.launch(new_task_id()))
     write_lease(lease_file(rig), monotonic_ms() + 3_600_000)
     for each in (launch, other):
         await rig.driver.start(each)
-    # When the time of the first lease is over, the file is asked.
+    # When the initial lease expires, the supervisor reads the lease file.
     await asyncio.sleep(2 * (LOST_AFTER_MS + STOP_TIMEOUT_MS) / 1000)
     assert pids_of(launch.task_id)
     assert (await rig.driver.inspect(other.task_id, 1)).state is RunState.RUNNING
 
 
-async def test_a_lease_of_another_boot_is_none(plain_rig: ProcessRig) -> None:
+async def test_malformed_lease_or_lease_from_another_boot_is_ignored(plain_rig: ProcessRig) -> None:
     rig = plain_rig
     path = Path(lease_file(rig))
     for content in (

@@ -1,4 +1,4 @@
-"""What a task of the process driver gets: its environment, user, directory, limits, and no more."""
+"""Tests for the environment, user, directory and limits that the process driver gives a task."""
 
 from __future__ import annotations
 
@@ -62,16 +62,16 @@ async def prepare_and_start(rig: ProcessRig, launch: Launch) -> None:
 
 async def output_of(rig: ProcessRig, launch: Launch) -> str:
     await rig.driver.start(launch)
-    seen = await ended(rig, launch.task_id)
+    observation = await ended(rig, launch.task_id)
     output = text(await read(rig, launch.task_id))
-    assert seen.exit_code == 0, output
+    assert observation.exit_code == 0, output
     return output
 
 
-# -- what it gets -----------------------------------------------------------------------------------
+# -- environment, working directory and exec -------------------------------------------------------
 
 
-async def test_the_environment_is_the_launchs_and_three_names_more(
+async def test_task_inherits_only_path_home_and_lang_from_agent(
     rig: ProcessRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SECRET_OF_THE_AGENT", "x")
@@ -84,7 +84,7 @@ async def test_the_environment_is_the_launchs_and_three_names_more(
     assert pairs == env | {"HOME": home} | {name: os.environ[name] for name in ("PATH", "LANG")}
 
 
-async def test_the_launch_overrides_what_is_inherited(rig: ProcessRig) -> None:
+async def test_launch_environment_overrides_inherited_variables(rig: ProcessRig) -> None:
     launch = rig.launch(new_task_id())
     launch = changed(
         launch, command=("/usr/bin/env",), env={"PATH": "/x", "HOME": "/y", "LANG": "z"}
@@ -92,10 +92,10 @@ async def test_the_launch_overrides_what_is_inherited(rig: ProcessRig) -> None:
     assert sorted((await output_of(rig, launch)).split()) == ["HOME=/y", "LANG=z", "PATH=/x"]
 
 
-async def test_arguments_arrive_as_they_are(rig: ProcessRig) -> None:
-    words = ("%s\n", "a b", "", "$HOME", "*", "'\"", "ü", "-n")
-    launch = changed(rig.launch(new_task_id()), entrypoint=("printf",), command=words)
-    assert await output_of(rig, launch) == "".join(f"{word}\n" for word in words[1:])
+async def test_command_arguments_are_passed_verbatim(rig: ProcessRig) -> None:
+    argv = ("%s\n", "a b", "", "$HOME", "*", "'\"", "ü", "-n")
+    launch = changed(rig.launch(new_task_id()), entrypoint=("printf",), command=argv)
+    assert await output_of(rig, launch) == "".join(f"{arg}\n" for arg in argv[1:])
 
 
 @contextlib.contextmanager
@@ -108,7 +108,7 @@ def ignored(*numbers: signal.Signals) -> Iterator[None]:
             signal.signal(number, handler)
 
 
-async def test_it_inherits_no_descriptor_and_no_signal(rig: ProcessRig) -> None:
+async def test_task_inherits_no_file_descriptors_or_signal_settings(rig: ProcessRig) -> None:
     with open("/dev/null") as extra:
         os.set_inheritable(extra.fileno(), True)
         script = (
@@ -120,7 +120,7 @@ async def test_it_inherits_no_descriptor_and_no_signal(rig: ProcessRig) -> None:
         output = await output_of(rig, changed(launch, command=(sys.executable, "-c", script)))
     assert output == "[0, 1, 2]\n/dev/null\n"
     launch = rig.shell(rig.launch(new_task_id()), "grep -E 'Sig(Blk|Ign)|Umask' /proc/self/status")
-    with ignored(signal.SIGQUIT, signal.SIGUSR2):  # as of an agent that a shell started with `&`
+    with ignored(signal.SIGQUIT, signal.SIGUSR2):  # as in an agent that a shell started with `&`
         output = await output_of(rig, launch)
     assert output.split() == [
         "Umask:",
@@ -128,11 +128,12 @@ async def test_it_inherits_no_descriptor_and_no_signal(rig: ProcessRig) -> None:
         "SigBlk:",
         "0000000000000000",
         "SigIgn:",
-        "0000000180000000",  # 32 and 33: posix_spawn's, and glibc takes them back when it needs them
+        # signals 32 and 33, which posix_spawn ignores and glibc reclaims when needed
+        "0000000180000000",
     ]
 
 
-async def test_the_working_directory_is_its_own_and_kept_across_attempts(rig: ProcessRig) -> None:
+async def test_task_working_directory_is_private_and_kept_across_attempts(rig: ProcessRig) -> None:
     task_id = new_task_id()
     assert await output_of(rig, rig.shell(rig.launch(task_id), "ls; echo 1 > state")) == ""
     await rig.driver.start(rig.shell(rig.launch(task_id, 2), "ls; pwd"))
@@ -143,12 +144,12 @@ async def test_the_working_directory_is_its_own_and_kept_across_attempts(rig: Pr
     assert not work.exists()
 
 
-async def test_a_working_directory_that_is_named(rig: ProcessRig) -> None:
+async def test_task_runs_in_configured_working_directory(rig: ProcessRig) -> None:
     launch = changed(rig.launch(new_task_id()), command=("pwd",), working_dir="/usr")
     assert await output_of(rig, launch) == "/usr\n"
 
 
-async def test_what_a_task_wrote_is_removed_whatever_its_modes(rig: ProcessRig) -> None:
+async def test_task_files_are_removed_regardless_of_permissions(rig: ProcessRig) -> None:
     script = (
         "mkdir -p a/b; echo x > a/b/c; ln -s /etc here; chmod 000 a/b/c a/b; chmod 555 a; chmod 0 ."
     )
@@ -159,24 +160,24 @@ async def test_what_a_task_wrote_is_removed_whatever_its_modes(rig: ProcessRig) 
     assert Path("/etc/passwd").exists()
 
 
-async def test_a_command_beside_it_has_all_that_the_task_has(rig: ProcessRig) -> None:
+async def test_exec_shares_task_environment_directory_and_cgroup(rig: ProcessRig) -> None:
     launch = rig.launch(new_task_id())
     launch = changed(launch, env=launch.env | {"PASSWORD": "geheim"}, pids_limit=50)
     await rig.driver.start(launch)
     work = rig.directory / rig.node_id / launch.task_id / "work"
-    for _ in range(2):  # also by an agent that did not start it
+    for _ in range(2):  # The second round uses a restarted agent.
         argv = ("sh", "-c", "pwd; echo $PASSWORD; cat /proc/self/cgroup; ls /proc/self/fd; cat")
         result = await rig.driver.execute(launch.task_id, 1, argv, NEVER_MS)
         assert result.exit_code == 0
-        words = result.output.decode().split()
-        assert words[:2] == [str(work), "geheim"]
-        assert words[-4:-1] == ["0", "1", "2"]
+        fields = result.output.decode().split()
+        assert fields[:2] == [str(work), "geheim"]
+        assert fields[-4:-1] == ["0", "1", "2"]
         if rig.process_driver.cgroup_version != "none":
             assert f"{launch.task_id}.1" in result.output.decode()
         await rig.restart()
 
 
-async def test_the_output_of_a_command_beside_it_is_bounded(rig: ProcessRig) -> None:
+async def test_exec_output_is_truncated_at_limit(rig: ProcessRig) -> None:
     launch = rig.launch(new_task_id())
     await rig.driver.start(launch)
     argv = ("sh", "-c", "echo start; yes | head -c 3000000; echo >&2 end")
@@ -185,7 +186,7 @@ async def test_the_output_of_a_command_beside_it_is_bounded(rig: ProcessRig) -> 
     assert result.output.startswith(b"start\ny\ny\n")
 
 
-async def test_a_command_beside_it_that_hangs_still_says_what_it_said(rig: ProcessRig) -> None:
+async def test_exec_that_times_out_returns_its_partial_output(rig: ProcessRig) -> None:
     launch = rig.launch(new_task_id())
     await rig.driver.start(launch)
     before = pids_of(launch.task_id)
@@ -193,13 +194,13 @@ async def test_a_command_beside_it_that_hangs_still_says_what_it_said(rig: Proce
     result = await rig.driver.execute(launch.task_id, 1, argv, 500)
     assert (result.exit_code, result.output) == (None, b"first\n")
 
-    async def is_as_before() -> bool:
+    async def only_task_remains() -> bool:
         return pids_of(launch.task_id) == before
 
-    await until(is_as_before, rig.patience_s)
+    await until(only_task_remains, rig.patience_s)
 
 
-async def test_a_command_beside_it_that_leaves_a_child_is_not_waited_for(rig: ProcessRig) -> None:
+async def test_exec_does_not_wait_for_background_children(rig: ProcessRig) -> None:
     launch = rig.launch(new_task_id())
     await rig.driver.start(launch)
     argv = ("sh", "-c", "sleep 1000 & echo done")
@@ -207,7 +208,7 @@ async def test_a_command_beside_it_that_leaves_a_child_is_not_waited_for(rig: Pr
     assert (result.exit_code, result.output) == (0, b"done\n")
 
 
-async def test_a_command_beside_it_that_does_not_exist(rig: ProcessRig) -> None:
+async def test_exec_of_missing_command_exits_with_127(rig: ProcessRig) -> None:
     launch = rig.launch(new_task_id())
     await rig.driver.start(launch)
     result = await rig.driver.execute(launch.task_id, 1, ("no-such-command-here",), NEVER_MS)
@@ -215,10 +216,12 @@ async def test_a_command_beside_it_that_does_not_exist(rig: ProcessRig) -> None:
     assert b"no no-such-command-here in PATH" in result.output
 
 
-# -- what it cannot get -----------------------------------------------------------------------------
+# -- rejected launches and protected data ----------------------------------------------------------
 
 
-async def test_each_impossible_launch_has_its_own_reason(rig: ProcessRig, everybodys: Path) -> None:
+async def test_each_invalid_launch_fails_with_specific_error_code(
+    rig: ProcessRig, everybodys: Path
+) -> None:
     plain = everybodys / "plain"
     plain.write_text("#!/bin/sh\n")
     script = everybodys / "script"
@@ -256,9 +259,9 @@ async def test_each_impossible_launch_has_its_own_reason(rig: ProcessRig, everyb
                 await prepare_and_start(rig, launch)
             assert (failed.value.code, failed.value.transient) == (code, False)
             assert hint in failed.value.message
-        seen = await rig.driver.inspect(launch.task_id, 1)
-        assert seen.state is RunState.GONE or seen.reason == code
-        # The next attempt may do better: the file is there now, say.
+        observation = await rig.driver.inspect(launch.task_id, 1)
+        assert observation.state is RunState.GONE or observation.reason == code
+        # The next attempt may succeed, for example if the file now exists.
         await rig.driver.start(changed(good, task_id=launch.task_id, attempt=2))
         assert [s.attempt for s in await rig.driver.recover()] == [2]
         await rig.driver.stop(launch.task_id, 2, "SIGKILL", 0)
@@ -267,7 +270,7 @@ async def test_each_impossible_launch_has_its_own_reason(rig: ProcessRig, everyb
 
 @needs_root
 @pytest.mark.root
-async def test_a_closed_folder_in_path_is_passed_over(rig: ProcessRig, tmp_path: Path) -> None:
+async def test_inaccessible_directory_in_path_is_skipped(rig: ProcessRig, tmp_path: Path) -> None:
     (tmp_path / "closed").mkdir(mode=0o700)
     path = f"{tmp_path / 'closed'}:{os.environ['PATH']}"
     launch = changed(rig.launch(new_task_id()), env={"PATH": path}, user="nobody")
@@ -277,7 +280,7 @@ async def test_a_closed_folder_in_path_is_passed_over(rig: ProcessRig, tmp_path:
     assert failed.value.code == "command_not_found"
 
 
-async def test_no_secret_is_on_the_disk(rig: ProcessRig) -> None:
+async def test_task_environment_secrets_are_not_written_to_disk(rig: ProcessRig) -> None:
     launch = rig.launch(new_task_id())
     launch = changed(launch, env=launch.env | {"PASSWORD": "canary-7f3a"})
     await rig.driver.start(launch)
@@ -289,14 +292,16 @@ async def test_no_secret_is_on_the_disk(rig: ProcessRig) -> None:
     assert claim.stat().st_mode & 0o077 == 0
 
 
-# -- as another user --------------------------------------------------------------------------------
+# -- running as another user -----------------------------------------------------------------------
 
 
 @needs_root
 @pytest.mark.root
 @pytest.mark.parametrize("user", ["nobody", "65534", "nobody:daemon", "65534:1", "54321"])
 @pytest.mark.parametrize("users", ["*", ""], ids=["any", "named"])
-async def test_as_another_user(tmp_path: Path, user: str, users: str) -> None:
+async def test_task_runs_as_configured_user_and_group(
+    tmp_path: Path, user: str, users: str
+) -> None:
     settings = ProcessSettings(users=(users or user,))
     async with process_rig(tmp_path / "tasks", settings) as rig:
         await _as_another_user(rig, user)
@@ -316,17 +321,17 @@ async def _as_another_user(rig: ProcessRig, user: str) -> None:
 
 @needs_root
 @pytest.mark.root
-async def test_a_task_of_another_user_is_stopped_and_entered_like_any(rig: ProcessRig) -> None:
+async def test_exec_and_stop_work_for_task_of_another_user(rig: ProcessRig) -> None:
     launch = changed(rig.forks(rig.launch(new_task_id())), user="nobody")
     await rig.driver.start(launch)
     result = await rig.driver.execute(launch.task_id, 1, ("id", "-u"), NEVER_MS)
     assert result.output == b"65534\n"
-    seen = await rig.driver.stop(launch.task_id, 1, "SIGTERM", NEVER_MS)
-    assert seen.exit_code == 143
+    observation = await rig.driver.stop(launch.task_id, 1, "SIGTERM", NEVER_MS)
+    assert observation.exit_code == 143
     assert pids_of(launch.task_id) == set()
 
 
-def is_for_all(program: str) -> bool:
+def is_world_executable(program: str) -> bool:
     return subprocess.run(
         ["/bin/sh", "-c", 'test -x "$1"', "sh", program], user=65534, check=False
     ).returncode == 0  # fmt: skip
@@ -335,13 +340,11 @@ def is_for_all(program: str) -> bool:
 @needs_root
 @pytest.mark.root
 @pytest.mark.parametrize("user", ["", "nobody"])
-async def test_what_runs_beside_a_task_dies_with_the_agent_whoever_it_runs_as(
-    rig: ProcessRig, user: str
-) -> None:
+async def test_exec_command_dies_with_agent_regardless_of_user(rig: ProcessRig, user: str) -> None:
     launch = changed(rig.forks(rig.launch(new_task_id())), user=user)
     await rig.driver.start(launch)
     pythons = (getattr(sys, "_base_executable", sys.executable), "/usr/bin/python3")
-    python = next((one for one in pythons if is_for_all(one)), None)
+    python = next((candidate for candidate in pythons if is_world_executable(candidate)), None)
     if python is None:
         pytest.skip("no Python that another user may run")
     argv = (
@@ -360,8 +363,8 @@ async def test_what_runs_beside_a_task_dies_with_the_agent_whoever_it_runs_as(
 @needs_root
 @pytest.mark.root
 @pytest.mark.parametrize("user", ["root", "0", "root:nogroup", "nobody:root", "nobody:0"])
-async def test_root_only_where_the_node_allows_it(tmp_path: Path, user: str) -> None:
-    """Who leaves `user` out, too, where the node's default would be root."""
+async def test_task_runs_as_root_only_if_node_allows_it(tmp_path: Path, user: str) -> None:
+    """The rule also covers jobs that omit `user` on a node whose default user is root."""
     for settings in (ProcessSettings(), ProcessSettings(user=user)):
         async with process_rig(tmp_path / "refused", settings) as rig:
             launch = rig.launch(new_task_id())
@@ -381,7 +384,7 @@ async def test_root_only_where_the_node_allows_it(tmp_path: Path, user: str) -> 
 
 @needs_root
 @pytest.mark.root
-async def test_a_node_says_who_runs_what_names_no_user(tmp_path: Path) -> None:
+async def test_task_without_user_runs_as_node_default_user(tmp_path: Path) -> None:
     async with process_rig(tmp_path / "tasks", ProcessSettings(user="nobody")) as rig:
         launch = rig.shell(rig.launch(new_task_id()), "id -u; echo x > mine")
         assert await output_of(rig, launch) == "65534\n"
@@ -405,10 +408,10 @@ async def test_a_node_says_who_runs_what_names_no_user(tmp_path: Path) -> None:
         ("daemon", ProcessSettings(user="nobody", users=())),
     ],
 )
-async def test_as_nobody_but_whom_the_node_names(
+async def test_task_cannot_run_as_user_that_node_does_not_list(
     tmp_path: Path, user: str, settings: ProcessSettings
 ) -> None:
-    """Else whoever may run jobs is every person of the host, with what their groups may."""
+    """Otherwise anyone who can submit jobs could act as any user or group on the host."""
     async with process_rig(tmp_path / "tasks", settings) as rig:
         with pytest.raises(DriverFailed) as failed:
             await prepare_and_start(rig, changed(rig.launch(new_task_id()), user=user))
@@ -419,7 +422,7 @@ async def test_as_nobody_but_whom_the_node_names(
 
 @needs_root
 @pytest.mark.root
-async def test_groups_of_its_own_may_be_named(
+async def test_task_may_run_with_any_group_of_its_allowed_user(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "getgrouplist", lambda name, gid: [gid, 7])
@@ -432,7 +435,7 @@ async def test_groups_of_its_own_may_be_named(
 
 @needs_root
 @pytest.mark.root
-async def test_supplementary_groups_are_those_of_the_user(
+async def test_task_gets_supplementary_groups_of_its_user(
     rig: ProcessRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "getgrouplist", lambda name, gid: [gid, 7, 9])

@@ -1,4 +1,4 @@
-"""The process driver's own promises: identity, crashes of every party, and nothing left behind."""
+"""Tests for process identity, crash recovery and cleanup in the process driver."""
 
 from __future__ import annotations
 
@@ -69,20 +69,20 @@ def rewrite(path: Path, **changes: object) -> None:
 
 
 def daemon_launch(rig: ProcessRig, launch: Launch, then: str) -> Launch:
-    """A shell that leaves a daemon of two forks and its own session behind, and goes on."""
+    """Return a launch that starts a double-forked daemon in a new session, then runs `then`."""
     env = launch.env | {"DAEMON": DAEMON, "PYTHON": sys.executable}
     script = f'"$PYTHON" -c "$DAEMON"; echo ready; {then}'
     return msgspec.structs.replace(rig.shell(launch, script), env=env)
 
 
-async def said(rig: ProcessRig, task_id: TaskId, wanted: str) -> None:
+async def wait_for_text(rig: ProcessRig, task_id: TaskId, wanted: str) -> None:
     async def is_there() -> bool:
         return wanted in text(await read(rig, task_id))
 
     await until(is_there, rig.patience_s)
 
 
-async def none_left(task_id: TaskId, patience_s: float = 10.0) -> None:
+async def wait_for_no_processes(task_id: TaskId, patience_s: float = 10.0) -> None:
     async def is_empty() -> bool:
         return not pids_of(task_id)
 
@@ -115,10 +115,10 @@ def leased(rig: ProcessRig, launch: Launch, lost_after_ms: int = LOST_AFTER_MS) 
 # -- identity ---------------------------------------------------------------------------------------
 
 
-async def test_the_handle_is_the_pid_of_the_command_itself(rig: ProcessRig) -> None:
+async def test_task_handle_is_pid_of_command_not_supervisor(rig: ProcessRig) -> None:
     launch = rig.launch(new_task_id())
-    seen = await rig.driver.start(launch)
-    pid = int(seen.handle)
+    observed = await rig.driver.start(launch)
+    pid = int(observed.handle)
     assert Path(f"/proc/{pid}/cmdline").read_bytes() == b"sleep\x001000\x00"
     assert os.getpgid(pid) == os.getsid(pid) == pid
     stat = stat_of(pid)
@@ -126,35 +126,35 @@ async def test_the_handle_is_the_pid_of_the_command_itself(rig: ProcessRig) -> N
     assert stat[1] == claim_of(rig, launch.task_id).supervisor_pid
 
 
-async def test_a_pid_that_was_given_again_is_never_taken_for_ours(rig: ProcessRig) -> None:
+async def test_reused_pid_is_not_mistaken_for_task(rig: ProcessRig) -> None:
     launch = rig.exits(rig.launch(new_task_id()), 0)
     await rig.driver.start(launch)
     await ended(rig, launch.task_id)
-    # As after a crash of the supervisor, and another process with its pid and the command's:
-    stranger = subprocess.Popen(["sleep", "1000"], start_new_session=True)
+    # Simulate a supervisor crash after which an unrelated process reuses the recorded pids.
+    unrelated = subprocess.Popen(["sleep", "1000"], start_new_session=True)
     try:
         directory = attempt_dir(rig, launch.task_id)
         await supervisor_ended(rig, claim_of(rig, launch.task_id))
         (directory / "exit.json").unlink()
-        rewrite(directory / "claim.json", supervisor_pid=stranger.pid)
-        rewrite(directory / "run.json", pid=stranger.pid)
+        rewrite(directory / "claim.json", supervisor_pid=unrelated.pid)
+        rewrite(directory / "run.json", pid=unrelated.pid)
         await rig.restart()
-        (seen,) = await rig.driver.recover()
-        assert (seen.state, seen.reason) == (RunState.EXITED, "supervisor_lost")
-        assert "was killed" in seen.message
-        assert seen.exit_code is None
-        assert await rig.driver.stop(launch.task_id, 1, "SIGKILL", 0) == seen
-        assert stranger.poll() is None
+        (observed,) = await rig.driver.recover()
+        assert (observed.state, observed.reason) == (RunState.EXITED, "supervisor_lost")
+        assert "was killed" in observed.message
+        assert observed.exit_code is None
+        assert await rig.driver.stop(launch.task_id, 1, "SIGKILL", 0) == observed
+        assert unrelated.poll() is None
     finally:
-        stranger.kill()
-        stranger.wait()
+        unrelated.kill()
+        unrelated.wait()
 
 
-async def test_after_a_reboot_nothing_runs_and_nobody_is_killed(rig: ProcessRig) -> None:
+async def test_after_reboot_task_is_exited_and_no_process_is_killed(rig: ProcessRig) -> None:
     launch = rig.exits(rig.launch(new_task_id()), 0)
     await rig.driver.start(launch)
     await ended(rig, launch.task_id)
-    stranger = subprocess.Popen(["sleep", "1000"], start_new_session=True)
+    unrelated = subprocess.Popen(["sleep", "1000"], start_new_session=True)
     try:
         directory = attempt_dir(rig, launch.task_id)
         await supervisor_ended(rig, claim_of(rig, launch.task_id))
@@ -162,34 +162,36 @@ async def test_after_a_reboot_nothing_runs_and_nobody_is_killed(rig: ProcessRig)
         rewrite(
             directory / "claim.json",
             boot_id="11111111-2222-3333-4444-555555555555",
-            supervisor_pid=stranger.pid,
-            supervisor_start_time=start_time(stranger.pid),
+            supervisor_pid=unrelated.pid,
+            supervisor_start_time=start_time(unrelated.pid),
         )
-        rewrite(directory / "run.json", pid=stranger.pid, start_time=start_time(stranger.pid))
+        rewrite(directory / "run.json", pid=unrelated.pid, start_time=start_time(unrelated.pid))
         await rig.restart()
-        (seen,) = await rig.driver.recover()
-        assert (seen.state, seen.exit_code, seen.reason) == (
+        (observed,) = await rig.driver.recover()
+        assert (observed.state, observed.exit_code, observed.reason) == (
             RunState.EXITED,
             None,
             "host_rebooted",
         )
-        assert seen.interrupted == "its host was rebooted"
-        assert await rig.driver.start(launch) == seen
-        assert stranger.poll() is None
+        assert observed.interrupted == "its host was rebooted"
+        assert await rig.driver.start(launch) == observed
+        assert unrelated.poll() is None
     finally:
-        stranger.kill()
-        stranger.wait()
+        unrelated.kill()
+        unrelated.wait()
 
 
 @pytest.mark.parametrize("is_late", [False, True])
-async def test_two_agents_at_once_start_one(
+async def test_two_agents_starting_same_attempt_run_only_one_process(
     rig: ProcessRig, is_late: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As when an agent died right after it had forked, and the next one was fast. `is_late`: the supervisor
-    that came second has ended, and was noted, before its driver reads what it said."""
+    """This race happens when an agent dies right after forking and its successor starts quickly.
 
-    async def read_late(fd: int, word: bytearray, size: int) -> None:
-        await read_pipe(fd, word, size)
+    With `is_late`, the second supervisor's exit is noticed before its driver reads its message.
+    """
+
+    async def read_late(fd: int, buffer: bytearray, size: int) -> None:
+        await read_pipe(fd, buffer, size)
         await asyncio.sleep(0.2 * is_late)
 
     monkeypatch.setattr(driver, "read_pipe", read_late)
@@ -201,10 +203,10 @@ async def test_two_agents_at_once_start_one(
     try:
         for attempt in range(1, 6):
             launch = msgspec.structs.replace(launch, attempt=attempt)
-            one, two = await asyncio.gather(
+            first, second = await asyncio.gather(
                 rig.driver.start(launch), other.process_driver.start(launch)
             )
-            assert one == two
+            assert first == second
             assert len(pids_of(launch.task_id)) == 1
             await other.process_driver.stop(launch.task_id, attempt, "SIGTERM", NEVER_MS)
     finally:
@@ -212,7 +214,9 @@ async def test_two_agents_at_once_start_one(
 
 
 @pytest.mark.parametrize("evil", ["../evil", "..", "a/b", "", ".", "a" * 200, "-x", "a\0b"])
-async def test_an_id_leads_nowhere_else(plain_rig: ProcessRig, evil: str) -> None:
+async def test_malicious_task_id_cannot_escape_driver_directory(
+    plain_rig: ProcessRig, evil: str
+) -> None:
     rig, task_id = plain_rig, TaskId(evil)
     launch = rig.launch(task_id)
     for call in (rig.driver.prepare, rig.driver.start):
@@ -226,7 +230,7 @@ async def test_an_id_leads_nowhere_else(plain_rig: ProcessRig, evil: str) -> Non
     assert sorted(p.name for p in rig.directory.iterdir()) == [rig.node_id]
 
 
-# -- the agent dies ---------------------------------------------------------------------------------
+# -- agent crashes ---------------------------------------------------------------------------------
 
 AGENT = """
 import asyncio, sys
@@ -249,7 +253,7 @@ asyncio.run(main())
 
 
 async def run_and_kill_an_agent(rig: ProcessRig, launch: Launch) -> int:
-    """A process of its own starts the task and is killed. Returns the command's pid."""
+    """Start the task from an agent subprocess, kill the agent, and return the command's pid."""
     agent = await asyncio.create_subprocess_exec(
         sys.executable,
         "-c",
@@ -269,72 +273,75 @@ async def run_and_kill_an_agent(rig: ProcessRig, launch: Launch) -> int:
         await agent.wait()
 
 
-async def test_the_same_pid_after_the_agent_was_killed(rig: ProcessRig) -> None:
-    launch = rig.prints_for_ever(rig.launch(new_task_id()), "tick")
+async def test_task_keeps_running_with_same_pid_after_agent_is_killed(rig: ProcessRig) -> None:
+    launch = rig.prints_forever(rig.launch(new_task_id()), "tick")
     pid = await run_and_kill_an_agent(rig, launch)
-    (seen,) = await rig.driver.recover()
-    assert (seen.state, seen.handle) == (RunState.RUNNING, str(pid))
-    # Its output still has a reader, or it would die of a broken pipe:
+    (observed,) = await rig.driver.recover()
+    assert (observed.state, observed.handle) == (RunState.RUNNING, str(pid))
+    # The task's output must still have a reader, or the task would die of a broken pipe.
     before = len(text(await read(rig, launch.task_id)))
 
     async def has_more() -> bool:
         return len(text(await read(rig, launch.task_id))) > before
 
     await until(has_more, rig.patience_s)
-    seen = await rig.driver.stop(launch.task_id, 1, "SIGTERM", NEVER_MS)
-    assert (seen.state, seen.exit_code) == (RunState.EXITED, 143)
-    await none_left(launch.task_id)
+    observed = await rig.driver.stop(launch.task_id, 1, "SIGTERM", NEVER_MS)
+    assert (observed.state, observed.exit_code) == (RunState.EXITED, 143)
+    await wait_for_no_processes(launch.task_id)
 
 
-async def test_an_exit_code_while_no_agent_lived(rig: ProcessRig) -> None:
+async def test_exit_code_is_recorded_while_no_agent_is_running(rig: ProcessRig) -> None:
     script = "while [ ! -e go ]; do sleep 0.01; done; exit 41"
     launch = rig.shell(rig.launch(new_task_id()), script)
     await run_and_kill_an_agent(rig, launch)
     (rig.work(launch.task_id) / "go").touch()
-    await none_left(launch.task_id)
+    await wait_for_no_processes(launch.task_id)
     await supervisor_ended(rig, claim_of(rig, launch.task_id))
-    (seen,) = await rig.driver.recover()
-    assert (seen.state, seen.exit_code) == (RunState.EXITED, 41)
+    (observed,) = await rig.driver.recover()
+    assert (observed.state, observed.exit_code) == (RunState.EXITED, 41)
 
 
-# -- the files are replaced -------------------------------------------------------------------------
+# -- upgrades --------------------------------------------------------------------------------------
 
 
-async def test_a_task_runs_on_when_the_files_of_its_release_are_gone(
+async def test_task_keeps_running_when_files_of_its_release_are_deleted(
     rig: ProcessRig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As when the package is upgraded: a supervisor has loaded all that it will ever need."""
+    """A package upgrade deletes the files, so a supervisor must load everything up front."""
     old = tmp_path / "old-release"
     shutil.copytree(Path(PACKAGE_ROOT) / "cube/drivers/process", old / "cube/drivers/process")
-    for package in ("cube", "cube/adapters"):
+    for package in ("cube", "cube/drivers"):
         (old / package / "__init__.py").touch()
     monkeypatch.setattr("cube.drivers.process.spawning.PACKAGE_ROOT", str(old))
     wait = "while [ ! -e go ]; do sleep 0.01; done; echo late; exit 7"
-    one = daemon_launch(rig, rig.launch(new_task_id()), wait)
+    first = daemon_launch(rig, rig.launch(new_task_id()), wait)
     other = leased(rig, rig.ignores_sigterm(rig.launch(new_task_id())), lost_after_ms=3_600_000)
-    for launch in (one, other):
+    for launch in (first, other):
         await rig.driver.start(launch)
-        await said(rig, launch.task_id, "ready\n")
+        await wait_for_text(rig, launch.task_id, "ready\n")
     shutil.rmtree(old)
     monkeypatch.undo()
     await rig.restart()
-    (rig.work(one.task_id) / "go").touch()
-    assert (await ended(rig, one.task_id)).exit_code == 7
-    assert text(await read(rig, one.task_id)) == "ready\nlate\n"
+    (rig.work(first.task_id) / "go").touch()
+    assert (await ended(rig, first.task_id)).exit_code == 7
+    assert text(await read(rig, first.task_id)) == "ready\nlate\n"
     result = await rig.driver.execute(other.task_id, 1, ("echo", "beside"), NEVER_MS)
     assert result.output == b"beside\n"
     assert (await rig.driver.stop(other.task_id, 1, "SIGTERM", 100)).exit_code == 137
-    for launch in (one, other):
-        await none_left(launch.task_id)
+    for launch in (first, other):
+        await wait_for_no_processes(launch.task_id)
         log = attempt_dir(rig, launch.task_id) / "supervisor.log"
         assert log.read_text() == ""
 
 
-def test_what_the_first_release_wrote_is_read_and_what_later_ones_add_is_passed_over(
+def test_records_of_first_release_are_readable_and_unknown_fields_ignored(
     tmp_path: Path,
 ) -> None:
-    """Records and orders only ever gain fields: an agent must not take the task of a newer supervisor
-    for lost (it would end it), nor a new one that of an older."""
+    """Records and supervisor orders only ever gain fields.
+
+    An agent that could not read the records of an older or newer supervisor would consider the task
+    lost and kill it.
+    """
     claim = (
         '{"version":1,"cluster_id":"c","node_id":"n","task_id":"t","attempt":3,"boot_id":"b",'
         '"supervisor_pid":7,"supervisor_start_time":8}'
@@ -362,43 +369,45 @@ def test_what_the_first_release_wrote_is_read_and_what_later_ones_add_is_passed_
     assert [beside[key] for key in ("cwd", "env", "cgroup")] == [[b"/w"], [b"A=b"], [b"/g"]]
 
 
-# -- the supervisor dies ----------------------------------------------------------------------------
+# -- supervisor crashes ----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("is_watched", [True, False])
-async def test_without_its_supervisor_a_task_is_ended_too(
-    rig: ProcessRig, is_watched: bool
-) -> None:
+async def test_task_is_killed_when_its_supervisor_dies(rig: ProcessRig, is_watched: bool) -> None:
     launch = daemon_launch(
         rig, rig.forks(rig.launch(new_task_id())), "sleep 1000 & setsid sleep 1000"
     )
     await rig.driver.start(launch)
-    await said(rig, launch.task_id, "ready\n")
+    await wait_for_text(rig, launch.task_id, "ready\n")
     if not is_watched:
         await rig.kill_agent()
     claim = claim_of(rig, launch.task_id)
     os.kill(claim.supervisor_pid, signal.SIGKILL)
     if is_watched:
 
-        async def told() -> bool:
+        async def was_reported() -> bool:
             return bool(rig.changes)
 
-        await until(told, rig.patience_s)
-        seen = rig.changes[-1]
+        await until(was_reported, rig.patience_s)
+        observed = rig.changes[-1]
     else:
         await supervisor_ended(rig, claim)
         await rig.restart()
-        (seen,) = await rig.driver.recover()
-    assert (seen.state, seen.exit_code, seen.reason) == (RunState.EXITED, None, "supervisor_lost")
+        (observed,) = await rig.driver.recover()
+    assert (observed.state, observed.exit_code, observed.reason) == (
+        RunState.EXITED,
+        None,
+        "supervisor_lost",
+    )
     assert pids_of(launch.task_id) == set()
-    assert await rig.driver.start(launch) == await rig.driver.inspect(launch.task_id, 1) == seen
+    assert await rig.driver.start(launch) == await rig.driver.inspect(launch.task_id, 1) == observed
 
 
-async def test_a_supervisor_that_dies_before_the_command_leaves_no_command(
+async def test_command_never_runs_if_supervisor_fails_during_startup(
     rig: ProcessRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     launch = rig.prints(rig.launch(new_task_id()), "never\n")
-    # run.json cannot be written over a directory: the supervisor fails before it opens the gate.
+    # A directory in place of run.json makes the supervisor fail before it lets the command run.
     (attempt_dir(rig, launch.task_id) / "run.json").mkdir(parents=True)
     with pytest.raises(DriverFailed) as failed:
         await rig.driver.start(launch)
@@ -411,7 +420,7 @@ async def test_a_supervisor_that_dies_before_the_command_leaves_no_command(
     assert text(await read(rig, launch.task_id)) == "never\n"
 
 
-async def test_a_supervisor_that_cannot_run_says_why(
+async def test_supervisor_startup_failure_is_reported_with_its_message(
     plain_rig: ProcessRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rig = plain_rig
@@ -422,12 +431,12 @@ async def test_a_supervisor_that_cannot_run_says_why(
     assert "no luck" in failed.value.message
 
 
-async def test_a_stopped_supervisor_and_a_stopped_command_end_all_the_same(
+async def test_stop_works_when_supervisor_and_command_are_suspended(
     rig: ProcessRig,
 ) -> None:
     launch = rig.launch(new_task_id())
-    seen = await rig.driver.start(launch)
-    pids = (int(seen.handle), claim_of(rig, launch.task_id).supervisor_pid)
+    observed = await rig.driver.start(launch)
+    pids = (int(observed.handle), claim_of(rig, launch.task_id).supervisor_pid)
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)
 
@@ -435,8 +444,8 @@ async def test_a_stopped_supervisor_and_a_stopped_command_end_all_the_same(
         return all(stat is not None and stat[0] == "T" for stat in map(stat_of, pids))
 
     await until(are_stopped, rig.patience_s)
-    seen = await rig.driver.stop(launch.task_id, 1, "SIGTERM", NEVER_MS)
-    assert (seen.state, seen.exit_code) == (RunState.EXITED, 143)
+    observed = await rig.driver.stop(launch.task_id, 1, "SIGTERM", NEVER_MS)
+    assert (observed.state, observed.exit_code) == (RunState.EXITED, 143)
 
 
 def cut_short(path: Path) -> None:
@@ -451,15 +460,15 @@ def noise(path: Path) -> None:
     path.write_bytes(b"\x00\xff{{{")
 
 
-def of_the_future(path: Path) -> None:
+def bump_version(path: Path) -> None:
     rewrite(path, version=2)
 
 
-@pytest.mark.parametrize("harm", [cut_short, empty, noise, of_the_future])
-async def test_half_of_a_record_reads_as_none(
+@pytest.mark.parametrize("harm", [cut_short, empty, noise, bump_version])
+async def test_corrupt_attempt_record_is_treated_as_missing(
     plain_rig: ProcessRig, harm: Callable[[Path], None]
 ) -> None:
-    """Only a crash of the host leaves such files; whatever they say, each attempt gets an end."""
+    """Only a host crash leaves corrupt records. Every affected attempt must still count as exited."""
     rig, ended_ids = plain_rig, []
     for name in ("claim.json", "run.json", "exit.json"):
         launch = rig.exits(rig.launch(new_task_id()), 5)
@@ -469,7 +478,7 @@ async def test_half_of_a_record_reads_as_none(
         await supervisor_ended(rig, claim_of(rig, launch.task_id))
         harm(attempt_dir(rig, launch.task_id) / name)
     await rig.restart()
-    found = {seen.task_id: seen for seen in await rig.driver.recover()}
+    found = {observed.task_id: observed for observed in await rig.driver.recover()}
     reports = [(found[t].state, found[t].exit_code, found[t].reason) for t in ended_ids]
     assert reports == [
         (RunState.EXITED, 5, ""),
@@ -481,7 +490,7 @@ async def test_half_of_a_record_reads_as_none(
     assert await rig.driver.recover() == []
 
 
-async def test_a_claim_that_was_lost_while_the_task_ran(plain_rig: ProcessRig) -> None:
+async def test_running_task_is_killed_if_its_claim_record_is_lost(plain_rig: ProcessRig) -> None:
     rig = plain_rig
     if rig.process_driver.cgroup_version == "none":
         pytest.skip("needs writable cgroups: without its records a process is found by group alone")
@@ -490,12 +499,12 @@ async def test_a_claim_that_was_lost_while_the_task_ran(plain_rig: ProcessRig) -
     await rig.kill_agent()
     empty(attempt_dir(rig, launch.task_id) / "claim.json")
     await rig.restart()
-    (seen,) = await rig.driver.recover()
-    assert seen.state is RunState.EXITED
-    await none_left(launch.task_id)
+    (observed,) = await rig.driver.recover()
+    assert observed.state is RunState.EXITED
+    await wait_for_no_processes(launch.task_id)
 
 
-async def test_a_group_that_nobody_knows_is_emptied(plain_rig: ProcessRig) -> None:
+async def test_recovery_kills_processes_in_cgroup_without_records(plain_rig: ProcessRig) -> None:
     rig = plain_rig
     if rig.process_driver.cgroup_version == "none":
         pytest.skip("no writable cgroups here")
@@ -506,31 +515,31 @@ async def test_a_group_that_nobody_knows_is_emptied(plain_rig: ProcessRig) -> No
     (home / launch.task_id).rename(rig.directory / "moved-away-by-hand")
     await rig.restart()
     assert await rig.driver.recover() == []
-    await none_left(launch.task_id)
+    await wait_for_no_processes(launch.task_id)
 
 
-async def test_who_looks_at_an_attempt_while_it_is_removed_finds_none(
+async def test_attempt_is_not_found_while_it_is_being_removed(
     plain_rig: ProcessRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Half of its records would read as the death of its supervisor."""
+    """Partly deleted records would otherwise look like a supervisor crash."""
     rig = plain_rig
     launch = rig.exits(rig.launch(new_task_id()), 0)
     await rig.driver.start(launch)
     await ended(rig, launch.task_id)
-    seen = []
+    observed = []
 
     def empty(top: int) -> None:
-        seen.append(rig.process_driver._attempts.look((launch.task_id, 1)))
+        observed.append(rig.process_driver._attempts.look((launch.task_id, 1)))
         really_empty(top)
 
     really_empty = trees._empty
     monkeypatch.setattr(trees, "_empty", empty)
     await rig.driver.remove(launch.task_id, keep_logs=False)
-    assert set(seen) == {None}
+    assert set(observed) == {None}
     assert list((rig.directory / rig.node_id).iterdir()) == []
 
 
-async def test_a_node_that_is_given_up_leaves_no_group(rig: ProcessRig) -> None:
+async def test_retired_node_removes_its_cgroups_once_they_are_empty(rig: ProcessRig) -> None:
     launch = rig.launch(new_task_id())
     await rig.driver.start(launch)
     homes = [Path(group).parent for group in rig.process_driver.cgroup_directories(TaskId("t"), 1)]

@@ -1,4 +1,4 @@
-"""What a task of the process driver may use: limits, disk, output; and what one costs."""
+"""Tests for resource, disk and log limits in the process driver, and for per-task overhead."""
 
 from __future__ import annotations
 
@@ -48,46 +48,56 @@ __all__ = ["limited", "rig"]  # fixtures
 
 @needs_root
 @pytest.mark.root
-async def test_too_much_memory_is_its_end_and_is_called_so(limited: ProcessRig) -> None:
+async def test_task_over_memory_limit_is_reported_as_oom_killed(limited: ProcessRig) -> None:
     launch = limited.launch(new_task_id())
-    eater = "b = bytearray(200 << 20)\nfor i in range(0, len(b), 4096): b[i] = 1\nprint('survived')"
-    launch = changed(launch, command=(sys.executable, "-c", eater), memory_limit_bytes=32 * MIB)
+    memory_hog = (
+        "b = bytearray(200 << 20)\nfor i in range(0, len(b), 4096): b[i] = 1\nprint('survived')"
+    )
+    launch = changed(
+        launch, command=(sys.executable, "-c", memory_hog), memory_limit_bytes=32 * MIB
+    )
     await limited.driver.start(launch)
-    seen = await ended(limited, launch.task_id)
-    assert (seen.exit_code, seen.oom_killed) == (137, True)
+    observation = await ended(limited, launch.task_id)
+    assert (observation.exit_code, observation.oom_killed) == (137, True)
     within = changed(launch, task_id=new_task_id(), memory_limit_bytes=400 * MIB)
     assert await output_of(limited, within) == "survived\n"
 
 
 @needs_root
 @pytest.mark.root
-async def test_killed_children_of_a_task_that_goes_on_are_counted_and_told(tmp_path: Path) -> None:
+async def test_oom_kills_of_children_are_reported_while_task_keeps_running(tmp_path: Path) -> None:
     async with process_rig(tmp_path / "tasks", ProcessSettings(memory_look_ms=50)) as rig:
         if "memory" not in (await rig.driver.fingerprint()).attributes.get(
             "cgroup_controllers", ""
         ):
             pytest.skip("no limits of memory here")
-        eat = f"{shlex.quote(sys.executable)} -c 'b = bytearray(200 << 20)'"
-        launch = rig.shell(rig.launch(new_task_id()), f"{eat}; {eat}; echo ready; sleep 1000")
+        allocate = f"{shlex.quote(sys.executable)} -c 'b = bytearray(200 << 20)'"
+        launch = rig.shell(
+            rig.launch(new_task_id()), f"{allocate}; {allocate}; echo ready; sleep 1000"
+        )
         await rig.driver.start(changed(launch, memory_limit_bytes=32 * MIB))
         await wait_for_output(rig, launch.task_id, "ready\n")
-        seen = await rig.driver.inspect(launch.task_id, 1)
-        assert (seen.state, seen.oom_killed, seen.oom_kills) == (RunState.RUNNING, False, 2)
+        observation = await rig.driver.inspect(launch.task_id, 1)
+        assert (observation.state, observation.oom_killed, observation.oom_kills) == (
+            RunState.RUNNING,
+            False,
+            2,
+        )
 
-        async def is_told() -> bool:
+        async def was_reported() -> bool:
             return bool(rig.changes)
 
-        await until(is_told, rig.patience_s)
+        await until(was_reported, rig.patience_s)
         assert {(hint.task_id, hint.attempt, hint.state) for hint in rig.changes} == {
             (launch.task_id, 1, RunState.RUNNING)
         }
         await rig.restart()
-        assert await rig.driver.recover() == [seen]
+        assert await rig.driver.recover() == [observation]
 
 
 @needs_root
 @pytest.mark.root
-async def test_too_many_processes_are_refused(limited: ProcessRig) -> None:
+async def test_fork_fails_when_task_reaches_pids_limit(limited: ProcessRig) -> None:
     script = "for i in 1 2 3 4 5 6 7 8; do sleep 1000 & done; wait"
     launch = changed(limited.shell(limited.launch(new_task_id()), script), pids_limit=5)
     await limited.driver.start(launch)
@@ -103,7 +113,7 @@ async def test_too_many_processes_are_refused(limited: ProcessRig) -> None:
 
 @needs_root
 @pytest.mark.root
-async def test_a_fork_bomb_is_ended(limited: ProcessRig) -> None:
+async def test_fork_bomb_can_be_stopped(limited: ProcessRig) -> None:
     bomb = "import os\nwhile True:\n try: os.fork()\n except OSError: pass\n"
     launch = limited.launch(new_task_id())
     launch = changed(launch, command=(sys.executable, "-c", bomb), pids_limit=64, cpu_max_milli=500)
@@ -113,14 +123,14 @@ async def test_a_fork_bomb_is_ended(limited: ProcessRig) -> None:
         return len(pids_of(launch.task_id)) > 50
 
     await until(is_full, limited.patience_s)
-    seen = await limited.driver.stop(launch.task_id, 1, "SIGTERM", 50)
-    assert seen.state is RunState.EXITED
+    observation = await limited.driver.stop(launch.task_id, 1, "SIGTERM", 50)
+    assert observation.state is RunState.EXITED
     assert pids_of(launch.task_id) == set()
 
 
 @needs_root
 @pytest.mark.root
-async def test_the_kernel_has_the_limits_and_the_supervisor_is_outside(limited: ProcessRig) -> None:
+async def test_cgroup_limits_apply_to_task_but_not_to_supervisor(limited: ProcessRig) -> None:
     launch = changed(
         limited.launch(new_task_id()),
         cpu_milli=500,
@@ -128,7 +138,7 @@ async def test_the_kernel_has_the_limits_and_the_supervisor_is_outside(limited: 
         memory_limit_bytes=64 * MIB,
         pids_limit=20,
     )
-    seen = await limited.driver.start(launch)
+    observation = await limited.driver.start(launch)
     groups = limited.process_driver.cgroup_directories(launch.task_id, 1)
     wanted = {
         "1": {
@@ -144,22 +154,22 @@ async def test_the_kernel_has_the_limits_and_the_supervisor_is_outside(limited: 
             "pids.max": "20",
         },
     }[limited.process_driver.cgroup_version]
-    kept = {
+    actual = {
         file.name: file.read_text().strip()
         for group in groups
         for file in Path(group).iterdir()
         if file.name in wanted
     }
-    assert kept == wanted
+    assert actual == wanted
     for group in groups:
-        assert cgroup_pids([group]) == {int(seen.handle)}
+        assert cgroup_pids([group]) == {int(observation.handle)}
     await limited.driver.stop(launch.task_id, 1, "SIGTERM", NEVER_MS)
     assert not any(Path(group).exists() for group in groups)
 
 
 @needs_root
 @pytest.mark.root
-async def test_a_limit_that_the_kernel_refuses_is_not_dropped(limited: ProcessRig) -> None:
+async def test_start_fails_when_kernel_rejects_cgroup_limit(limited: ProcessRig) -> None:
     launch = changed(limited.exits(limited.launch(new_task_id()), 0), memory_limit_bytes=-5)
     with pytest.raises(DriverFailed) as failed:
         await limited.driver.start(launch)
@@ -167,7 +177,7 @@ async def test_a_limit_that_the_kernel_refuses_is_not_dropped(limited: ProcessRi
     assert (await limited.driver.inspect(launch.task_id, 1)).state is RunState.GONE
 
 
-async def test_what_the_host_offers_is_told(rig: ProcessRig, tmp_path: Path) -> None:
+async def test_fingerprint_reports_cgroup_support_of_host(rig: ProcessRig, tmp_path: Path) -> None:
     info = await rig.driver.fingerprint()
     assert info.attributes["cgroup"] == rig.process_driver.cgroup_version
     settings = ProcessSettings(cgroup_root=str(tmp_path / "nothing"))
@@ -177,7 +187,7 @@ async def test_what_the_host_offers_is_told(rig: ProcessRig, tmp_path: Path) -> 
         assert "not mounted" in info.attributes["cgroup_reason"]
 
 
-async def test_a_directory_that_cannot_be_made_is_a_fault(tmp_path: Path) -> None:
+async def test_driver_is_unhealthy_if_its_directory_cannot_be_created(tmp_path: Path) -> None:
     (tmp_path / "tasks").write_text("in the way")
     rig = ProcessRig(tmp_path / "tasks")
     await rig.open()
@@ -187,7 +197,7 @@ async def test_a_directory_that_cannot_be_made_is_a_fault(tmp_path: Path) -> Non
     await rig.driver.close()
 
 
-async def test_limits_of_a_process_are_set_beside_it_too(rig: ProcessRig) -> None:
+async def test_ulimits_apply_to_task_and_to_exec(rig: ProcessRig) -> None:
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     limits = (Ulimit("core", 0, 0), Ulimit("nofile", 64, 128), Ulimit("fsize", -1, -1))
     script = "ulimit -c; ulimit -Sn; ulimit -Hn; ulimit -f; echo ready; sleep 1000"
@@ -204,14 +214,16 @@ async def test_limits_of_a_process_are_set_beside_it_too(rig: ProcessRig) -> Non
 
 @needs_root
 @pytest.mark.root
-async def test_a_limit_above_the_agents_is_set_or_a_reason(rig: ProcessRig) -> None:
-    """Root may raise it, for another user too, unless it was denied CAP_SYS_RESOURCE."""
+async def test_ulimit_above_agent_hard_limit_is_applied_or_fails_with_reason(
+    rig: ProcessRig,
+) -> None:
+    """Root can raise a hard limit, even for another user, unless it lacks CAP_SYS_RESOURCE."""
     hard = resource.getrlimit(resource.RLIMIT_SIGPENDING)[1]
     assert hard >= 0
     limits = (Ulimit("sigpending", hard + 1, hard + 2),)
     launch = rig.shell(rig.launch(new_task_id()), "grep 'pending signals' /proc/self/limits")
     launch = changed(launch, ulimits=limits, user="nobody")
-    if may("ulimit -Hi unlimited"):
+    if is_permitted("ulimit -Hi unlimited"):
         assert (await output_of(rig, launch)).split()[3:5] == [str(hard + 1), str(hard + 2)]
         return
     with pytest.raises(DriverFailed) as failed:
@@ -221,12 +233,12 @@ async def test_a_limit_above_the_agents_is_set_or_a_reason(rig: ProcessRig) -> N
     assert f"own hard limit is {hard}" in failed.value.message
 
 
-def may(script: str) -> bool:
-    """Whether this user of this host may do that."""
+def is_permitted(script: str) -> bool:
+    """Return True if the current user can run the shell script successfully on this host."""
     return subprocess.run(["bash", "-c", script], check=False, capture_output=True).returncode == 0
 
 
-async def test_a_limit_that_nobody_may_set_is_a_reason(rig: ProcessRig) -> None:
+async def test_ulimit_above_kernel_maximum_fails_the_start(rig: ProcessRig) -> None:
     kernel_max = int(Path("/proc/sys/fs/nr_open").read_text())
     launch = rig.launch(new_task_id())
     launch = changed(launch, ulimits=(Ulimit("nofile", 10, kernel_max + 1),))
@@ -235,10 +247,10 @@ async def test_a_limit_that_nobody_may_set_is_a_reason(rig: ProcessRig) -> None:
     assert (failed.value.code, failed.value.transient) == ("limits_not_set", False)
 
 
-async def test_a_task_has_not_its_supervisors_standing_when_memory_runs_out(
+async def test_task_does_not_inherit_supervisor_oom_score(
     rig: ProcessRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # Also where this user may not ask for less than usual, a supervisor may ask for more.
+    # Raise the supervisor's score, which needs no privileges, unlike lowering it.
     setting = "cube.drivers.process.supervisor.OOM_SCORE_ADJ = b'500'; main()"
     bootstrap = BOOTSTRAP.replace("main()", f"import cube.drivers.process.supervisor; {setting}")
     monkeypatch.setattr("cube.drivers.process.spawning.BOOTSTRAP", bootstrap)
@@ -246,7 +258,7 @@ async def test_a_task_has_not_its_supervisors_standing_when_memory_runs_out(
     assert await output_of(rig, launch) == "999\n", "it has reserved nothing"
 
 
-async def test_who_has_reserved_more_goes_later(rig: ProcessRig) -> None:
+async def test_task_with_larger_memory_reservation_gets_lower_oom_score(rig: ProcessRig) -> None:
     host_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     launch = rig.shell(rig.launch(new_task_id()), "cat /proc/self/oom_score_adj")
     launch = changed(launch, memory_bytes=host_bytes // 4)
@@ -255,61 +267,67 @@ async def test_who_has_reserved_more_goes_later(rig: ProcessRig) -> None:
     assert await output_of(rig, launch) == "1\n", "never before a program that is no task"
 
 
-async def test_when_memory_runs_out_the_task_goes_before_its_supervisor(rig: ProcessRig) -> None:
+async def test_task_has_higher_oom_score_than_its_supervisor(rig: ProcessRig) -> None:
     own = Path("/proc/self/oom_score_adj")
     before = own.read_text().strip()
     own.write_text("300")
     try:
         launch = rig.shell(rig.launch(new_task_id()), "cat /proc/self/oom_score_adj; sleep 1000")
-        seen = await rig.driver.start(launch)
+        observation = await rig.driver.start(launch)
     finally:
         own.write_text(before)
     await wait_for_output(rig, launch.task_id, "999\n")
-    beside = await rig.driver.execute(
+    exec_result = await rig.driver.execute(
         launch.task_id, 1, ("cat", "/proc/self/oom_score_adj"), NEVER_MS
     )
-    assert beside.output == b"999\n"
-    parent = Path(f"/proc/{seen.handle}/stat").read_text().rpartition(")")[2].split()[1]
-    # Who may not ask for more than others is at least not less safe than its task.
-    wanted = "-998" if may("echo -998 > /proc/self/oom_score_adj") else "0"
+    assert exec_result.output == b"999\n"
+    parent = Path(f"/proc/{observation.handle}/stat").read_text().rpartition(")")[2].split()[1]
+    # A supervisor that cannot lower its score is still at least as safe as its task.
+    wanted = "-998" if is_permitted("echo -998 > /proc/self/oom_score_adj") else "0"
     assert Path(f"/proc/{parent}/oom_score_adj").read_text().strip() == wanted
 
 
 # -- disk -------------------------------------------------------------------------------------------
 
-LOOKS = ProcessSettings(disk_look_ms=50)
+FAST_DISK_POLL = ProcessSettings(disk_look_ms=50)
 
 
-async def test_who_keeps_more_than_it_asked_for_is_ended_and_begins_anew(tmp_path: Path) -> None:
-    async with process_rig(tmp_path / "tasks", LOOKS) as rig:
+async def test_task_over_its_disk_limit_is_killed_and_restarts_with_empty_directory(
+    tmp_path: Path,
+) -> None:
+    async with process_rig(tmp_path / "tasks", FAST_DISK_POLL) as rig:
         task_id = new_task_id()
         # Move a finished file into place, so that the watcher cannot measure half of it.
         (tmp_path / "big").write_bytes(bytes(2_000_000))
         launch = rig.shell(rig.launch(task_id), "exec sleep 1000")
         await rig.driver.start(changed(launch, disk_bytes=MIB))
         (tmp_path / "big").rename(rig.directory / rig.node_id / task_id / "work" / "big")
-        seen = await ended(rig, task_id)
-        assert (seen.exit_code, seen.reason, seen.oom_killed) == (137, "disk_exceeded", False)
-        assert "holds 1.9 MiB (2" in seen.message
-        assert seen.message.endswith("; resources.disk is 1 MiB")
-        assert await rig.driver.inspect(task_id, 1) == seen
-        await rig.restart()  # it is known to the next agent, too
-        assert await rig.driver.recover() == [seen]
+        observation = await ended(rig, task_id)
+        assert (observation.exit_code, observation.reason, observation.oom_killed) == (
+            137,
+            "disk_exceeded",
+            False,
+        )
+        assert "holds 1.9 MiB (2" in observation.message
+        assert observation.message.endswith("; resources.disk is 1 MiB")
+        assert await rig.driver.inspect(task_id, 1) == observation
+        await rig.restart()  # A restarted agent reports the same result.
+        assert await rig.driver.recover() == [observation]
         launch = changed(rig.shell(rig.launch(task_id, 2), "ls; sleep 1000"), disk_bytes=MIB)
         await rig.driver.start(launch)
 
-        async def was_looked_at() -> bool:
+        async def was_measured() -> bool:
             return rig.process_driver.disk_watch.looks >= 2
 
-        await until(was_looked_at, rig.patience_s)
+        await until(was_measured, rig.patience_s)
         assert (await rig.driver.inspect(task_id, 2)).state is RunState.RUNNING
         assert text(await read(rig, task_id)) == "", "the directory was emptied"
 
 
-async def test_the_disk_of_adopted_tasks_is_watched_and_that_of_the_unlimited_is_not(
+async def test_recovered_task_is_killed_for_disk_usage_only_if_it_has_a_limit(
     tmp_path: Path,
 ) -> None:
-    async with process_rig(tmp_path / "tasks", LOOKS) as rig:
+    async with process_rig(tmp_path / "tasks", FAST_DISK_POLL) as rig:
         script = (
             "while [ ! -e go ]; do sleep 0.01; done; head -c 2000000 /dev/zero > big; sleep 1000"
         )
@@ -323,19 +341,19 @@ async def test_the_disk_of_adopted_tasks_is_watched_and_that_of_the_unlimited_is
         assert (await ended(rig, limited.task_id)).reason == "disk_exceeded"
         assert (await rig.driver.inspect(free.task_id, 1)).state is RunState.RUNNING
 
-        async def is_told() -> bool:
+        async def was_reported() -> bool:
             return bool(rig.changes)
 
-        await until(is_told, rig.patience_s)
-        assert {(seen.task_id, seen.reason) for seen in rig.changes} == {
+        await until(was_reported, rig.patience_s)
+        assert {(observation.task_id, observation.reason) for observation in rig.changes} == {
             (limited.task_id, "disk_exceeded")
         }
 
 
-# -- output and the price of a task -----------------------------------------------------------------
+# -- output and per-task overhead ------------------------------------------------------------------
 
 
-async def test_a_loud_task_stays_within_its_files(tmp_path: Path) -> None:
+async def test_logs_of_noisy_task_stay_within_size_limit(tmp_path: Path) -> None:
     settings = ProcessSettings(log_segment_bytes=MIB, log_segments=2)
     async with process_rig(tmp_path / "tasks", settings) as rig:
         script = (
@@ -354,7 +372,7 @@ async def test_a_loud_task_stays_within_its_files(tmp_path: Path) -> None:
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system of 1 MiB."""
+    """Mount a 1 MiB file system and yield its path."""
     disk = tmp_path / "disk"
     disk.mkdir()
     mount = ["mount", "-t", "tmpfs", "-o", "size=1m,mode=755", "cube-test", str(disk)]
@@ -365,7 +383,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 
 def fill(disk: Path) -> Path:
-    """All of its space is taken until the file is removed."""
+    """Fill the disk with one file and return that file's path."""
     path = disk / "filler"
     with contextlib.suppress(OSError), path.open("wb", buffering=0) as file:
         while file.write(b"x" * 4096):
@@ -374,7 +392,7 @@ def fill(disk: Path) -> Path:
 
 
 @pytest.mark.root
-async def test_a_full_disk_costs_output_but_not_the_exit_code(small_disk: Path) -> None:
+async def test_exit_code_is_recorded_even_when_disk_is_full(small_disk: Path) -> None:
     async with process_rig(small_disk / "tasks") as rig:
         task_id = new_task_id()
         script = "while [ ! -e go ]; do sleep 0.01; done; yes | head -c 3000000; exit 41"
@@ -383,8 +401,8 @@ async def test_a_full_disk_costs_output_but_not_the_exit_code(small_disk: Path) 
         await rig.driver.start(kept)
         (rig.work(task_id) / "go").touch()
         filler = fill(small_disk)
-        seen = await ended(rig, task_id)
-        assert (seen.exit_code, seen.reason) == (41, "")
+        observation = await ended(rig, task_id)
+        assert (observation.exit_code, observation.reason) == (41, "")
 
         with pytest.raises(DriverFailed) as failed:
             await rig.driver.start(rig.launch(new_task_id()))
@@ -398,21 +416,21 @@ async def test_a_full_disk_costs_output_but_not_the_exit_code(small_disk: Path) 
 
 
 @pytest.mark.root
-async def test_who_fills_the_disk_is_told_so_though_that_cannot_be_written_down(
+async def test_disk_exceeded_is_reported_even_when_disk_is_too_full_to_record_it(
     small_disk: Path,
 ) -> None:
-    async with process_rig(small_disk / "tasks", LOOKS) as rig:
+    async with process_rig(small_disk / "tasks", FAST_DISK_POLL) as rig:
         script = "yes > fill; echo full > full; sleep 1000"
         launch = rig.shell(rig.launch(new_task_id()), script)
         await rig.driver.start(changed(launch, disk_bytes=100_000))
-        seen = await ended(rig, launch.task_id)
-        assert (seen.exit_code, seen.reason) == (137, "disk_exceeded")
+        observation = await ended(rig, launch.task_id)
+        assert (observation.exit_code, observation.reason) == (137, "disk_exceeded")
         again = changed(rig.shell(rig.launch(launch.task_id, 2), "ls"), disk_bytes=100_000)
         await rig.driver.start(again)
         assert (await ended(rig, launch.task_id, 2)).exit_code == 0
 
 
-async def test_output_need_not_be_text(rig: ProcessRig) -> None:
+async def test_binary_task_output_is_preserved(rig: ProcessRig) -> None:
     launch = rig.shell(rig.launch(new_task_id()), "head -c 100000 /dev/urandom | tee copy")
     await rig.driver.start(launch)
     await ended(rig, launch.task_id)
@@ -420,27 +438,28 @@ async def test_output_need_not_be_text(rig: ProcessRig) -> None:
     assert b"".join(c.data for c in await read(rig, launch.task_id)) == copy.read_bytes()
 
 
-async def test_times_of_output_are_those_of_the_host(rig: ProcessRig) -> None:
+async def test_log_timestamps_come_from_host_clock(rig: ProcessRig) -> None:
     launch = rig.prints(rig.launch(new_task_id()), "x\n")
     await rig.driver.start(launch)
-    seen = await ended(rig, launch.task_id)
+    observation = await ended(rig, launch.task_id)
     (chunk,) = await read(rig, launch.task_id)
-    assert seen.started_at_ms <= chunk.at_ms <= seen.finished_at_ms
+    assert observation.started_at_ms <= chunk.at_ms <= observation.finished_at_ms
     assert await read(rig, launch.task_id, since_ms=chunk.at_ms) == [chunk]
     assert await read(rig, launch.task_id, since_ms=chunk.at_ms + 1) == []
 
 
-async def test_a_supervisor_is_small(rig: ProcessRig) -> None:
+async def test_supervisor_uses_little_memory_and_few_file_descriptors(rig: ProcessRig) -> None:
     launch = rig.launch(new_task_id())
-    seen = await rig.driver.start(launch)
-    parent = Path(f"/proc/{seen.handle}/stat").read_text().rpartition(")")[2].split()[1]
+    observation = await rig.driver.start(launch)
+    parent = Path(f"/proc/{observation.handle}/stat").read_text().rpartition(")")[2].split()[1]
     pages = int(Path(f"/proc/{parent}/statm").read_text().split()[1])
     assert pages * resource.getpagesize() < 14 * MIB
     assert sorted(os.listdir(f"/proc/{parent}/fd"), key=int)[:3] == ["0", "1", "2"]
-    assert len(os.listdir(f"/proc/{parent}/fd")) <= 11  # 3, 2 × wake-up, 2 pipes, 2 × 2 files
+    # 3 standard streams, 2 wake-up descriptors, 2 pipes, 2 × 2 files
+    assert len(os.listdir(f"/proc/{parent}/fd")) <= 11
 
 
-def test_a_supervisor_imports_next_to_nothing() -> None:
+def test_supervisor_imports_no_heavy_modules() -> None:
     program = (
         "import sys; sys.path.insert(0, sys.argv[1]); "
         "import cube.drivers.process.supervisor; print(*sys.modules)"

@@ -1,4 +1,4 @@
-"""What a task of a root agent cannot get at: the host's files, other tasks, the agent."""
+"""Tests that a root agent's task cannot access host files, other tasks or the agent."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from cube.model.launch import Launch, RunState
 from cube.model.sessions import ExecOrder
 from tests.contract.docker_rig import DockerRig
 from tests.contract.driver_cases import NEVER_MS, ended, new_task_id, read, text, wait_for_output
-from tests.contract.file_cases import WORDS, file_of, left_of, with_files
+from tests.contract.file_cases import SECRET_TEXT, attempt_directories, file_of, with_files
 from tests.contract.process_rig import ProcessRig, open_directory, process_rig
 
 pytestmark = [
     pytest.mark.skipif(os.geteuid() != 0, reason="only root runs tasks as others"),
     pytest.mark.root,
 ]
-FIRST, LAST = ProcessSettings().accounts
+FIRST_UID, LAST_UID = ProcessSettings().accounts
 
 
 @pytest.fixture
@@ -55,40 +55,40 @@ async def output_of(rig: ProcessRig, launch: Launch) -> str:
     return text(await read(rig, launch.task_id))
 
 
-async def sleeper(rig: ProcessRig, **changes: object) -> Launch:
+async def start_sleeper(rig: ProcessRig, **changes: object) -> Launch:
     launch = changed(rig.launch(new_task_id()), **changes)
     await rig.driver.start(launch)
     return launch
 
 
-async def inside(rig: ProcessRig, task_id: TaskId, script: str) -> str:
-    """What a shell beside the task says."""
+async def exec_script(rig: ProcessRig, task_id: TaskId, script: str) -> str:
+    """Exec a shell script in the task and return its output."""
     result = await rig.driver.execute(task_id, 1, ("sh", "-c", script), NEVER_MS)
     return result.output.decode()
 
 
-# -- who it is --------------------------------------------------------------------------------------
+# -- task accounts ---------------------------------------------------------------------------------
 
 
-async def test_each_task_has_an_account_of_its_own(rig: ProcessRig) -> None:
+async def test_each_task_runs_under_its_own_uid(rig: ProcessRig) -> None:
     script = "id -u; id -g; id -G; grep NoNewPrivs /proc/self/status | cut -f2; echo x > mine"
-    seen = set()
+    uids = set()
     for _ in range(2):
-        launch = await sleeper(rig)
-        uid, gid, groups, privileges = (await inside(rig, launch.task_id, script)).split()
-        assert FIRST <= int(uid) <= LAST
+        launch = await start_sleeper(rig)
+        uid, gid, groups, privileges = (await exec_script(rig, launch.task_id, script)).split()
+        assert FIRST_UID <= int(uid) <= LAST_UID
         assert (gid, groups, privileges) == (uid, uid, "1")
         assert (rig.work(launch.task_id) / "mine").stat().st_uid == int(uid)
         session = await rig.driver.open_exec(launch.task_id, 1, ExecOrder(argv=("id", "-u")))
         try:
-            assert b"".join([one.data async for one in session.output()]) == f"{uid}\n".encode()
+            assert b"".join([piece.data async for piece in session.output()]) == f"{uid}\n".encode()
         finally:
             await session.close()
-        seen.add(uid)
-    assert len(seen) == 2
+        uids.add(uid)
+    assert len(uids) == 2
 
 
-async def test_it_keeps_its_account_and_files_over_attempts_and_agents(rig: ProcessRig) -> None:
+async def test_task_keeps_uid_and_files_across_attempts_and_agent_restarts(rig: ProcessRig) -> None:
     launch = rig.shell(rig.launch(new_task_id()), "id -u; echo x >> mine; wc -l < mine")
     first = (await output_of(rig, launch)).split()
     await rig.restart()
@@ -96,10 +96,13 @@ async def test_it_keeps_its_account_and_files_over_attempts_and_agents(rig: Proc
     assert again == [*first, first[0], "2"]
 
 
-async def test_what_a_task_of_an_older_agent_has_is_its_own_account_s_from_the_next_attempt_on(
+async def test_files_of_task_from_older_agent_are_chowned_on_next_attempt(
     rig: ProcessRig, everybodys: Path
 ) -> None:
-    """It ran as the agent itself. What has a name elsewhere is not given away with it."""
+    """Older agents ran tasks as their own user.
+
+    Files that are also linked from outside the task's directory must keep their owner.
+    """
     elsewhere = everybodys / "elsewhere"
     elsewhere.write_text("root's")
     elsewhere.chmod(0o600)
@@ -107,7 +110,7 @@ async def test_what_a_task_of_an_older_agent_has_is_its_own_account_s_from_the_n
     (work / "a/b").mkdir(parents=True)
     (work / "a/b/old").write_text("old\n")
     (work / "a/link").symlink_to(elsewhere)
-    with contextlib.suppress(OSError):  # another file system
+    with contextlib.suppress(OSError):  # fails across file systems
         os.link(elsewhere, work / "a/other-name")
     work.chmod(0o700)
     launch = rig.shell(rig.launch(TaskId(work.parent.name)), "cat a/b/old; echo new > a/b/old")
@@ -116,91 +119,93 @@ async def test_what_a_task_of_an_older_agent_has_is_its_own_account_s_from_the_n
     assert elsewhere.stat().st_uid == 0
 
 
-async def test_a_number_is_free_again_once_nothing_of_its_task_is_left(tmp_path: Path) -> None:
-    """Two agents of one host: they agree by what is there. An agent that is dead keeps its numbers."""
+async def test_uid_is_reused_only_after_its_task_is_removed(tmp_path: Path) -> None:
+    """Two agents on one host coordinate through the file system. A dead agent keeps its uids."""
     claims = tmp_path / "claims"
-    settings = ProcessSettings(accounts=(FIRST, FIRST + 1), claims=str(claims))
+    settings = ProcessSettings(accounts=(FIRST_UID, FIRST_UID + 1), claims=str(claims))
     async with (
         process_rig(tmp_path / "a", settings) as one,
         process_rig(tmp_path / "b", settings) as other,
     ):
-        kept = await sleeper(one)
+        kept = await start_sleeper(one)
         await one.kill_agent()
-        gone = await sleeper(other)
+        gone = await start_sleeper(other)
         with pytest.raises(DriverFailed) as failed:
-            await sleeper(other)
+            await start_sleeper(other)
         assert (failed.value.code, failed.value.transient) == ("no_account", True)
         await other.driver.stop(gone.task_id, 1, "SIGKILL", 0)
-        with pytest.raises(DriverFailed):  # its files are there
-            await sleeper(other)
+        with pytest.raises(DriverFailed):  # The stopped task's files still exist.
+            await start_sleeper(other)
         await other.driver.remove(gone.task_id, keep_logs=True)
-        after = await sleeper(other)
+        after = await start_sleeper(other)
         uids = {rig.work(one.task_id).stat().st_uid for rig, one in ((one, kept), (other, after))}
-        assert uids == {FIRST, FIRST + 1}
+        assert uids == {FIRST_UID, FIRST_UID + 1}
         await one.open()
 
 
-async def test_a_living_process_keeps_its_number(tmp_path: Path) -> None:
-    """Also one of which no agent knows: its data directory was removed, say."""
-    settings = ProcessSettings(accounts=(FIRST, FIRST + 1), claims=str(tmp_path / "claims"))
-    stray = subprocess.Popen(["sleep", "1000"], user=FIRST, group=FIRST, extra_groups=[])
+async def test_uid_of_live_process_is_not_assigned_to_new_task(tmp_path: Path) -> None:
+    """No agent may know of the process, for example if its data directory was removed."""
+    settings = ProcessSettings(accounts=(FIRST_UID, FIRST_UID + 1), claims=str(tmp_path / "claims"))
+    stray = subprocess.Popen(["sleep", "1000"], user=FIRST_UID, group=FIRST_UID, extra_groups=[])
     try:
         async with process_rig(tmp_path / "tasks", settings) as rig:
-            launch = await sleeper(rig)
-            assert rig.work(launch.task_id).stat().st_uid == FIRST + 1
+            launch = await start_sleeper(rig)
+            assert rig.work(launch.task_id).stat().st_uid == FIRST_UID + 1
     finally:
         stray.kill()
         _ = stray.wait()
 
 
-@pytest.mark.parametrize("user", [str(FIRST), f"nobody:{LAST}"])
-async def test_no_job_can_name_the_account_of_another_task(tmp_path: Path, user: str) -> None:
+@pytest.mark.parametrize("user", [str(FIRST_UID), f"nobody:{LAST_UID}"])
+async def test_job_cannot_request_uid_or_gid_reserved_for_tasks(tmp_path: Path, user: str) -> None:
     async with process_rig(tmp_path / "tasks", ProcessSettings(users=("*",))) as rig:
         with pytest.raises(DriverFailed) as failed:
-            await sleeper(rig, user=user)
+            await start_sleeper(rig, user=user)
         assert failed.value.code == "not_allowed"
 
 
-async def test_nobody_is_root_who_does_not_ask_for_it(tmp_path: Path) -> None:
-    """Whatever the node's configuration says."""
+async def test_task_never_runs_as_root_unless_job_requests_it(tmp_path: Path) -> None:
+    """This holds even if the node's default user is root."""
     settings = ProcessSettings(allow=("root",))
     async with process_rig(tmp_path / "a", settings) as rig:
-        assert int(await output_of(rig, rig.shell(rig.launch(new_task_id()), "id -u"))) >= FIRST
+        assert int(await output_of(rig, rig.shell(rig.launch(new_task_id()), "id -u"))) >= FIRST_UID
     async with process_rig(tmp_path / "b", msgspec.structs.replace(settings, user="0")) as rig:
         with pytest.raises(DriverFailed) as failed:
-            await sleeper(rig)
+            await start_sleeper(rig)
         assert (failed.value.code, failed.value.transient) == ("not_allowed", False)
 
 
 # -- other tasks ------------------------------------------------------------------------------------
 
 
-async def test_nothing_of_another_task_is_open_to_a_task(rig: ProcessRig) -> None:
-    """Whose paths it knows, and which lets all read its files."""
-    words = file_of(rig, "words", WORDS.encode(), mode=0o444)
+async def test_task_cannot_access_files_or_processes_of_another_task(rig: ProcessRig) -> None:
+    """The attacker knows the victim's paths, and the victim's files are world-readable."""
+    secret_file = file_of(rig, "words", SECRET_TEXT.encode(), mode=0o444)
     script = 'umask 0; echo mine > mine; cat "$S/words"; echo "$S"; exec sleep 1000'
-    victim = with_files(rig, new_task_id(), script, words)
+    victim = with_files(rig, new_task_id(), script, secret_file)
     victim = changed(victim, env={**victim.env, "PASSWORD": "canary"})
     _ = await rig.driver.start(victim)
     await wait_for_output(rig, victim.task_id, "secrets")
     secrets = text(await read(rig, victim.task_id)).split("\n")[1]
     pid = (await rig.driver.inspect(victim.task_id, 1)).handle
     home = rig.work(victim.task_id).parent
-    # Below pytest's own directory nothing could be reached anyway.
-    thief = await sleeper(rig, working_dir="/")
+    # Run in /, because nothing under pytest's directory would be reachable anyway.
+    thief = await start_sleeper(rig, working_dir="/")
     script = (
         f"cat /proc/{pid}/environ {secrets}/words /proc/{pid}/cwd/mine; ls /proc/{pid}/fd; "
         f"kill {pid} && echo killed; cd {secrets} && echo entered"
     )
-    told = await inside(rig, thief.task_id, f"({script}) 2>/dev/null")
-    assert told == ""
+    output = await exec_script(rig, thief.task_id, f"({script}) 2>/dev/null")
+    assert output == ""
     for closed in ("work", "logs", "attempts"):
         assert (home / closed).stat().st_mode & 0o077 == 0
     assert (await rig.driver.inspect(victim.task_id, 1)).state is RunState.RUNNING
 
 
-async def test_task_with_a_named_account_reads_other_processes_of_that_uid(rig: ProcessRig) -> None:
-    """This is why `[drivers.process] users` is empty by default."""
+async def test_task_with_named_account_can_read_other_processes_of_that_uid(
+    rig: ProcessRig,
+) -> None:
+    """This exposure is why `[drivers.process] users` is empty by default."""
     nobody = pwd.getpwnam("nobody")
     with subprocess.Popen(
         ["/bin/cat"],
@@ -214,18 +219,23 @@ async def test_task_with_a_named_account_reads_other_processes_of_that_uid(rig: 
 
 
 @pytest.mark.docker
-async def test_nor_is_what_a_container_may_read(rig: ProcessRig, docker_host: str) -> None:
-    """Its configs, and secrets for a user whom only the image knows, are open to all who get there."""
+async def test_process_task_cannot_read_secret_files_of_container(
+    rig: ProcessRig, docker_host: str
+) -> None:
+    """A container's configs, and secrets for a user defined only in its image, are world-readable.
+
+    Only their parent directory protects them.
+    """
     docker = DockerRig(docker_host)
     await docker.open()
-    words = file_of(docker, "words", WORDS.encode(), mode=0o444)
-    launch = with_files(docker, new_task_id(), 'cat "$S/words"; sleep 1000', words)
+    secret_file = file_of(docker, "words", SECRET_TEXT.encode(), mode=0o444)
+    launch = with_files(docker, new_task_id(), 'cat "$S/words"; sleep 1000', secret_file)
     try:
         _ = await docker.driver.start(changed(launch, user="nobody"))
-        await wait_for_output(docker, launch.task_id, WORDS)
-        (directory,) = left_of(docker, launch.task_id)
-        thief = await sleeper(rig)
-        assert await inside(rig, thief.task_id, f"cat {directory}/secrets/0 2>/dev/null") == ""
+        await wait_for_output(docker, launch.task_id, SECRET_TEXT)
+        (directory,) = attempt_directories(docker, launch.task_id)
+        thief = await start_sleeper(rig)
+        assert await exec_script(rig, thief.task_id, f"cat {directory}/secrets/0 2>/dev/null") == ""
     finally:
         _ = await docker.driver.stop(launch.task_id, 1, "SIGKILL", 0)
         await docker.driver.remove(launch.task_id, keep_logs=False)
@@ -235,31 +245,35 @@ async def test_nor_is_what_a_container_may_read(rig: ProcessRig, docker_host: st
 # -- the host ---------------------------------------------------------------------------------------
 
 
-async def test_a_working_directory_is_entered_by_the_task_s_account(
+async def test_working_directory_is_entered_with_task_permissions(
     rig: ProcessRig, everybodys: Path
 ) -> None:
-    """Not by root: what is in a closed directory may be open to all. Nor does anybody learn what there
-    is in one."""
+    """Entering as root would expose world-readable files below a private directory.
+
+    The error must not reveal whether a path inside a private directory exists.
+    """
     closed = everybodys / "closed"
     (closed / "below").mkdir(parents=True)
     closed.chmod(0o700)
     (closed / "below/readable").write_text("root's own")
-    told = []
+    messages = []
     for working_dir in (closed / "below", closed / "absent"):
         launch = rig.shell(rig.launch(new_task_id()), "cat readable")
         for user in ("", "nobody"):
-            one = changed(launch, task_id=new_task_id(), user=user, working_dir=str(working_dir))
-            _ = await rig.driver.prepare(one)
+            candidate = changed(
+                launch, task_id=new_task_id(), user=user, working_dir=str(working_dir)
+            )
+            _ = await rig.driver.prepare(candidate)
             with pytest.raises(DriverFailed) as failed:
-                _ = await rig.driver.start(one)
+                _ = await rig.driver.start(candidate)
             assert (failed.value.code, failed.value.transient) == ("working_dir_missing", False)
-            told.append(failed.value.message.replace(str(working_dir), "DIR"))
-    assert len(set(told)) == 1
-    assert "Permission denied" in told[0]
+            messages.append(failed.value.message.replace(str(working_dir), "DIR"))
+    assert len(set(messages)) == 1
+    assert "Permission denied" in messages[0]
 
 
-async def test_no_key_of_who_started_the_agent_is_handed_on(rig: ProcessRig) -> None:
-    """He may have unlocked a file system from the shell in which he did that."""
+async def test_task_does_not_inherit_session_keyring_of_agent(rig: ProcessRig) -> None:
+    """The user who started the agent may have unlocked a file system from the same shell."""
     machine, add_key = os.uname().machine, {"x86_64": 248, "aarch64": 217}
     if machine not in add_key:
         pytest.skip("the number of add_key is not known here")
@@ -268,8 +282,8 @@ async def test_no_key_of_who_started_the_agent_is_handed_on(rig: ProcessRig) -> 
         pytest.skip("no keyrings here")
     assert call(add_key[machine], b"user", b"canary", b"key", 3, ctypes.c_int(-3)) > 0
     assert "canary" in Path("/proc/keys").read_text()
-    launch = await sleeper(rig)
-    assert await inside(rig, launch.task_id, "grep canary /proc/keys") == ""
+    launch = await start_sleeper(rig)
+    assert await exec_script(rig, launch.task_id, "grep canary /proc/keys") == ""
     launch = rig.shell(rig.launch(new_task_id()), "grep canary /proc/keys")
     assert await output_of(rig, launch) == ""
 
@@ -287,18 +301,18 @@ print("swapped", flush=True)
 """
 
 
-async def test_a_removal_is_led_nowhere_by_another_task_of_the_same_account(
+async def test_task_removal_does_not_follow_symlink_planted_by_same_account(
     rig: ProcessRig, everybodys: Path
 ) -> None:
-    """It stands in the directory that root removes, and puts a link in the way once that has begun."""
+    """The attacker runs in the directory that root is removing and swaps in a symlink midway."""
     (everybodys / "victim/x").mkdir(parents=True)
     (everybodys / "victim/x/precious").write_text("root's own")
     (everybodys / "victim/x").chmod(0o755)
     script = "mkdir -p p/x; seq -f p/x/%g 20000 | xargs touch; echo made; exec sleep 1000"
-    one = rig.shell(rig.launch(new_task_id()), script)
-    await rig.driver.start(changed(one, user="nobody"))
-    await wait_for_output(rig, one.task_id, "made")
-    work = rig.work(one.task_id)
+    launch = rig.shell(rig.launch(new_task_id()), script)
+    await rig.driver.start(changed(launch, user="nobody"))
+    await wait_for_output(rig, launch.task_id, "made")
+    work = rig.work(launch.task_id)
     thief = subprocess.Popen(
         ["/usr/bin/python3", "-c", SWAP, str(everybodys / "victim")], stdout=subprocess.PIPE,
         cwd=work, user=65534, group=65534, extra_groups=[],
@@ -306,8 +320,8 @@ async def test_a_removal_is_led_nowhere_by_another_task_of_the_same_account(
     try:
         assert thief.stdout is not None
         assert thief.stdout.readline() == b"ready\n"
-        await rig.driver.stop(one.task_id, 1, "SIGKILL", 0)
-        await rig.driver.remove(one.task_id, keep_logs=False)
+        await rig.driver.stop(launch.task_id, 1, "SIGKILL", 0)
+        await rig.driver.remove(launch.task_id, keep_logs=False)
     finally:
         thief.kill()
         _ = thief.communicate()
@@ -316,16 +330,15 @@ async def test_a_removal_is_led_nowhere_by_another_task_of_the_same_account(
     assert (everybodys / "victim").stat().st_mode & 0o777 == 0o755
 
 
-def test_a_removal_among_links_pipes_and_devices_that_come_and_go(everybodys: Path) -> None:
-    """Directories are swapped for links out, and for pipes, at which whoever opened them would wait for
-    ever."""
+def test_tree_removal_is_safe_when_directories_are_swapped_concurrently(everybodys: Path) -> None:
+    """Directories are swapped for symlinks out of the tree, and for FIFOs that block when opened."""
     victim = everybodys / "victim"
     (victim / "below").mkdir(parents=True)
     (victim / "below/precious").write_text("root's own")
-    tree, is_over = everybodys / "tree", threading.Event()
+    tree, stop = everybodys / "tree", threading.Event()
 
     def swap(top: int) -> None:
-        while not is_over.is_set():
+        while not stop.is_set():
             for name in map(str, range(200)):
                 with contextlib.suppress(OSError):
                     os.rename(name, f"{name}.real", src_dir_fd=top, dst_dir_fd=top)
@@ -344,12 +357,12 @@ def test_a_removal_among_links_pipes_and_devices_that_come_and_go(everybodys: Pa
         swapper.start()
         try:
             while tree.exists():
-                with contextlib.suppress(OSError):  # who comes too often in between: once more
+                with contextlib.suppress(OSError):  # Retry if the swapping interfered too often.
                     remove_tree(tree)
         finally:
-            is_over.set()
+            stop.set()
             swapper.join()
-            is_over.clear()
+            stop.clear()
         assert (victim / "below/precious").read_text() == "root's own"
     remove_tree(tree)
     assert sorted(path.name for path in everybodys.iterdir()) == ["victim"]

@@ -1,4 +1,4 @@
-"""Between the fork of a command and its becoming what it is to be."""
+"""Tests for the window between forking a task's command and executing it."""
 
 from __future__ import annotations
 
@@ -37,9 +37,7 @@ print("still here")
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT])
-def test_a_command_that_does_not_run_yet_is_stopped_by_its_signal(
-    tmp_path: Path, number: signal.Signals
-) -> None:
+def test_signal_stops_command_between_fork_and_exec(tmp_path: Path, number: signal.Signals) -> None:
     done = subprocess.run(
         [sys.executable, "-c", SUPERVISE, str(tmp_path), str(int(number))],
         capture_output=True,

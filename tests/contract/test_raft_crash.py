@@ -1,4 +1,4 @@
-"""kill -9 of member processes: what was acknowledged is there afterwards."""
+"""Tests that acknowledged entries survive `kill -9` of Raft member processes."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from tests.support.waiting import until
 
 @pytest.fixture
 async def processes(tmp_path: Path) -> AsyncIterator[Any]:
-    made = Processes(tmp_path, has_tls=True, snapshot_every=40, snapshot_tail=3)
-    yield made
-    await made.close()
+    instance = Processes(tmp_path, has_tls=True, snapshot_every=40, snapshot_tail=3)
+    yield instance
+    await instance.close()
 
 
 async def acknowledge(processes: Any, prefix: str, count_min: int) -> list[asyncio.Future[Any]]:
-    """Every member proposes on; returns once each has `count_min` more acknowledgements."""
+    """Start proposing on every member and wait for `count_min` new acknowledgements from each."""
     before = {process: len(process.acknowledged) for process in processes.running()}
     work = [
         asyncio.ensure_future(
@@ -33,7 +33,7 @@ async def acknowledge(processes: Any, prefix: str, count_min: int) -> list[async
     return work
 
 
-async def expect_everything(processes: Any) -> None:
+async def assert_no_entries_lost(processes: Any) -> None:
     acknowledged = {data for process in processes.all for data in process.acknowledged}
     await processes.leader()
     for process in processes.running():
@@ -46,7 +46,7 @@ async def expect_everything(processes: Any) -> None:
         assert log == logs[0]
 
 
-async def test_all_killed_at_once_keep_every_acknowledged_entry(processes: Any) -> None:
+async def test_acknowledged_entries_survive_killing_all_members_at_once(processes: Any) -> None:
     await processes.found(3)
     for round_number in range(3):
         work = await acknowledge(processes, f"round{round_number}", 60)
@@ -54,12 +54,12 @@ async def test_all_killed_at_once_keep_every_acknowledged_entry(processes: Any) 
         await asyncio.gather(*work, return_exceptions=True)
         for process in processes.all:
             await process.start()
-        await expect_everything(processes)
+        await assert_no_entries_lost(processes)
         statuses = [await process.request("status") for process in processes.all]
         assert {len(status["voters"]) for status in statuses} == {3}
 
 
-async def test_one_killed_again_and_again_never_diverges(processes: Any) -> None:
+async def test_logs_do_not_diverge_when_members_are_killed_in_turn(processes: Any) -> None:
     await processes.found(3)
     work = await acknowledge(processes, "start", 10)
     for round_number in range(4):
@@ -71,10 +71,10 @@ async def test_one_killed_again_and_again_never_diverges(processes: Any) -> None
     await asyncio.gather(*work, return_exceptions=True)
     for process in processes.all:
         await process.start()
-    await expect_everything(processes)
+    await assert_no_entries_lost(processes)
 
 
-async def test_a_removed_member_that_starts_again_disturbs_nobody(processes: Any) -> None:
+async def test_restarted_removed_member_does_not_disrupt_leader(processes: Any) -> None:
     await processes.found(3)
     leader = await processes.leader()
     removed = next(process for process in processes.all if process is not leader)
@@ -84,21 +84,21 @@ async def test_a_removed_member_that_starts_again_disturbs_nobody(processes: Any
     await removed.start()
     for number in range(20):
         await leader.request("propose", data=f"{number}".encode().hex(), timeout_ms=5_000)
-        await asyncio.sleep(0.1)  # over more than one election timeout of the removed member
+        await asyncio.sleep(0.1)  # in total, longer than the removed member's election timeout
     after = await leader.request("status")
     assert (after["role"], after["term"]) == ("leader", before["term"])
     assert (await removed.request("status"))["role"] != "leader"
     assert len(after["voters"]) == 2
 
 
-async def test_a_fresh_joiner_killed_before_its_addition_still_joins(processes: Any) -> None:
+async def test_new_member_killed_before_becoming_voter_can_still_join(processes: Any) -> None:
     await processes.found(1)
     leader = await processes.leader()
     await leader.request("propose", data="00", timeout_ms=5_000)
     joiner = processes.make((leader.options["address"],), joining=True)
     await joiner.start()
     await joiner.kill()
-    joiner.options["joining"] = False  # what it was told first counts
+    joiner.options["joining"] = False  # The setting from the first start still applies.
     await joiner.start()
     await leader.kill()
     await asyncio.sleep(1.5)  # longer than the election timeout
@@ -106,4 +106,4 @@ async def test_a_fresh_joiner_killed_before_its_addition_still_joins(processes: 
     await leader.start()
     await processes.leader()
     await leader.request("add_voter", address=joiner.options["address"])
-    await expect_everything(processes)
+    await assert_no_entries_lost(processes)

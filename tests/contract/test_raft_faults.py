@@ -1,4 +1,4 @@
-"""Raft in one process, with faults that a fake has not: cuts, damage, bugs, strangers."""
+"""Tests for in-process Raft under partitions, corruption, replica bugs and unknown peers."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ from cube.raft.settings import LEADER_FALLBACK_MS
 from cube.raft.storage.journal import FileJournal
 from cube.raft.transport import wire
 from tests.support.ports import free_port
-from tests.support.raft_support import PROPOSE_MS, ListReplica, RealCluster, propose_surely
+from tests.support.raft_support import PROPOSE_MS, ListReplica, RealCluster, propose_until_committed
 from tests.support.waiting import until
 
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[RealCluster]:
-    made = RealCluster(tmp_path, RaftSettings(snapshot_tail=5, segment_bytes=1_000))
-    yield made
-    await made.close()
+    instance = RealCluster(tmp_path, RaftSettings(snapshot_tail=5, segment_bytes=1_000))
+    yield instance
+    await instance.close()
 
 
 def node_of(cluster: RealCluster, number: int) -> RaftNode:
@@ -41,8 +41,8 @@ def node_of(cluster: RealCluster, number: int) -> RaftNode:
     return log._thread.node
 
 
-class Cut:
-    """The member hears nobody and is heard by nobody; its connections stay open."""
+class Partition:
+    """A network partition that drops all of a member's messages but keeps its connections open."""
 
     def __init__(self, node: RaftNode) -> None:
         self._bypassed = vars(node.transport)
@@ -53,40 +53,42 @@ class Cut:
         del self._bypassed["on_message"], self._bypassed["send_frame"]
 
 
-async def test_a_follower_that_was_cut_off_deposes_nobody(cluster: RealCluster) -> None:
-    """The library's would come back with a higher term and cost a leader."""
+async def test_partitioned_follower_does_not_depose_leader_when_it_returns(
+    cluster: RealCluster,
+) -> None:
+    """In plain PySyncObj, the follower would return with a higher term and force an election."""
     leader = await cluster.found(3)
     term = leader.status().term
-    cut = Cut(node_of(cluster, 2))
+    partition = Partition(node_of(cluster, 2))
     await until(lambda: not cluster.logs[2].status().quorum)
     await leader.propose(b"meanwhile", PROPOSE_MS)
-    await asyncio.sleep(1.5)  # several attempts to stand
+    await asyncio.sleep(1.5)  # long enough for several election attempts
     assert cluster.logs[2].status().term == term
-    cut.heal()
+    partition.heal()
     assert await cluster.agree() == [b"meanwhile"]
     assert (cluster.leader_number(), leader.status().term) == (0, term)
 
 
-async def test_a_leader_that_is_cut_off_steps_down_and_promises_nothing(
+async def test_partitioned_leader_steps_down_and_commits_nothing(
     cluster: RealCluster,
 ) -> None:
-    """And what it had not committed is unknown, then replaced."""
+    """The old leader's uncommitted entry has an unknown outcome and is later overwritten."""
     leader = await cluster.found(3)
     await leader.propose(b"before", PROPOSE_MS)
-    cut = Cut(node_of(cluster, 0))
+    partition = Partition(node_of(cluster, 0))
     lost = asyncio.create_task(leader.propose(b"lost", PROPOSE_MS))
     await until(lambda: cluster.leaders() not in ([], [0]) and 0 not in cluster.leaders())
-    await propose_surely(cluster.logs[1], b"after")
+    await propose_until_committed(cluster.logs[1], b"after")
     assert leader.status().role is RaftRole.VOTER
     assert not leader.status().quorum
-    cut.heal()
+    partition.heal()
     with pytest.raises((OutcomeUnknown, Unavailable)):
         await lost
     assert await cluster.agree() == [b"before", b"after"]
 
 
-async def test_entries_that_take_long_to_apply_cost_no_leader(cluster: RealCluster) -> None:
-    """A second and a half of work is committed at once: the members go on speaking meanwhile."""
+async def test_slow_apply_does_not_trigger_election(cluster: RealCluster) -> None:
+    """Members must keep exchanging messages while they apply more than 1.5 s of committed work."""
     leader = await cluster.found(3)
     term = leader.status().term
     count, each_s = 1_000, 0.002
@@ -108,10 +110,10 @@ def _slow_down(replica: ListReplica, each_s: float) -> None:
     replica.apply = slowly  # type: ignore[method-assign]
 
 
-async def test_a_member_far_behind_catches_up_by_snapshot(cluster: RealCluster) -> None:
+async def test_lagging_member_catches_up_from_snapshot(cluster: RealCluster) -> None:
     leader = await cluster.found(3)
     await cluster.stop(2)
-    # Larger than the send window, so that it goes in several rounds.
+    # The snapshot exceeds the send window, so it is sent in several rounds.
     wanted = [bytes([i]) * 500_000 for i in range(20)]
     for data in wanted:
         await leader.propose(data, PROPOSE_MS)
@@ -124,14 +126,14 @@ async def test_a_member_far_behind_catches_up_by_snapshot(cluster: RealCluster) 
     assert await cluster.agree() == wanted
     assert cluster.replicas[2].loads == 1
     assert len(returned.status().voters) == 3
-    # What it installed is its own now.
+    # The installed snapshot survives a restart.
     await cluster.stop(2)
     await cluster.start(2)
     assert await cluster.agree() == wanted
 
 
-async def far_behind(cluster: RealCluster) -> list[bytes]:
-    """Member 2 of three is down, and what it lacks is only in the others' snapshots."""
+async def make_lagging_member(cluster: RealCluster) -> list[bytes]:
+    """Start three members, stop member 2, and compact the entries that it misses."""
     leader = await cluster.found(3)
     await cluster.stop(2)
     wanted = [b"%d" % i for i in range(60)]
@@ -143,17 +145,17 @@ async def far_behind(cluster: RealCluster) -> list[bytes]:
     return wanted
 
 
-async def test_a_member_that_loads_a_snapshot_goes_on_voting_and_storing(
+async def test_member_keeps_acknowledging_entries_while_loading_snapshot(
     cluster: RealCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With member 1 gone, nothing is committed without the one that loads."""
-    wanted = await far_behind(cluster)
-    is_loading, may_go_on = threading.Event(), threading.Event()
+    """With member 1 stopped, every commit needs the member that is loading the snapshot."""
+    wanted = await make_lagging_member(cluster)
+    is_loading, resume = threading.Event(), threading.Event()
     load = ListReplica.load
 
     def slow(replica: ListReplica, data: bytes, index: int) -> None:
         is_loading.set()
-        assert may_go_on.wait(30)
+        assert resume.wait(30)
         load(replica, data, index)
 
     monkeypatch.setattr(ListReplica, "load", slow)
@@ -167,21 +169,21 @@ async def test_a_member_that_loads_a_snapshot_goes_on_voting_and_storing(
     term = leader.status().term
     assert returned.status().applied_index < 60
     assert cluster.replicas[2].payloads == [], "nothing is applied meanwhile"
-    may_go_on.set()
+    resume.set()
     assert await cluster.agree() == wanted
     assert leader.status().term == term
     assert cluster.replicas[2].loads == 1
 
 
-async def test_a_kill_while_a_snapshot_is_loaded_loses_nothing(
+async def test_crash_while_loading_snapshot_loses_no_entries(
     cluster: RealCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    wanted = await far_behind(cluster)
-    is_loading, may_go_on = threading.Event(), threading.Event()
+    wanted = await make_lagging_member(cluster)
+    is_loading, resume = threading.Event(), threading.Event()
 
     def slow(_replica: ListReplica, _data: bytes, _index: int) -> None:
         is_loading.set()
-        assert may_go_on.wait(30)
+        assert resume.wait(30)
 
     with monkeypatch.context() as hanging:
         hanging.setattr(ListReplica, "load", slow)
@@ -190,7 +192,7 @@ async def test_a_kill_while_a_snapshot_is_loaded_loses_nothing(
         wanted.append(b"during")
         await cluster.leader().propose(b"during", PROPOSE_MS)
         shutil.copytree(tmp_path / "2", tmp_path / "killed")
-        may_go_on.set()
+        resume.set()
         await cluster.stop(2)
     shutil.rmtree(tmp_path / "2")
     shutil.move(tmp_path / "killed", tmp_path / "2")
@@ -198,11 +200,11 @@ async def test_a_kill_while_a_snapshot_is_loaded_loses_nothing(
     assert await cluster.agree() == wanted
 
 
-async def test_a_snapshot_that_cannot_be_read_ends_the_member(
+async def test_unreadable_snapshot_is_fatal_for_member(
     cluster: RealCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Of a newer release, or a bug: going on would make the replicas differ."""
-    await far_behind(cluster)
+    """The snapshot may come from a newer release or a bug. Continuing would make replicas diverge."""
+    await make_lagging_member(cluster)
 
     def refuse(_replica: ListReplica, _data: bytes, _index: int) -> None:
         raise BadPacket("foreign")
@@ -214,7 +216,7 @@ async def test_a_snapshot_that_cannot_be_read_ends_the_member(
     cluster.fatal.clear()
 
 
-async def test_a_joiner_gets_the_snapshot_too(cluster: RealCluster) -> None:
+async def test_joining_member_receives_snapshot(cluster: RealCluster) -> None:
     leader = await cluster.found(1)
     wanted = [b"%d" % i for i in range(50)]
     for data in wanted:
@@ -226,10 +228,10 @@ async def test_a_joiner_gets_the_snapshot_too(cluster: RealCluster) -> None:
     assert cluster.replicas[1].loads == 1
 
 
-async def test_a_kill_between_snapshot_and_trim_loses_nothing(
+async def test_crash_between_snapshot_and_journal_trim_loses_no_entries(
     cluster: RealCluster, tmp_path: Path
 ) -> None:
-    """The library's restart cleared what was acknowledged after the snapshot."""
+    """On restart, plain PySyncObj discarded entries that were acknowledged after the snapshot."""
     leader = await cluster.found(1)
     wanted = [b"%d" % i for i in range(50)]
     for data in wanted:
@@ -241,14 +243,14 @@ async def test_a_kill_between_snapshot_and_trim_loses_nothing(
     await cluster.logs[0].compact()
     await until(lambda: node_of(cluster, 0).journal.first_index > 40)
     await cluster.stop(0)
-    # As if the trim had not happened.
+    # Restore the untrimmed journal alongside the new snapshot.
     shutil.copy(directory / "snapshot", before / "snapshot")
     shutil.rmtree(directory)
     shutil.copytree(before, directory)
     await cluster.start(0)
     assert await cluster.agree() == wanted
     assert cluster.replicas[0].loads == 1
-    # And the other way round: a snapshot that was received, the journal still that of before.
+    # The opposite case: a snapshot was received, but the journal still predates it.
     await cluster.stop(0)
     shutil.rmtree(directory / "journal")
     journal = FileJournal(directory / "journal", fsync=False)
@@ -260,7 +262,7 @@ async def test_a_kill_between_snapshot_and_trim_loses_nothing(
     assert await cluster.agree() == [*wanted, b"after"]
 
 
-async def test_a_damaged_snapshot_or_journal_stops_the_start(
+async def test_member_with_damaged_snapshot_or_journal_fails_to_start(
     cluster: RealCluster, tmp_path: Path
 ) -> None:
     leader = await cluster.found(1)
@@ -272,23 +274,23 @@ async def test_a_damaged_snapshot_or_journal_stops_the_start(
     directory = tmp_path / "0"
     segments = sorted((directory / "journal").iterdir())
     for path in (directory / "snapshot", segments[0], segments[-1], directory / "member"):
-        whole = path.read_bytes()
-        path.write_bytes(bytes([whole[0] ^ 1]) + whole[1:])
+        original = path.read_bytes()
+        path.write_bytes(bytes([original[0] ^ 1]) + original[1:])
         with pytest.raises(BadPacket):
             await cluster.start(0)
-        path.write_bytes(whole)
+        path.write_bytes(original)
     (tmp_path / "0" / "snapshot").rename(tmp_path / "gone")
-    with pytest.raises(BadPacket):  # the journal without what it continues
+    with pytest.raises(BadPacket):  # The journal lacks the snapshot that it continues.
         await cluster.start(0)
     (tmp_path / "gone").rename(tmp_path / "0" / "snapshot")
     await cluster.start(0)
     assert len(await cluster.agree()) == 40
 
 
-async def test_a_replica_that_raises_ends_the_member_and_applies_nothing_twice(
+async def test_exception_in_replica_is_fatal_and_entry_is_not_applied_again(
     cluster: RealCluster,
 ) -> None:
-    """The library tries again for ever."""
+    """Plain PySyncObj would retry the entry forever."""
     leader = await cluster.found(1)
     calls: list[int] = []
 
@@ -307,8 +309,8 @@ async def test_a_replica_that_raises_ends_the_member_and_applies_nothing_twice(
     cluster.fatal.clear()
 
 
-async def test_a_proposal_that_never_left_is_certainly_not_done(cluster: RealCluster) -> None:
-    """The deadline is the caller's own, even when the Raft thread hangs."""
+async def test_proposal_that_times_out_in_queue_is_never_applied(cluster: RealCluster) -> None:
+    """The caller's deadline applies even while the Raft thread hangs."""
     leader = await cluster.found(1)
     apply = cluster.replicas[0].apply
     entered, release = threading.Event(), threading.Event()
@@ -330,7 +332,9 @@ async def test_a_proposal_that_never_left_is_certainly_not_done(cluster: RealClu
     assert await cluster.agree() == [b"first", b"third"]
 
 
-async def test_one_directory_serves_one_member(cluster: RealCluster, tmp_path: Path) -> None:
+async def test_member_fails_to_start_with_conflicting_directory_or_address(
+    cluster: RealCluster, tmp_path: Path
+) -> None:
     await cluster.found(1)
 
     def other(address: str, directory: Path) -> PySyncObjLog:
@@ -352,14 +356,14 @@ def frame(message: dict[str, Any]) -> bytes:
     return wire.encode(message)
 
 
-async def test_strangers_are_turned_away(cluster: RealCluster, tmp_path: Path) -> None:
-    """Nothing from an unknown connection is run, obeyed or waited for."""
+async def test_invalid_raft_connections_are_closed(cluster: RealCluster, tmp_path: Path) -> None:
+    """The member must not execute, obey or wait for anything from an unknown connection."""
     leader = await cluster.found(2)
     address = cluster.addresses[0]
     host, port = address.rsplit(":", 1)
     hello = {"type": "hello", "sender": "127.0.0.1:9", "receiver": address, "cluster": "other"}
     vote = {"type": "request_vote", "term": 99, "last_log_index": 99, "last_log_term": 99}
-    here = {**hello, "cluster": str(tmp_path)}
+    valid_hello = {**hello, "cluster": str(tmp_path)}
     pickled = b"cos\nsystem\n(S'touch %s'\ntR." % str(tmp_path / "run").encode()
     attempts = [
         b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
@@ -368,19 +372,19 @@ async def test_strangers_are_turned_away(cluster: RealCluster, tmp_path: Path) -
         struct.pack(">I", len(pickled)) + pickled,
         frame(hello),
         frame(vote),
-        frame({**here, "receiver": "127.0.0.1:1"}),
-        frame({**here, "sender": "nonsense"}),
-        frame({**here, "sender": address}),
-        frame(here) + frame(here),
-        frame(here) + struct.pack(">I", 4) + b"junk",
-        frame(here) + frame({"type": "append_entries", "term": 99}),
+        frame({**valid_hello, "receiver": "127.0.0.1:1"}),
+        frame({**valid_hello, "sender": "nonsense"}),
+        frame({**valid_hello, "sender": address}),
+        frame(valid_hello) + frame(valid_hello),
+        frame(valid_hello) + struct.pack(">I", 4) + b"junk",
+        frame(valid_hello) + frame({"type": "append_entries", "term": 99}),
     ]
     for attempt in attempts:
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(attempt)
         assert await asyncio.wait_for(reader.read(), 5) == b""
         writer.close()
-    # At once, each of them, and not when its time was up.
+    # Each connection was rejected immediately rather than timing out.
     assert node_of(cluster, 0).transport.refusals == len(attempts)
     assert not (tmp_path / "run").exists()
     await leader.propose(b"x", PROPOSE_MS)
@@ -388,8 +392,10 @@ async def test_strangers_are_turned_away(cluster: RealCluster, tmp_path: Path) -
     assert await cluster.agree() == [b"x"]
 
 
-async def test_a_peer_may_not_change_the_voters(cluster: RealCluster, tmp_path: Path) -> None:
-    """Only the leader's own port does."""
+async def test_peer_cannot_change_voters_by_forwarding_command(
+    cluster: RealCluster, tmp_path: Path
+) -> None:
+    """Only calls to the leader's own Log interface can change the voters."""
     leader = await cluster.found(1)
     host, port = cluster.addresses[0].rsplit(":", 1)
     guest = f"127.0.0.1:{free_port()}"
@@ -410,7 +416,7 @@ async def test_a_peer_may_not_change_the_voters(cluster: RealCluster, tmp_path: 
     writer.close()
 
 
-async def test_a_broken_connection_costs_no_leader(cluster: RealCluster) -> None:
+async def test_broken_connection_does_not_trigger_election(cluster: RealCluster) -> None:
     leader = await cluster.found(3)
     term = leader.status().term
     for _ in range(5):
@@ -419,12 +425,12 @@ async def test_a_broken_connection_costs_no_leader(cluster: RealCluster) -> None
             sock = links[cluster.addresses[0]].sock
             if sock is not None:
                 sock.shutdown(socket.SHUT_RDWR)
-        await propose_surely(cluster.logs[1], b"x")
+        await propose_until_committed(cluster.logs[1], b"x")
     await cluster.agree()
     assert (cluster.leader_number(), leader.status().term) == (0, term)
 
 
-async def test_a_burst_larger_than_the_queue_is_refused_not_lost(cluster: RealCluster) -> None:
+async def test_proposals_beyond_queue_capacity_are_rejected_not_lost(cluster: RealCluster) -> None:
     leader = await cluster.found(1)
     tasks = [leader.propose(b"%d" % i, 20_000) for i in range(12_000)]
     results = await asyncio.gather(*tasks, return_exceptions=True)

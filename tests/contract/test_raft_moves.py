@@ -1,4 +1,4 @@
-"""Members of the log that come back at another address: they are who they were, votes included."""
+"""Tests that Raft members keep their identity and vote when they restart at another address."""
 
 from __future__ import annotations
 
@@ -8,25 +8,25 @@ from pathlib import Path
 import pytest
 
 from tests.support.ports import free_port
-from tests.support.raft_support import PROPOSE_MS, RealCluster, propose_surely
+from tests.support.raft_support import PROPOSE_MS, RealCluster, propose_until_committed
 from tests.support.waiting import until
 
 
 @pytest.fixture(params=[False, True], ids=["plain", "tls"])
 async def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[RealCluster]:
-    made = RealCluster(tmp_path, has_tls=request.param)
-    yield made
-    await made.close()
+    instance = RealCluster(tmp_path, has_tls=request.param)
+    yield instance
+    await instance.close()
 
 
-def somewhere() -> str:
+def free_address() -> str:
     return f"127.0.0.1:{free_port()}"
 
 
-async def move(cluster: RealCluster, number: int, place: str) -> None:
+async def move(cluster: RealCluster, number: int, address: str) -> None:
     if number in cluster.logs:
         await cluster.stop(number)
-    cluster.places[number] = place
+    cluster.places[number] = address
     await cluster.start(number)
 
 
@@ -35,66 +35,68 @@ def voters(cluster: RealCluster) -> set[frozenset[str]]:
 
 
 async def agreed(cluster: RealCluster) -> list[bytes]:
-    """What all have, each once: what is proposed again over an election may be there twice."""
+    """Return the agreed payloads without duplicates, which retries during an election can cause."""
     return list(dict.fromkeys(await cluster.agree()))
 
 
-async def test_a_lone_voter_moves_and_moves_back(cluster: RealCluster) -> None:
+async def test_single_voter_can_change_address_and_change_back(cluster: RealCluster) -> None:
     leader = await cluster.found(1)
     await leader.propose(b"x", PROPOSE_MS)
-    for place in (somewhere(), cluster.addresses[0]):
-        await move(cluster, 0, place)
+    for address in (free_address(), cluster.addresses[0]):
+        await move(cluster, 0, address)
         await until(lambda: bool(cluster.leaders()))
         assert await agreed(cluster) == [b"x"]
 
 
-async def test_a_moved_voter_counts_at_once(cluster: RealCluster) -> None:
-    """Also where the quorum needs it: another one is down, and stays so."""
+async def test_voter_at_new_address_counts_toward_quorum_immediately(cluster: RealCluster) -> None:
+    """The quorum needs the moved voter, because another voter stays down."""
     await cluster.found(3)
     down = cluster.leader_number()
     moved, stays = sorted({0, 1, 2} - {down})
     await cluster.stop(moved)
     await cluster.stop(down)
     await until(lambda: cluster.logs[stays].status().leader is None)
-    await move(cluster, moved, somewhere())
-    await propose_surely(cluster.logs[stays], b"x")
+    await move(cluster, moved, free_address())
+    await propose_until_committed(cluster.logs[stays], b"x")
     assert await agreed(cluster) == [b"x"]
     assert voters(cluster) == {frozenset(cluster.addresses.values())}
 
 
-async def test_two_swap_their_addresses(cluster: RealCluster) -> None:
+async def test_two_voters_can_swap_addresses(cluster: RealCluster) -> None:
     await cluster.found(3)
     await cluster.stop(1)
     await cluster.stop(2)
     for number, other in ((1, 2), (2, 1)):
         await move(cluster, number, cluster.addresses[other])
-    await propose_surely(cluster.logs[1], b"x")
+    await propose_until_committed(cluster.logs[1], b"x")
     assert await agreed(cluster) == [b"x"]
     for number in (1, 2):
         cluster.known_places[cluster.addresses[number]] = (cluster.places[number],)
-    await cluster.stop(0)  # the two have to find each other
-    await propose_surely(cluster.logs[2], b"y")
+    await cluster.stop(0)  # The two moved voters must now find each other.
+    await propose_until_committed(cluster.logs[2], b"y")
     assert await agreed(cluster) == [b"x", b"y"]
 
 
-async def test_the_old_address_is_a_new_members(cluster: RealCluster) -> None:
+async def test_new_member_can_take_old_address_of_moved_voter(cluster: RealCluster) -> None:
     await cluster.found(3)
-    await move(cluster, 2, somewhere())
-    began = cluster.addresses[2]
-    cluster.addresses[3], cluster.places[3] = f"{began}#3", began
+    await move(cluster, 2, free_address())
+    old_address = cluster.addresses[2]
+    cluster.addresses[3], cluster.places[3] = f"{old_address}#3", old_address
     await until(lambda: len(cluster.leaders()) == 1)
-    await propose_surely(cluster.logs[2], b"x")
+    await propose_until_committed(cluster.logs[2], b"x")
     await cluster.join(3)
-    await propose_surely(cluster.logs[3], b"y")
+    await propose_until_committed(cluster.logs[3], b"y")
     assert await agreed(cluster) == [b"x", b"y"]
 
 
-async def test_all_move_at_once_and_hear_of_one(cluster: RealCluster) -> None:
+async def test_cluster_recovers_when_all_voters_move_and_one_address_is_known(
+    cluster: RealCluster,
+) -> None:
     await cluster.found(3)
     for number in range(3):
         await cluster.stop(number)
-    cluster.places = {number: somewhere() for number in range(3)}
-    cluster.known_places = {cluster.addresses[0]: (somewhere(), cluster.places[0])}
+    cluster.places = {number: free_address() for number in range(3)}
+    cluster.known_places = {cluster.addresses[0]: (free_address(), cluster.places[0])}
     for number in range(3):
         await cluster.start(number)
-    await propose_surely(cluster.logs[0], b"x")
+    await propose_until_committed(cluster.logs[0], b"x")

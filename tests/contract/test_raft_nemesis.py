@@ -1,6 +1,7 @@
-"""Cuts, restarts, hand-overs and snapshots in random order under load; then everything must agree.
+"""A test that members agree after random partitions, restarts, leader transfers and snapshots.
 
-CUBE_RAFT_NEMESIS_S and CUBE_RAFT_NEMESIS_SEED make it run longer, or again.
+The faults happen under load. Set CUBE_RAFT_NEMESIS_S to run longer, and CUBE_RAFT_NEMESIS_SEED to
+repeat a run.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class Nemesis:
         self.random = random.Random(seed)
         self.acknowledged: list[bytes] = []
         self.refused: list[bytes] = []
-        self.leaders: dict[int, set[int]] = {}  # term → who was seen to lead it
+        self.leaders: dict[int, set[int]] = {}  # members observed as leader, by term
         self.end = time.monotonic() + SECONDS
 
     async def propose(self, client: int) -> None:
@@ -101,7 +102,9 @@ class Nemesis:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-async def test_nothing_acknowledged_is_lost_or_done_twice(tmp_path: Path, seed: int) -> None:
+async def test_random_faults_neither_lose_nor_duplicate_acknowledged_entries(
+    tmp_path: Path, seed: int
+) -> None:
     cluster = RealCluster(tmp_path, FAST, has_tls=seed % 2 == 0)
     await cluster.found(MEMBERS)
     nemesis = Nemesis(cluster, seed)
@@ -114,5 +117,5 @@ async def test_nothing_acknowledged_is_lost_or_done_twice(tmp_path: Path, seed: 
     assert len(payloads) == len(set(payloads)), "an entry was applied twice"
     assert set(nemesis.acknowledged) <= set(payloads), "an acknowledged entry is lost"
     assert not set(nemesis.refused) & set(payloads), "a refused entry was done"
-    assert all(len(seen) == 1 for seen in nemesis.leaders.values()), "two leaders in a term"
+    assert all(len(members) == 1 for members in nemesis.leaders.values()), "two leaders in a term"
     assert len(nemesis.acknowledged) > 20

@@ -1,4 +1,4 @@
-"""Raft over TLS: who gets in, who is turned out, and that the cluster goes on meanwhile."""
+"""Tests that Raft over TLS admits only valid members and keeps working while rejecting others."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from cube.raft.node import RaftNode
 from cube.raft.transport import wire
 from cube.raft.transport.links import Link
 from cube.raft.transport.streams import TlsStream
-from cube.raft.transport.transport import STRANGERS_MAX
+from cube.raft.transport.transport import UNAUTHENTICATED_MAX
 from cube.trust.adapters.tls import NodeTls, ca_only_context, unverified_context
 from tests.support.ports import free_port
-from tests.support.raft_support import PROPOSE_MS, ListReplica, RealCluster, propose_surely
+from tests.support.raft_support import PROPOSE_MS, ListReplica, RealCluster, propose_until_committed
 from tests.support.raft_tls import Authority, MemberTls
 from tests.support.waiting import until
 
@@ -31,9 +31,9 @@ DEADLINE_S = 10.0
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[RealCluster]:
-    made = RealCluster(tmp_path, RaftSettings(snapshot_tail=5), has_tls=True)
-    yield made
-    await made.close()
+    instance = RealCluster(tmp_path, RaftSettings(snapshot_tail=5), has_tls=True)
+    yield instance
+    await instance.close()
 
 
 def node_of(cluster: RealCluster, number: int) -> RaftNode:
@@ -48,7 +48,7 @@ def link_of(cluster: RealCluster, number: int, to: int) -> Link:
 
 
 async def link_up(cluster: RealCluster, number: int, to: int) -> Link:
-    """Once it is there and up."""
+    """Wait until the link between the two members is up, and return it."""
     links, address = node_of(cluster, number).transport._links, cluster.addresses[to]
     await until(lambda: address in links and links[address].is_up)
     return links[address]
@@ -62,13 +62,13 @@ def recheck(cluster: RealCluster) -> None:
 
 def serial_of(stream: object) -> object:
     assert isinstance(stream, TlsStream)
-    shown = stream.connection.getpeercert()
-    assert shown is not None
-    return shown["serialNumber"]
+    certificate = stream.connection.getpeercert()
+    assert certificate is not None
+    return certificate["serialNumber"]
 
 
 def identity(cluster: RealCluster, name: str, authority: Authority | None = None) -> NodeTls:
-    """A node called `name`, of the cluster's CA or another."""
+    """Return TLS credentials for a node called `name`, signed by `authority` or the cluster's CA."""
     authority = authority or cluster.authority
     assert authority is not None
     directory = authority.node(cluster.directory / f"{name}-{id(authority)}", name)
@@ -78,7 +78,7 @@ def identity(cluster: RealCluster, name: str, authority: Authority | None = None
 async def is_refused(
     cluster: RealCluster, context: ssl.SSLContext | None, hello: dict[str, object]
 ) -> bool:
-    """Member 0 hangs up on one who comes like this, greets, and stands for election."""
+    """Return True if member 0 disconnects a client that sends this hello and requests a vote."""
     host, port = cluster.addresses[0].rsplit(":", 1)
     vote = {"type": "request_vote", "term": 99, "last_log_index": 99, "last_log_term": 99}
     full = {
@@ -103,7 +103,7 @@ async def is_refused(
             writer.transport.abort()
 
 
-async def test_all_that_members_say_is_in_tls(cluster: RealCluster) -> None:
+async def test_all_raft_connections_use_tls_1_3(cluster: RealCluster) -> None:
     leader = await cluster.found(3)
     await leader.propose(b"x", PROPOSE_MS)
     for number in range(3):
@@ -118,7 +118,9 @@ async def test_all_that_members_say_is_in_tls(cluster: RealCluster) -> None:
     assert await cluster.agree() == [b"x"]
 
 
-async def test_nobody_else_gets_in_and_the_cluster_goes_on(cluster: RealCluster) -> None:
+async def test_unauthorised_peers_are_rejected_without_disrupting_cluster(
+    cluster: RealCluster,
+) -> None:
     leader = await cluster.found(3)
     term = leader.status().term
     assert cluster.authority is not None
@@ -127,15 +129,15 @@ async def test_nobody_else_gets_in_and_the_cluster_goes_on(cluster: RealCluster)
     old = identity(cluster, "old").raft_client
     old.minimum_version = old.maximum_version = ssl.TLSVersion.TLSv1_2
     cluster.roster.removed.add(NodeId("removed"))
-    stranger = identity(cluster, "node-1", Authority()).raft_client
-    stranger.verify_mode = ssl.CERT_NONE  # it would take any server
+    foreign_ca_client = identity(cluster, "node-1", Authority()).raft_client
+    foreign_ca_client.verify_mode = ssl.CERT_NONE  # accepts any server
     member = identity(cluster, "node-4").raft_client
     at_1 = {"sender": cluster.addresses[1]}
-    strangers: dict[str, tuple[ssl.SSLContext | None, dict[str, object]]] = {
+    invalid_clients: dict[str, tuple[ssl.SSLContext | None, dict[str, object]]] = {
         "without TLS": (None, {"node": "node-1"}),
         "without a certificate": (ca_only_context(cluster.authority.pem), {}),
         "without a certificate or a CA": (unverified_context(), {}),
-        "another CA": (stranger, {"node": "node-1", **at_1}),
+        "another CA": (foreign_ca_client, {"node": "node-1", **at_1}),
         "another cluster": (identity(cluster, "node-1", elsewhere).raft_client, {"node": "node-1"}),
         "an old TLS": (old, {"node": "old"}),
         "a removed node": (identity(cluster, "removed").raft_client, {"node": "removed"}),
@@ -144,9 +146,9 @@ async def test_nobody_else_gets_in_and_the_cluster_goes_on(cluster: RealCluster)
         "another node's address": (member, {"node": "node-4", **at_1}),
         "another cluster's name": (member, {"node": "node-4", "cluster": "other"}),
     }
-    for kind, (context, hello) in strangers.items():
+    for kind, (context, hello) in invalid_clients.items():
         assert await is_refused(cluster, context, hello), kind
-    # The one who differs from a member in nothing is heard, so that the above says something.
+    # As a control, check that a peer with valid credentials is admitted.
     assert not await is_refused_soon(cluster, member, {"node": "node-4"})
     await leader.propose(b"x", PROPOSE_MS)
     assert (cluster.leader_number(), leader.status().term) == (0, term)
@@ -156,20 +158,20 @@ async def test_nobody_else_gets_in_and_the_cluster_goes_on(cluster: RealCluster)
 async def is_refused_soon(
     cluster: RealCluster, context: ssl.SSLContext, hello: dict[str, object]
 ) -> bool:
-    """As is_refused(), for one who is let in: True unless member 0 knows it as a peer."""
+    """Connect like is_refused(), and return True unless member 0 registers the client as a peer."""
     sender = f"127.0.0.1:{free_port()}"
     attempt = asyncio.create_task(is_refused(cluster, context, {**hello, "sender": sender}))
     with contextlib.suppress(TimeoutError):
         await until(lambda: sender in node_of(cluster, 0).transport._inbound, DEADLINE_S)
-    is_in = sender in node_of(cluster, 0).transport._inbound
+    is_admitted = sender in node_of(cluster, 0).transport._inbound
     attempt.cancel()
     with contextlib.suppress(asyncio.CancelledError):
         await attempt
-    return not is_in
+    return not is_admitted
 
 
-async def test_a_wiped_voter_does_not_come_back_under_its_address(cluster: RealCluster) -> None:
-    """It has lost what it promised; it is another node by now, and not the one known there."""
+async def test_wiped_voter_cannot_rejoin_under_its_old_address(cluster: RealCluster) -> None:
+    """The wiped node has forgotten its votes and entries, and has a new node id."""
     leader = await cluster.found(3)
     await leader.propose(b"kept", PROPOSE_MS)
     await cluster.stop(2)
@@ -187,7 +189,7 @@ async def test_a_wiped_voter_does_not_come_back_under_its_address(cluster: RealC
     )
     await log.start()
     try:
-        # It tries to be heard, and to vote, until it has been refused several times.
+        # Wait until its connection attempts have been rejected several times.
         await until(lambda: node_of(cluster, 0).transport.refusals >= 5)
         assert not link_of(cluster, 0, 2).is_up
         assert not node_of(cluster, 0).transport.is_up(link_of(cluster, 0, 2).peer)
@@ -199,20 +201,20 @@ async def test_a_wiped_voter_does_not_come_back_under_its_address(cluster: RealC
             await cluster.logs[1].barrier(3_000)
         assert cluster.logs[1].status().role is RaftRole.VOTER
         await cluster.start(0)
-        await propose_surely(cluster.logs[1], b"after")
+        await propose_until_committed(cluster.logs[1], b"after")
         assert await cluster.agree() == [b"kept", b"without it", b"after"]
     finally:
         await log.stop()
     assert log.status().applied_index <= 1
 
 
-async def test_a_removed_node_is_turned_out_at_once(cluster: RealCluster) -> None:
+async def test_removed_node_is_disconnected_immediately(cluster: RealCluster) -> None:
     leader = await cluster.found(3)
     await leader.remove_voter(cluster.addresses[2], PROPOSE_MS)
     transport, address = node_of(cluster, 0).transport, cluster.addresses[2]
-    # Without a vote it stays connected: it forwards what is proposed there.
+    # As a learner it stays connected, so that it can forward proposals.
     await until(lambda: cluster.logs[2].status().role is RaftRole.LEARNER)
-    await propose_surely(cluster.logs[2], b"heard")
+    await propose_until_committed(cluster.logs[2], b"heard")
     cluster.cut.add(2)
     cluster.roster.removed.add(NodeId("node-2"))
     recheck(cluster)
@@ -220,13 +222,13 @@ async def test_a_removed_node_is_turned_out_at_once(cluster: RealCluster) -> Non
     await until(lambda: address not in transport._links and address not in transport._inbound)
     await leader.propose(b"not heard", PROPOSE_MS)
     refusals = transport.refusals
-    await until(lambda: transport.refusals >= refusals + 3)  # it tries
+    await until(lambda: transport.refusals >= refusals + 3)  # It keeps trying to reconnect.
     assert address not in transport._links
     assert cluster.replicas[2].payloads == [b"heard"]
     await cluster.stop(2)
 
 
-async def test_a_renewed_certificate_is_shown_to_who_connects_next(cluster: RealCluster) -> None:
+async def test_renewed_certificate_is_used_for_new_connections(cluster: RealCluster) -> None:
     leader = await cluster.found(2)
     before = serial_of((await link_up(cluster, 0, 1)).stream)
     tls = node_of(cluster, 1).transport.tls
@@ -239,10 +241,12 @@ async def test_a_renewed_certificate_is_shown_to_who_connects_next(cluster: Real
     await until(lambda: not link_of(cluster, 0, 1).is_up)
     await cluster.start(1)
     assert serial_of((await link_up(cluster, 0, 1)).stream) != before
-    await propose_surely(leader, b"x")
+    await propose_until_committed(leader, b"x")
 
 
-async def test_a_member_listens_elsewhere_than_it_is_dialled(cluster: RealCluster) -> None:
+async def test_member_can_listen_on_different_address_than_it_advertises(
+    cluster: RealCluster,
+) -> None:
     address = cluster.addresses[0] = f"127.0.0.1:{free_port()}"
     log = PySyncObjLog(
         address,
@@ -257,10 +261,10 @@ async def test_a_member_listens_elsewhere_than_it_is_dialled(cluster: RealCluste
     cluster.logs[0] = log
     await until(lambda: log.status().role is RaftRole.LEADER and log.status().ready)
     await cluster.join(1)
-    await propose_surely(cluster.logs[1], b"x")
+    await propose_until_committed(cluster.logs[1], b"x")
 
 
-async def test_off_loopback_only_with_tls_and_an_address_to_dial(
+async def test_listening_beyond_loopback_requires_tls_and_dialable_address(
     cluster: RealCluster, tmp_path: Path
 ) -> None:
     port = free_port()
@@ -291,57 +295,59 @@ async def test_off_loopback_only_with_tls_and_an_address_to_dial(
     await start(f"127.0.0.1:{port}", f"0.0.0.0:{port}", tls)
 
 
-async def test_a_crowd_that_says_nothing_keeps_nobody_out(cluster: RealCluster) -> None:
+async def test_many_stalled_handshakes_do_not_lock_out_members(cluster: RealCluster) -> None:
     leader = await cluster.found(3)
     await cluster.stop(2)
     host, port = cluster.addresses[0].rsplit(":", 1)
     transport = node_of(cluster, 0).transport
-    crowd = []
+    stalled = []
     try:
-        for _ in range(STRANGERS_MAX + 50):
+        for _ in range(UNAUTHENTICATED_MAX + 50):
             connection = await asyncio.open_connection(host, int(port))
             connection[1].write(b"\x16\x03\x01\x02\x00\x01")  # the start of a handshake
-            crowd.append(connection)
-        reader, _ = crowd[0]
+            stalled.append(connection)
+        reader, _ = stalled[0]
         async with asyncio.timeout(DEADLINE_S):
-            assert await reader.read() == b""  # the oldest made way, long before its time was up
-        assert len(transport._strangers) <= STRANGERS_MAX
+            # The oldest connection is dropped long before its timeout.
+            assert await reader.read() == b""
+        assert len(transport._unauthenticated) <= UNAUTHENTICATED_MAX
         await cluster.start(2)
         await leader.propose(b"x", PROPOSE_MS)
         assert await cluster.agree() == [b"x"]
     finally:
-        for _, writer in crowd:
+        for _, writer in stalled:
             writer.transport.abort()
 
 
-# The impostor is asyncio's server, which leaves a connection open that ends within its handshake.
+# The impostor is an asyncio server, which leaks connections that close during the handshake.
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-async def test_an_impostor_at_a_members_address_is_told_nothing(cluster: RealCluster) -> None:
-    """Neither one that never answers, nor one with a certificate of another CA."""
+async def test_impostor_at_member_address_receives_no_raft_messages(cluster: RealCluster) -> None:
+    """The test uses an impostor that never responds and one with a certificate from another CA."""
     leader = await cluster.found(3)
     term = leader.status().term
     await cluster.stop(2)
     host, port = cluster.addresses[2].rsplit(":", 1)
-    heard: list[bytes] = []
+    received: list[bytes] = []
     transport = node_of(cluster, 0).transport
 
     async def listen(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        heard.append(await reader.read())
+        received.append(await reader.read())
         writer.close()
 
     impostor = identity(cluster, "node-2", Authority()).server
     impostor.verify_mode = ssl.CERT_NONE
     for context in (None, impostor):
-        heard.clear()
+        received.clear()
         refusals = transport.refusals
         server = await asyncio.start_server(listen, host, int(port), ssl=context)
         async with server:
             if context is None:
-                await until(lambda: len(heard) >= 2, 30)  # given up, and dialled again
-                assert all(data[:1] == b"\x16" for data in heard)  # handshakes, and no more
+                # The member timed out and dialled again.
+                await until(lambda: len(received) >= 2, 30)
+                assert all(data[:1] == b"\x16" for data in received)  # only TLS handshakes
             else:
                 await until(lambda seen=refusals: transport.refusals >= seen + 3)  # type: ignore[misc]
-                assert not any(heard)
+                assert not any(received)
             assert not link_of(cluster, 0, 2).is_up
             await leader.propose(b"meanwhile", PROPOSE_MS)
     await cluster.start(2)
@@ -349,10 +355,10 @@ async def test_an_impostor_at_a_members_address_is_told_nothing(cluster: RealClu
     assert (cluster.leader_number(), leader.status().term) == (0, term)
 
 
-async def test_who_proves_nothing_any_more_is_turned_out_and_the_others_stay(
+async def test_recheck_disconnects_only_peers_that_are_no_longer_trusted(
     cluster: RealCluster,
 ) -> None:
-    """As when the CA by which they all came in is replaced."""
+    """This happens when the CA that signed the peers' certificates is replaced."""
     leader = await cluster.found(3)
     await leader.propose(b"x", PROPOSE_MS)
     member = identity(cluster, "thief").raft_client
@@ -374,7 +380,7 @@ async def test_who_proves_nothing_any_more_is_turned_out_and_the_others_stay(
     assert await cluster.agree() == [b"x", b"y"]
 
 
-async def test_recheck_writes_the_commit_index_without_the_timer(
+async def test_peer_recheck_persists_commit_index_immediately(
     cluster: RealCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a crash would undo a removal, and the restarted member would admit the removed node."""

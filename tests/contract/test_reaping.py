@@ -1,4 +1,4 @@
-"""What a removed node left on a host or an engine is ended by another node; nothing else is."""
+"""Tests that a node stops the tasks that removed nodes left on its host, and no other tasks."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from tests.contract.process_rig import (
     settings_for,
 )
 
-OTHERS = ClusterId("cluster-of-others")
+OTHER_CLUSTER = ClusterId("cluster-of-others")
 
 
 @pytest.fixture(params=["groups", "no groups"])
@@ -48,7 +48,7 @@ async def rig(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[P
 async def neighbour(
     rig: ProcessRig, cluster: ClusterId = CLUSTER
 ) -> AsyncIterator[tuple[ProcessDriver, Launch]]:
-    """The driver of another node on this host, with a data directory of its own, and a launch."""
+    """Yield the driver of another node on this host, with its own data directory, and a launch."""
     node = NodeId(f"node-{secrets.token_hex(4)}")
     driver = rig._new(cluster, node)
     await driver.open(lambda _: None)
@@ -56,23 +56,23 @@ async def neighbour(
     try:
         yield driver, launch
     finally:
-        for seen in await driver.recover():
-            if seen.state is RunState.RUNNING:
-                await driver.stop(seen.task_id, seen.attempt, "SIGKILL", 0)
-            await driver.remove(seen.task_id, keep_logs=False)
+        for observation in await driver.recover():
+            if observation.state is RunState.RUNNING:
+                await driver.stop(observation.task_id, observation.attempt, "SIGKILL", 0)
+            await driver.remove(observation.task_id, keep_logs=False)
         await driver.close()
 
 
-def test_both_drivers_reap() -> None:
+def test_process_and_docker_drivers_implement_reaper() -> None:
     for kind in (ProcessDriver, DockerDriver):
         assert issubclass(kind, Reaper), kind
 
 
-async def test_processes_of_removed_nodes_end_and_those_of_others_live(rig: ProcessRig) -> None:
+async def test_reaping_kills_only_processes_of_removed_nodes(rig: ProcessRig) -> None:
     async with (
         neighbour(rig) as (removed, gone),
         neighbour(rig) as (member, lives),
-        neighbour(rig, OTHERS) as (others, foreign),
+        neighbour(rig, OTHER_CLUSTER) as (others, foreign),
     ):
         gone = rig.forks(gone)
         await removed.start(gone)
@@ -87,39 +87,44 @@ async def test_processes_of_removed_nodes_end_and_those_of_others_live(rig: Proc
         await until(has_forked, rig.patience_s)
         await removed.close()
         assert await rig.process_driver.reap(set()) == 0
-        # Of another cluster only ids that cannot be: but whoever asks for them ends nothing.
-        named = {gone.node_id, rig.node_id, NodeId("../evil")}
+        # Ids that should never be passed, such as this node's or another cluster's, kill nothing.
+        node_ids = {gone.node_id, rig.node_id, NodeId("../evil")}
         if rig.process_driver.cgroup_version == "none":
-            named.add(foreign.node_id)
-        assert await rig.process_driver.reap(named) == 1
+            node_ids.add(foreign.node_id)
+        assert await rig.process_driver.reap(node_ids) == 1
         assert pids_of(gone.task_id) == set()
-        assert all(len(pids_of(one.task_id)) == 1 for one in (own, lives, foreign))
-        assert await rig.process_driver.reap(named) == 0
+        assert all(len(pids_of(candidate.task_id)) == 1 for candidate in (own, lives, foreign))
+        assert await rig.process_driver.reap(node_ids) == 0
         for home in rig.process_driver._attempts.cgroups.homes_of(gone.node_id):
             assert not home.exists()
 
 
-async def test_a_removed_nodes_processes_end_without_and_with_a_stopped_supervisor(
+async def test_reaping_kills_tasks_whose_supervisor_is_suspended_or_dead(
     rig: ProcessRig,
 ) -> None:
     async with neighbour(rig) as (removed, launch):
         handles = []
         for task_id in (launch.task_id, new_task_id()):
-            one = msgspec.structs.replace(launch, task_id=task_id, env={"CUBE_TASK_ID": task_id})
-            seen = await removed.start(one)
-            handles.append((task_id, int(Path(f"/proc/{seen.handle}/stat").read_text().split()[3])))
+            candidate = msgspec.structs.replace(
+                launch, task_id=task_id, env={"CUBE_TASK_ID": task_id}
+            )
+            observation = await removed.start(candidate)
+            handles.append(
+                (task_id, int(Path(f"/proc/{observation.handle}/stat").read_text().split()[3]))
+            )
         await removed.close()
         (stopped, supervisor), (killed, other) = handles
         os.kill(supervisor, signal.SIGSTOP)
         wanted = 1
         if rig.process_driver.cgroup_version != "none":
-            os.kill(other, signal.SIGKILL)  # without groups nothing says whose it was
+            # Without cgroups, nothing would identify the orphan's node.
+            os.kill(other, signal.SIGKILL)
             wanted = 2
         assert await rig.process_driver.reap({launch.node_id}) >= wanted
         assert pids_of(stopped) == pids_of(killed) == set()
 
 
-async def test_two_agents_reap_at_once(rig: ProcessRig) -> None:
+async def test_two_agents_can_reap_same_node_concurrently(rig: ProcessRig) -> None:
     async with neighbour(rig) as (removed, launch), neighbour(rig) as (other, _):
         await removed.start(launch)
         await removed.close()
@@ -131,7 +136,7 @@ async def test_two_agents_reap_at_once(rig: ProcessRig) -> None:
 
 @contextlib.contextmanager
 def forged_order(victim: Launch, node: NodeId, size: int = 0) -> Iterator[int]:
-    """A descriptor of one that names a removed node, and the task of one that is none."""
+    """Yield the descriptor of a forged order that assigns a live node's task to a removed node."""
     order = pack(
         [
             ("mode", b"supervise"),
@@ -156,16 +161,16 @@ def forged_order(victim: Launch, node: NodeId, size: int = 0) -> Iterator[int]:
     "who",
     ["another user", "whom a program makes root", "root of a container", "more than an order"],
 )
-async def test_an_order_that_somebody_made_up_has_nothing_killed(rig: ProcessRig, who: str) -> None:
+async def test_forged_supervisor_order_does_not_cause_reaping(rig: ProcessRig, who: str) -> None:
     victim = rig.launch(new_task_id())
     await rig.driver.start(victim)
     node = NodeId("node-removed")
     size = ORDER_BYTES_MAX + 1 if who.startswith("more") else 0
     with forged_order(victim, node, size) as fd, open_directory() as directory:
         if who == "root of a container":
-            words = ["unshare", "--pid", "--fork", "--kill-child", "sh", "-c",
+            argv = ["unshare", "--pid", "--fork", "--kill-child", "sh", "-c",
                      f"exec sleep 1000 < /proc/self/fd/{fd}"]  # fmt: skip
-            forger = subprocess.Popen(words, stdin=subprocess.DEVNULL, pass_fds=[fd])
+            forger = subprocess.Popen(argv, stdin=subprocess.DEVNULL, pass_fds=[fd])
         else:
             program = shutil.copy("/bin/sleep", directory)
             os.chmod(program, 0o4755 if who.startswith("whom") else 0o755)
@@ -188,11 +193,11 @@ async def test_an_order_that_somebody_made_up_has_nothing_killed(rig: ProcessRig
 
 
 def stdins_below(pid: int) -> list[str]:
-    """What the process and its children have as descriptor 0."""
+    """Return the stdin targets of the process and its children."""
     found = []
-    for one in (pid, *(child.pid for child in psutil.Process(pid).children())):
+    for candidate in (pid, *(child.pid for child in psutil.Process(pid).children())):
         with contextlib.suppress(OSError):
-            found.append(os.readlink(f"/proc/{one}/fd/0"))
+            found.append(os.readlink(f"/proc/{candidate}/fd/0"))
     return found
 
 
@@ -200,7 +205,7 @@ def stdins_below(pid: int) -> list[str]:
 
 
 @pytest.mark.docker
-async def test_containers_of_removed_nodes_end_and_all_others_live() -> None:
+async def test_reaping_removes_only_containers_of_removed_nodes() -> None:
     rig = DockerRig(engine_for_tests())
     await rig.open()
     drivers: list[DockerDriver] = []
@@ -218,7 +223,7 @@ async def test_containers_of_removed_nodes_end_and_all_others_live() -> None:
             await driver.open(lambda _: None)
             drivers.append(driver)
             launch = msgspec.structs.replace(
-                rig.prints_for_ever(rig.launch(new_task_id()), "x"),
+                rig.prints_forever(rig.launch(new_task_id()), "x"),
                 cluster_id=cluster,
                 node_id=node,
             )
@@ -236,9 +241,9 @@ async def test_containers_of_removed_nodes_end_and_all_others_live() -> None:
             labels=rig.inspected(launches[0].task_id)["Config"]["Labels"],
         )
         assert await rig.driver.reap({NodeId("nobody")}) == 0
-        named = {NodeId("removed"), rig.node_id}
-        assert await rig.driver.reap(named) == 2
-        assert await rig.driver.reap(named) == 0
+        node_ids = {NodeId("removed"), rig.node_id}
+        assert await rig.driver.reap(node_ids) == 2
+        assert await rig.driver.reap(node_ids) == 0
         left = rig.client.containers(all=True, filters={"label": "cube.task"})
         ids = {item["Labels"]["cube.task"] for item in left if item["Id"] != renamed["Id"]}
         assert {launch.task_id for launch in launches[2:]} <= ids

@@ -1,4 +1,4 @@
-"""The port of this host's engine: where it listens, and that it is no way to anything else."""
+"""Tests that the registry port for the local engine listens on loopback and serves nothing else."""
 
 from __future__ import annotations
 
@@ -35,8 +35,11 @@ async def opened(wanted: Config) -> AsyncIterator[RegistryPort]:
 
 
 async def status(address: str, path: str = "/v2/") -> int:
-    async with aiohttp.ClientSession() as session, session.get(f"http://{address}{path}") as got:
-        return got.status
+    async with (
+        aiohttp.ClientSession() as session,
+        session.get(f"http://{address}{path}") as response,
+    ):
+        return response.status
 
 
 @pytest.mark.parametrize(
@@ -46,7 +49,7 @@ async def status(address: str, path: str = "/v2/") -> int:
         ("10.1.2.3", "127.0.0.1"), ("::1", "127.0.0.1"), ("localhost", "127.0.0.1"), ("::", "127.0.0.1"),
     ],
 )  # fmt: skip
-async def test_it_listens_on_loopback_alone(bind: str, host: str) -> None:
+async def test_registry_port_listens_only_on_loopback(bind: str, host: str) -> None:
     port = free_port()
     async with opened(config(port, bind)) as registry:
         assert registry.address() == f"{host}:{port}"
@@ -54,7 +57,7 @@ async def test_it_listens_on_loopback_alone(bind: str, host: str) -> None:
         assert await status(registry.address(), "/v1/status") == 404
 
 
-async def test_a_second_agent_takes_another_port_and_says_so(
+async def test_registry_falls_back_to_another_port_and_logs_it(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
@@ -65,12 +68,14 @@ async def test_a_second_agent_takes_another_port_and_says_so(
             assert f"port={port} instead={registry.address()}" in caplog.text
 
 
-async def test_port_0_is_none() -> None:
+async def test_port_zero_disables_registry_port() -> None:
     async with opened(config(0)) as registry:
         assert registry.address() == ""
 
 
-async def test_engines_that_try_tls_first_fill_no_log(caplog: pytest.LogCaptureFixture) -> None:
+async def test_tls_attempt_on_plain_registry_port_is_not_logged(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     caplog.set_level(logging.INFO)
     async with opened(config(free_port())) as registry:
         trust = ssl.create_default_context()

@@ -1,5 +1,8 @@
-"""Tools that others wrote, against the cluster as a registry: skopeo, and a Docker Engine with its command
-line. Each through the API's port, which wants a login, and through this host's, where reading is free."""
+"""Tests for the cluster's registry with third-party clients: skopeo and the Docker CLI.
+
+Each runs against the API port, which requires a login, and the host-local port, which allows
+anonymous reads.
+"""
 
 from __future__ import annotations
 
@@ -26,28 +29,28 @@ from tests.fakes.blobs import FakeBlobs
 from tests.fakes.served import Served, served
 from tests.support.ports import free_port
 from tests.support.pushing import Image, image, index
-from tests.unit.api.passing import create_token, passed_on_access
+from tests.unit.api.passing import create_token, forwarding_access
 from tests.unit.api.test_api_auth import IDS, bearer
 
-TOOL_S = 60
+TOOL_TIMEOUT_S = 60
 
 
 @dataclass
-class Shop:
-    """A registry at `address`, tokens by role, and a place for files. `home`: where logins are kept."""
+class RegistryUnderTest:
+    """A test registry at `address`, with a directory `home` for files and client logins."""
 
     api: Served
     address: str
     home: Path
     env: dict[str, str] = field(default_factory=dict)
 
-    async def run(self, *words: str, code: int = 0, said: bytes = b"") -> str:
-        """What the program prints, which exits so."""
+    async def run(self, *argv: str, code: int = 0, said: bytes = b"") -> str:
+        """Run the program, assert that it exits with `code`, and return its output."""
         process = await asyncio.create_subprocess_exec(
-            *words, stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
+            *argv, stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT, env={**os.environ, **self.env},
         )  # fmt: skip
-        async with asyncio.timeout(TOOL_S):
+        async with asyncio.timeout(TOOL_TIMEOUT_S):
             out, _ = await process.communicate(said)
         assert process.returncode == code, out.decode()
         return out.decode()
@@ -58,19 +61,19 @@ def token(role: TokenRole) -> str:
 
 
 @pytest.fixture(params=["api", "this host"])
-async def shop(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Shop]:
-    async with served(blobs=FakeBlobs(), access=passed_on_access()) as api:
+async def shop(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[RegistryUnderTest]:
+    async with served(blobs=FakeBlobs(), access=forwarding_access()) as api:
         for role in TokenRole:
             api.world.do(create_token(role))
         port = RegistryPort(Config(images=ImagesSection(port=free_port())))
         await port.open(api.server.app)
         address = api.address if request.param == "api" else port.address()
-        yield Shop(api, address, tmp_path, {"DOCKER_CONFIG": str(tmp_path / "docker")})
+        yield RegistryUnderTest(api, address, tmp_path, {"DOCKER_CONFIG": str(tmp_path / "docker")})
         await port.close()
 
 
 def layer(name: str, text: bytes) -> bytes:
-    """A tar file with one file."""
+    """Return a tar archive that contains one file."""
     file = BytesIO()
     with tarfile.open(fileobj=file, mode="w") as tar:
         entry = tarfile.TarInfo(name)
@@ -80,7 +83,10 @@ def layer(name: str, text: bytes) -> bytes:
 
 
 def write_layout(directory: Path, whole: Image) -> None:
-    """As OCI image layouts are. Source: opencontainers/image-spec, "Image Layout"."""
+    """Write the image to the directory as an OCI image layout.
+
+    Source: opencontainers/image-spec, "Image Layout".
+    """
     blobs = directory / "blobs" / "sha256"
     blobs.mkdir(parents=True)
 
@@ -97,60 +103,70 @@ def write_layout(directory: Path, whole: Image) -> None:
     (directory / "index.json").write_text(json.dumps(top))
 
 
-async def test_skopeo_copies_lists_and_deletes(shop: Shop) -> None:
+async def test_skopeo_can_copy_list_and_delete_images(shop: RegistryUnderTest) -> None:
     if shutil.which("skopeo") is None:
         pytest.skip("skopeo is missing: apt-get install -y skopeo")
 
-    async def skopeo(*words: str, code: int = 0) -> str:
-        return await shop.run("skopeo", "--insecure-policy", *words, code=code)
+    async def skopeo(*argv: str, code: int = 0) -> str:
+        return await shop.run("skopeo", "--insecure-policy", *argv, code=code)
 
     arm = image(gzip.compress(layer("arch", b"arm64")), arch="arm64")
     amd = image(gzip.compress(layer("arch", b"amd64")))
     write_layout(shop.home / "in", index(amd, arm))
-    there = f"docker://{shop.address}/shop/web"
+    repository = f"docker://{shop.address}/shop/web"
     writes = ("--creds", f"me:{token(TokenRole.DEPLOYER)}", "--tls-verify=false")
     reads = ("--creds", f"me:{token(TokenRole.VIEWER)}", "--tls-verify=false")
     into = ("--dest-creds", writes[1], "--dest-tls-verify=false")
     refused = await skopeo(
-        "copy", "--all", f"oci:{shop.home}/in", f"{there}:1",
+        "copy", "--all", f"oci:{shop.home}/in", f"{repository}:1",
         "--dest-creds", reads[1], "--dest-tls-verify=false", code=1,
     )  # fmt: skip
     assert "requires a deployer's token" in refused
-    await skopeo("copy", "--all", f"oci:{shop.home}/in", f"{there}:1", *into)
+    await skopeo("copy", "--all", f"oci:{shop.home}/in", f"{repository}:1", *into)
     await skopeo(
-        "copy", "--src-creds", reads[1], "--src-tls-verify=false", f"{there}:1", f"{there}:2", *into
+        "copy",
+        "--src-creds",
+        reads[1],
+        "--src-tls-verify=false",
+        f"{repository}:1",
+        f"{repository}:2",
+        *into,
     )
-    tags = json.loads(await skopeo("list-tags", *reads, there))
+    tags = json.loads(await skopeo("list-tags", *reads, repository))
     assert tags["Tags"] == ["1", "2"]
-    found = json.loads(await skopeo("inspect", *reads, f"{there}:1"))
+    found = json.loads(await skopeo("inspect", *reads, f"{repository}:1"))
     assert found["Architecture"] in ("amd64", "arm64")
     out = shop.home / "out"
     source = ("--src-creds", reads[1], "--src-tls-verify=false")
-    await skopeo("copy", "--all", *source, f"{there}:1", f"dir:{out}")
+    await skopeo("copy", "--all", *source, f"{repository}:1", f"dir:{out}")
     assert {arm.digest, amd.digest} <= {
         f"sha256:{name.name.removesuffix('.manifest.json')}" for name in out.glob("*.manifest.json")
     }
-    await skopeo("delete", *writes, f"{there}:1")
+    await skopeo("delete", *writes, f"{repository}:1")
     assert list(shop.api.world.state.repositories["shop/web"].tags) == ["2"]
-    assert "unknown" in (await skopeo("inspect", *reads, f"{there}:1", code=1)).lower()
+    assert "unknown" in (await skopeo("inspect", *reads, f"{repository}:1", code=1)).lower()
 
 
 @pytest.mark.docker
-async def test_docker_logs_in_pushes_and_pulls(shop: Shop, docker_host: str) -> None:
+async def test_docker_cli_can_log_in_push_and_pull(
+    shop: RegistryUnderTest, docker_host: str
+) -> None:
     if shutil.which("docker") is None:
         pytest.skip("docker's command line is missing: apt-get install -y docker.io")
 
-    async def docker(*words: str, code: int = 0, said: bytes = b"") -> str:
-        return await shop.run("docker", "-H", docker_host, *words, code=code, said=said)
+    async def docker(*argv: str, code: int = 0, said: bytes = b"") -> str:
+        return await shop.run("docker", "-H", docker_host, *argv, code=code, said=said)
 
     async def log_in(role: TokenRole, code: int = 0) -> str:
-        words = ("login", "-u", "me", "--password-stdin", shop.address)
-        return await docker(*words, code=code, said=token(role).encode())
+        argv = ("login", "-u", "me", "--password-stdin", shop.address)
+        return await docker(*argv, code=code, said=token(role).encode())
 
-    is_free = shop.address != shop.api.address
+    allows_anonymous_reads = shop.address != shop.api.address
     name = f"{shop.address}/shop/web:1"
     await docker("import", "-", name, said=layer("file", os.urandom(3 << 20)))
-    assert ("login" if is_free else "credentials") in await docker("push", name, code=1)
+    assert ("login" if allows_anonymous_reads else "credentials") in await docker(
+        "push", name, code=1
+    )
     await log_in(TokenRole.VIEWER)
     assert "requires a deployer's token" in await docker("push", name, code=1)
     await log_in(TokenRole.DEPLOYER)
@@ -161,7 +177,7 @@ async def test_docker_logs_in_pushes_and_pulls(shop: Shop, docker_host: str) -> 
     await docker("logout", shop.address)
     await docker("rmi", name)
     by_digest = f"{shop.address}/shop/web@{digest}"
-    if not is_free:
+    if not allows_anonymous_reads:
         await docker("pull", by_digest, code=1)
         await log_in(TokenRole.VIEWER)
     for wanted in (by_digest, name):

@@ -1,4 +1,4 @@
-"""The real proxy takes the documents that are made for it, and keeps what it took."""
+"""Tests that the real Caddy proxy accepts the generated configuration and keeps it on restart."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ SITE = Site("shop.org", "", "shop", "web", ("127.0.0.1:9",))
 CERTIFICATE = X509SiteCertificates().make(b"k" * 32, "shop.org", 1_800_000_000_000)
 
 
-class Running:
-    """caddy as a process of this host, at ports of its own; its directory is deep."""
+class CaddyProcess:
+    """A Caddy process on this host, with its own ports and a very long directory path."""
 
     def __init__(self, data: Path) -> None:
         self.ports = free_ports(2)
@@ -79,10 +79,10 @@ class Running:
 
 
 @pytest.fixture
-async def caddy(tmp_path: Path) -> AsyncIterator[Running]:
+async def caddy(tmp_path: Path) -> AsyncIterator[CaddyProcess]:
     if shutil.which("caddy") is None:
         pytest.skip("needs caddy")
-    made = Running(tmp_path / ("deep" * 30))
+    made = CaddyProcess(tmp_path / ("deep" * 30))
     try:
         await made.start()
         yield made
@@ -91,7 +91,7 @@ async def caddy(tmp_path: Path) -> AsyncIterator[Running]:
         made.disk.close()
 
 
-async def test_it_serves_what_it_took_last_also_when_it_is_started_again(caddy: Running) -> None:
+async def test_proxy_serves_last_loaded_configuration_after_restart(caddy: CaddyProcess) -> None:
     assert caddy.ask("/")[0] == 404
     assert await caddy.proxy.load(caddy.document(SITE)) == ""
     assert caddy.ask("/")[0] == 308
@@ -104,19 +104,21 @@ async def test_it_serves_what_it_took_last_also_when_it_is_started_again(caddy: 
     assert caddy.ask("/")[0] == 308
 
 
-async def test_challenges_are_answered_for_every_name_and_nothing_else_is(caddy: Running) -> None:
-    there = "/.well-known/acme-challenge/"
+async def test_proxy_answers_acme_challenges_for_any_host_and_leaks_no_files(
+    caddy: CaddyProcess,
+) -> None:
+    challenge_path = "/.well-known/acme-challenge/"
     caddy.proxy.answer({"a_-B": "a.thumb", "other": "b.thumb", "../caddy.json": "no"})
-    assert caddy.ask(f"{there}a_-B", "whoever.org") == (200, "a.thumb")
+    assert caddy.ask(f"{challenge_path}a_-B", "whoever.org") == (200, "a.thumb")
     caddy.proxy.answer({"other": "c.thumb"})
     assert await caddy.proxy.load(caddy.document(SITE)) == ""
-    assert caddy.ask(f"{there}other") == (200, "c.thumb")
-    assert caddy.ask(f"{there}a_-B")[0] == 308
-    for strange in ("", "../caddy.json", "%2e%2e/caddy.json", "..%2fcaddy.json", "other/x"):
-        assert caddy.ask(there + strange, "whoever.org")[0] in (400, 404), strange
+    assert caddy.ask(f"{challenge_path}other") == (200, "c.thumb")
+    assert caddy.ask(f"{challenge_path}a_-B")[0] == 308
+    for bad_token in ("", "../caddy.json", "%2e%2e/caddy.json", "..%2fcaddy.json", "other/x"):
+        assert caddy.ask(challenge_path + bad_token, "whoever.org")[0] in (400, 404), bad_token
 
 
-async def test_what_it_refuses_changes_nothing(caddy: Running) -> None:
+async def test_configuration_rejected_by_proxy_has_no_effect(caddy: CaddyProcess) -> None:
     assert await caddy.proxy.load(caddy.document(SITE)) == ""
     assert "unknown" in await caddy.proxy.load(b'{"apps": {"unknown": {}}}')
     assert caddy.ask("/")[0] == 308
@@ -134,7 +136,7 @@ def test_proxy_is_not_root_and_can_write_only_its_socket_directory(tmp_path: Pat
     assert int(proxy.user.partition(":")[0]) > 0
 
 
-def test_links_in_directory_of_earlier_release_are_not_followed(tmp_path: Path) -> None:
+def test_symlinks_in_proxy_directory_of_earlier_release_are_not_followed(tmp_path: Path) -> None:
     victim, old = tmp_path / "victim", tmp_path / "ingress"
     victim.mkdir()
     old.mkdir()
@@ -150,7 +152,7 @@ def test_links_in_directory_of_earlier_release_are_not_followed(tmp_path: Path) 
 
 
 async def test_keys_of_earlier_release_are_removed_once_new_proxy_serves(
-    caddy: Running, tmp_path: Path
+    caddy: CaddyProcess, tmp_path: Path
 ) -> None:
     [data] = tmp_path.iterdir()
     (tmp_path / "victim").mkdir()
@@ -178,7 +180,7 @@ def test_proxy_can_use_its_directories_under_umask_of_service(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("kind", ["symlink", "hard link", "fifo"])
-async def test_socket_replaced_by_proxy_is_not_connected_to(
+async def test_agent_does_not_connect_to_admin_socket_that_proxy_replaced(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -195,7 +197,7 @@ async def test_socket_replaced_by_proxy_is_not_connected_to(
             await proxy.load(b"{}")
 
 
-def test_private_key_with_pem_header_is_encoded_anew() -> None:
+def test_private_key_with_pem_header_is_reencoded() -> None:
     key = CERTIFICATE.key.replace("-----\n", "-----\nComment: $(id)\n\n", 1)
     read = X509SiteCertificates().read((CERTIFICATE.chain + key).encode(), "shop.org")
     assert read.key == CERTIFICATE.key

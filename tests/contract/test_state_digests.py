@@ -1,4 +1,4 @@
-"""Members of a real log have the same states at the same entries, whatever happened to them."""
+"""Tests that members of a real log have identical state at each entry, even after restarts."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from tests.support.builders import facts
 from tests.support.raft_support import PROPOSE_MS, RealCluster
 from tests.support.waiting import until
 
-EVERY = 10
+DIGEST_INTERVAL = 10
 
 
-class Marked(StateFeed):
-    """Has the digest of each milestone."""
+class DigestRecordingFeed(StateFeed):
+    """A state feed that records the state's digest at each milestone."""
 
     def __init__(self) -> None:
-        super().__init__(EVERY)
+        super().__init__(DIGEST_INTERVAL)
         self.marks: dict[int, str] = {}
 
     def apply(self, index: int, term: int, at_ms: int, data: bytes) -> AppliedEntry:
@@ -32,16 +32,16 @@ class Marked(StateFeed):
         return applied
 
 
-class States(RealCluster):
-    """`feeds`: of each start of each member."""
+class DigestCluster(RealCluster):
+    """A Raft cluster whose `feeds` list holds one state feed for every start of every member."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory, RaftSettings(snapshot_every=15, snapshot_tail=1))
-        self.feeds: list[Marked] = []
+        self.feeds: list[DigestRecordingFeed] = []
         self.written = 0
 
     def make(self, number: int, members: tuple[str, ...], *, joining: bool) -> PySyncObjLog:
-        self.feeds.append(Marked())
+        self.feeds.append(DigestRecordingFeed())
         self.replicas[number] = self.feeds[-1]  # type: ignore[assignment]
         return super().make(number, members, joining=joining)
 
@@ -49,7 +49,8 @@ class States(RealCluster):
         self.written += 1
         command = c.Command(CommandId(f"c{self.written}"), body)
         await self.leader().propose(encode_command(command), PROPOSE_MS)
-        if self.written % 3 == 0:  # an entry that no replica sees, now and then at a milestone
+        # A barrier adds an entry that replicas never see, sometimes exactly at a milestone.
+        if self.written % 3 == 0:
             await self.leader().barrier(PROPOSE_MS)
 
     async def work(self) -> None:
@@ -61,20 +62,20 @@ class States(RealCluster):
         await until(lambda: all(x.status().applied_index >= index for x in self.logs.values()))
 
 
-async def test_the_same_digest_at_the_same_entry(tmp_path: Path) -> None:
-    cluster = States(tmp_path)
+async def test_all_members_have_same_state_digest_at_same_entry(tmp_path: Path) -> None:
+    cluster = DigestCluster(tmp_path)
     try:
         await cluster.found(3)
         await cluster.write(c.InitCluster(ClusterId("cluster"), "test"))
         await cluster.write(c.RegisterNode(facts("n1")))
         await cluster.work()
-        await cluster.stop(2)  # it misses so much that it gets a snapshot
+        await cluster.stop(2)  # It falls far enough behind to need a snapshot.
         for _ in range(3):
             await cluster.work()
         await cluster.start(2, tuple(cluster.addresses.values()))
-        await cluster.stop(1)  # it begins with its own snapshot
+        await cluster.stop(1)  # It restarts from its own snapshot.
         await cluster.start(1, tuple(cluster.addresses.values()))
-        await cluster.start(3, tuple(cluster.addresses.values()), joining=True)  # without a vote
+        await cluster.start(3, tuple(cluster.addresses.values()), joining=True)  # a learner
         await cluster.caught_up()
         await cluster.work()
         await cluster.caught_up()

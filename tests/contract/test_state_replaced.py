@@ -1,4 +1,4 @@
-"""Three whole agents, of which the leader has another state than the others."""
+"""A test with three complete agents in which the leader's state diverges from the others'."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from cube.model import commands as c
 from cube.model.encoding.saved_state import read_whole
 from cube.raft.storage.snapshots import read_snapshot
 from cube.statemachine import snapshot
-from cube.statemachine.divergence import KEPT_FILE
+from cube.statemachine.divergence import REPLACED_STATE_FILE
 from tests.contract.test_agent_addresses import READY_S, running
 from tests.support.waiting import until
 
-EVERY = 50
+DIGEST_INTERVAL = 50
 
 
-async def work(agent: Agent) -> None:
-    """A milestone is passed."""
+async def pass_milestone(agent: Agent) -> None:
+    """Propose commands until the log has passed a digest milestone."""
     before = agent.base.feed.state.index
-    while agent.base.feed.state.index <= before + EVERY:
+    while agent.base.feed.state.index <= before + DIGEST_INTERVAL:
         labels = {"at": str(agent.base.feed.state.index)}
         await agent.base.cluster.propose(c.SetLabels(agent.base.node_id, labels), actor="test")
 
@@ -36,7 +36,7 @@ async def warnings(agent: Agent) -> str:
         return " ".join((await response.json())["warnings"])
 
 
-async def test_a_planted_difference_is_found_and_replaced(tmp_path: Path) -> None:
+async def test_diverged_leader_state_is_detected_and_replaced(tmp_path: Path) -> None:
     one, two, three = (tmp_path / name for name in ("n1", "n2", "n3"))
     async with (
         running("127.0.0.1", one) as leader,
@@ -47,22 +47,23 @@ async def test_a_planted_difference_is_found_and_replaced(tmp_path: Path) -> Non
         status = leader.base.cluster.log_status
         await until(lambda: len(status().voters) == 3, READY_S)
         for agent in agents:
-            agent.base.feed.digest_every = EVERY
+            agent.base.feed.digest_every = DIGEST_INTERVAL
         with leader.base.feed._writing:
             state = leader.base.feed.state
             leader.base.feed.state = msgspec.structs.replace(state, cluster_name="planted")
-        await work(other)
+        await pass_milestone(other)
         await until(lambda: leader.base.feed.state.cluster_name != "planted", READY_S)
         assert status().leader != leader.base.me.raft_address
         async with asyncio.timeout(READY_S):
-            while "on n1 differed" not in (told := await warnings(third)):  # noqa: ASYNC110
+            while "on n1 differed" not in (warning_text := await warnings(third)):  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
-        assert "n2" not in told and "n3" not in told
-        _, kept = read_whole((one / KEPT_FILE).read_bytes())
-        assert snapshot.load(kept).cluster_name == "planted"
-        await work(other)
+        assert "n2" not in warning_text and "n3" not in warning_text
+        _, diverged = read_whole((one / REPLACED_STATE_FILE).read_bytes())
+        assert snapshot.load(diverged).cluster_name == "planted"
+        await pass_milestone(other)
         await until(lambda: len({agent.base.feed.state.index for agent in agents}) == 1)
         assert len({snapshot.digest(agent.base.feed.state) for agent in agents}) == 1
-        await until((one / "raft" / "snapshot").exists)  # what its next start begins with
-        _, begins = read_snapshot(one / "raft" / "snapshot")
-        assert snapshot.load(begins).cluster_name == other.base.feed.state.cluster_name
+        # the snapshot that its next start will load
+        await until((one / "raft" / "snapshot").exists)
+        _, snapshot_data = read_snapshot(one / "raft" / "snapshot")
+        assert snapshot.load(snapshot_data).cluster_name == other.base.feed.state.cluster_name

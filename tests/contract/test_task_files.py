@@ -1,4 +1,4 @@
-"""Where secrets and configs are put on a host, and whom nobody gives them to."""
+"""Tests for where a task's secrets and configs are stored on the host, and who can access them."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ IS_ROOT = os.geteuid() == 0
 
 @pytest.fixture
 def memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
-    """A directory that passes for a tmpfs."""
+    """Return a directory that is treated as a tmpfs."""
     monkeypatch.setattr(task_files, "_is_memory", lambda root: root == str(tmp_path))
     return str(tmp_path)
 
@@ -43,7 +43,7 @@ def file(name: str = "f", mode: int = 0o400, uid: int | None = None, gid: int | 
     return LaunchFile(value=value, target=name, mode=mode, uid=uid, gid=gid, data=data)
 
 
-def test_directories_can_be_passed_and_not_listed_whatever_the_umask(memory: str) -> None:
+def test_secret_directories_are_traversable_but_not_listable_under_any_umask(memory: str) -> None:
     old = os.umask(0o077)
     try:
         ((_, path),) = TaskFiles(NODE, "process", [memory]).write(launch(file()), None)
@@ -55,32 +55,32 @@ def test_directories_can_be_passed_and_not_listed_whatever_the_umask(memory: str
     assert [stat.S_IMODE(parent.stat().st_mode) for parent in list(path.parents)[:6]] == [0o711] * 6
 
 
-def test_files_of_containers_are_numbered_for_names_may_meet(memory: str) -> None:
+def test_container_secret_files_are_numbered_to_avoid_name_clashes(memory: str) -> None:
     written = TaskFiles(NODE, "docker", [memory]).write(
         launch(file("/a/key", data=b"1"), file("/b/key", data=b"2")), None
     )
     assert [(path.name, path.read_bytes()) for _, path in written] == [("0", b"1"), ("1", b"2")]
 
 
-def test_without_memory_nothing_is_written_and_it_says_why(tmp_path: Path) -> None:
+def test_writing_secret_files_without_tmpfs_fails_with_reason(tmp_path: Path) -> None:
     files = TaskFiles(NODE, "process", [str(tmp_path / "none")])
     with pytest.raises(DriverFailed, match="require a tmpfs") as caught:
         _ = files.write(launch(file()), None)
     assert (caught.value.code, caught.value.transient) == ("no_memory_files", False)
-    assert files.write(launch(), None) == []  # who needs none is not held up
+    assert files.write(launch(), None) == []  # A task without files needs no tmpfs.
 
 
-def test_disks_are_no_memory_and_shm_is() -> None:
+def test_dev_shm_counts_as_tmpfs_but_proc_and_root_do_not() -> None:
     assert not task_files._is_memory("/proc")
     assert not task_files._is_memory("/")
     assert task_files._is_memory("/dev/shm") or not Path("/dev/shm").is_mount()
 
 
 @pytest.mark.parametrize("depth", [1, 2])
-def test_what_others_made_before_us_leads_no_sweep_to_other_things_of_ours(
+def test_sweep_does_not_follow_symlink_planted_by_another_user(
     memory: str, tmp_path_factory: pytest.TempPathFactory, depth: int
 ) -> None:
-    """/dev/shm is everybody's: `docker` in /var/lib is root's as well."""
+    """Anyone can write to /dev/shm, and a link could point to the root-owned /var/lib/docker."""
     elsewhere = tmp_path_factory.mktemp("lib")
     parts = (f"cube-{os.geteuid()}", NODE, "docker")
     precious = elsewhere.joinpath(*parts[depth:], "image")
@@ -95,7 +95,7 @@ def test_what_others_made_before_us_leads_no_sweep_to_other_things_of_ours(
 
 
 @pytest.mark.skipif(not IS_ROOT, reason="only root can make what is another user's")
-def test_a_directory_of_another_user_on_the_way_is_not_swept(memory: str) -> None:
+def test_sweep_skips_path_below_directory_of_another_user(memory: str) -> None:
     home = Path(memory, f"cube-{os.geteuid()}", NODE, "docker")
     (home / "image").mkdir(parents=True)
     os.chown(home.parent.parent, 12345, -1)
@@ -103,7 +103,7 @@ def test_a_directory_of_another_user_on_the_way_is_not_swept(memory: str) -> Non
     assert (home / "image").is_dir()
 
 
-def test_what_others_made_before_us_is_not_used(memory: str) -> None:
+def test_secrets_are_not_written_to_planted_directory_or_symlink(memory: str) -> None:
     trap = Path(memory, f"cube-{os.geteuid()}")
     trap.mkdir()
     trap.chmod(0o777)
@@ -119,9 +119,7 @@ def test_what_others_made_before_us_is_not_used(memory: str) -> None:
     assert list(elsewhere.iterdir()) == []
 
 
-def test_a_task_that_fails_half_way_leaves_nothing(
-    memory: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_write_leaves_no_secret_files(memory: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "fchmod", _no_space)
     with pytest.raises(DriverFailed, match="No space left") as caught:
         _ = TaskFiles(NODE, "process", [memory]).write(launch(file()), None)
@@ -134,7 +132,7 @@ def _no_space(_fd: int, _mode: int) -> None:
 
 
 @pytest.mark.skipif(not IS_ROOT, reason="only root gives files away")
-def test_root_gives_each_file_to_whom_it_is_for(memory: str) -> None:
+def test_root_agent_sets_requested_owner_on_each_file(memory: str) -> None:
     written = TaskFiles(NODE, "docker", [memory]).write(
         launch(file("/a"), file("/b", uid=7), file("/c", uid=7, gid=8)), (101, 102)
     )
@@ -142,7 +140,9 @@ def test_root_gives_each_file_to_whom_it_is_for(memory: str) -> None:
     assert owners == [(101, 102), (7, 102), (7, 8)]
 
 
-def test_who_is_not_root_gives_nothing_away(memory: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unprivileged_agent_rejects_files_that_need_another_owner(
+    memory: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     home = Path(memory, "cube-4321")
     home.mkdir(mode=0o711)
     monkeypatch.setattr(os, "geteuid", lambda: 4321)
@@ -156,7 +156,7 @@ def test_who_is_not_root_gives_nothing_away(memory: str, monkeypatch: pytest.Mon
     assert len(files.write(launch(file("/a", mode=0o444)), (101, 101))) == 1
 
 
-def test_a_node_without_such_tasks_has_no_directory(memory: str) -> None:
+def test_node_directory_is_removed_with_last_task_files(memory: str) -> None:
     docker, process = (TaskFiles(NODE, driver, [memory]) for driver in ("docker", "process"))
     home = Path(memory, f"cube-{os.geteuid()}", NODE)
     _ = docker.write(launch(file("/a")), None), process.write(launch(file("a")), None)
@@ -167,7 +167,7 @@ def test_a_node_without_such_tasks_has_no_directory(memory: str) -> None:
     assert len(docker.write(launch(file("/a")), None)) == 1
 
 
-def test_a_sweep_that_can_list_nothing_is_weather(memory: str) -> None:
+def test_sweep_without_file_descriptors_is_a_transient_failure(memory: str) -> None:
     files = TaskFiles(NODE, "process", [memory])
     files.write(launch(file()), None)
     with no_descriptors(), pytest.raises(DriverFailed) as failed:
@@ -175,7 +175,7 @@ def test_a_sweep_that_can_list_nothing_is_weather(memory: str) -> None:
     assert failed.value.transient
 
 
-def test_a_sweep_leaves_what_is_known(memory: str) -> None:
+def test_sweep_keeps_files_of_known_tasks(memory: str) -> None:
     files = TaskFiles(NODE, "docker", [memory])
     for task_id in (TASK, TaskId("task-2")):
         _ = files.write(launch(file("/a"), task_id=task_id), None)
@@ -184,7 +184,7 @@ def test_a_sweep_leaves_what_is_known(memory: str) -> None:
     assert names == [TASK]
 
 
-def test_of_removed_nodes_nothing_is_left(memory: str) -> None:
+def test_reaping_deletes_driver_secret_files_of_removed_nodes(memory: str) -> None:
     gone, alive = NodeId("removed"), NodeId("alive")
     for node_id in (gone, alive):
         _ = TaskFiles(node_id, "docker", [memory]).write(launch(file("/a")), None)
@@ -201,11 +201,13 @@ def test_of_removed_nodes_nothing_is_left(memory: str) -> None:
         ("4294967295", None), ("1:99999999999", None),
     ],
 )  # fmt: skip
-def test_whom_a_container_s_files_are_for(user: str, owner: tuple[int, int] | None) -> None:
+def test_file_owner_is_parsed_only_from_numeric_container_user(
+    user: str, owner: tuple[int, int] | None
+) -> None:
     assert numeric_owner(user) == owner
 
 
-def test_no_repr_shows_a_value() -> None:
+def test_launch_repr_hides_secret_values() -> None:
     canary = msgspec.structs.replace(
         launch(file(data=b"canary")), env={"A": "canary"}, login="canary"
     )

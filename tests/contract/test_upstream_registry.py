@@ -1,4 +1,4 @@
-"""The client of public registries: against one that others wrote, and one that wants tokens and lies."""
+"""Tests for the public registry client, against a third-party registry and a misbehaving stub."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ def digest_of(data: bytes) -> str:
     return f"sha256:{hashlib.sha256(data).hexdigest()}"
 
 
-async def test_it_reads_what_was_pushed(tmp_path: Path) -> None:
-    with distribution(tmp_path) as store, registry() as made:
-        digest = made.push("app", "1", "one")
-        store.copy(f"{made.address}/app:1", "me/app:1")
+async def test_client_reads_manifest_and_blobs_from_real_registry(tmp_path: Path) -> None:
+    with distribution(tmp_path) as store, registry() as origin:
+        digest = origin.push("app", "1", "one")
+        store.copy(f"{origin.address}/app:1", "me/app:1")
         async with client_of(store.address) as client:
             assert await client.digest_of(APP, "1") == digest
             manifest = await client.manifest(APP, digest)
@@ -52,22 +52,22 @@ async def test_it_reads_what_was_pushed(tmp_path: Path) -> None:
                 await client.digest_of(APP, "2")
 
 
-class Awkward:
-    """Wants a token, sends layers from elsewhere, and has an answer of the test's own for manifests."""
+class StubRegistry:
+    """A stub registry that requires a token, redirects layers and has a configurable manifest reply."""
 
     LAYER = b"x" * 3_000_000
 
     def __init__(self) -> None:
         self.tokens = 0
-        self.seen: list[tuple[str, str]] = []  # path and authorization
+        self.seen: list[tuple[str, str]] = []  # path and Authorization header of each request
         self.answer: Callable[[], web.Response] = lambda: web.Response(body=b"{}")
         self.challenge = 'Bearer realm="{}/token",service="registry.test"'
         self.moved = "{}/cdn"
         self.url = ""
 
     async def handle(self, request: web.BaseRequest) -> web.Response:
-        shown = request.headers.get("Authorization", "")
-        self.seen.append((request.path, shown))
+        authorization = request.headers.get("Authorization", "")
+        self.seen.append((request.path, authorization))
         if request.path == "/cdn":
             return web.Response(body=self.LAYER)
         if request.path == "/token":
@@ -77,17 +77,17 @@ class Awkward:
             }
             self.tokens += 1
             return web.json_response({"token": f"t{self.tokens}"})
-        if shown != f"Bearer t{self.tokens}" or not self.tokens:
-            told = self.challenge.format(self.url)
-            return web.Response(status=401, headers={"WWW-Authenticate": told})
+        if authorization != f"Bearer t{self.tokens}" or not self.tokens:
+            challenge = self.challenge.format(self.url)
+            return web.Response(status=401, headers={"WWW-Authenticate": challenge})
         if "/blobs/" in request.path:
             return web.Response(status=307, headers={"Location": self.moved.format(self.url)})
         return self.answer()
 
 
 @pytest.fixture
-async def awkward() -> AsyncIterator[tuple[Awkward, UpstreamRegistries]]:
-    served = Awkward()
+async def awkward() -> AsyncIterator[tuple[StubRegistry, UpstreamRegistries]]:
+    served = StubRegistry()
     runner = web.ServerRunner(web.Server(served.handle))
     await runner.setup()
     site = web.TCPSite(runner, "127.0.0.1", 0)
@@ -99,18 +99,21 @@ async def awkward() -> AsyncIterator[tuple[Awkward, UpstreamRegistries]]:
     await runner.cleanup()
 
 
-Pair = tuple[Awkward, UpstreamRegistries]
+Pair = tuple[StubRegistry, UpstreamRegistries]
 
 
-async def test_anybodys_token_is_asked_for_once_and_shown_to_the_registry_only(
+async def test_anonymous_token_is_cached_and_sent_only_to_registry(
     awkward: Pair,
 ) -> None:
     served, client = awkward
     assert await read(client, digest_of(served.LAYER)) == served.LAYER
     assert await client.manifest(APP, digest_of(b"{}")) == b"{}"
     assert served.tokens == 1
-    assert [shown for path, shown in served.seen if path in ("/cdn", "/token")] == ["", ""]
-    served.tokens += 1  # the first has expired
+    assert [authorization for path, authorization in served.seen if path in ("/cdn", "/token")] == [
+        "",
+        "",
+    ]
+    served.tokens += 1  # expires the first token
     assert await client.manifest(APP, digest_of(b"{}")) == b"{}"
     assert served.tokens == 3
 
@@ -125,7 +128,7 @@ async def test_anybodys_token_is_asked_for_once_and_shown_to_the_registry_only(
         (lambda: web.Response(body=bytes(MANIFEST_BYTES_MAX + 1)), "sent more than"),
     ],
 )
-async def test_why_there_is_no_manifest(
+async def test_failed_manifest_fetch_reports_the_reason(
     awkward: Pair, answer: Callable[[], web.Response], message: str
 ) -> None:
     served, client = awkward
@@ -134,13 +137,14 @@ async def test_why_there_is_no_manifest(
         await client.manifest(APP, digest_of(b"{}"))
 
 
-async def test_it_goes_nowhere_without_tls_but_to_this_host(awkward: Pair) -> None:
+async def test_client_refuses_plain_http_except_on_loopback(awkward: Pair) -> None:
     served, client = awkward
     served.moved = "http://192.0.2.1/layer"
     with pytest.raises(Unavailable, match=r"192\.0\.2\.1 is asked over HTTPS only"):
         await read(client, digest_of(served.LAYER))
     served.moved = "{}/v2/me/app/blobs/again"
-    with pytest.raises(Unavailable, match="requires a login"):  # the token stays behind
+    # The token is not sent after a redirect.
+    with pytest.raises(Unavailable, match="requires a login"):
         await read(client, digest_of(served.LAYER))
     served.tokens, served.challenge = 7, 'Bearer realm="http://192.0.2.1/token"'
     with pytest.raises(Unavailable, match="HTTPS only"):
@@ -150,7 +154,7 @@ async def test_it_goes_nowhere_without_tls_but_to_this_host(awkward: Pair) -> No
         await client.digest_of(APP, "1")
 
 
-async def test_a_registry_that_is_not_there() -> None:
+async def test_unreachable_registry_raises_unavailable() -> None:
     async with client_of("127.0.0.1:1") as client:
         with pytest.raises(Unavailable, match=r"no response from registry\.test"):
             await client.digest_of(APP, "1")

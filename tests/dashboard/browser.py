@@ -1,8 +1,8 @@
-"""A browser to try the dashboard with: Debian's Chromium, moved by Playwright.
+"""A browser for dashboard tests: Debian's Chromium, driven by Playwright.
 
-It has a network namespace of its own. When any interface of its network changes, Chromium gives up all
-requests, and tests beside these start engines and containers all the time. Agents that listen on this
-host's loopback are reached at the same addresses, over bridges.
+It runs in its own network namespace, because Chromium aborts all requests whenever a network
+interface changes, and concurrent tests keep starting engines and containers. TCP bridges make
+agents on the host's loopback reachable at the same addresses.
 """
 
 from __future__ import annotations
@@ -22,40 +22,40 @@ from playwright.async_api import Browser, Error, Page, async_playwright, expect
 from tests.faults.networks import inside, namespace_name
 
 CHROMIUM = shutil.which("chromium") or ""
-LOAD_MS = 30_000  # for anything, on a busy machine
-LAUNCH_MS = 120_000  # a browser that was never started here is read from the disk first
+LOAD_MS = 30_000  # default timeout, generous enough for a busy machine
+LAUNCH_MS = 120_000  # The first launch has to read the browser from disk.
 expect.set_options(timeout=LOAD_MS)
 
 
-def must_have_a_browser() -> None:
-    """Skips the test where there is none, or no right to make a network namespace."""
+def require_browser() -> None:
+    """Skip the test unless Chromium is installed and network namespaces can be created."""
     if not CHROMIUM or os.geteuid() != 0:
         pytest.skip("needs root and Debian's chromium")
 
 
-class Eyes:
-    """Pages of one browser, and what went wrong in them."""
+class DashboardBrowser:
+    """A test browser that opens pages and collects their errors."""
 
     def __init__(self, browser: Browser, namespace: str) -> None:
         self.browser = browser
-        self.faults: list[str] = []  # errors of scripts and of the policy
+        self.faults: list[str] = []  # script errors and Content Security Policy violations
         self._namespace = namespace
         self._bridges: list[asyncio.Server] = []
 
     async def reach(self, port: int, host: str = "127.0.0.1") -> None:
-        """What listens there on this host is there for the browser too."""
+        """Make a port on this host reachable from the browser at the same address."""
         with inside(self._namespace):
             listening = socket.create_server((host, port))
 
-        async def carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             try:
-                there, back = await asyncio.open_connection(host, port)
+                upstream_reader, upstream_writer = await asyncio.open_connection(host, port)
             except OSError:
-                writer.transport.abort()  # as if nobody listened
+                writer.transport.abort()  # as if nothing were listening
                 return
-            await asyncio.gather(_pump(reader, back), _pump(there, writer))
+            await asyncio.gather(_pump(reader, upstream_writer), _pump(upstream_reader, writer))
 
-        self._bridges.append(await asyncio.start_server(carry, sock=listening))
+        self._bridges.append(await asyncio.start_server(forward, sock=listening))
 
     async def open(
         self, url: str, width: int = 1280, height: int = 900, token: str = "", scheme: str = "light"
@@ -69,11 +69,11 @@ class Eyes:
         page = await context.new_page()
         page.set_default_timeout(LOAD_MS)
         page.on("pageerror", lambda error: self.faults.append(str(error)))
-        page.on("console", self._listen)
+        page.on("console", self._on_console_message)
         await page.goto(url)
         return page
 
-    def _listen(self, message: object) -> None:
+    def _on_console_message(self, message: object) -> None:
         text = str(getattr(message, "text", ""))
         if "Content Security Policy" in text or "Uncaught" in text:
             self.faults.append(text)
@@ -93,9 +93,9 @@ async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 
 
 @contextlib.asynccontextmanager
-async def eyes(directory: Path) -> AsyncIterator[Eyes]:
-    """`directory`: for the program that starts the browser."""
-    must_have_a_browser()
+async def launch_browser(directory: Path) -> AsyncIterator[DashboardBrowser]:
+    """Launch a browser in its own network namespace, with its launcher script in `directory`."""
+    require_browser()
     namespace = namespace_name("browser")
     subprocess.run(["ip", "netns", "add", namespace], check=True)
     try:
@@ -111,7 +111,7 @@ async def eyes(directory: Path) -> AsyncIterator[Eyes]:
                 timeout=LAUNCH_MS,
                 args=["--no-sandbox", "--disable-dev-shm-usage"],
             )
-            found = Eyes(browser, namespace)
+            found = DashboardBrowser(browser, namespace)
             try:
                 yield found
             finally:

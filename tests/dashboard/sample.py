@@ -1,5 +1,8 @@
-"""Clusters to look at: the real state machine and scheduler, and nodes that do as they are told, or fail
-where a task's command says so. Time is moved by hand."""
+"""Sample clusters for dashboard tests, built on the real state machine and scheduler.
+
+Simulated nodes run their tasks, or fail them if the task's command says so. Time is advanced
+manually.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +24,13 @@ from tests.fakes.scheduler_cluster import Cluster
 from tests.support.builders import node_facts
 
 GIB = 1 << 30
-FAILS = "fails"  # as a command: exits with 1
+FAILS = "fails"  # a task command that exits with 1
 ATTEMPTS = 4
-SLOW = "slow"  # runs, and is unhealthy
+SLOW = "slow"  # a task command that runs but is unhealthy
 
 
 class Sample(Cluster):
-    """Nodes of zones."""
+    """A simulated cluster with a given number of nodes in each zone."""
 
     def __init__(self, zones: dict[str, int], cores: int = 8, memory: int = 32 * GIB) -> None:
         super().__init__()
@@ -51,10 +54,10 @@ class Sample(Cluster):
         self.submit(parse_tree({"name": name, "type": type_, "groups": trees}))
 
     def settle(self, seconds: float = 0) -> None:
-        """Time moves, and nothing is left to do."""
+        """Advance the clock and run the cluster until no work is left."""
         self.now_ms += round(seconds * 1000)
         super().settle()
-        if seconds:  # what had to be healthy for a while is so now
+        if seconds:  # Let the minimum healthy time elapse.
             self.now_ms += 60_000
             super().settle()
 
@@ -78,8 +81,8 @@ class Sample(Cluster):
             )
 
 
-class Explaining(FakeCluster):
-    """Answers `why` as an agent does. `weather` is raised by plans, too."""
+class ExplainingCluster(FakeCluster):
+    """A fake cluster that answers `why` like an agent and also raises `weather` from dry runs."""
 
     async def dry_run(self, state: ClusterState, body: Foreseeable) -> DryRun:
         if self.weather is not None:
@@ -91,7 +94,7 @@ class Explaining(FakeCluster):
 
 
 def web(count: int = 2, **more: object) -> dict[str, object]:
-    """A group with a port and a check."""
+    """Return the spec of a group with an HTTP port and a health check."""
     return {
         "count": count,
         "resources": {"cpu": 0.25, "memory": 256 << 20},
@@ -102,7 +105,7 @@ def web(count: int = 2, **more: object) -> dict[str, object]:
 
 
 def calm() -> Sample:
-    """Three hosts, nothing to do: what most people see on most days."""
+    """Return a healthy, idle three-node cluster, which is what users typically see."""
     world = Sample({"office": 3})
     world.run("blog", web=web(2), db={"resources": {"memory": GIB}})
     world.run("shop", web=web(3), cache={})
@@ -111,7 +114,7 @@ def calm() -> Sample:
 
 
 def busy() -> Sample:
-    """A bad morning: a crash loop, an unhealthy task, a dead node, a task without a place."""
+    """Return a cluster with a crash loop, unhealthy tasks, a dead node and unplaceable tasks."""
     world = Sample({"frankfurt": 3, "amsterdam": 3})
     world.run("shop", web=web(6), worker={"count": 3})
     world.run("api", web=web(3))
@@ -135,9 +138,11 @@ def large(nodes: int = 200, tasks: int = 5000) -> Sample:
     return world
 
 
-def bustle(world: Sample, dice: random.Random, changes: int) -> None:
-    """Some tasks become unhealthy, and healthy again."""
-    for task in dice.sample(list(world.state.tasks.values()), changes):
-        is_well = task.health is Health.HEALTHY
-        health = Health.UNHEALTHY if is_well and dice.random() < 0.2 else Health.HEALTHY
-        world.report(task, TaskState.RUNNING, health=health, message="" if is_well else "timed out")
+def flap_health(world: Sample, rng: random.Random, changes: int) -> None:
+    """Make random tasks unhealthy, or healthy again."""
+    for task in rng.sample(list(world.state.tasks.values()), changes):
+        is_healthy = task.health is Health.HEALTHY
+        health = Health.UNHEALTHY if is_healthy and rng.random() < 0.2 else Health.HEALTHY
+        world.report(
+            task, TaskState.RUNNING, health=health, message="" if is_healthy else "timed out"
+        )

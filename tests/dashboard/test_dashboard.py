@@ -1,4 +1,4 @@
-"""The dashboard in a real browser, over the real API of sample clusters."""
+"""Tests for the dashboard in a real browser, using the real API of sample clusters."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from cube.model.launch import LogChunk
 from cube.model.lifecycle import Health, TaskState
 from cube.model.security.trust import ApiToken, TokenRole, format_api_token, secret_hash
 from tests.dashboard import sample
-from tests.dashboard.browser import Eyes, eyes
+from tests.dashboard.browser import DashboardBrowser, launch_browser
 from tests.fakes.served import Served, served
 from tests.support.builders import START_MS
 
@@ -27,20 +27,23 @@ MARKUP = '<img src=x onerror="document.title=1">'
 
 
 @contextlib.asynccontextmanager
-async def shown(
+async def open_dashboard(
     world: sample.Sample, tmp_path: Path, access: Access | None = None
-) -> AsyncIterator[tuple[Served, Eyes]]:
-    """Nothing in any page may break a script or the policy."""
-    async with eyes(tmp_path) as browser, node_for(browser, world, access=access) as api:
+) -> AsyncIterator[tuple[Served, DashboardBrowser]]:
+    """Yield the sample's API and a browser, then assert that no script or CSP error occurred."""
+    async with launch_browser(tmp_path) as browser, node_for(browser, world, access=access) as api:
         yield api, browser
         assert browser.faults == []
 
 
 @contextlib.asynccontextmanager
 async def node_for(
-    browser: Eyes, world: sample.Sample, node: str = "off-1", access: Access | None = None
+    browser: DashboardBrowser,
+    world: sample.Sample,
+    node: str = "off-1",
+    access: Access | None = None,
 ) -> AsyncIterator[Served]:
-    async with served(world, node, access=access, cluster_type=sample.Explaining) as api:
+    async with served(world, node, access=access, cluster_type=sample.ExplainingCluster) as api:
         api.cluster.leader = node
         api.clock.wall_ms = world.now_ms
         assert api.server.port is not None
@@ -48,22 +51,22 @@ async def node_for(
         yield api
 
 
-async def headline(page: Page, text: str | re.Pattern[str]) -> None:
+async def expect_headline(page: Page, text: str | re.Pattern[str]) -> None:
     await expect(page.locator("main h1")).to_have_text(text)
 
 
-async def test_a_person_sees_what_is_wrong_and_mends_it_by_clicks(tmp_path: Path) -> None:
+async def test_dashboard_shows_unhealthy_task_and_lets_user_scale_job(tmp_path: Path) -> None:
     world = sample.calm()
-    async with shown(world, tmp_path) as (api, browser):
+    async with open_dashboard(world, tmp_path) as (api, browser):
         page = await browser.open(f"http://{api.address}/")
-        await headline(page, "All is well.")
+        await expect_headline(page, "All is well.")
         assert page.url.endswith("/ui/")
 
         [first, *_] = [t for t in world.state.tasks.values() if t.name == "shop.web.0"]
         world.report(
             first, TaskState.RUNNING, health=Health.UNHEALTHY, message="GET :80/ answered 503"
         )
-        await headline(page, "One thing needs a look.")
+        await expect_headline(page, "One thing needs a look.")
         await expect(page.locator(".attention")).to_contain_text("shop.web.0 is unhealthy")
 
         await page.keyboard.press("g")
@@ -75,7 +78,7 @@ async def test_a_person_sees_what_is_wrong_and_mends_it_by_clicks(tmp_path: Path
             .get_by_role("button", name="Scale…")
             .click()
         )
-        await page.get_by_label("Tasks").fill("")  # which is not zero
+        await page.get_by_label("Tasks").fill("")  # An empty field must not mean zero.
         await page.get_by_role("button", name="Scale", exact=True).click()
         await page.get_by_label("Tasks").fill("5")
         await expect(page.locator("dialog code")).to_have_text("cube scale shop/web=5")
@@ -92,9 +95,9 @@ async def test_a_person_sees_what_is_wrong_and_mends_it_by_clicks(tmp_path: Path
         assert c.StopJob("shop") not in api.cluster.proposed
 
 
-async def test_a_changed_variable_is_a_version_that_can_be_taken_back(tmp_path: Path) -> None:
+async def test_changing_variable_creates_version_that_can_be_rolled_back(tmp_path: Path) -> None:
     world = sample.calm()
-    async with shown(world, tmp_path) as (api, browser):
+    async with open_dashboard(world, tmp_path) as (api, browser):
         page = await browser.open(f"http://{api.address}/ui/jobs/blog")
         group = page.locator("section", has=page.locator("#group-web"))
         await group.get_by_role("button", name="Change…").click()
@@ -115,9 +118,9 @@ async def test_a_changed_variable_is_a_version_that_can_be_taken_back(tmp_path: 
         await expect(versions).to_contain_text("v3")
 
 
-async def test_a_drain_says_first_what_it_will_do(tmp_path: Path) -> None:
+async def test_drain_dialog_previews_its_effect(tmp_path: Path) -> None:
     world = sample.calm()
-    async with shown(world, tmp_path) as (api, browser):
+    async with open_dashboard(world, tmp_path) as (api, browser):
         page = await browser.open(f"http://{api.address}/ui/nodes/off-2")
         api.cluster.weather = Unavailable("this node is busy")
         await page.get_by_role("button", name="Drain…").click()
@@ -131,8 +134,8 @@ async def test_a_drain_says_first_what_it_will_do(tmp_path: Path) -> None:
         await expect(page.locator("main")).to_contain_text("No tasks run here.")
 
 
-async def test_what_is_copied_and_downloaded_is_all_of_it(tmp_path: Path) -> None:
-    async with shown(sample.calm(), tmp_path) as (api, browser):
+async def test_log_download_and_copy_button_provide_complete_text(tmp_path: Path) -> None:
+    async with open_dashboard(sample.calm(), tmp_path) as (api, browser):
         api.local_tasks.chunks = [
             LogChunk("stdout", f"line {number}\n".encode(), START_MS + number)
             for number in range(150)
@@ -147,7 +150,7 @@ async def test_what_is_copied_and_downloaded_is_all_of_it(tmp_path: Path) -> Non
         }
 
         await page.get_by_role("link", name="Jobs").click()
-        # Pages that came by plain HTTP from another host have no clipboard.
+        # Pages served over plain HTTP from another host have no clipboard API.
         await page.evaluate("() => Object.defineProperty(navigator, 'clipboard', { value: null })")
         await page.get_by_role("button", name="Copy: cube run FILE").click()
         await page.get_by_role("combobox").click()
@@ -155,15 +158,15 @@ async def test_what_is_copied_and_downloaded_is_all_of_it(tmp_path: Path) -> Non
         await expect(page.get_by_role("combobox")).to_have_value("cube run FILE")
 
 
-async def test_markup_stays_text_wherever_it_comes_from(tmp_path: Path) -> None:
+async def test_markup_in_cluster_data_is_rendered_as_text(tmp_path: Path) -> None:
     world = sample.calm()
     node = world.state.node_names["off-1"]
     world.do(c.SetLabels(node, {"note": MARKUP}))
-    far = world.state.nodes[world.state.node_names["off-3"]].facts
-    world.do(c.RegisterNode(msgspec.structs.replace(far, http_address=MARKUP)))
+    remote_facts = world.state.nodes[world.state.node_names["off-3"]].facts
+    world.do(c.RegisterNode(msgspec.structs.replace(remote_facts, http_address=MARKUP)))
     [task, *_] = [t for t in world.state.tasks.values() if t.name == "shop.web.0"]
     world.report(task, TaskState.RUNNING, health=Health.UNHEALTHY, message=MARKUP)
-    async with shown(world, tmp_path) as (api, browser):
+    async with open_dashboard(world, tmp_path) as (api, browser):
         api.cluster.told = (MARKUP,)
         api.local_tasks.chunks = [LogChunk("stdout", f"{MARKUP}\n".encode(), START_MS)]
         for path in ("", "jobs/shop", "tasks/shop.web.0", "nodes/off-1", "events", "cluster"):
@@ -176,22 +179,22 @@ async def test_markup_stays_text_wherever_it_comes_from(tmp_path: Path) -> None:
             await page.context.close()
 
 
-async def test_only_what_the_role_allows_is_offered(tmp_path: Path) -> None:
+async def test_dashboard_hides_actions_that_role_does_not_allow(tmp_path: Path) -> None:
     world = sample.calm()
     secret = ApiToken("0000000a", b"s" * 32)
     world.do(c.CreateToken(secret.id, secret_hash(secret.secret), TokenRole.VIEWER))
-    async with shown(world, tmp_path, Access(tokens=True)) as (api, browser):
+    async with open_dashboard(world, tmp_path, Access(tokens=True)) as (api, browser):
         page = await browser.open(f"http://{api.address}/ui/jobs/shop")
-        await headline(page, re.compile("Sign in to"))
+        await expect_headline(page, re.compile("Sign in to"))
         await page.get_by_label("Token", exact=True).fill("cube_wrong")
         await page.get_by_role("button", name="Sign in").click()
         await expect(page.get_by_role("alert")).to_be_visible()
         await page.get_by_label("Token", exact=True).fill(format_api_token(secret))
         await page.get_by_role("button", name="Sign in").click()
-        await headline(page, "shop")
+        await expect_headline(page, "shop")
         await expect(page.locator("footer")).to_contain_text("viewer")
         await expect(page.get_by_role("link", name="shop.web.0")).to_be_visible()
         for button in ("Scale…", "Change…", "Restart", "Stop…"):
             assert await page.get_by_role("button", name=button).count() == 0
         await page.get_by_role("button", name="Sign out").click()
-        await headline(page, re.compile("Sign in to"))
+        await expect_headline(page, re.compile("Sign in to"))

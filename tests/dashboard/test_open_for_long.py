@@ -1,4 +1,4 @@
-"""Pages that stay open while their token ends, their node has no leader, or nobody looks."""
+"""Tests for open dashboard pages whose token is revoked, node loses its leader or tab is hidden."""
 
 from __future__ import annotations
 
@@ -18,26 +18,26 @@ from cube.model.lifecycle import Health, TaskState
 from cube.model.security.trust import ApiToken, TokenRole, format_api_token, secret_hash
 from cube.model.task import Task
 from tests.dashboard import sample
-from tests.dashboard.browser import Eyes, eyes
-from tests.dashboard.test_dashboard import headline, node_for
+from tests.dashboard.browser import DashboardBrowser, launch_browser
+from tests.dashboard.test_dashboard import expect_headline, node_for
 from tests.support.builders import START_MS
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.root]
-# As if somebody opened another tab, or came back: the page does not wait for its next round.
-LOOK = """(hidden) => {
+# Simulates hiding or showing the tab, which makes the page react without waiting for its next poll.
+SET_HIDDEN_JS = """(hidden) => {
     Object.defineProperty(document, "hidden", { value: hidden, configurable: true });
     document.dispatchEvent(new Event("visibilitychange"));
 }"""
 
 
-async def test_pages_that_stay_open(tmp_path: Path) -> None:
-    """One after the other in one browser: its start takes longest."""
-    async with eyes(tmp_path) as browser:
-        await _a_token_ends_while_a_question_is_open(browser)
-        await _a_node_without_a_leader_is_left_until_it_has_one(browser)
-        await _logs_of_what_has_finished_are_read_once(browser)
-        await _nobody_looks_and_another_cluster_comes(browser)
+async def test_open_pages_handle_revoked_token_lost_leader_and_hidden_tab(tmp_path: Path) -> None:
+    """The scenarios share one browser, because launching it is the slowest step."""
+    async with launch_browser(tmp_path) as browser:
+        await _check_token_revoked_while_dialog_is_open(browser)
+        await _check_failover_while_node_has_no_leader(browser)
+        await _check_finished_task_logs_are_fetched_once(browser)
+        await _check_hidden_tab_and_replaced_cluster(browser)
         assert browser.faults == []
 
 
@@ -45,7 +45,7 @@ def _task(world: sample.Sample, name: str) -> Task:
     return next(task for task in world.state.tasks.values() if task.name == name)
 
 
-async def _a_token_ends_while_a_question_is_open(browser: Eyes) -> None:
+async def _check_token_revoked_while_dialog_is_open(browser: DashboardBrowser) -> None:
     world = sample.calm()
     secret = ApiToken("0000000a", b"s" * 32)
     world.do(c.CreateToken(secret.id, secret_hash(secret.secret), TokenRole.OPERATOR))
@@ -54,36 +54,36 @@ async def _a_token_ends_while_a_question_is_open(browser: Eyes) -> None:
         page = await browser.open(url, token=format_api_token(secret))
         await page.get_by_role("button", name="Stop…").click()
         world.do(c.RemoveToken(secret.id))
-        await headline(page, re.compile("Sign in to"))
+        await expect_headline(page, re.compile("Sign in to"))
         await expect(page.get_by_role("alert")).to_contain_text("unknown API token")
         await expect(page.locator("dialog")).to_have_count(0)
         await page.context.close()
 
 
-async def _a_node_without_a_leader_is_left_until_it_has_one(browser: Eyes) -> None:
+async def _check_failover_while_node_has_no_leader(browser: DashboardBrowser) -> None:
     alone, rest = sample.calm(), sample.calm()
     async with node_for(browser, alone) as api, node_for(browser, rest, "off-2") as other:
-        for world, far in ((alone, other), (rest, api)):
-            world.do(c.RegisterNode(far.world.state.nodes[far.cluster.id].facts))
+        for world, peer in ((alone, other), (rest, api)):
+            world.do(c.RegisterNode(peer.world.state.nodes[peer.cluster.id].facts))
         page = await browser.open(f"http://{api.address}/ui/")
-        await headline(page, "All is well.")
+        await expect_headline(page, "All is well.")
 
         api.cluster.leader = None
-        await page.evaluate(LOOK, False)
+        await page.evaluate(SET_HIDDEN_JS, False)
         moved = page.get_by_text("This page now asks")
         await expect(moved).to_contain_text("off-2")
-        # What happens now, only the others know.
+        # Only the other node knows about this change.
         rest.report(_task(rest, "shop.web.0"), TaskState.RUNNING, health=Health.UNHEALTHY)
-        await headline(page, "One thing needs a look.")
+        await expect_headline(page, "One thing needs a look.")
 
         api.cluster.leader = "off-1"
-        await page.evaluate(LOOK, False)
+        await page.evaluate(SET_HIDDEN_JS, False)
         await expect(moved).to_have_count(0)
-        await headline(page, "All is well.")
+        await expect_headline(page, "All is well.")
         await page.context.close()
 
 
-async def _logs_of_what_has_finished_are_read_once(browser: Eyes) -> None:
+async def _check_finished_task_logs_are_fetched_once(browser: DashboardBrowser) -> None:
     world = sample.calm()
     task = world.report(_task(world, "shop.web.0"), TaskState.FAILED, exit_code=1)
     async with node_for(browser, world) as api:
@@ -96,7 +96,7 @@ async def _logs_of_what_has_finished_are_read_once(browser: Eyes) -> None:
         await page.goto(f"http://{api.address}/ui/tasks/{task.id}")
         await expect(page.get_by_role("log")).to_contain_text("out of cheese")
         await page.clock.fast_forward(3000)
-        # What the page asked before has been answered by now.
+        # After this round trip, the page's earlier requests have been answered.
         world.do(c.SetLabels(world.state.node_names["off-1"], {"news": "yes"}))
         await page.get_by_role("link", name="Events").click()
         await expect(page.locator("main")).to_contain_text("has new labels")
@@ -104,17 +104,17 @@ async def _logs_of_what_has_finished_are_read_once(browser: Eyes) -> None:
         await page.context.close()
 
 
-async def _nobody_looks_and_another_cluster_comes(browser: Eyes) -> None:
+async def _check_hidden_tab_and_replaced_cluster(browser: DashboardBrowser) -> None:
     world = sample.calm()
     async with node_for(browser, world) as api:
         page = await browser.open(f"http://{api.address}/ui/jobs/shop")
         taken = api.shared.shares.taken
         await until(lambda: taken(Lane.EVENTS) == taken(Lane.LOGS) == 1)
-        await page.evaluate(LOOK, True)
+        await page.evaluate(SET_HIDDEN_JS, True)
         await until(lambda: taken(Lane.EVENTS) == taken(Lane.LOGS) == 0)
         world.report(_task(world, "shop.web.0"), TaskState.RUNNING, health=Health.UNHEALTHY)
         api.shared.version = "9.9.9"
-        await page.evaluate(LOOK, False)
+        await page.evaluate(SET_HIDDEN_JS, False)
         await expect(page.get_by_role("cell", name="unhealthy")).to_be_visible()
         await expect(page.get_by_role("status")).to_contain_text("upgraded to Cube 9.9.9")
 
@@ -126,7 +126,7 @@ async def _nobody_looks_and_another_cluster_comes(browser: Eyes) -> None:
             new.do(c.SetLabels(new.state.node_names["off-1"], {"n": str(new.state.index)}))
         new.state = msgspec.structs.replace(new.state, cluster_id=ClusterId("cluster-2"))
         api.cluster.world = new
-        await page.evaluate(LOOK, False)
+        await page.evaluate(SET_HIDDEN_JS, False)
         await expect(page.get_by_role("link", name="mail", exact=True)).to_be_visible()
         await expect(page.get_by_role("link", name="shop", exact=True)).to_have_count(0)
         await page.context.close()

@@ -1,4 +1,4 @@
-"""The dashboard's pure modules, tried where they run: in a browser."""
+"""Tests for the dashboard's pure JavaScript modules, run in a browser."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.encoding import codec
 from cube.statemachine.apply import apply
-from tests.dashboard.browser import eyes
+from tests.dashboard.browser import launch_browser
 from tests.fakes.served import served
 from tests.releases import recording
 from tests.support.builders import World
@@ -23,7 +23,7 @@ LOG = next(Path(recording.__file__).parent.glob("*.log.xz"))
 
 
 def _events() -> list[dict[str, Any]]:
-    """One of each kind that the state machine tells, from logs of a release."""
+    """Return one event of each kind that the state machine emits for a release's recorded logs."""
     found: dict[tuple[str, ...], dict[str, Any]] = {}
     for history in recording.read(LOG):
         state = ClusterState()
@@ -32,14 +32,14 @@ def _events() -> list[dict[str, Any]]:
             step = apply(state, c.Entry(index, term, at_ms, command))
             state = step.state
             for event in step.events:
-                told = msgspec.to_builtins(event)
-                kind = [str(told.get(key, "")) for key in ("topic", "kind", "state", "status")]
-                found.setdefault(tuple(kind), told | {"actor": "token:3fa9 (operator, for CI)"})
+                fields = msgspec.to_builtins(event)
+                kind = [str(fields.get(key, "")) for key in ("topic", "kind", "state", "status")]
+                found.setdefault(tuple(kind), fields | {"actor": "token:3fa9 (operator, for CI)"})
     return list(found.values())
 
 
 async def _call(page: Page, module: str, function: str, *arguments: object) -> Any:
-    """`function` of a module of the page."""
+    """Call a function of a dashboard module once per argument list and return the results."""
     code = """async ([module, name, list]) => {
         const app = document.querySelector('script[type=module]').src;
         const found = await import(app.replace('app.js', module));
@@ -62,7 +62,7 @@ TEXTS = [
     ("\x1b[1;32mok", [("ok", "ansi-green ansi-bold")]),
     ("a\x1b[2Kb\x07c", [("a", ""), ("b", ""), ("c", "")]),
     ("\x1b[38;5;1mx", [("x", "")]),
-    # Not as many elements as somebody likes.
+    # The number of elements per line is capped.
     ("\x1b[31mx\x1b[0my" * 1000, [("x", "ansi-red"), ("y", "")] * 25 + [("xy" * 975, "")]),
 ]
 LEADERLESS = {
@@ -75,16 +75,16 @@ LEADERLESS = {
 }  # fmt: skip
 
 
-async def test_pure_modules(tmp_path: Path) -> None:
+async def test_dashboard_formats_events_diffs_ansi_text_and_warnings(tmp_path: Path) -> None:
     events = _events()
     assert len(events) > 40
-    async with eyes(tmp_path) as browser, served(World()) as api:
+    async with launch_browser(tmp_path) as browser, served(World()) as api:
         assert api.server.port is not None
         await browser.reach(api.server.port)
         page = await browser.open(f"http://{api.address}/ui/")
 
-        told = await _call(page, "lib/sentence.js", "sentence", *([event] for event in events))
-        for event, sentence in zip(events, told, strict=True):
+        sentences = await _call(page, "lib/sentence.js", "sentence", *([event] for event in events))
+        for event, sentence in zip(events, sentences, strict=True):
             text = sentence["text"]
             assert "undefined" not in text and "_" not in text, (event, text)
             assert "undefined" not in sentence.get("to", ""), event
@@ -96,7 +96,7 @@ async def test_pure_modules(tmp_path: Path) -> None:
 
         pieces = await _call(page, "lib/ansi.js", "pieces", *([text] for text, _ in TEXTS))
         for found, (_, wanted_pieces) in zip(pieces, TEXTS, strict=True):
-            assert [(one["text"], one["look"]) for one in found] == wanted_pieces
+            assert [(piece["text"], piece["look"]) for piece in found] == wanted_pieces
 
         [[leaderless]] = await _call(page, "lib/attention.js", "attention", [LEADERLESS])
         assert "Not responding: n2 and n3. " in leaderless["detail"]

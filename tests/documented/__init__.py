@@ -1,1 +1,1 @@
-"""The examples of README.md, docs/ and each command's help, as tests read and run them."""
+"""Helpers that extract and run the examples in README.md, docs/ and the command-line help."""

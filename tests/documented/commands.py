@@ -1,4 +1,4 @@
-"""The commands of an example, and what the command line's own parser says of them."""
+"""Extract `cube` commands from documentation and check them with the real CLI parser."""
 
 from __future__ import annotations
 
@@ -23,7 +23,11 @@ _SPAN = re.compile(r"(?<!`)`([^`]+)`(?!`)")
 
 
 class Command(NamedTuple):
-    """`cube` and the words after it. `is_whole`: no argument is missing, as it may be in a sentence."""
+    """A `cube` command found in the documentation.
+
+    `words` are the arguments after `cube`. `is_whole` is false for a mention in prose, which may
+    omit required arguments.
+    """
 
     line: int
     words: tuple[str, ...]
@@ -31,7 +35,10 @@ class Command(NamedTuple):
 
 
 def logical_lines(block: Block) -> Iterator[tuple[int, str]]:
-    """What a shell reads as one line, with the number of its first: of a console, only what is typed."""
+    """Yield each logical shell line of the block with its first line number.
+
+    Continuation lines are joined. In a console block, only the lines after a prompt count.
+    """
     number = 0
     while number < len(block.lines):
         first, text = number, block.lines[number]
@@ -50,20 +57,20 @@ def logical_lines(block: Block) -> Iterator[tuple[int, str]]:
 
 def commands_of(block: Block) -> Iterator[Command]:
     for line, text in logical_lines(block):
-        for words in cube_words(text):
+        for words in cube_arguments(text):
             yield Command(line, words)
 
 
-def cube_words(text: str) -> Iterator[tuple[str, ...]]:
-    """What follows `cube` in each such command of a line of shell."""
+def cube_arguments(text: str) -> Iterator[tuple[str, ...]]:
+    """Yield the arguments of each `cube` command in a shell line."""
     for inner in _INNER.findall(text):
-        yield from cube_words(inner)
+        yield from cube_arguments(inner)
     text = re.sub(r"(?<=\s)[012]>", ">", text)
     lexer = shlex.shlex(text, posix=True, punctuation_chars=True)
     lexer.wordchars += "…,:@%+^[]{}$!"
     try:
         tokens = list(lexer)
-    except ValueError:  # a quote that ends on a later line, or the text of a here-document
+    except ValueError:  # a multi-line quote, or the body of a here-document
         return
     command: list[str] = []
     tokens.append(";")
@@ -79,15 +86,15 @@ def cube_words(text: str) -> Iterator[tuple[str, ...]]:
             command.append(token)
 
 
-def told_commands(page: Page) -> Iterator[Command]:
-    """`cube …` in sentences and tables."""
+def mentioned_commands(page: Page) -> Iterator[Command]:
+    """Yield the `cube …` commands mentioned in the page's prose and tables."""
     for line, text in _spans(page):
-        for words in cube_words(text.replace("\\|", "|")):
-            yield Command(line, words, is_whole=False)
+        for arguments in cube_arguments(text.replace("\\|", "|")):
+            yield Command(line, arguments, is_whole=False)
 
 
-def told_options(page: Page) -> Iterator[tuple[int, str]]:
-    """Options that stand alone: `--canaries`."""
+def mentioned_options(page: Page) -> Iterator[tuple[int, str]]:
+    """Yield the options mentioned on their own in prose, such as `--canaries`."""
     for line, text in _spans(page):
         if text.startswith("--") and len(text) > 2:
             yield line, re.split(r"[ =]", text, maxsplit=1)[0]
@@ -100,7 +107,7 @@ def _spans(page: Page) -> Iterator[tuple[int, str]]:
 
 
 def problem_of(command: Command) -> str:
-    """What the command line has against it; "" if nothing. Nothing is done."""
+    """Parse the command without running it, and return the error message or ""."""
     found: click.Command = make_root()
     rest, parent, name = list(command.words), None, "cube"
     try:
@@ -109,9 +116,9 @@ def problem_of(command: Command) -> str:
             rest = [*ctx._protected_args, *ctx.args]
             if not isinstance(found, click.Group) or not rest:
                 return ""
-            word, below, rest = found.resolve_command(ctx, rest)
-            assert below is not None
-            found, parent, name = below, ctx, word or ""
+            word, subcommand, rest = found.resolve_command(ctx, rest)
+            assert subcommand is not None
+            found, parent, name = subcommand, ctx, word or ""
     except click.exceptions.Exit:  # --help, --version
         return ""
     except (
@@ -127,14 +134,14 @@ def problem_of(command: Command) -> str:
 
 
 def every_option() -> frozenset[str]:
-    """Of all commands."""
+    """Return the option names of all commands."""
     found: set[str] = set()
     stack: Sequence[click.Command] = [make_root()]
     while stack:
         command, *stack = stack
-        found |= {name for one in command.params for name in (*one.opts, *one.secondary_opts)}
+        found |= {name for item in command.params for name in (*item.opts, *item.secondary_opts)}
         if isinstance(command, click.Group):
             ctx = click.Context(command)
-            below = (command.get_command(ctx, name) for name in command.list_commands(ctx))
-            stack += [one for one in below if one is not None]
+            subcommands = (command.get_command(ctx, name) for name in command.list_commands(ctx))
+            stack += [item for item in subcommands if item is not None]
     return frozenset(found)

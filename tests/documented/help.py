@@ -1,5 +1,7 @@
-"""The examples in the help of commands, as a page: one block for each command, in a world that has two
-jobs, and nothing that the examples of other commands have stored."""
+"""Turn the examples in the command-line help into a page with one block per command.
+
+Each block starts with two running jobs and nothing left over from other commands' examples.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,7 @@ from cube.cli.examples import EXAMPLES, examples_of
 from cube.cli.root import make_root
 from tests.documented.pages import Block, Page
 
-# Examples that cannot run, as they begin. Their words are still compared with the parser.
+# Prefixes of examples that cannot be run, with the reason. They are still checked by the parser.
 NOT_RUN = {
     "cube agent": "changes a host",
     "cube dev": "starts a cluster of its own",
@@ -32,15 +34,15 @@ NOT_RUN = {
     "cube volume recover": "needs a node that is lost",
     "cube volume rm": "the volume has another name here: see world.py",
 }
-_ROLLOUT = "cube update shop/web --detach --env A=$RANDOM"  # takes some seconds
+_ROLLOUT = "cube update shop/web --detach --env A=$RANDOM"  # takes a few seconds
 _CANARY = r"""sed 's/^parallelism = 1/&\ncanaries = 1/' shop.toml | cube run --yes -
 shown=1 cube update shop/web --env A=$RANDOM"""
 _CRON = """sed 's/^schedule = .*/schedule = "0 0 1 1 *"/' nightly.toml | cube run --detach -"""
 # All nodes share a host here, so a task of an earlier example with a fixed port could not move.
 _DRAINABLE = """for name in $(cube job ls -o name); do
 case $name in shop | hello) ;; *) cube rm "$name" --detach ;; esac; done"""
-# What has happened before somebody types the examples of a command.
-FIRST = {
+# Setup commands that run before each command's examples.
+SETUP_COMMANDS = {
     "app release": "cube app assign shop secret=db_password",
     "app revoke": "cube app grant shop port=8080",
     "completion": "mkdir -p ~/.config/fish/completions",
@@ -73,30 +75,30 @@ FIRST = {
     "task signal": "cube rm shop; shown=1 cube run shop.toml",
     "task stop": "rolled_out",
 }
-LAST = ("stop", "start", "rm")  # after all others, which need the job
+RUN_LAST = ("stop", "start", "rm")  # run last, because the other examples need the job
 
 
-def words_of_all() -> Iterator[str]:
-    """`node drain` and so on, for all there are; "" is `cube` itself."""
+def all_command_paths() -> Iterator[str]:
+    """Yield the path of every command, such as `node drain`. The path "" is `cube` itself."""
     stack: list[tuple[str, click.Command]] = [("", make_root())]
     while stack:
-        words, command = stack.pop()
-        yield words
+        path, command = stack.pop()
+        yield path
         if isinstance(command, click.Group):
             ctx = click.Context(command)
             for name in command.list_commands(ctx):
-                below = command.get_command(ctx, name)
-                assert below is not None
-                stack.append((f"{words} {name}".strip(), below))
+                subcommand = command.get_command(ctx, name)
+                assert subcommand is not None
+                stack.append((f"{path} {name}".strip(), subcommand))
 
 
 def help_page(commands: Iterable[str] = tuple(EXAMPLES)) -> Page:
     blocks: list[Block] = []
-    line = 3  # the first is the preamble's, and each block has one for its fence
-    for words in sorted(commands, key=lambda one: one in LAST and LAST.index(one) + 1):
-        first = f"forget\n{FIRST.get(words, '')}".strip()
+    line = 3  # The preamble takes line 1, and each block needs a line for its fence.
+    for path in sorted(commands, key=lambda one: one in RUN_LAST and RUN_LAST.index(one) + 1):
+        first = f"forget\n{SETUP_COMMANDS.get(path, '')}".strip()
         at, line = line, line + len(first.splitlines()) + 1
-        lines = tuple("" if one.startswith(tuple(NOT_RUN)) else one for one in examples_of(words))
+        lines = tuple("" if one.startswith(tuple(NOT_RUN)) else one for one in examples_of(path))
         blocks.append(Block(line, "sh", lines, first=(at, first)))
         line += len(lines) + 1
     return Page("help", tuple(blocks))

@@ -1,11 +1,11 @@
-"""Code blocks of a page, and what comments that no reader sees say of them.
+"""Parse the code blocks of a Markdown page and the HTML comments that annotate them.
 
-<!-- not run: needs three hosts -->      the commands are only compared with the command line's parser
-<!-- file: shop.toml -->                 the block is that file, for all blocks below it; so is one whose
-                                         first line is the comment `# shop.toml`
-<!-- first:                              commands that are run before the block
-cube run --name big -- sleep 1000
--->
+<!-- not run: needs three hosts -->
+    The block's commands are only checked by the CLI parser.
+<!-- file: shop.toml -->
+    Later blocks can use the block as that file. A first line of `# shop.toml` does the same.
+<!-- first: cube run --name big -- sleep 1000 -->
+    These commands, which may span several lines, run before the block.
 """
 
 from __future__ import annotations
@@ -24,8 +24,11 @@ MARKS = "<!-- not run: REASON -->, <!-- file: NAME --> or <!-- first: COMMANDS -
 
 
 class Block(NamedTuple):
-    """`line`: of its first line in the page, from 1. `not_run`: why not; "": it is run. `first`:
-    commands, with the line of the first."""
+    """A fenced code block in a page.
+
+    `line` is the 1-based number of its first line. `not_run` is the reason for not running it, or
+    "". `first` holds the line number and text of its setup commands.
+    """
 
     line: int
     language: str
@@ -40,7 +43,11 @@ class Block(NamedTuple):
 
 
 class Page(NamedTuple):
-    """`name`: as people find it. `prose`: the lines, with those of blocks and comments empty."""
+    """A parsed documentation page.
+
+    `name` is its path in the repository. `prose` holds its lines, with code blocks and comments
+    blanked.
+    """
 
     name: str
     blocks: tuple[Block, ...]
@@ -76,7 +83,7 @@ def parse_page(name: str, text: str) -> Page:
             end = next(
                 (n for n in range(number + 1, len(lines)) if close.fullmatch(lines[n])), len(lines)
             )
-            inside = tuple(one.removeprefix(fence[1]) for one in lines[number + 1 : end])
+            inside = tuple(raw_line.removeprefix(fence[1]) for raw_line in lines[number + 1 : end])
             blocks.append(_block(number + 2, fence[3], inside, marks))
             prose[number : end + 1] = [""] * (end + 1 - number)
             marks, number = {}, end + 1

@@ -1,11 +1,14 @@
-"""The command line for the shells of tests, without the start of an interpreter for each command: a
-process that has everything imported forks one for each. `cube` in preamble.sh asks it.
+"""A fork server that runs the CLI for test shells without starting an interpreter each time.
+
+The server imports everything once and forks for each command. The `cube` function in preamble.sh is
+its client.
 
     python -m tests.documented.server FIFO
 
-A line in FIFO names a file with the request: the reply's FIFO, the process whose files and directory are
-meant, the number of arguments, the arguments, then the environment, each ended by a NUL. The reply is the
-process's id, then its exit code."""
+Each line written to FIFO names a request file. The file holds these NUL-terminated fields: the
+reply FIFO, the pid whose files and working directory to use, the argument count, the arguments and
+the environment. The reply is the child's pid, followed by its exit code.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,8 @@ from cube.cli import root
 from cube.cli.usage import tree
 from cube.client import client  # noqa: F401 - every command needs it
 
-FILES = 7  # the shell's copies of its standard input, output and error
+# first of the descriptors that hold the shell's copies of stdin, stdout and stderr
+FIRST_STDIO_FD = 7
 
 
 def serve(fifo: Path) -> None:
@@ -37,21 +41,21 @@ def serve(fifo: Path) -> None:
 def _run(request: list[str]) -> None:
     reply, pid, count, *rest = request
     arguments, environment = rest[: int(count)], rest[int(count) :]
-    with open(reply, "w", buffering=1) as told:
-        told.write(f"{os.getpid()}\n")
+    with open(reply, "w", buffering=1) as reply_pipe:
+        reply_pipe.write(f"{os.getpid()}\n")
         os.chdir(f"/proc/{pid}/cwd")
         for number, flags in enumerate(
             (os.O_RDONLY, os.O_WRONLY | os.O_APPEND, os.O_WRONLY | os.O_APPEND)
         ):
-            file = os.open(f"/proc/{pid}/fd/{FILES + number}", flags)
+            file = os.open(f"/proc/{pid}/fd/{FIRST_STDIO_FD + number}", flags)
             os.dup2(file, number)
             os.close(file)
-        # New ones: those of this process may believe that they are files, and seek in a pipe.
+        # Open new streams, because the inherited ones may assume regular files and seek in a pipe.
         sys.stdin = os.fdopen(0, closefd=False)
-        sys.stdout, sys.stderr = (os.fdopen(one, "w", 1, closefd=False) for one in (1, 2))
+        sys.stdout, sys.stderr = (os.fdopen(item, "w", 1, closefd=False) for item in (1, 2))
         os.environ.clear()
-        for one in environment:
-            name, _, value = one.partition("=")
+        for item in environment:
+            name, _, value = item.partition("=")
             os.environ[name] = value
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         sys.argv = ["cube", *arguments]
@@ -61,9 +65,9 @@ def _run(request: list[str]) -> None:
         except BaseException:  # noqa: BLE001 - as an interpreter that ends does
             traceback.print_exc()
         finally:
-            with contextlib.suppress(OSError):  # nobody waits for it any more
+            with contextlib.suppress(OSError):  # The client may have stopped waiting.
                 sys.stdout.flush()
-                told.write(f"{code}\n")
+                reply_pipe.write(f"{code}\n")
             os._exit(code)
 
 

@@ -1,5 +1,4 @@
-"""Runs the commands of a page from top to bottom, as one who reads it types them, and compares what it
-shows of their output with what they print."""
+"""Run a page's commands in order, as a reader would, and compare their output with the page."""
 
 from __future__ import annotations
 
@@ -14,18 +13,19 @@ from tests.documented.commands import PROMPT
 from tests.documented.pages import SHELL, Page
 
 PREAMBLE = Path(__file__).with_name("preamble.sh")
-PAGE_S = 240.0  # for all commands of a page
-COMMAND_S = 60  # for one
-FOLLOW_S = 2  # for one that never ends by itself
-END = "end"  # the shell has come there
-LINES_TOLD = 12  # of the output of what failed
-ANYTHING = "…"  # in shown output: within a line any text, alone on it any lines
+PAGE_TIMEOUT_S = 240.0  # timeout for all commands of a page
+COMMAND_S = 60  # timeout for one command
+FOLLOW_S = 2  # how long to run a command that never exits by itself
+END = "end"  # printed when the shell reaches the end of the page
+TAIL_LINES = 12  # lines of output to show for a failed command
+# In expected output, this matches any text within a line, or any lines if it stands alone.
+WILDCARD = "…"
 ADVICE = "mend the example or the code, or write <!-- not run: REASON --> above the block"
 _QUANTITY = re.compile(r"\W?[\d.,:]+[A-Za-z%]{0,3}\W?|(?:\d+[dhms]){2,}")
 
 
 class Step(NamedTuple):
-    """What is typed at a line of the page, and what that shows of the output; None: nothing is shown."""
+    """Commands typed at a line of the page, with the expected output (None if none is shown)."""
 
     line: int
     typed: tuple[str, ...]
@@ -33,7 +33,7 @@ class Step(NamedTuple):
 
     @property
     def fails(self) -> bool:
-        """On purpose: the page shows the error."""
+        """Return True if the page shows an error, so the step is expected to fail."""
         return any(line.startswith("error:") for line in self.shown or ())
 
 
@@ -64,12 +64,15 @@ def steps_of(page: Page) -> Iterator[Step]:
 
 
 def script_of(page: Page) -> str:
-    """Each command at its line of the page, so that bash tells that line. $OUT/LINE gets a step's
-    output."""
+    """Return a shell script that runs the page's commands.
+
+    Each command keeps its line number from the page, so that bash reports the right line. Each step
+    writes its output to $OUT/LINE.
+    """
     lines = [""] * (max((block.line + len(block.lines) for block in page.blocks), default=0) + 1)
     lines[0] = f'source "{PREAMBLE}"'
     for block in page.blocks:
-        if block.file and not block.not_run:  # at its fence
+        if block.file and not block.not_run:  # Create the file on the line of the opening fence.
             lines[block.line - 2] = (
                 f'mkdir -p "$(dirname "{block.file}")"; cp "$OUT/{block.line}" "{block.file}"'
             )
@@ -83,21 +86,20 @@ def script_of(page: Page) -> str:
 
 
 def run_page(page: Page, directory: Path, environment: Mapping[str, str]) -> list[str]:
-    """What is wrong, each with the line and what was printed. `directory` is the one that the reader is
-    in."""
+    """Run the page in `directory` and return its problems, each with line number and output."""
     out = directory.with_suffix(".out")
     out.mkdir()
     for block in page.blocks:
         if block.file:
-            (out / str(block.line)).write_text(_moved(block.text, environment))
+            (out / str(block.line)).write_text(_replace_addresses(block.text, environment))
     script = directory.with_suffix(".sh")
-    script.write_text(_moved(script_of(page), environment))
+    script.write_text(_replace_addresses(script_of(page), environment))
     failures = directory.with_suffix(".failures")
     command = ["bash", "-c", 'exec bash "$0" 3>&1 1>&2', str(script)]
-    with failures.open("wb") as told, contextlib.suppress(subprocess.TimeoutExpired):
+    with failures.open("wb") as failures_file, contextlib.suppress(subprocess.TimeoutExpired):
         subprocess.run(
-            command, cwd=directory, env={**environment, "OUT": str(out)}, timeout=PAGE_S, check=False,
-            stdin=subprocess.DEVNULL, stdout=told, stderr=subprocess.DEVNULL,
+            command, cwd=directory, env={**environment, "OUT": str(out)}, timeout=PAGE_TIMEOUT_S, check=False,
+            stdin=subprocess.DEVNULL, stdout=failures_file, stderr=subprocess.DEVNULL,
         )  # fmt: skip
     lines = failures.read_text().splitlines()
     found = []
@@ -105,13 +107,11 @@ def run_page(page: Page, directory: Path, environment: Mapping[str, str]) -> lis
         lines.pop()
     else:
         last = max((int(file.name) for file in out.iterdir() if file.name.isdecimal()), default=1)
-        why = (
-            f"the shell did not come to the end of the page within {PAGE_S:g} s, or cannot read it"
-        )
+        why = f"the shell did not come to the end of the page within {PAGE_TIMEOUT_S:g} s, or cannot read it"
         found.append(f"{page.name}:{last}: {why}{_tail(_read(out / str(last)))}")
     failed = {}
-    for told_line in lines:
-        line, code, printed_bytes = map(int, told_line.split())
+    for failure_line in lines:
+        line, code, printed_bytes = map(int, failure_line.split())
         failed[line] = code, printed_bytes
     for step in steps_of(page):
         output = _read(out / str(step.line))
@@ -121,16 +121,16 @@ def run_page(page: Page, directory: Path, environment: Mapping[str, str]) -> lis
                 until_then = output.encode()[:printed_bytes].decode(errors="replace")
                 typed = step.typed[line - step.line].strip()
                 found.append(f"{page.name}:{line}: `{typed}` exits with {code}{_tail(until_then)}")
-        if step.shown is not None and (missing := not_printed(step.shown, output)):
+        if step.shown is not None and (missing := first_missing_line(step.shown, output)):
             found.append(
                 f"{page.name}:{step.line}: `{step.typed[0]}` does not print {missing!r} (numbers may "
-                f"differ; {ANYTHING} stands for anything){_tail(output)}"
+                f"differ; {WILDCARD} stands for anything){_tail(output)}"
             )
     return [*found, ADVICE] if found else []
 
 
-def _moved(text: str, environment: Mapping[str, str]) -> str:
-    """The addresses of `cube dev`, where this cluster has others."""
+def _replace_addresses(text: str, environment: Mapping[str, str]) -> str:
+    """Replace the default `cube dev` addresses with those of the test cluster."""
     for port, address in zip(
         ("7700", "7710", "7720"), environment["CUBE_ADDR"].split(","), strict=True
     ):
@@ -143,25 +143,25 @@ def _read(path: Path) -> str:
 
 
 def _tail(output: str) -> str:
-    lines = output.rstrip().splitlines()[-LINES_TOLD:]
+    lines = output.rstrip().splitlines()[-TAIL_LINES:]
     return "".join(f"\n    {line}" for line in lines) or "; it prints nothing"
 
 
-def not_printed(shown: tuple[str, ...], output: str) -> str:
-    """The first shown line that the output lacks, after those before it; "" if it has all."""
+def first_missing_line(shown: tuple[str, ...], output: str) -> str:
+    """Return the first expected line that the output lacks in order, or "" if none is missing."""
     printed = iter(output.splitlines())
     for line in shown:
-        if line.strip() in ("", ANYTHING):
+        if line.strip() in ("", WILDCARD):
             continue
-        pattern = re.compile(r"\s+".join(map(_word, line.split())))
-        if not any(pattern.fullmatch(one.strip()) for one in printed):
+        pattern = re.compile(r"\s+".join(map(_word_pattern, line.split())))
+        if not any(pattern.fullmatch(candidate.strip()) for candidate in printed):
             return line.strip()
     return ""
 
 
-def _word(word: str) -> str:
-    """As a pattern: a quantity is any other, `web.0` is `web.1`."""
+def _word_pattern(word: str) -> str:
+    """Return a regular expression for the word in which any number matches any other."""
     if _QUANTITY.fullmatch(word):
         return r"\S*\d\S*"
-    parts = (re.escape(part) for part in word.split(ANYTHING))
+    parts = (re.escape(part) for part in word.split(WILDCARD))
     return ".*".join(re.sub(r"\d+", r"\\d+", part) for part in parts)

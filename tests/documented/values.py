@@ -1,5 +1,4 @@
-"""TOML, YAML and JSON of an example: whole job files, configurations and compose files, or parts of
-them."""
+"""Validate TOML, YAML and JSON examples: complete or partial job, config and compose files."""
 
 from __future__ import annotations
 
@@ -22,20 +21,20 @@ from tests.documented.pages import Block
 JOB_KEYS = frozenset({"name", "type", "priority", "meta", "cron", "groups"})
 CONFIG_KEYS = frozenset(path.partition(".")[0] for path in SECTIONS)
 LANGUAGES = ("toml", "yaml", "yml", "json")
-# What a part of a file may lack: the reader has it in the rest.
-_ELSEWHERE = (
+# Errors to ignore in a fragment, because the rest of the file would supply the missing parts.
+_FRAGMENT_ERRORS = (
     "is required", "at least one is required", "the job has no group called", "job x has no group",
     "the group has no port called", "requires a tcp port",
 )  # fmt: skip
 
 
 def problem_of(block: Block) -> str:
-    """What is wrong with the block; "" if nothing."""
+    """Return a description of the block's errors, or "" if it is valid."""
     try:
         if block.language == "toml":
             return _toml(tomllib.loads(block.text))
         if block.language == "json":
-            # One value, or a value a line.
+            # Accept a single value or one value per line.
             decoder, rest = json.JSONDecoder(), block.text.strip()
             while rest:
                 rest = rest[decoder.raw_decode(rest)[1] :].lstrip()
@@ -51,8 +50,8 @@ def _toml(tree: dict[str, Any]) -> str:
     if keys <= CONFIG_KEYS:
         try:
             build(tree, {}, {})
-        except BadConfig as bad:
-            return "; ".join(map(str, bad.errors))
+        except BadConfig as invalid:
+            return "; ".join(map(str, invalid.errors))
         return ""
     if not keys <= JOB_KEYS:
         unknown = ", ".join(sorted(keys - JOB_KEYS - CONFIG_KEYS))
@@ -68,37 +67,37 @@ def _toml(tree: dict[str, Any]) -> str:
         }
     try:
         parse_tree(whole)
-    except BadConfig as bad:
+    except BadConfig as invalid:
         errors = [
             str(error)
-            for error in bad.errors
-            if is_whole or not error.problem.startswith(_ELSEWHERE)
+            for error in invalid.errors
+            if is_whole or not error.problem.startswith(_FRAGMENT_ERRORS)
         ]
         return "; ".join(errors)
     return ""
 
 
 def _completed(group: Any) -> Any:
-    """What is run, if the part does not say it."""
+    """Add a placeholder image to a group fragment that does not say what to run."""
     if not isinstance(group, dict) or "image" in group or group.get("driver") == "process":
         return group
     return {"image": "x", **group}
 
 
 def _compose(block: Block) -> str:
-    """Files that it names are taken to be there."""
+    """Return the errors in a compose file, assuming that the files it references exist."""
     file = ComposeFile(block.text.encode(), "compose.yaml", "compose.yaml")
-    around = Surroundings(directory="/x", home="/x", project="x", variables={})
+    surroundings = Surroundings(directory="/x", home="/x", project="x", variables={})
     try:
-        while not isinstance(found := parse_project((file,), around), Composed):
-            around = msgspec.structs.replace(
-                around,
-                files={**around.files, **dict.fromkeys(found.paths, b"X=1")},
+        while not isinstance(found := parse_project((file,), surroundings), Composed):
+            surroundings = msgspec.structs.replace(
+                surroundings,
+                files={**surroundings.files, **dict.fromkeys(found.paths, b"X=1")},
                 mounted={
-                    **around.mounted,
+                    **surroundings.mounted,
                     **dict.fromkeys(found.mounted, LocalFiles({"": LocalFile(b"x")})),
                 },
             )
-    except BadConfig as bad:
-        return "; ".join(map(str, bad.errors))
+    except BadConfig as invalid:
+        return "; ".join(map(str, invalid.errors))
     return ""

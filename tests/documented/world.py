@@ -1,5 +1,8 @@
-"""What readers of the examples have: three nodes as `cube dev` starts them, a Docker Engine, two jobs,
-the files of cube/examples/, and images under the names that examples use."""
+"""The environment that the documentation's examples assume.
+
+It has three nodes as `cube dev` starts them, a Docker engine, two jobs, the files in
+cube/examples/, and stand-in images under the names that the examples use.
+"""
 
 from __future__ import annotations
 
@@ -19,16 +22,17 @@ from tests.documented.pages import ROOT, Page
 from tests.documented.shell import COMMAND_S, FOLLOW_S
 from tests.e2e.harness import EXAMPLES, TestCluster, wait_for
 
-JOBS = ("hello", "shop")  # files of cube/examples/: they run when a page begins that names them
-STAND_IN = "cube-example-stand-in:1"  # an image that serves on these ports, whatever its command
+JOBS = ("hello", "shop")  # jobs from cube/examples/, started before any page that mentions them
+STAND_IN = "cube-example-stand-in:1"  # an image that serves on PORTS regardless of its command
 PORTS = (80, 3000, 5000, 5432, 6379, 8000, 8080, 9000)
-BESIDE = ("README.md", "docs", "scripts", "cube")  # of the checkout, where the reader is
+# checkout paths linked into the reader's directory
+LINKED_PATHS = ("README.md", "docs", "scripts", "cube")
 FILES = {"app.toml": 'level = "info"\n', "notes.txt": "hello\n", "key.pem": "a key\n"}
 _IMAGE = re.compile(r"""(?:\bimage\s*[=:]|--image[ =]|\bimage push )\s*["']?([a-z0-9][\w./:-]*)""")
 
 
 class World:
-    """A cluster that has formed, and an engine that all of its nodes use."""
+    """A running cluster for documentation examples, whose nodes share one Docker engine."""
 
     def __init__(self, cluster: TestCluster, engine: str) -> None:
         self._cluster = cluster
@@ -57,22 +61,22 @@ class World:
         }
 
     def prepare(self, page: Page, directory: Path) -> None:
-        """As it is when somebody begins to read: nothing is left of other pages."""
+        """Set up the directory, images and jobs for a page, removing the jobs of earlier pages."""
         directory.mkdir()
-        for name in BESIDE:
+        for name in LINKED_PATHS:
             (directory / name).symlink_to(ROOT / name)
         for file in EXAMPLES.iterdir():
-            # The engine may have a volume of that name of another test's cluster.
+            # Another test's cluster may already have a volume with this name on the engine.
             text = file.read_text().replace("blog-db", f"db-{self._cluster_id[:8]}")
             (directory / file.name).write_text(text)
         for name, content in FILES.items():
             (directory / name).write_text(content)
         text = "\n".join(line for block in page.blocks for line in (*block.lines, block.first[1]))
         self._tag(_IMAGE.findall(text))
-        self._begin([name for name in JOBS if re.search(rf"\b{name}\b", text)], directory)
+        self._reset_jobs([name for name in JOBS if re.search(rf"\b{name}\b", text)], directory)
 
     def _tag(self, images: Iterable[str]) -> None:
-        """No registry is reached by tests."""
+        """Tag the stand-in image with these names, because tests cannot reach a registry."""
         for image in set(images) - self._tags - {"busybox", "busybox:latest"}:
             if not self._tags:
                 StandIns(self._host).make(STAND_IN, PORTS, ())
@@ -80,8 +84,8 @@ class World:
             self._engine.tag(STAND_IN, repository, tag or "latest")
             self._tags.add(image)
 
-    def _begin(self, jobs: list[str], directory: Path) -> None:
-        """These jobs run, in their first version, and no others."""
+    def _reset_jobs(self, jobs: list[str], directory: Path) -> None:
+        """Remove all jobs, then start the given jobs and wait until they run."""
         node = self._cluster.nodes[0]
         for job in node.get("/v1/jobs")["items"]:
             node.call("DELETE", f"/v1/jobs/{job['name']}")
@@ -96,20 +100,21 @@ class World:
             )
             assert done.returncode == 0, done.stderr.decode()
 
-        def all_serve() -> bool:
+        def all_running() -> bool:
             return all(job["status"] == "running" for job in node.get("/v1/jobs")["items"])
 
-        wait_for(f"{', '.join(jobs)} run", all_serve)
+        wait_for(f"{', '.join(jobs)} run", all_running)
 
     def close(self) -> None:
-        self._begin([], ROOT)
+        self._reset_jobs([], ROOT)
         self._server.terminate()
         self._server.wait()
         wait_for("all tasks have ended", lambda: not self._cluster.tasks())
         for image in {*self._tags, STAND_IN} if self._tags else ():
-            with contextlib.suppress(docker.errors.ImageNotFound):  # a page, or an agent, was first
+            # A page or an agent may have removed it already.
+            with contextlib.suppress(docker.errors.ImageNotFound):
                 self._engine.remove_image(image, force=True)
-        mine = {"label": f"{LABEL_CLUSTER}={self._cluster_id}"}
-        for volume in self._engine.volumes(filters=mine)["Volumes"] or ():
+        cluster_filter = {"label": f"{LABEL_CLUSTER}={self._cluster_id}"}
+        for volume in self._engine.volumes(filters=cluster_filter)["Volumes"] or ():
             self._engine.remove_volume(volume["Name"], force=True)
         self._engine.close()

@@ -1,5 +1,7 @@
-"""Agents that are killed and started again over and over, with tasks that must not notice, among
-things that look like theirs and are not."""
+"""Helpers that repeatedly kill and restart agents and check that their tasks are unaffected.
+
+Decoy processes and containers that resemble the agents' own must be left alone.
+"""
 
 from __future__ import annotations
 
@@ -23,10 +25,11 @@ from cube.model.launch import Launch, RunState
 from tests.contract.process_rig import pids_of
 from tests.e2e.harness import Json, Node, TestCluster, wait_for
 
-JOBS = {"process": "sleepers", "docker": "boxes"}  # by driver
-DIRECTORY = "tasks"  # of the process driver, below an agent's data directory
-ADOPTED_S = 120.0  # a busy machine; the figure is what counts
-LOOK_S = 0.005
+JOBS = {"process": "sleepers", "docker": "boxes"}  # job name by driver
+DIRECTORY = "tasks"  # the process driver's directory within an agent's data directory
+# a generous timeout for a busy machine; the measured time is what matters
+ADOPTION_TIMEOUT_S = 120.0
+POLL_INTERVAL_S = 0.005
 
 
 def job(driver: str, count: int) -> Json:
@@ -43,10 +46,13 @@ def job(driver: str, count: int) -> Json:
 
 
 @dataclass(frozen=True)
-class Death:
-    """One agent's, and its return. Milliseconds from the kill until its log says, by driver, that all
-    that the driver has was found and is looked after again; and until it answers. `import_ms`: until
-    the first line of its log, which is how long an interpreter takes here to load the agent."""
+class RestartTimings:
+    """The timings of one agent restart, in milliseconds since the kill.
+
+    `adopted_ms` is when the log reports that each driver has recovered its tasks, and `ready_ms` is
+    when the agent responds. `import_ms` is when the first log line appears, which shows how long
+    the interpreter takes to load the agent.
+    """
 
     node: str
     adopted_ms: dict[str, int]
@@ -56,22 +62,23 @@ class Death:
 
 @dataclass
 class Adoption:
-    """Wanted tasks on a cluster that has formed, and everything that may not be touched.
+    """A running cluster with tasks that must survive agent restarts and decoys that must be spared.
 
-    `engine`: the one that all agents share; None: no containers.
+    `engine` is the Docker engine that all agents share, or None to run no containers.
     """
 
     cluster: TestCluster
-    counts: dict[str, int]  # of tasks by driver
+    counts: dict[str, int]  # number of tasks by driver
     engine: docker.APIClient | None = None
     wanted: set[tuple[object, ...]] = field(default_factory=set)
     _decoys: list[ProcessDriver] = field(default_factory=list)
-    _processes: dict[int, int] = field(default_factory=dict)  # decoys: pid → start time
-    _containers: list[str] = field(default_factory=list)  # decoys
+    # start time of each decoy process, by pid
+    _processes: dict[int, int] = field(default_factory=dict)
+    _containers: list[str] = field(default_factory=list)  # ids of decoy containers
     _alone: subprocess.Popen[bytes] | None = None
 
     def begin(self) -> None:
-        """All tasks run, and the decoys with them."""
+        """Start all tasks and decoys."""
         for driver, count in self.counts.items():
             self.cluster.running()[0].call("POST", "/v1/jobs", job(driver, count))
         for driver, count in self.counts.items():
@@ -81,18 +88,18 @@ class Adoption:
         self.wanted = self.seen()
 
     def seen(self) -> set[tuple[object, ...]]:
-        """Of each task what must not change. Its process or container is there, and the same one."""
+        """Return the facts about each task that must not change, including its handle and start time."""
         found: set[tuple[object, ...]] = set()
         for driver in self.counts:
             for task in self.cluster.tasks(JOBS[driver]):
-                began = self._began(driver, task["handle"])
+                started = self._start_time_of(driver, task["handle"])
                 history = len(task["history"])
                 found.add(
-                    (task["id"], task["handle"], task["attempt"], task["state"], history, began)
+                    (task["id"], task["handle"], task["attempt"], task["state"], history, started)
                 )
         return found
 
-    def _began(self, driver: str, handle: str) -> object:
+    def _start_time_of(self, driver: str, handle: str) -> object:
         if driver == "process":
             stat = stat_of(int(handle))
             return None if stat is None or is_dead(stat[0]) else stat[3]
@@ -100,51 +107,55 @@ class Adoption:
         state = self.engine.inspect_container(handle)["State"]
         return state["StartedAt"] if state["Running"] else None
 
-    # Deaths
+    # Killing agents
 
-    def kill(self, node: Node, *, with_strays: bool = False) -> Death:
-        """The agent was killed, and is back: nothing that is wanted has changed, nothing else was
-        touched, and what is not wanted is gone. `with_strays`: something that is not wanted and has
-        its marks appeared meanwhile."""
+    def kill(self, node: Node, *, with_strays: bool = False) -> RestartTimings:
+        """Kill and restart the agent, check the outcome, and return the timings.
+
+        Tasks and decoys must be unchanged. With `with_strays`, unknown tasks that carry the agent's
+        labels are started while it is down, and it must remove them.
+        """
         where = self._identity(node)
         log_bytes = node.log.stat().st_size
-        began = time.monotonic()
+        started = time.monotonic()
         node.kill()
         strays = self._plant_strays(node, *where) if with_strays else []
         self.cluster.start(node)
-        adopted, import_ms = self._adopted_ms(node, log_bytes, began)
+        adopted, import_ms = self._adopted_ms(node, log_bytes, started)
         wait_for(f"{node.name} answers", node.is_ready)
-        ready_ms = _since_ms(began)
+        ready_ms = _since_ms(started)
         for stray in strays:
             wait_for("what is not wanted is gone", lambda s=stray: self._is_gone(s))  # type: ignore[misc]
         seen = self.seen()
         assert seen == self.wanted, f"not as before: {sorted(map(str, seen ^ self.wanted))}"
         self.check_decoys()
-        return Death(node.name, adopted, ready_ms, import_ms)
+        return RestartTimings(node.name, adopted, ready_ms, import_ms)
 
     def _identity(self, node: Node) -> tuple[ClusterId, NodeId]:
-        told = node.get("/v1/status")
-        return ClusterId(told["cluster_id"]), NodeId(told["node"]["id"])
+        output = node.get("/v1/status")
+        return ClusterId(output["cluster_id"]), NodeId(output["node"]["id"])
 
-    def _adopted_ms(self, node: Node, log_bytes: int, began: float) -> tuple[dict[str, int], int]:
+    def _adopted_ms(self, node: Node, log_bytes: int, started: float) -> tuple[dict[str, int], int]:
         adopted: dict[str, int] = {}
         import_ms = 0
         while len(adopted) < len(self.counts):
-            assert time.monotonic() < began + ADOPTED_S, f"not adopted:\n{self.cluster.logs()}"
-            time.sleep(LOOK_S)
+            assert time.monotonic() < started + ADOPTION_TIMEOUT_S, (
+                f"not adopted:\n{self.cluster.logs()}"
+            )
+            time.sleep(POLL_INTERVAL_S)
             with node.log.open(errors="replace") as log:
                 log.seek(log_bytes)
-                told = log.read()
-            import_ms = import_ms or (_since_ms(began) if told else 0)
+                output = log.read()
+            import_ms = import_ms or (_since_ms(started) if output else 0)
             for driver in self.counts:
-                if driver not in adopted and f"recovered driver={driver} " in told:
-                    adopted[driver] = _since_ms(began)
+                if driver not in adopted and f"recovered driver={driver} " in output:
+                    adopted[driver] = _since_ms(started)
         return adopted, import_ms
 
-    # What is not wanted
+    # Stray tasks
 
     def _plant_strays(self, node: Node, cluster_id: ClusterId, node_id: NodeId) -> list[TaskId]:
-        """As an agent would have made them: of tasks that no state knows."""
+        """Start tasks that look like the agent's own but are unknown to the cluster state."""
         strays = []
         if "process" in self.counts:
             launch = _launch(cluster_id, node_id)
@@ -165,55 +176,55 @@ class Adoption:
         except docker.errors.NotFound:
             return True
 
-    # What is not ours
+    # Decoys
 
     async def _plant_processes(self) -> None:
-        """Tasks of the same driver of other nodes on this host, and a process that nobody marked."""
+        """Start decoy processes: two tasks of other nodes on this host, and one unmanaged process."""
         if "process" not in self.counts:
             return
         cluster_id, _ = self._identity(self.cluster.running()[0])
-        marks = [
-            (ClusterId("another-cluster"), _some_node()),
-            (cluster_id, _some_node()),
+        identities = [
+            (ClusterId("another-cluster"), _unique_node_id()),
+            (cluster_id, _unique_node_id()),
         ]
-        for number, (cluster, node) in enumerate(marks):
+        for number, (cluster, node) in enumerate(identities):
             directory = self.cluster.directory / f"decoy-{number}"
             launch = _launch(cluster, node)
             self._decoys.append(_driver(directory, launch))
             pid = int(await _start_one(directory, launch))
             self._processes[pid] = start_time(pid)
-        self._alone = subprocess.Popen(
+        self._unmanaged = subprocess.Popen(
             ["/bin/sleep", "1000000"], env={"CUBE_TASK_ID": secrets.token_hex(8)},
             stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, start_new_session=True,
         )  # fmt: skip
-        self._processes[self._alone.pid] = start_time(self._alone.pid)
+        self._processes[self._unmanaged.pid] = start_time(self._unmanaged.pid)
 
     def _plant_containers(self) -> None:
         if self.engine is None:
             return
         cluster_id, node_id = self._identity(self.cluster.running()[0])
         task_id = TaskId(secrets.token_hex(8))
-        whole = _labels(cluster_id, node_id, task_id)
-        without_task = {key: value for key, value in whole.items() if key != "cube.task"}
+        all_labels = _labels(cluster_id, node_id, task_id)
+        without_task = {key: value for key, value in all_labels.items() if key != "cube.task"}
         for name, labels in (
             (f"cube-{secrets.token_hex(8)}-1", {}),
             (f"cube-{secrets.token_hex(8)}-1", without_task),
             (f"cube-{task_id}-1", _labels(ClusterId("another"), node_id, task_id)),
             (f"cube-{secrets.token_hex(8)}-1", _labels(cluster_id, NodeId("other"), task_id)),
-            (f"mine-{secrets.token_hex(8)}", whole),  # a copy by hand, with all the labels
+            (f"mine-{secrets.token_hex(8)}", all_labels),  # a manual copy with all the labels
         ):
             self._containers.append(self._run_container(name, labels))
 
     def _run_container(self, name: str, labels: dict[str, str]) -> str:
         assert self.engine is not None
-        made: dict[str, Any] = self.engine.create_container(
+        container: dict[str, Any] = self.engine.create_container(
             "busybox:latest", ["sleep", "1000000"], name=name, labels=labels
         )
-        self.engine.start(made["Id"])
-        return str(made["Id"])
+        self.engine.start(container["Id"])
+        return str(container["Id"])
 
     def check_decoys(self) -> None:
-        """All that is not Cube's is as it was."""
+        """Assert that all decoy processes and containers are still running."""
         for pid, started in self._processes.items():
             stat = stat_of(pid)
             assert stat is not None, f"decoy {pid} is gone"
@@ -224,13 +235,13 @@ class Adoption:
             assert self.engine.inspect_container(container)["State"]["Running"], container
 
     def clean_up(self) -> None:
-        """No decoy is left."""
+        """Remove all decoys."""
         if self.engine is not None:
             for container in self._containers:
                 self.engine.remove_container(container, force=True)
-        asyncio.run(self._end_decoys())
+        asyncio.run(self._stop_decoys())
 
-    async def _end_decoys(self) -> None:
+    async def _stop_decoys(self) -> None:
         for driver in self._decoys:
             await driver.open(lambda _: None)
             for seen in await driver.recover():
@@ -238,14 +249,14 @@ class Adoption:
                     await driver.stop(seen.task_id, seen.attempt, "SIGKILL", 0)
                 await driver.remove(seen.task_id, keep_logs=False)
             await driver.close()
-        if self._alone is not None:
-            self._alone.kill()
-            self._alone.wait()
+        if self._unmanaged is not None:
+            self._unmanaged.kill()
+            self._unmanaged.wait()
 
-    # What a supervisor costs
+    # Supervisor memory use
 
     def supervisor_kib(self) -> dict[str, float]:
-        """Medians over all tasks of the process driver."""
+        """Return the median memory use of the process driver's supervisors in KiB, by metric."""
         found: dict[str, list[int]] = {"Rss": [], "Pss": [], "Private_Dirty": []}
         for task in self.cluster.tasks(JOBS["process"]):
             stat = stat_of(int(task["handle"]))
@@ -257,8 +268,11 @@ class Adoption:
         return {name.lower(): statistics.median(values) for name, values in found.items()}
 
 
-def _some_node() -> NodeId:
-    """No other run on this host has it: a node ends what is in its groups and not in its directory."""
+def _unique_node_id() -> NodeId:
+    """Return a node id that is unique on this host.
+
+    Sharing an id is unsafe, because a node kills processes in its cgroups that it has no record of.
+    """
     return NodeId(f"another-node-{secrets.token_hex(8)}")
 
 
@@ -267,7 +281,7 @@ def _driver(directory: Path, launch: Launch) -> ProcessDriver:
 
 
 async def _start_one(directory: Path, launch: Launch) -> str:
-    """Its task runs, as by an agent that was killed right afterwards. Returns the handle."""
+    """Start the task as if its agent were killed right afterwards, and return its handle."""
     driver = _driver(directory, launch)
     await driver.open(lambda _: None)
     await driver.prepare(launch)
@@ -293,5 +307,5 @@ def _labels(cluster_id: str, node_id: str, task_id: str) -> dict[str, str]:
     }
 
 
-def _since_ms(began: float) -> int:
-    return round((time.monotonic() - began) * 1000)
+def _since_ms(started: float) -> int:
+    return round((time.monotonic() - started) * 1000)

@@ -1,7 +1,7 @@
-"""Random faults and random changes against a real cluster, and what must be true after each round.
+"""Apply random faults and changes to a real cluster, and check invariants after each round.
 
-The truth is read from /proc, not from Cube: every slot that should run has exactly one process, and
-nothing else of this campaign's jobs runs.
+The checks read /proc rather than trusting Cube. Every slot that should run must have exactly one
+process, and the campaign's jobs must have no others.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from tests.e2e.harness import Json, Node, TestCluster, wait_for
 NODES = 3
 COUNT_MAX = 4
 JOBS_MAX = 6
-CONVERGE_S = 60.0  # node_grace, reschedule, a loaded machine
+CONVERGE_S = 60.0  # allows for node_grace, rescheduling and a loaded machine
 
 
 def job_file(name: str, count: int) -> bytes:
@@ -38,7 +38,7 @@ def job_file(name: str, count: int) -> bytes:
 
 
 def processes(jobs: set[str]) -> Counter[str]:
-    """How many processes run for each task name of these jobs."""
+    """Count the running processes of these jobs, by task name."""
     found: Counter[str] = Counter()
     for directory in Path("/proc").iterdir():
         if not directory.name.isdigit():
@@ -55,8 +55,11 @@ def processes(jobs: set[str]) -> Counter[str]:
 
 @dataclass
 class Campaign:
-    """`wanted`: job → count, as far as it was acknowledged. `doubtful`: jobs with a change of which
-    nobody knows whether it happened; the cluster's own word counts for them."""
+    """A seeded run of random faults and changes against a cluster.
+
+    `wanted` maps each job to its acknowledged count. `doubtful` holds the jobs with a change of
+    unknown outcome, for which the cluster's own state is trusted.
+    """
 
     cluster: TestCluster
     seed: int
@@ -77,11 +80,11 @@ class Campaign:
             with fault():
                 for _ in range(self.dice.randrange(1, 4)):
                     self.change()
-            began = time.monotonic()
+            started = time.monotonic()
             self.converge()
-            self.recovery_s.append(time.monotonic() - began)
+            self.recovery_s.append(time.monotonic() - started)
 
-    # Faults: each is healed at the end of its block
+    # Faults, each healed when its `with` block ends
 
     def faults(self) -> list[Callable[[], contextlib.AbstractContextManager[None]]]:
         return [self.kill_leader, self.kill_one, self.kill_two, self.kill_all, self.pause_leader,
@@ -110,8 +113,8 @@ class Campaign:
 
     @contextlib.contextmanager
     def _down(self, nodes: list[Node], how: str) -> Iterator[None]:
-        away_s = self.dice.choice([0.0, 1.0, 8.0])
-        self.story.append(f"{how} {' '.join(node.name for node in nodes)} for {away_s} s")
+        downtime_s = self.dice.choice([0.0, 1.0, 8.0])
+        self.story.append(f"{how} {' '.join(node.name for node in nodes)} for {downtime_s} s")
         for node in nodes:
             if how == "kill":
                 node.kill()
@@ -119,27 +122,30 @@ class Campaign:
                 assert node.terminate() == 0
         try:
             yield
-            time.sleep(away_s)
+            time.sleep(downtime_s)
         finally:
             for node in nodes:
                 self.cluster.start(node)
 
     @contextlib.contextmanager
     def _paused(self, node: Node) -> Iterator[None]:
-        away_s = self.dice.choice([1.0, 8.0])
-        self.story.append(f"pause {node.name} for {away_s} s")
+        downtime_s = self.dice.choice([1.0, 8.0])
+        self.story.append(f"pause {node.name} for {downtime_s} s")
         os.kill(node.pid, signal.SIGSTOP)
         try:
             yield
-            time.sleep(away_s)
+            time.sleep(downtime_s)
         finally:
             os.kill(node.pid, signal.SIGCONT)
 
     # Changes
 
     def change(self) -> None:
-        """One write through a random node that runs. Refused or failed writes are no change; of an
-        unknown outcome the cluster will tell."""
+        """Make one random write through a random running node.
+
+        If the write fails, the job is marked as doubtful and its state is read from the cluster
+        later.
+        """
         nodes = self.cluster.running()
         if not nodes:
             return
@@ -173,38 +179,44 @@ class Campaign:
             self.doubtful.add(name)
         else:
             self.story.append(f"  {kind} {name} {count} at {node.name}: done")
-            self._note(kind, name, count)
+            self._record_change(kind, name, count)
         finally:
             client.close()
 
-    def _note(self, kind: str, name: str, count: int) -> None:
+    def _record_change(self, kind: str, name: str, count: int) -> None:
         if kind in ("new", "scale"):
             self.wanted[name] = count
         elif kind == "rm":
             self.wanted.pop(name, None)
             self.doubtful.discard(name)
         else:
-            # What count it comes back with is the job's spec's: ask.
+            # A restarted job gets the count from its spec, so read it from the cluster later.
             self.doubtful.add(name)
             if kind == "stop":
                 self.wanted[name] = 0
 
-    # What must be true
+    # Invariants
 
     def converge(self) -> None:
         for node in self.cluster.nodes:
-            wait_for(f"{node.name} is ready\n{self._told()}", node.is_ready, CONVERGE_S)
+            wait_for(f"{node.name} is ready\n{self._failure_report()}", node.is_ready, CONVERGE_S)
         wait_for(
-            f"all nodes ready\n{self._told()}", lambda: self.cluster.all_ready(NODES), CONVERGE_S
+            f"all nodes ready\n{self._failure_report()}",
+            lambda: self.cluster.all_ready(NODES),
+            CONVERGE_S,
         )
-        self._settle_doubts()
-        wait_for(f"exactly what is wanted runs\n{self._told()}", self._is_true, CONVERGE_S)
+        self._resolve_doubtful_jobs()
+        wait_for(
+            f"exactly what is wanted runs\n{self._failure_report()}",
+            self._matches_wanted,
+            CONVERGE_S,
+        )
         for node in self.cluster.nodes:
             known = {job["name"] for job in node.get("/v1/jobs?consistent=1&limit=1000")["items"]}
             missing = set(self.wanted) - known
-            assert not missing, f"{node.name} lost {missing}\n{self._told()}"
+            assert not missing, f"{node.name} lost {missing}\n{self._failure_report()}"
 
-    def _settle_doubts(self) -> None:
+    def _resolve_doubtful_jobs(self) -> None:
         node = self.cluster.nodes[0]
         jobs: list[Json] = node.get("/v1/jobs?consistent=1&limit=1000")["items"]
         known = {job["name"]: job for job in jobs}
@@ -218,7 +230,7 @@ class Campaign:
                 self.wanted[name] = job["spec"]["groups"]["g"]["count"]
         self.doubtful.clear()
 
-    def _is_true(self) -> bool:
+    def _matches_wanted(self) -> bool:
         expected = Counter(
             {f"{name}.g.{slot}": 1 for name, count in self.wanted.items() for slot in range(count)}
         )
@@ -231,5 +243,5 @@ class Campaign:
                 return False
         return True
 
-    def _told(self) -> str:
+    def _failure_report(self) -> str:
         return f"seed {self.seed}\n" + "\n".join(self.story[-40:])

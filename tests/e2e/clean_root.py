@@ -1,4 +1,7 @@
-"""A host with nothing but glibc, busybox and the one file: in namespaces of its own, without a Python."""
+"""A minimal host in its own namespaces, with only glibc, busybox and the single-file build.
+
+It has no Python installation.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ exec chroot "$1" /bin/sleep 100000
 """
 
 
-def furnish(root: Path) -> None:
+def populate_root(root: Path) -> None:
     busybox = shutil.which("busybox")
     assert busybox is not None, "apt-get install -y busybox-static"
     for name in ("bin", "dev", "etc", "lib64", "opt", "proc", "root", "run", "tmp", "var"):
@@ -39,12 +42,12 @@ def furnish(root: Path) -> None:
 
 
 class CleanRoot:
-    """`end` ends every process in it."""
+    """A minimal root file system running in its own namespaces. `end` kills all its processes."""
 
     def __init__(self, root: Path, engine: str = "") -> None:
         self.root = root
         self._started: list[subprocess.Popen[str]] = []
-        furnish(root)
+        populate_root(root)
         namespaces = ["--mount", "--pid", "--net", "--fork", "--kill-child"]
         self._process = subprocess.Popen(
             ["unshare", *namespaces, "sh", "-c", _ENTER, "sh", str(root), engine]

@@ -13,26 +13,26 @@ from tests.e2e.harness import TestCluster
 
 @pytest.fixture
 def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[TestCluster]:
-    """An empty cluster whose agents see no Docker Engine."""
-    made = TestCluster(tmp_path, {"CUBE_DRIVERS_DOCKER_ENABLED": "off"})
+    """Yield an empty cluster whose agents have the Docker driver disabled."""
+    test_cluster = TestCluster(tmp_path, {"CUBE_DRIVERS_DOCKER_ENABLED": "off"})
     failures = request.session.testsfailed
-    yield made
+    yield test_cluster
     if request.session.testsfailed > failures:
-        print(made.logs())
-    made.stop()
+        print(test_cluster.logs())
+    test_cluster.stop()
 
 
 @pytest.fixture
 def docker_cluster(tmp_path: Path) -> Iterator[TestCluster]:
-    """An empty cluster whose agents share one real Docker Engine."""
+    """Yield an empty cluster whose agents share one real Docker engine."""
     host = engine_for_tests()
-    made = TestCluster(tmp_path, {"CUBE_DRIVERS_DOCKER_HOST": host})
-    yield made
-    made.stop()
+    test_cluster = TestCluster(tmp_path, {"CUBE_DRIVERS_DOCKER_HOST": host})
+    yield test_cluster
+    test_cluster.stop()
 
 
 @pytest.fixture
 def engine() -> Iterator[docker.APIClient]:
-    """The same engine, looked at without Cube."""
+    """Yield a direct client of the Docker engine that `docker_cluster` uses."""
     with contextlib.closing(docker.APIClient(base_url=engine_for_tests())) as client:
         yield client

@@ -1,7 +1,7 @@
-"""Requests that schemathesis makes up from /v1/openapi.json, sent to a real agent under every role.
+"""Fuzz a real agent under every role with requests that schemathesis derives from the OpenAPI spec.
 
-What would end the cluster half-way is kept from doing so (`_tamed`), and after each change the target is
-made whole again (`Target.mend`), so that the last operation meets as much as the first.
+`_defuse` defuses requests that would break the cluster midway. `Target.mend` restores the target
+after each change, so that the last operation finds the same resources as the first.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ from schemathesis.specs.openapi.checks import (
 from tests.e2e.harness import TestCluster, wait_for
 
 ROLES = ("nobody", "viewer", "deployer", "operator")
-WEATHER = {503, 504, 507}  # of statuses above 500 the only ones that a request may lead to
-ASK_S = 30.0
+TRANSIENT_STATUSES = {503, 504, 507}  # the only 5xx statuses that a request may cause
+REQUEST_TIMEOUT_S = 30.0
 CHECKS = [
     status_code_conformance,
     content_type_conformance,
@@ -56,7 +56,7 @@ NIGHTLY = {
     "name": "nightly", "type": "cron", "cron": {"schedule": "0 3 1 1 *"},
     "groups": {"x": {"driver": "process", "command": ["true"]}},
 }  # fmt: skip
-# Names that exist, by the noun before them; beside them come others that are made up.
+# Names of existing resources, by the path segment that precedes them. Random names are tried too.
 NAMES = {
     "apps": "fuzzed",
     "jobs": "shop", "deployments": "shop", "tasks": "shop.web.0", "nodes": "n1",
@@ -67,7 +67,7 @@ NAMES = {
 
 @dataclass
 class Target:
-    """An agent, and a token of each role. `spare`: the id of a token that may be lost."""
+    """An agent under test, with a token for each role. `spare` is the id of a disposable token."""
 
     cluster: TestCluster
     tokens: dict[str, str] = field(default_factory=dict)
@@ -84,18 +84,23 @@ class Target:
         return str(self.cluster.nodes[0].directory / "ca.crt")
 
     def ask(self, method: str, path: str, body: Any = ..., status: int = 0) -> Any:
-        """As an operator. The answer is good, or has this status."""
+        """Send a request as an operator and return its JSON, asserting success or the given status."""
         data, headers = None, {"Authorization": f"Bearer {self.tokens['operator']}"}
         if body is not ...:
             data, headers["Content-Type"] = json.dumps(body), "application/json"
-        answer = self.session.request(
-            method, self.address + path, data=data, headers=headers, verify=self.ca, timeout=ASK_S
+        response = self.session.request(
+            method,
+            self.address + path,
+            data=data,
+            headers=headers,
+            verify=self.ca,
+            timeout=REQUEST_TIMEOUT_S,
         )
-        assert answer.status_code in (200, 201, 202, status), (method, path, answer.text)
-        return answer.json()
+        assert response.status_code in (200, 201, 202, status), (method, path, response.text)
+        return response.json()
 
     def mend(self) -> None:
-        """Everything that NAMES has is there, and nothing that was made up."""
+        """Restore the resources in NAMES and remove the jobs that fuzzing created."""
         if self.is_whole:
             return
         self.is_whole = True
@@ -110,7 +115,7 @@ class Target:
         self.ask("POST", "/v1/jobs", SHOP)
         if self.ask("GET", "/v1/jobs/shop")["status"] == "stopped":
             self.ask("POST", "/v1/jobs/shop/start")
-        known = {one["id"] for one in self.ask("GET", "/v1/tokens?limit=1000")["items"]}
+        known = {item["id"] for item in self.ask("GET", "/v1/tokens?limit=1000")["items"]}
         if self.spare not in known:
             self.spare = self.ask("POST", "/v1/tokens", {"role": "viewer"})["id"]
         wait_for(
@@ -120,7 +125,7 @@ class Target:
 
 @contextlib.contextmanager
 def target(directory: Path) -> Iterator[Target]:
-    """One node: what it is asked to change about others it refuses."""
+    """Yield a single-node target, which rejects requests to change any other node."""
     cluster = TestCluster(directory, {"CUBE_DRIVERS_DOCKER_ENABLED": "off"}, is_secure=True)
     try:
         node = cluster.start(cluster.add("n1"))
@@ -139,9 +144,13 @@ def target(directory: Path) -> Iterator[Target]:
 
 @dataclass
 class Fuzz:
-    """`examples`: requests to each operation, under the lowest role that may use it; the first is sent
-    under every role. `strict`: what breaks a schema must be refused. After `run`, `faults` says by
-    operation what was wrong first, and `statuses` how often each came."""
+    """A fuzzing run against one target.
+
+    `examples` is the number of requests per operation, sent under the lowest role that may use it.
+    The first request is sent under every role. With `strict`, requests that violate the schema must
+    be rejected. After `run`, `faults` holds each operation's first failure and `statuses` counts
+    the response codes.
+    """
 
     at: Target
     examples: int
@@ -152,8 +161,8 @@ class Fuzz:
     seconds: float = 0.0
 
     def run(self, only: str = "") -> None:
-        """`only`: a pattern of operations, such as `POST /v1/jobs`."""
-        at, began = self.at, time.monotonic()
+        """Fuzz the operations that match the pattern `only`, such as `POST /v1/jobs`."""
+        at, started = self.at, time.monotonic()
         schema = schemathesis.openapi.from_dict(at.ask("GET", "/v1/openapi.json"))
         found: Any = schema.get_all_operations()
         operations = [one.ok() for one in found if re.search(only, one.ok().label)]
@@ -161,7 +170,8 @@ class Fuzz:
             operations, key=lambda one: ("revoke-tokens" in one.path, "rotate-ca" in one.path)
         ):
             at.mend()
-            if operation.label in ("POST /v1/jobs", "POST /tasks"):  # made-up commands are not run
+            # Generated commands must not run.
+            if operation.label in ("POST /v1/jobs", "POST /tasks"):
                 at.ask("PUT", "/v1/nodes/n1/eligibility", {"eligible": False})
             at.is_whole = operation.method == "get"
             try:
@@ -172,11 +182,11 @@ class Fuzz:
                 self.faults[operation.label] = "\n".join(str(one) or repr(one) for one in parts)
         at.is_whole = False
         at.mend()
-        self.seconds = time.monotonic() - began
+        self.seconds = time.monotonic() - started
 
     def _ask(self, operation: Any, session: requests.Session) -> None:
         security = operation.definition.raw["security"]
-        needs = security[0]["token"][0] if security else "nobody"
+        required_role = security[0]["token"][0] if security else "nobody"
         roles = list(ROLES)
 
         @seed(self.seed)
@@ -186,42 +196,42 @@ class Fuzz:
         )  # fmt: skip
         @given(case=_cases(operation, _names(self.at, operation.path)))
         def ask(case: Any) -> None:
-            _tamed(case)
+            _defuse(case)
             for role in roles:
-                self._send(case, session, role, needs)
-            roles[:] = [needs]
+                self._send(case, session, role, required_role)
+            roles[:] = [required_role]
 
         ask()
 
-    def _send(self, case: Any, session: requests.Session, role: str, needs: str) -> None:
+    def _send(self, case: Any, session: requests.Session, role: str, required_role: str) -> None:
         token = self.at.tokens[role]
         headers = {"Authorization": f"Bearer {token}"} if token else {}
-        answer = case.call(
+        response = case.call(
             base_url=self.at.address,
             session=session,
             headers=headers,
-            timeout=ASK_S,
+            timeout=REQUEST_TIMEOUT_S,
             verify=self.at.ca,
         )
-        status = answer.status_code
+        status = response.status_code
         self.statuses[status] += 1
         checks = [*CHECKS, *([negative_data_rejection] if self.strict else [])]
-        case.validate_response(answer, checks=checks, headers=headers)
-        assert status < 500 or status in WEATHER, f"{role} got {status}: {answer.text}"
-        if ROLES.index(role) < ROLES.index(needs):
+        case.validate_response(response, checks=checks, headers=headers)
+        assert status < 500 or status in TRANSIENT_STATUSES, f"{role} got {status}: {response.text}"
+        if ROLES.index(role) < ROLES.index(required_role):
             assert status in (401, 403), f"{role} got {status}"
-        elif answer.request.headers.get("Authorization") == headers.get(
+        elif response.request.headers.get("Authorization") == headers.get(
             "Authorization"
-        ):  # not bent
-            assert status not in (401, 403), f"{role} got {status}: {answer.text}"
+        ):  # The fuzzer did not alter the header.
+            assert status not in (401, 403), f"{role} got {status}: {response.text}"
 
 
 def _cases(operation: Any, known: dict[str, str]) -> st.SearchStrategy[Any]:
-    """Right ones and wrong ones, with names that are there and with others."""
+    """Return a strategy for valid and invalid requests, with both existing and random names."""
     found = [operation.as_strategy(path_parameters=known) if known else operation.as_strategy()]
     if known:
         found.append(operation.as_strategy())
-    with contextlib.suppress(Exception):  # there is nothing to do wrong
+    with contextlib.suppress(Exception):  # Some operations have no invalid inputs.
         found.append(operation.as_strategy(generation_mode=GenerationMode.NEGATIVE))
     return st.one_of(found)
 
@@ -233,15 +243,15 @@ def _names(at: Target, path: str) -> dict[str, str]:
     return found
 
 
-def _tamed(case: Any) -> None:
-    """Without what lasts for minutes, or changes the host."""
+def _defuse(case: Any) -> None:
+    """Adjust a generated request so that it neither blocks for minutes nor changes the host."""
     query = case.query if isinstance(case.query, dict) else {}
     for name in ("wait", "min_index"):
-        if re.fullmatch(r"[0-9.]+\w*", str(query.get(name, ""))):  # a right one
+        if re.fullmatch(r"[0-9.]+\w*", str(query.get(name, ""))):  # a valid value
             query[name] = "0.01" if name == "wait" else 1
     if "index" in query and "wait" not in query:
         query["wait"] = "0.01"
     if case.path.endswith(("/events", "/logs")):
         query["follow"] = 0
     if case.path == "/v1/cluster/settings" and isinstance(case.body, dict):
-        case.body.pop("network", None)  # this host's interfaces and routes
+        case.body.pop("network", None)  # would change the host's interfaces and routes

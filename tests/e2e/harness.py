@@ -1,4 +1,4 @@
-"""Real agents as processes of their own, driven as a user drives them: the CLI, curl and kill."""
+"""A harness that runs real agent processes and drives them with the CLI, HTTP and signals."""
 
 from __future__ import annotations
 
@@ -25,29 +25,32 @@ from tests.support.ports import free_ports, task_port_range
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "cube" / "examples"
-WAIT_S = 60.0  # for anything: a loaded machine is slow, a hang is for ever
+WAIT_S = 60.0  # generous, because a loaded machine is slow
 
 T = TypeVar("T")
 Json = dict[str, Any]
 
 
 def wait_for(what: str, condition: Callable[[], T], timeout_s: float = WAIT_S) -> T:
-    """The first true value of `condition`; a failure that says what was waited for otherwise."""
+    """Poll `condition` until it returns a true value, and return that value.
+
+    On timeout, raise AssertionError with `what` as the description of the condition.
+    """
     deadline = time.monotonic() + timeout_s
     while True:
-        began = time.monotonic()
+        started_at = time.monotonic()
         value = condition()
         if value:
             return value
         now = time.monotonic()
         if now > deadline:
             raise AssertionError(f"not within {timeout_s:g} s: {what}; last seen: {value!r}")
-        time.sleep(max(0.05, now - began))  # looking takes half of a processor at most
+        time.sleep(max(0.05, now - started_at))  # keeps polling below 50% of one CPU
 
 
 @dataclass(eq=False)
 class Node:
-    """One agent: its ports, data directory and, while it runs, process."""
+    """An agent with its ports, its data directory and, while it runs, its process."""
 
     name: str
     directory: Path
@@ -56,7 +59,7 @@ class Node:
     gossip: int
     process: subprocess.Popen[bytes] | None = None
     host: str = "127.0.0.1"
-    trusted: Path | None = None  # data directory with CA and operator's token; None: --insecure
+    trusted: Path | None = None  # directory with the CA and operator token; None if --insecure
 
     @property
     def address(self) -> str:
@@ -72,17 +75,19 @@ class Node:
         return self.directory.with_suffix(".log")
 
     def get(self, path: str) -> Json:
-        """A GET of the API. Raises OSError (URLError) while it is not there."""
+        """Send a GET request to the API. Raise OSError (URLError) if the agent is unreachable."""
         return self.call("GET", path)
 
     def call(self, method: str, path: str, *body: object) -> Json:
-        """The JSON of the answer; see read()."""
-        told: Json = json.loads(self.read(path, method, *body))
-        return told
+        """Send a request with read() and return the parsed JSON response."""
+        response: Json = json.loads(self.read(path, method, *body))
+        return response
 
     def read(self, path: str, method: str = "GET", *body: object) -> bytes:
-        """What the API answers to a request, with a body as JSON if one is given. Raises OSError
-        (HTTPError) when it is refused."""
+        """Send an API request with an optional JSON body and return the response body.
+
+        Raise OSError (HTTPError) if the request is rejected.
+        """
         scheme, context, headers = "http", None, {}
         if self.trusted is not None:
             scheme, context = "https", ssl.create_default_context(cafile=self.trusted / "ca.crt")
@@ -95,14 +100,14 @@ class Node:
         request = urllib.request.Request(url, data, headers, method=method)
         try:
             with urllib.request.urlopen(request, timeout=15, context=context) as answer:
-                told: bytes = answer.read()
-                return told
+                response: bytes = answer.read()
+                return response
         except urllib.error.HTTPError as error:
             text = error.read()
             refused = urllib.error.HTTPError(
                 url, error.code, error.msg, error.headers, io.BytesIO(text)
             )
-            refused.add_note(text.decode(errors="replace"))  # for tests that did not expect it
+            refused.add_note(text.decode(errors="replace"))  # shows the body in test failures
             raise refused from None
 
     def try_get(self, path: str) -> Json | None:
@@ -115,7 +120,7 @@ class Node:
         return self.try_get("/v1/readyz") is not None
 
     def kill(self) -> None:
-        """kill -9, as a power cut would: nothing of it is said or saved any more."""
+        """Kill the agent with SIGKILL, so that it cannot send or save anything more."""
         assert self.process is not None
         self.process.send_signal(signal.SIGKILL)
         self.process.wait()
@@ -131,19 +136,19 @@ class Node:
 
 @dataclass
 class TestCluster:
-    """Some nodes. `environment` is the agents', beside this process's own."""
+    """A cluster of agent processes. `environment` is added to each agent's environment."""
 
     __test__ = False
 
     directory: Path
     environment: dict[str, str] = field(default_factory=dict)
     nodes: list[Node] = field(default_factory=list)
-    is_secure: bool = False  # certificates and tokens; each node at a loopback address of its own
-    token: str = ""  # the join token, of a secure cluster
+    is_secure: bool = False  # use certificates, tokens and one loopback address per node
+    token: str = ""  # join token, set only in a secure cluster
     through: Sequence[
         str
-    ] = ()  # a program that becomes the agent, such as prlimit with its options
-    program: Path = ROOT  # the directory that has the package `cube` of agents that start
+    ] = ()  # wrapper command that execs the agent, such as prlimit and its options
+    program: Path = ROOT  # directory from which new agents import the `cube` package
 
     def add(self, name: str) -> Node:
         http, raft, gossip = free_ports(3)
@@ -155,7 +160,7 @@ class TestCluster:
         return node
 
     def start(self, node: Node, *join: Node, arguments: Sequence[str] = ()) -> Node:
-        """The agent's process has been started."""
+        """Start the node's agent process without waiting for it to become ready."""
         assert node.process is None
         command = [
             *self.through, sys.executable, "-m", "cube", "agent", "--data-dir", str(node.directory),
@@ -178,7 +183,7 @@ class TestCluster:
         return node
 
     def form(self, count: int) -> None:
-        """`count` ready nodes in one cluster; the first made it, the others joined."""
+        """Form a cluster of `count` ready nodes. The first node creates it and the others join."""
         first = self.start(self.add("n1"))
         wait_for("the first node is ready", first.is_ready)
         if self.is_secure:
@@ -191,12 +196,13 @@ class TestCluster:
         self.voters(min(5, count if count % 2 else count - 1))
 
     def voters(self, count: int) -> set[str]:
-        """Names of the nodes that vote, once every running node agrees that there are `count`."""
+        """Wait until all running nodes agree on `count` voters, and return the voters' names."""
 
         def agreed() -> set[str] | None:
-            seen = [node.try_get("/v1/raft") for node in self.running()]
+            views = [node.try_get("/v1/raft") for node in self.running()]
             names = {
-                tuple(sorted(v["name"] for v in told["voters"])) if told else () for told in seen
+                tuple(sorted(v["name"] for v in response["voters"])) if response else ()
+                for response in views
             }
             found = names.pop()
             return set(found) if not names and len(found) == count else None
@@ -222,18 +228,18 @@ class TestCluster:
         return [node for node in self.nodes if node.process is not None]
 
     def leader(self) -> Node:
-        """As the running nodes agree, and it is one of them."""
+        """Wait until the running nodes agree that one of them is the leader, and return it."""
 
         def agreed() -> Node | None:
-            seen = {
+            views = {
                 json.dumps((node.try_get("/v1/status") or {}).get("leader"))
                 for node in self.running()
             }
-            if len(seen) != 1:
+            if len(views) != 1:
                 return None
-            told = json.loads(seen.pop())
+            response = json.loads(views.pop())
             by_address = {node.address: node for node in self.running()}
-            return by_address.get(told["http"]) if told else None
+            return by_address.get(response["http"]) if response else None
 
         found = wait_for("the nodes agree on a leader", agreed)
         assert found is not None
@@ -244,7 +250,7 @@ class TestCluster:
         return next(node for node in self.running() if node is not leader)
 
     def stop(self) -> None:
-        """No agent, no task of theirs is left."""
+        """Kill all agents and stop their tasks."""
         for node in self.running():
             node.kill()
         for node in self.nodes:
@@ -258,21 +264,24 @@ class TestCluster:
                 print(f"{node.name}: {error}")
 
     def logs(self) -> str:
-        """The end of each agent's log, for failures."""
+        """Return the tail of each agent's log, for use in failure messages."""
         parts = []
         for node in self.nodes:
             lines = node.log.read_text(errors="replace").splitlines() if node.log.exists() else []
             parts.append(f"--- {node.name}\n" + "\n".join(lines[-40:]))
         return "\n".join(parts)
 
-    # As a user
+    # User actions
 
     def cube(
         self, *arguments: str, at: Node | None = None, code: int | None = 0, stdin: bytes = b"",
         timeout_s: float = 120, data_dir: Path | None = None,
     ) -> subprocess.CompletedProcess[str]:  # fmt: skip
-        """`cube ARGUMENTS` against a node; its exit code must be `code` (None: any). `data_dir`:
-        whose token and CA the command line finds; by default the first node's."""
+        """Run `cube ARGUMENTS` against a node and assert that it exits with `code`.
+
+        If `code` is None, any exit code is accepted. The CLI reads its token and CA from
+        `data_dir`, which defaults to the first node's data directory.
+        """
         node = at or self.running()[0]
         done = subprocess.run(
             [sys.executable, "-m", "cube", "--addr", node.address, *arguments],
@@ -292,29 +301,31 @@ class TestCluster:
         return result
 
     def run(self, *arguments: str, at: Node | None = None, stdin: bytes = b"") -> str:
-        """`cube run` of a new job, without the time for which it watches tasks that have just started.
-        What it said."""
-        said: str = self.cube("run", "--detach", *arguments, at=at, stdin=stdin).stderr
-        found = re.search(r"^(\S+) v1 submitted", said, re.MULTILINE)
-        assert found, said
+        """Submit a new job with `cube run`, wait for its tasks and return the command's stderr.
+
+        This skips the period during which `cube run` normally watches newly started tasks.
+        """
+        stderr: str = self.cube("run", "--detach", *arguments, at=at, stdin=stdin).stderr
+        found = re.search(r"^(\S+) v1 submitted", stderr, re.MULTILINE)
+        assert found, stderr
 
         def is_up() -> bool:
             groups = (at or self.running()[0]).get(f"/v1/jobs/{found[1]}")["groups"].values()
-            return all(one["healthy"] + one["completed"] >= one["count"] for one in groups)
+            return all(group["healthy"] + group["completed"] >= group["count"] for group in groups)
 
         wait_for(f"{found[1]} serves", is_up)
-        return said
+        return stderr
 
     def cube_json(self, *arguments: str, at: Node | None = None) -> Any:
         return json.loads(self.cube(*arguments, "-o", "json", at=at).stdout)
 
     def new_token(self, *arguments: str, at: Node | None = None) -> str:
-        """A join token."""
-        made: str = self.cube_json("cluster", "join-token", *arguments, at=at)["token"]
-        return made
+        """Create a join token and return it."""
+        token: str = self.cube_json("cluster", "join-token", *arguments, at=at)["token"]
+        return token
 
     def tasks(self, job: str = "", at: Node | None = None) -> list[Json]:
-        """Tasks that have not ended."""
+        """Return the tasks that have not ended."""
         node = at or self.running()[0]
         query = f"?job={job}&limit=1000" if job else "?limit=1000"
         ended = ("completed", "failed", "rejected", "lost")
@@ -322,7 +333,7 @@ class TestCluster:
         return [task for task in items if task["state"] not in ended]
 
     def serving(self, job: str, count: int, at: Node | None = None) -> list[Json]:
-        """`count` tasks of the job, all running and healthy; waits for it."""
+        """Wait until the job has exactly `count` tasks, all running and healthy, and return them."""
 
         def all_serve() -> list[Json]:
             try:
@@ -343,22 +354,25 @@ def curl(url: str) -> str:
         return text
 
 
-def answer_of(url: str) -> str:
-    """What it says, once it does: a task without checks counts as running before it listens."""
+def wait_for_response(url: str) -> str:
+    """Wait until the URL responds and return the body.
 
-    def asked() -> str:
+    A task without health checks counts as running before it listens on its port.
+    """
+
+    def try_fetch() -> str:
         try:
             return curl(url)
         except OSError:
             return ""
 
-    return wait_for(f"{url} answers", asked)
+    return wait_for(f"{url} answers", try_fetch)
 
 
 def pid_exists(pid: int | str) -> bool:
     return Path(f"/proc/{pid}").exists()
 
 
-def same(task: Json) -> tuple[str, str, int]:
-    """What must not change about a task that nobody touched."""
+def task_identity(task: Json) -> tuple[str, str, int]:
+    """Return the fields that stay the same unless the task is restarted or replaced."""
     return task["id"], task["handle"], task["attempt"]

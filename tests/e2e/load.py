@@ -1,4 +1,4 @@
-"""Clients of one service, who look up where it answers and ask there, all the time."""
+"""A load generator whose clients keep looking up a service and sending requests to it."""
 
 from __future__ import annotations
 
@@ -14,15 +14,19 @@ from collections import Counter
 from tests.e2e.harness import TestCluster
 
 CLIENTS = 4
-LOOKUP_S = 0.2  # an answer to a lookup is used for so long
-PAUSE_S = 0.03  # of each client between two requests: the machine has other things to do
+LOOKUP_INTERVAL_S = 0.2  # how long a lookup result is cached
+PAUSE_S = 0.03  # pause between a client's requests, to limit CPU use
 TIMEOUT_S = 5.0
 
 
 class Load:
-    """While it is entered. `requests`, `failures`: of the service, all answers but 200 are failures.
-    `lowest`: the fewest endpoints that a lookup found. Each client goes through all endpoints, and
-    looks up at any node, never an older state than it has seen (`min_index`), as `cube` does."""
+    """A context manager that keeps a service under load while it is active.
+
+    `requests` counts the requests sent, and `failures` lists those not answered with 200. `lowest`
+    is the smallest number of endpoints that a lookup returned. Each client cycles through all
+    endpoints. Like the CLI, it can query any node and passes `min_index` so that it never reads an
+    older state than before.
+    """
 
     def __init__(self, cluster: TestCluster, service: str, path: str = "/") -> None:
         self.requests = 0
@@ -33,7 +37,7 @@ class Load:
         self._service = service
         self._path = path
         self._lock = threading.Lock()
-        self._over = threading.Event()
+        self._stopped = threading.Event()
         self._threads = [
             threading.Thread(target=self._run, args=(number,), daemon=True)
             for number in range(CLIENTS)
@@ -46,22 +50,22 @@ class Load:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._over.set()
+        self._stopped.set()
         for thread in self._threads:
             thread.join()
 
     def check(self, lowest: int) -> None:
-        """No request has failed, and never were fewer endpoints known than `lowest`."""
+        """Assert that no request failed and that there were always at least `lowest` endpoints."""
         assert self.failures == [], f"{len(self.failures)} of {self.requests}: {self.failures[:5]}"
         assert self.requests > 0, "nobody asked"
         assert self.lowest >= lowest, f"only {self.lowest} endpoints were there"
 
     def _run(self, number: int) -> None:
-        index, endpoints, looked_up_at = 0, [""], -LOOKUP_S
+        index, endpoints, looked_up_at = 0, [""], -LOOKUP_INTERVAL_S
         for turn in itertools.count(number):
-            if self._over.wait(PAUSE_S):
+            if self._stopped.wait(PAUSE_S):
                 return
-            if time.monotonic() - looked_up_at >= LOOKUP_S:
+            if time.monotonic() - looked_up_at >= LOOKUP_INTERVAL_S:
                 looked_up_at = time.monotonic()
                 endpoints, index = self._look_up(turn, index)
                 with self._lock:
@@ -70,7 +74,7 @@ class Load:
                 self._ask(endpoints[turn % len(endpoints)])
 
     def _look_up(self, turn: int, index: int) -> tuple[list[str], int]:
-        """Addresses, and the index at which they were true. Nodes that do not answer are passed by."""
+        """Return the service's addresses and their log index, skipping unresponsive nodes."""
         while True:
             nodes = self._cluster.running()
             node = nodes[turn % len(nodes)]
@@ -81,13 +85,13 @@ class Load:
                     found = [endpoint["address"] for endpoint in json.load(answer)["endpoints"]]
                     return found, int(answer.headers["X-Cube-Index"])
             except (OSError, http.client.HTTPException) as error:
-                if self._over.wait(0.02):
+                if self._stopped.wait(0.02):
                     return [], index
                 if isinstance(error, urllib.error.HTTPError) and error.code not in (503, 504):
                     raise
 
     def _ask(self, address: str) -> None:
-        began = time.monotonic()
+        started_at = time.monotonic()
         try:
             with urllib.request.urlopen(
                 f"http://{address}{self._path}", timeout=TIMEOUT_S
@@ -95,7 +99,7 @@ class Load:
                 answer.read()
             failure = ""
         except (OSError, http.client.HTTPException) as error:
-            failure = f"{address} after {time.monotonic() - began:.2f} s: {error!r}"
+            failure = f"{address} after {time.monotonic() - started_at:.2f} s: {error!r}"
         with self._lock:
             self.requests += 1
             self.by_endpoint[address] += 1

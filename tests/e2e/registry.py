@@ -1,4 +1,4 @@
-"""An image registry on loopback, where engines do without TLS: empty, or with images made here."""
+"""A test image registry. It listens on loopback, where Docker does not require TLS."""
 
 from __future__ import annotations
 
@@ -26,22 +26,27 @@ _APPLETS = ("sh", "cat", "sleep", "echo")
 
 
 class Registry:
-    """`address` begins the name of an image. `pulled` are the references that were asked for, in order.
-    With a `login`, a `user:password`, nobody else is served."""
+    """An in-memory image registry.
+
+    `address` is the prefix of its image names, and `pulled` lists the requested references in
+    order. If `login` is set to `user:password`, requests must carry those credentials.
+    """
 
     def __init__(self, address: str) -> None:
         self.address = address
         self.login = ""
         self.pulled: list[str] = []
-        self._found: dict[str, tuple[str, bytes]] = {}  # by path: its media type and bytes
+        self._responses: dict[str, tuple[str, bytes]] = {}  # media type and body, by path
 
     def push(self, name: str, tag: str, content: str, user: str = "") -> str:
-        """An image whose /version has that content; its digest. The tag means this one from now on.
-        With another `user` it is another image with the same layer."""
+        """Tag a new image whose /version file holds `content`, and return its digest.
+
+        A different `user` yields a different image with the same layer.
+        """
         layer = _layer(content)
         config = json.dumps(
             {
-                # Tests share an engine: none removes, or finds in use, what another one has.
+                # Tests share one Docker Engine, so each registry's images must be unique.
                 "author": self.address,
                 "architecture": _ARCHITECTURES.get(platform.machine(), platform.machine()),
                 "os": "linux",
@@ -59,15 +64,15 @@ class Registry:
             }
         ).encode()
         for reference in (tag, _digest(manifest)):
-            self._found[f"/v2/{name}/manifests/{reference}"] = _MANIFEST, manifest
+            self._responses[f"/v2/{name}/manifests/{reference}"] = _MANIFEST, manifest
         return _digest(manifest)
 
     def forget(self, name: str, reference: str) -> None:
-        """It has no such tag or digest any more; the image's other names stay."""
-        del self._found[f"/v2/{name}/manifests/{reference}"]
+        """Remove a tag or digest but keep the image's other references."""
+        del self._responses[f"/v2/{name}/manifests/{reference}"]
 
     def _blob(self, name: str, media_type: str, data: bytes) -> dict[str, Any]:
-        self._found[f"/v2/{name}/blobs/{_digest(data)}"] = "application/octet-stream", data
+        self._responses[f"/v2/{name}/blobs/{_digest(data)}"] = "application/octet-stream", data
         return {"mediaType": media_type, "size": len(data), "digest": _digest(data)}
 
     def answer(self, path: str, authorization: str) -> tuple[int, str, bytes]:
@@ -78,7 +83,7 @@ class Registry:
             return 200, "application/json", b"{}"
         if "/manifests/" in path:
             self.pulled.append(path.rpartition("/")[2])
-        media_type, body = self._found.get(path, ("", b""))
+        media_type, body = self._responses.get(path, ("", b""))
         return (200, media_type, body) if media_type else (404, "application/json", _UNKNOWN)
 
 
@@ -96,7 +101,7 @@ def _layer(content: str) -> bytes:
             tar.addfile(entry, io.BytesIO(data))
 
         add("version", content.encode(), 0o644)
-        add("bin/busybox", Path("/bin/busybox").read_bytes(), 0o755)  # busybox-static's
+        add("bin/busybox", Path("/bin/busybox").read_bytes(), 0o755)  # from busybox-static
         for applet in _APPLETS:
             link = tarfile.TarInfo(f"bin/{applet}")
             link.type, link.linkname = tarfile.SYMTYPE, "busybox"
@@ -136,13 +141,13 @@ def registry() -> Iterator[Registry]:
         thread.start()
         try:
             yield served
-        finally:  # or its thread would spin on a closed socket for the rest of the run
+        finally:  # otherwise the thread would spin on a closed socket for the rest of the run
             server.shutdown()
             thread.join()
 
 
 @contextlib.contextmanager
 def empty_registry() -> Iterator[str]:
-    """Its address, as it begins the name of an image."""
+    """Run an empty registry and yield its address, for use as an image name prefix."""
     with registry() as served:
         yield served.address

@@ -1,4 +1,4 @@
-"""Rollouts of a service in Docker under load, and leaders that die in the midst of them."""
+"""Helpers for rolling out a Docker service under load and killing the leader midway."""
 
 from __future__ import annotations
 
@@ -17,12 +17,15 @@ COUNT = 6
 PARALLELISM = 2
 JOB = "shop"
 SERVICE = "shop.web.http"
-ROLLOUT_S = 180.0  # 12 on an idle machine
-LOOK_S = 0.02
+ROLLOUT_S = 180.0  # a rollout takes 12 s on an idle machine
+POLL_INTERVAL_S = 0.02
 
 
 def service(word: str, order: str = "start-first", **changes: object) -> Json:
-    """A job of COUNT web servers. `word` makes it another version; `changes` are of its group."""
+    """Return a job with COUNT web servers.
+
+    A different `word` produces a new version. `changes` overrides fields of the group.
+    """
     group: Json = {
         "count": COUNT,
         "driver": "docker",
@@ -30,7 +33,7 @@ def service(word: str, order: str = "start-first", **changes: object) -> Json:
         "command": ["httpd", "-f", "-p", "8080", "-h", "/etc"],
         "env": {"WORD": word},
         "shutdown_delay": "1s",
-        "stop_signal": "SIGKILL",  # what the first process of a container heeds; and nothing is kept
+        "stop_signal": "SIGKILL",  # PID 1 ignores SIGTERM; there is no data to save
         "resources": {"cpu": 0.02, "memory": "16MiB"},
         "ports": {"http": {"target": 8080}},
         "checks": [{"type": "http", "port": "http", "path": "/hostname", "interval": "1s"}],
@@ -51,7 +54,7 @@ def load_of(cluster: TestCluster) -> Load:
 
 @contextlib.contextmanager
 def docker_nodes(directory: Path, host: str, count: int) -> Iterator[TestCluster]:
-    """A cluster of `count` nodes whose agents share one Docker Engine. Nothing is left of it."""
+    """Yield a cluster of `count` nodes that share one Docker Engine, then clean it up."""
     cluster = TestCluster(directory, {"CUBE_DRIVERS_DOCKER_HOST": host})
     try:
         cluster.form(count)
@@ -67,30 +70,30 @@ def docker_ready(cluster: TestCluster) -> bool:
 
 
 def submit(cluster: TestCluster, job: Json, at: Node | None = None) -> int:
-    """The version that it got."""
+    """Submit the job and return its version number."""
     version: int = (at or cluster.running()[0]).call("POST", "/v1/jobs", job)["version"]
     return version
 
 
 def rolled_out(cluster: TestCluster, version: int, count: int = COUNT) -> list[Json]:
-    """That version of the service is rolled out; its tasks."""
-    told = deployment_over(cluster, version)
-    assert told["status"] == "successful", told
+    """Wait until the version is rolled out successfully, and return its tasks."""
+    deployment = wait_for_deployment(cluster, version)
+    assert deployment["status"] == "successful", deployment
     tasks = cluster.serving(JOB, count)
     assert len({task["slot"] for task in tasks}) == count
     return tasks
 
 
-def deployment_over(cluster: TestCluster, version: int, at: Node | None = None) -> Json:
-    """The deployment, once it is decided, and what it took back is back."""
+def wait_for_deployment(cluster: TestCluster, version: int, at: Node | None = None) -> Json:
+    """Wait until the deployment has succeeded or been fully rolled back, and return it."""
     node = at or cluster.running()[0]
 
-    def told() -> Json | None:
+    def finished_deployment() -> Json | None:
         found = node.try_get(f"/v1/deployments/{JOB}.v{version}")
         is_over = found is not None and found["status"] in ("successful", "rolled_back")
         return found if is_over else None
 
-    found = wait_for(f"the deployment of version {version} is over", told, ROLLOUT_S)
+    found = wait_for(f"the deployment of version {version} is over", finished_deployment, ROLLOUT_S)
     assert found is not None
     return found
 
@@ -100,13 +103,16 @@ def is_serving(task: Json) -> bool:
     return served and task["desired"] == "run"
 
 
-# Leaders that die
+# Leader failures
 
 
 @dataclass(frozen=True)
-class Seen:
-    """How far the rollout of a version is, in tasks: of that version that serve, and that are on
-    their way; older ones that are on their way out."""
+class Progress:
+    """The progress of a rollout, as task counts.
+
+    `new` and `coming` count the serving and starting tasks of the new version. `going` counts the
+    older tasks that are stopping.
+    """
 
     new: int
     coming: int
@@ -115,11 +121,15 @@ class Seen:
 
 @dataclass(frozen=True)
 class Point:
-    """When the leader dies. `returns`: it is back as soon as another leads, as where a service manager
-    starts it again; otherwise once all is over, when others have taken its tasks over."""
+    """A point in a rollout at which the leader is killed.
+
+    If `returns` is true, the node restarts as soon as a new leader is elected, as it would under a
+    service manager. Otherwise it restarts after the rollout, when other nodes have taken over its
+    tasks.
+    """
 
     name: str
-    is_reached: Callable[[Seen], bool]
+    is_reached: Callable[[Progress], bool]
     returns: bool = True
 
 
@@ -139,8 +149,11 @@ POINTS = (
 
 @dataclass(frozen=True)
 class Death:
-    """What came of a leader's death at that point, in ms from then on. `promised`: fewer endpoints
-    there must never be; those of a node that stays dead are lost with it."""
+    """The outcome of killing the leader during a rollout, with times in ms since the kill.
+
+    `promised` is the guaranteed minimum number of endpoints. It excludes the endpoints of a node
+    that stays down.
+    """
 
     point: str
     returns: bool
@@ -159,8 +172,11 @@ def kill_leader_at(
     order: str = "start-first",
     hangs: bool = False,
 ) -> Death:
-    """A new version is rolled out under load; the leader dies in it (or hangs, and knows nothing of
-    it afterwards), and is back when this returns. Raises AssertionError when it is not rolled out."""
+    """Roll out a new version under load and kill the leader at the given point.
+
+    With `hangs`, the leader is paused instead and later resumes without noticing. Either way, the
+    node is back when this function returns. Raise AssertionError if the rollout fails.
+    """
     wait_for("all nodes are ready", lambda: cluster.all_ready(len(cluster.nodes)))
     leader = cluster.leader()
     others = [node for node in cluster.nodes if node is not leader]
@@ -170,14 +186,14 @@ def kill_leader_at(
         version = submit(cluster, service(word, order), at=others[0])
         at_death = _wait_for_point(others[0], version, point)
         death.begin()
-        began = time.monotonic()
-        wait_for("another leads", lambda: _led_by(others, leader_id))
-        leader_ms = _since_ms(began)
+        started_at = time.monotonic()
+        wait_for("another leads", lambda: _new_leader_id(others, leader_id))
+        leader_ms = _since_ms(started_at)
         if point.returns:
             death.end()
-        told = deployment_over(cluster, version, at=others[0])
-        end_ms = _since_ms(began)
-        assert told["status"] == "successful", told
+        deployment = wait_for_deployment(cluster, version, at=others[0])
+        end_ms = _since_ms(started_at)
+        assert deployment["status"] == "successful", deployment
         tasks = cluster.serving(JOB, COUNT, at=others[0])
         assert {task["version"] for task in tasks} == {version}
     if not point.returns:
@@ -227,7 +243,7 @@ def _dead_leader(cluster: TestCluster, node: Node, hangs: bool) -> Iterator[_Dea
 
 
 def _wait_for_point(node: Node, version: int, point: Point) -> list[Json]:
-    """The tasks when it was reached."""
+    """Wait until the rollout reaches the point, and return the tasks at that moment."""
     deadline = time.monotonic() + ROLLOUT_S
     while time.monotonic() < deadline:
         tasks: list[Json] = node.get(f"/v1/tasks?job={JOB}&limit=1000")["items"]
@@ -235,14 +251,14 @@ def _wait_for_point(node: Node, version: int, point: Point) -> list[Json]:
         new = [task for task in unended if task["version"] == version]
         serving = sum(is_serving(task) for task in new)
         going = sum(task["version"] < version and task["desired"] != "run" for task in unended)
-        if point.is_reached(Seen(serving, len(new) - serving, going)):
+        if point.is_reached(Progress(serving, len(new) - serving, going)):
             return tasks
-        time.sleep(LOOK_S)
+        time.sleep(POLL_INTERVAL_S)
     raise AssertionError(f"the rollout never was where {point.name}")
 
 
-def _led_by(nodes: list[Node], dead_id: str) -> str | None:
-    """The id of a leader that one of them knows, and that is not the dead one."""
+def _new_leader_id(nodes: list[Node], dead_id: str) -> str | None:
+    """Return the id of a leader other than `dead_id`, if any of the nodes knows of one."""
     for node in nodes:
         leader = (node.try_get("/v1/status") or {}).get("leader")
         if leader and leader["id"] != dead_id:
@@ -251,15 +267,15 @@ def _led_by(nodes: list[Node], dead_id: str) -> str | None:
     return None
 
 
-def _since_ms(began: float) -> int:
-    return round((time.monotonic() - began) * 1000)
+def _since_ms(started_at: float) -> int:
+    return round((time.monotonic() - started_at) * 1000)
 
 
-# Tasks that crash at once
+# Tasks that crash immediately
 
 
 def crash_loop(count: int) -> Json:
-    """As bad as a job file can say."""
+    """Return a job that crash-loops as fast as a job file allows."""
     no_pause = {"delay": "100ms", "max_delay": "100ms"}
     group = {
         "count": count,
@@ -273,6 +289,6 @@ def crash_loop(count: int) -> Json:
 
 
 def entries(cluster: TestCluster) -> int:
-    """How many the log has had so far."""
+    """Return the number of log entries committed so far."""
     index: int = cluster.running()[0].get("/v1/status")["commit_index"]
     return index

@@ -1,5 +1,4 @@
-"""Agents that die and return, and what of theirs and of others lives through it
-(scripts/campaigns/adoption)."""
+"""Tests that tasks and unrelated workloads survive agent crashes (scripts/campaigns/adoption)."""
 
 from __future__ import annotations
 
@@ -18,11 +17,13 @@ pytestmark = [pytest.mark.e2e, pytest.mark.docker]
 ROUNDS = 5
 
 
-def test_tasks_and_strangers_live_through_the_deaths_of_agents(
+def test_tasks_and_unrelated_workloads_survive_agent_crashes(
     tmp_path: Path, engine: docker.APIClient, request: pytest.FixtureRequest
 ) -> None:
-    """Two agents on one host and one engine. What is not wanted, and theirs by its marks, goes."""
-    # Nobody is to take an agent for dead that is on its way back.
+    """Two agents share a host and a Docker Engine. Each removes only those unwanted workloads that
+    carry its own labels.
+    """
+    # Keep a restarting agent from being marked as down.
     environment = {
         "CUBE_CLUSTER_NODE_GRACE": "5m",
         "CUBE_DRIVERS_DOCKER_HOST": engine_for_tests(),

@@ -1,4 +1,4 @@
-"""/v1/openapi.json and docs/api.md against a real agent: what they say is so, for every role."""
+"""Tests that a real agent matches /v1/openapi.json and docs/api.md for every role."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.e2e.harness import ROOT
 from tests.support.examples import examples
 
 PAGE = (ROOT / "docs" / "api.md").read_text()
-SHELL_S = 180.0  # the machine may be busy
+SHELL_TIMEOUT_S = 180.0  # the machine may be busy
 
 
 @pytest.fixture(scope="module")
@@ -26,10 +26,12 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[fuzz.Target]:
         yield found
 
 
-def test_the_examples_of_the_page_run_and_answer_as_it_says(
+def test_api_doc_examples_run_and_return_documented_keys(
     target: fuzz.Target, tmp_path: Path
 ) -> None:
-    """In one shell, each after the other. Of JSON the keys are compared: numbers are each cluster's own."""
+    """The examples run in order in one shell. Only JSON keys are compared, because the values
+    differ between clusters.
+    """
     blocks = re.findall(r"```sh\n(.*?)```(?:\n\n```json\n(.*?)```)?", PAGE, re.DOTALL)
     assert len(blocks) > 8
     node = target.cluster.nodes[0]
@@ -40,7 +42,7 @@ def test_the_examples_of_the_page_run_and_answer_as_it_says(
         "/var/lib/cube", str(node.directory)
     )
     done = subprocess.run(
-        ["bash", "-c", script], cwd=tmp_path, capture_output=True, text=True, timeout=SHELL_S, check=False,
+        ["bash", "-c", script], cwd=tmp_path, capture_output=True, text=True, timeout=SHELL_TIMEOUT_S, check=False,
         env={
             **os.environ, "CUBE_ADDR": node.address, "CUBE_DATA_DIR": str(node.directory),
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT),
@@ -51,13 +53,13 @@ def test_the_examples_of_the_page_run_and_answer_as_it_says(
     )
     for number, (_, wanted) in enumerate(blocks):
         if wanted:
-            said = (tmp_path / f"{number}.out").read_text()
-            found, _ = json.JSONDecoder().raw_decode(said)
-            assert list(found) == list(json.loads(wanted)), said
+            output = (tmp_path / f"{number}.out").read_text()
+            found, _ = json.JSONDecoder().raw_decode(output)
+            assert list(found) == list(json.loads(wanted)), output
 
 
-def test_no_request_gets_what_the_document_does_not_say(target: fuzz.Target) -> None:
-    """`scripts/campaigns/fuzz-api` tries more."""
+def test_fuzzed_requests_get_only_documented_responses(target: fuzz.Target) -> None:
+    """This is a short version of `scripts/campaigns/fuzz-api`."""
     tried = fuzz.Fuzz(target, examples(30) // 10)
     tried.run()
     assert tried.faults == {}

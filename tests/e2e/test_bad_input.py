@@ -1,4 +1,4 @@
-"""Wrong input to a real agent: a clear problem, the right code, and nothing changed."""
+"""Tests that a real agent rejects bad input with a clear error and changes nothing."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ JOB = {
 
 @pytest.fixture(scope="module")
 def one(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
-    made = TestCluster(tmp_path_factory.mktemp("bad"), {"CUBE_DRIVERS_DOCKER_ENABLED": "off"})
-    made.form(1)
-    yield made
-    made.stop()
+    cluster = TestCluster(tmp_path_factory.mktemp("bad"), {"CUBE_DRIVERS_DOCKER_ENABLED": "off"})
+    cluster.form(1)
+    yield cluster
+    cluster.stop()
 
 
 def changed(**group: object) -> bytes:
@@ -62,7 +62,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("what", "method", "path", "body", "status", "told"), CASES)
-def test_a_clear_problem_and_nothing_changed(
+def test_invalid_request_returns_clear_error_and_changes_nothing(
     one: TestCluster, what: str, method: str, path: str, body: bytes, status: int, told: str
 ) -> None:
     node = one.nodes[0]
@@ -72,7 +72,7 @@ def test_a_clear_problem_and_nothing_changed(
     try:
         connection.request(method, path, body or None, headers)
     except (BrokenPipeError, ConnectionResetError):
-        assert status == 413, what  # it may stop listening to a body that is too large
+        assert status == 413, what  # the server may stop reading an oversized body
     answer = connection.getresponse()
     problem = json.load(answer)
     connection.close()
@@ -87,7 +87,7 @@ def test_a_clear_problem_and_nothing_changed(
     assert after[0]["items"] == before[0]["items"]
 
 
-def test_a_body_cut_off_on_the_way_changes_nothing(one: TestCluster) -> None:
+def test_truncated_request_body_creates_no_job(one: TestCluster) -> None:
     node = one.nodes[0]
     with socket.create_connection(("127.0.0.1", node.http)) as sent:
         sent.sendall(
@@ -112,13 +112,17 @@ def test_a_body_cut_off_on_the_way_changes_nothing(one: TestCluster) -> None:
         (["ps", "nope"], 4),
     ],
 )
-def test_the_command_line_says_not_found(one: TestCluster, arguments: list[str], code: int) -> None:
+def test_cli_reports_missing_object_or_conflict_without_traceback(
+    one: TestCluster, arguments: list[str], code: int
+) -> None:
     done = one.cube(*arguments, code=code)
     assert done.stderr.startswith("error: ")
     assert "Traceback" not in done.stderr
 
 
-def test_an_invalid_file_is_exit_2_with_every_error(one: TestCluster, tmp_path: Path) -> None:
+def test_invalid_job_file_exits_with_2_and_lists_every_error(
+    one: TestCluster, tmp_path: Path
+) -> None:
     file = tmp_path / "bad.toml"
     file.write_text('name = "x"\ntype = "servce"\n[groups.g]\ndriver = "process"\ncuont = 1\n')
     done = one.cube("run", str(file), code=2)
@@ -127,7 +131,7 @@ def test_an_invalid_file_is_exit_2_with_every_error(one: TestCluster, tmp_path: 
     assert one.nodes[0].get("/v1/jobs")["items"] == []
 
 
-def test_a_key_that_is_not_honoured_is_named(one: TestCluster) -> None:
+def test_run_warns_about_ignored_job_file_key(one: TestCluster) -> None:
     job = (
         b'name="w"\ntype="service"\n[groups.g]\ndriver="process"\ncommand=["sleep","9"]\n'
         b"ports = { http = { target = 80 } }\n"

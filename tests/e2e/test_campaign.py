@@ -1,5 +1,4 @@
-"""A few rounds of scripts/campaigns/random-faults, so that it stays alive; the long runs are
-made by hand."""
+"""A smoke test for scripts/campaigns/random-faults. Long campaigns are run manually."""
 
 from __future__ import annotations
 
@@ -11,7 +10,7 @@ from tests.e2e.harness import TestCluster
 pytestmark = pytest.mark.e2e
 
 
-def test_random_faults_and_changes_leave_exactly_what_is_wanted(cluster: TestCluster) -> None:
+def test_cluster_converges_to_desired_state_after_random_faults(cluster: TestCluster) -> None:
     cluster.form(NODES)
     campaign = Campaign(cluster, seed=1)
     try:

@@ -1,4 +1,4 @@
-"""Sites have certificates of a real ACME authority, whoever leads, whichever node it asks."""
+"""Tests that sites get certificates from a real ACME server, even if the leader changes."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ import pytest
 
 from cube.sites.adapters.acme.authority import MODULE
 from tests.e2e.harness import TestCluster, wait_for
-from tests.support.pebble import Pebble, Site, is_there
+from tests.support.pebble import Pebble, Site, is_installed
 
-pytestmark = [pytest.mark.e2e, pytest.mark.root]  # port 80, and names of its own
+pytestmark = [pytest.mark.e2e, pytest.mark.root]  # needs port 80 and a private hosts file
 
 ADDRESS, PORT = "127.80.0.1", 80
 SHOP, WWW, NOWHERE = "shop.example.com", "www.example.com", "nowhere.invalid"
@@ -31,8 +31,10 @@ ingress = {sites}
 
 
 class Proxies:
-    """What answers at every name: some node, which is asked for its state. While it `holds_back`,
-    authorities' challenges are not answered."""
+    """A stand-in for the proxies that forwards each ACME challenge to one of the nodes.
+
+    While `holds_back` is true, challenges from the ACME server are not answered.
+    """
 
     def __init__(self, cluster: TestCluster) -> None:
         self._cluster = cluster
@@ -59,7 +61,7 @@ class Proxies:
 
 @pytest.fixture
 def proxies(cluster: TestCluster, tmp_path: Path) -> Iterator[Proxies]:
-    """Agents that find their names in a file of their own."""
+    """Yield the fake proxies and make the agents resolve names from a private hosts file."""
     hosts = tmp_path / "hosts"
     hosts.write_text(f"127.0.0.1 localhost\n{ADDRESS} {SHOP} {WWW}\n")
     script = f'mount --bind {hosts} /etc/hosts && exec "$@"'
@@ -71,7 +73,7 @@ def proxies(cluster: TestCluster, tmp_path: Path) -> Iterator[Proxies]:
 
 @pytest.fixture
 def authority(tmp_path: Path) -> Iterator[Pebble]:
-    if not is_there():
+    if not is_installed():
         pytest.skip("pebble is missing: apt-get install pebble")
     directory = tmp_path / "pebble"
     directory.mkdir()
@@ -87,29 +89,29 @@ def run(cluster: TestCluster, *sites: str) -> None:
 
 
 def certificate(cluster: TestCluster, name: str) -> str:
-    """As `cube service ls` shows it."""
+    """Return the site's certificate status as shown by `cube service ls`."""
     lines = cluster.cube("service", "ls").stdout.splitlines()
-    said = [line.partition("web.shop")[2] for line in lines if line.startswith(f"{name} ")]
-    return "".join(said).strip()
+    statuses = [line.partition("web.shop")[2] for line in lines if line.startswith(f"{name} ")]
+    return "".join(statuses).strip()
 
 
 def secrets(cluster: TestCluster) -> set[str]:
     return {one["name"] for one in cluster.cube_json("secret", "ls")["items"]}
 
 
-def orders_under_way() -> list[int]:
+def order_pids() -> list[int]:
     """Return the pids of this cluster's ordering processes, including those of a killed agent."""
     found = psutil.process_iter(["cmdline", "environ"])
     worker = os.environ.get("PYTEST_XDIST_WORKER")
     return [
-        one.pid
-        for one in found
-        if MODULE in (one.info["cmdline"] or ())
-        and (one.info["environ"] or {}).get("PYTEST_XDIST_WORKER") == worker
+        process.pid
+        for process in found
+        if MODULE in (process.info["cmdline"] or ())
+        and (process.info["environ"] or {}).get("PYTEST_XDIST_WORKER") == worker
     ]
 
 
-def test_an_order_outlives_its_leader_and_is_not_made_twice(
+def test_certificate_order_survives_leader_crash_without_duplicate(
     cluster: TestCluster, proxies: Proxies, authority: Pebble, tmp_path: Path
 ) -> None:
     cluster.form(3)
@@ -134,10 +136,10 @@ def test_an_order_outlives_its_leader_and_is_not_made_twice(
     wait_for("a name is lost", lambda: certificate(cluster, NOWHERE) == f"waiting: {lost}")
     assert f"certificate of {NOWHERE}: waiting: {lost}" in cluster.cube("why", "shop").stdout
     assert proxies.asked == {node.name for node in cluster.running()}
-    wait_for("no process of an order is left", lambda: not orders_under_way())
+    wait_for("no process of an order is left", lambda: not order_pids())
 
 
-def test_certificate_and_account_are_replaced_after_a_theft(
+def test_rotating_ca_after_theft_replaces_certificate_and_acme_account(
     cluster: TestCluster, proxies: Proxies, authority: Pebble, tmp_path: Path
 ) -> None:
     cluster.is_secure = True
@@ -146,8 +148,8 @@ def test_certificate_and_account_are_replaced_after_a_theft(
     cluster.cube("cluster", "settings", f"ingress_acme={authority.url}", f"ingress_acme_ca={ca}")
     run(cluster, SHOP)
     wait_for("there is a certificate", lambda: certificate(cluster, SHOP).startswith("valid until"))
-    said = cluster.cube("cluster", "rotate-ca", "--revoke-tokens", "--yes", timeout_s=200).stderr
-    assert f"replaces and revokes these certificates: cert/{SHOP}" in said
+    stderr = cluster.cube("cluster", "rotate-ca", "--revoke-tokens", "--yes", timeout_s=200).stderr
+    assert f"replaces and revokes these certificates: cert/{SHOP}" in stderr
     wait_for("the old one is revoked", lambda: "certificate_revoked" in cluster.logs())
     assert (authority.orders, authority.accounts) == (2, 2)
     assert "stolen" not in certificate(cluster, SHOP)

@@ -1,4 +1,4 @@
-"""The compose file of the examples, on real engines."""
+"""Tests that run compose files, including the bundled example, on a real Docker Engine."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 import docker
 import pytest
 
-from tests.e2e.harness import EXAMPLES, TestCluster, answer_of, wait_for
+from tests.e2e.harness import EXAMPLES, TestCluster, wait_for, wait_for_response
 from tests.e2e.test_docker_walks import address, docker_ready
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docker]
@@ -17,12 +17,12 @@ VOLUME = "blog_blog-db"
 COMPOSE = str(EXAMPLES / "compose.yaml")
 
 
-def test_a_compose_file_runs_and_its_job_file_is_the_same_job(
+def test_compose_file_runs_and_converts_to_identical_job(
     docker_cluster: TestCluster, engine: docker.APIClient
 ) -> None:
     cluster = docker_cluster
     with contextlib.suppress(docker.errors.NotFound):
-        engine.remove_volume(VOLUME)  # an earlier cluster's
+        engine.remove_volume(VOLUME)  # left over from an earlier cluster
     cluster.form(1)
     wait_for("the engine answers", lambda: docker_ready(cluster))
     done = cluster.cube("run", "--detach", COMPOSE)
@@ -31,7 +31,7 @@ def test_a_compose_file_runs_and_its_job_file_is_the_same_job(
     assert db["health"] == "healthy", "compose's healthcheck is a check of Cube"
     assert all(web["created_at"] >= db["started_at"] for web in webs)
     for web in webs:
-        assert answer_of(address(web, "8080") + "/hostname")
+        assert wait_for_response(address(web, "8080") + "/hostname")
         container = engine.inspect_container(web["handle"])
         assert "GREETING=hello" in container["Config"]["Env"]
     (mount,) = engine.inspect_container(db["handle"])["Mounts"]
@@ -40,7 +40,7 @@ def test_a_compose_file_runs_and_its_job_file_is_the_same_job(
     again = cluster.cube("run", "--detach", "-", stdin=converted.encode())
     assert "blog v1 is unchanged" in again.stderr
 
-    # Its volume ends only when somebody asks, and nobody has a right to it.
+    # A volume is removed only on request, and only when no slot owns it.
     assert "belongs to blog.db.0" in cluster.cube("volume", "rm", VOLUME, code=5).stderr
     cluster.cube("rm", "--yes", "blog")
 
@@ -53,7 +53,7 @@ def test_a_compose_file_runs_and_its_job_file_is_the_same_job(
         engine.inspect_volume(VOLUME)
 
 
-BESIDE = """
+WITH_LOCAL_FILES = """
 name: beside
 services:
   app:
@@ -71,7 +71,7 @@ secrets: { password: { file: ./password } }
 """
 
 
-def test_what_lies_beside_a_compose_file_comes_along(
+def test_files_referenced_by_compose_file_reach_the_container(
     docker_cluster: TestCluster, engine: docker.APIClient, tmp_path: Path
 ) -> None:
     cluster = docker_cluster
@@ -79,7 +79,7 @@ def test_what_lies_beside_a_compose_file_comes_along(
         engine.remove_volume("beside.data")
     project = tmp_path / "project"
     (project / "conf.d" / "sub").mkdir(parents=True)
-    (project / "compose.yaml").write_text(BESIDE)
+    (project / "compose.yaml").write_text(WITH_LOCAL_FILES)
     (project / "settings.yaml").write_text("one")
     (project / "password").write_text("two")
     (project / "conf.d" / "sub" / "own").write_text("own")
@@ -128,7 +128,7 @@ volumes: { data: {} }
 """
 
 
-def test_services_that_share_a_volume_are_on_one_node(
+def test_services_sharing_a_volume_run_on_the_same_node(
     docker_cluster: TestCluster, engine: docker.APIClient, tmp_path: Path
 ) -> None:
     with contextlib.suppress(docker.errors.NotFound):

@@ -1,4 +1,4 @@
-"""Compose files as people have them; the first lines of each say what is expected."""
+"""Tests for typical compose files. Each file's header describes the expected behavior."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.harness import TestCluster, answer_of, wait_for
+from tests.e2e.harness import TestCluster, wait_for, wait_for_response
 from tests.e2e.test_docker_walks import docker_ready
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docker]
@@ -14,13 +14,13 @@ pytestmark = [pytest.mark.e2e, pytest.mark.docker]
 CASES = Path(__file__).with_name("cases")
 
 
-def test_compose_files_run_as_they_are(docker_cluster: TestCluster) -> None:
+def test_typical_compose_files_run_unmodified(docker_cluster: TestCluster) -> None:
     cluster = docker_cluster
     cluster.form(1)
     wait_for("the engine answers", lambda: docker_ready(cluster))
 
     def run(name: str) -> str:
-        """What `cube run` prints of where it answers."""
+        """Run the compose file and return the addresses that `cube run` prints."""
         done = cluster.cube("run", str(CASES / f"{name}.yaml"))
         return done.stdout
 
@@ -37,9 +37,9 @@ def test_compose_files_run_as_they_are(docker_cluster: TestCluster) -> None:
     cluster.cube("rm", "--yes", "cases")
 
     assert "http://127.0.0.1:18099/  only for programs on that host" in run("loopback-port")
-    assert answer_of("http://127.0.0.1:18099/hostname")
+    assert wait_for_response("http://127.0.0.1:18099/hostname")
     cluster.cube("rm", "--yes", "cases")
 
     assert "  vote  http://127.0.0.1:18080/\n" in run("replicas-one-port")
-    assert answer_of("http://127.0.0.1:18080/hostname")
+    assert wait_for_response("http://127.0.0.1:18080/hostname")
     assert "http://127.0.0.1:18080/" in cluster.cube("status", "cases").stdout

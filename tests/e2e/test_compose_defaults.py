@@ -1,4 +1,4 @@
-"""What most compose files take for granted, on a real engine: memory, process 1, a migration that ends."""
+"""Tests for common compose assumptions: no memory limit, PID 1 and one-off migrations."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ services:
 """
 
 
-def test_a_file_without_limits_whose_migration_ends(
+def test_compose_app_starts_as_pid_1_without_memory_limit_after_migration(
     docker_cluster: TestCluster, engine: docker.APIClient, tmp_path: Path
 ) -> None:
     cluster = docker_cluster

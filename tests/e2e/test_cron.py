@@ -1,6 +1,7 @@
-"""A cron job on real agents: runs go on over the leader's death, and are in the history once.
+"""Tests that cron runs survive a leader crash on real agents and are recorded only once.
 
-Leaders that change at each moment around due times: tests/unit/manager/test_cron_leaders.py.
+Leader changes at every moment around a due time are covered in
+tests/unit/manager/test_cron_leaders.py.
 """
 
 from __future__ import annotations
@@ -31,13 +32,13 @@ placement.constraints = [{{ attribute = "node.name", operator = "!=", value = "{
 
 @pytest.fixture
 def everybodys() -> Iterator[Path]:
-    """Tasks have accounts of their own, which no directory of pytest is open to."""
+    """Yield a world-writable directory, since task accounts cannot access pytest's own."""
     with open_directory() as directory:
         directory.chmod(0o777)
         yield directory
 
 
-def test_a_run_goes_on_when_the_leader_dies(cluster: TestCluster, everybodys: Path) -> None:
+def test_cron_run_continues_when_leader_dies(cluster: TestCluster, everybodys: Path) -> None:
     cluster.form(3)
     victim = cluster.leader()
     at = next(node for node in cluster.nodes if node is not victim)
@@ -64,8 +65,8 @@ def test_a_run_goes_on_when_the_leader_dies(cluster: TestCluster, everybodys: Pa
     cluster.cube("job", "trigger", "nightly", at=at)
     wait_for("another run has completed", lambda: runs()[0]["status"] == "completed")
     assert [run["run"] for run in runs()] == [2, 1]
-    told = cluster.cube("status", "nightly", at=at)
-    assert "1 completed, 0 failed" in told.stdout
+    status = cluster.cube("status", "nightly", at=at)
+    assert "1 completed, 0 failed" in status.stdout
     cluster.cube("rm", "--yes", "nightly", at=at)
     assert cluster.cube_json("job", "ls", at=at)["items"] == []
 
@@ -79,13 +80,15 @@ driver = "process"
 command = ["sh", "-c", "umask 0; echo $CUBE_TASK_ID >> {witness}"]
 """
 MINUTE_MS = 60_000
-BEFORE_MS = 100  # so long before a run is due the leader dies: sooner than another can lead
+BEFORE_MS = 100  # kill the leader this long before a run is due (less than an election)
 
 
-def test_a_run_that_is_due_while_nobody_leads_begins_once(
+def test_cron_run_due_during_leader_election_starts_exactly_once(
     cluster: TestCluster, everybodys: Path
 ) -> None:
-    """The agents' wall clock is moved to shortly before the full minute, and on to the next one."""
+    """The agents' wall clock is moved to just before a full minute, and later to just before the
+    next minute.
+    """
     if why_no_clocks():
         pytest.skip(why_no_clocks())
     build(cluster.directory)
@@ -117,13 +120,13 @@ def test_a_run_that_is_due_while_nobody_leads_begins_once(
     assert cluster.leader() is not victim
     cluster.start(victim)
     wait_for("it is back", victim.is_ready)
-    # The next one begins under a leader; whoever saw the first one has forgotten nothing of it.
+    # The second run is due while there is a leader. The first run must stay in the history.
     due.append(move_to_before_the_minute())
     runs = wait_for("the next run has completed", lambda: ended(2))
     assert [(run["run"], run["trigger"]) for run in runs] == [(2, "schedule"), (1, "schedule")]
-    assert [told_ms(run["scheduled_at"]) for run in reversed(runs)] == due
+    assert [parse_time_ms(run["scheduled_at"]) for run in reversed(runs)] == due
     assert len(set(witness.read_text().split())) == len(witness.read_text().split()) == 2
 
 
-def told_ms(rfc3339: str) -> int:
+def parse_time_ms(rfc3339: str) -> int:
     return round(datetime.datetime.fromisoformat(rfc3339).timestamp() * 1000)

@@ -1,4 +1,4 @@
-"""The dashboard of a real cluster, in a real browser, while its leader is killed."""
+"""Tests for the dashboard in a real browser while the cluster's leader is killed."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from playwright.async_api import expect
 
-from tests.dashboard.browser import eyes
+from tests.dashboard.browser import launch_browser
 from tests.e2e.harness import TestCluster
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root]
@@ -25,7 +25,7 @@ min_healthy = "1s"
 """
 
 
-async def test_the_page_outlives_its_node_and_the_leader(
+async def test_dashboard_keeps_working_when_the_leader_serving_it_dies(
     cluster: TestCluster, tmp_path: Path
 ) -> None:
     cluster.is_secure = True
@@ -33,7 +33,7 @@ async def test_the_page_outlives_its_node_and_the_leader(
     leader = await asyncio.to_thread(cluster.leader)
     assert leader.trusted is not None
     token = (leader.trusted / "operator-token").read_text().strip()
-    async with eyes(tmp_path) as browser:
+    async with launch_browser(tmp_path) as browser:
         for node in cluster.nodes:
             await browser.reach(node.http, node.host)
         page = await browser.open(f"https://{leader.address}/ui/", token=token)

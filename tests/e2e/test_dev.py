@@ -1,4 +1,4 @@
-"""Walk 1: `cube dev --run hello`, what it prints, and that nothing is left of it."""
+"""Tests for the output and cleanup of `cube dev --run hello` (walkthrough 1)."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ RESTART = r"^  \S*cube (agent .*)$"
 
 
 class Dev:
-    """One `cube dev`, with its directories under `folder`."""
+    """A `cube dev` process that keeps its directories under `folder`."""
 
     def __init__(self, folder: Path, number: int, **env: str) -> None:
         self._out = folder / f"dev{number}.out"
-        # No engine, on purpose: what an engine adds is tested elsewhere.
+        # Hide the Docker Engine on purpose. Docker support is tested elsewhere.
         self.env = {**os.environ, "TMPDIR": str(folder), "DOCKER_HOST": f"unix://{folder}/none"}
         self.env |= {"XDG_CONFIG_HOME": str(folder)} | env
         with self._out.open("wb") as out:
@@ -48,17 +48,20 @@ class Dev:
 
     @property
     def agents(self) -> dict[str, int]:
-        """Name to pid, as printed."""
+        """Return the printed agent pids, by node name."""
         return {name: int(pid) for name, pid in re.findall(r"^  (n\d)  pid (\d+)", self.told, re.M)}
 
     @property
     def urls(self) -> list[str]:
-        """Where the tasks answer, as printed."""
+        """Return the printed task URLs."""
         return re.findall(r"^  hello\S+ on n\d  (http://\S+)", self.told, re.M)
 
     @property
     def survivor(self) -> list[str]:
-        """How to ask others once the leader was killed: not at all, where commands find them."""
+        """Return the CLI options needed to reach a surviving node after the leader is killed.
+
+        The list is empty if the CLI can find the other nodes automatically.
+        """
         found = re.search(r"cube (?:(--addr) (\S+) )?node ls", self.told)
         assert found is not None, self.told
         return [word for word in found.groups() if word]
@@ -79,19 +82,19 @@ class Dev:
             raise
 
 
-def left(folder: Path) -> list[str]:
-    """Processes that name the folder, the tasks' supervisors and working directories too."""
+def leftover_processes(folder: Path) -> list[str]:
+    """Return the processes whose command line or working directory refers to the folder."""
     found = []
     for process in Path("/proc").glob("[0-9]*"):
         if int(process.name) == os.getpid():
             continue
         try:
-            words = (process / "cmdline").read_bytes().replace(b"\0", b" ").decode()
+            cmdline = (process / "cmdline").read_bytes().replace(b"\0", b" ").decode()
             where = str((process / "cwd").readlink())
         except OSError:
             continue
-        if f"{folder}/cube-dev-" in words or where.startswith(f"{folder}/cube-dev-"):
-            found.append(f"{process.name} {words}")
+        if f"{folder}/cube-dev-" in cmdline or where.startswith(f"{folder}/cube-dev-"):
+            found.append(f"{process.name} {cmdline}")
     return found
 
 
@@ -99,14 +102,14 @@ def left(folder: Path) -> list[str]:
 def folder(tmp_path: Path) -> Iterator[Path]:
     yield tmp_path
     directories = list(tmp_path.glob("cube-dev-*"))
-    processes = left(tmp_path)
-    for directory in directories:  # a test that fails leaves nothing behind either
-        dev_leftovers.end_agents(directory)
+    processes = leftover_processes(tmp_path)
+    for directory in directories:  # clean up even if the test failed
+        dev_leftovers.stop_agents(directory)
         dev_leftovers.end_tasks(directory)
     assert (directories, processes) == ([], [])
 
 
-def test_the_first_ten_minutes(folder: Path) -> None:
+def test_dev_cluster_serves_example_survives_leader_crash_and_cleans_up(folder: Path) -> None:
     dev = Dev(folder, 1)
     try:
         dev.wait()
@@ -137,17 +140,17 @@ def test_the_first_ten_minutes(folder: Path) -> None:
         dev.end()
 
 
-def test_one_that_was_killed_is_cleaned_up_after(folder: Path) -> None:
+def test_dev_removes_leftovers_of_a_killed_earlier_run(folder: Path) -> None:
     first = Dev(folder, 1, CUBE_TOKEN="of another cluster")
     second = None
     try:
         first.wait()
-        # Printed so that it works for who has a cluster elsewhere.
+        # The printed command must also work for a user who has another cluster configured.
         [ps] = re.findall(r"^  \S*cube (--addr http://\S+ ps)$", first.told, re.M)
         subprocess.run([*CUBE, *ps.split()], cwd=ROOT, env=first.env, timeout=120, check=True)
         first.process.kill()
         first.process.wait(10)
-        assert left(folder)
+        assert leftover_processes(folder)
         second = Dev(folder, 2)
         second.wait()
         assert "was killed; removing its leftovers" in second.told

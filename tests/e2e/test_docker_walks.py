@@ -1,4 +1,4 @@
-"""The walks with a real Docker Engine: shop.toml, the death of nodes, adoption of containers."""
+"""Walkthroughs on a real Docker Engine: shop.toml, node failures and container adoption."""
 
 from __future__ import annotations
 
@@ -12,7 +12,16 @@ import docker
 import pytest
 
 from tests.contract.docker_rig import engine_for_tests
-from tests.e2e.harness import EXAMPLES, Json, Node, TestCluster, answer_of, curl, same, wait_for
+from tests.e2e.harness import (
+    EXAMPLES,
+    Json,
+    Node,
+    TestCluster,
+    curl,
+    task_identity,
+    wait_for,
+    wait_for_response,
+)
 from tests.e2e.registry import registry
 from tests.support.ports import free_port
 
@@ -37,7 +46,7 @@ def is_running(engine: docker.APIClient, container: str) -> bool:
         return False
 
 
-def test_shop_waits_for_its_cache_and_survives(
+def test_shop_example_waits_for_its_cache_and_survives_node_crashes(
     docker_cluster: TestCluster, engine: docker.APIClient
 ) -> None:
     cluster = docker_cluster
@@ -59,12 +68,12 @@ def test_shop_waits_for_its_cache_and_survives(
     for line in ("RUNS", "busybox"):
         assert line in cluster.cube("ps", "shop").stdout
 
-    # The leader dies; containers of the survivors are not touched, its own are replaced.
+    # Kill the leader. Its containers are replaced, and those of the other nodes are untouched.
     victim = cluster.leader()
     victim_id = victim.get("/v1/status")["node"]["id"]
     survivor = cluster.follower()
     victim.kill()
-    kept = {same(task) for task in tasks if task["node_id"] != victim_id}
+    kept = {task_identity(task) for task in tasks if task["node_id"] != victim_id}
     moved = [task for task in tasks if task["node_id"] == victim_id]
 
     def replaced() -> list[Json] | None:
@@ -73,10 +82,10 @@ def test_shop_waits_for_its_cache_and_survives(
 
     now = wait_for("the dead node's tasks are replaced", replaced)
     assert now is not None
-    assert kept <= {same(task) for task in now}
+    assert kept <= {task_identity(task) for task in now}
     assert all(is_running(engine, handle) for _, handle, _ in kept)
 
-    # It returns: its stale containers are stopped, nothing runs twice.
+    # When the node returns, it stops its stale containers so that no task runs twice.
     cluster.start(victim)
     wait_for("the killed node is ready again", victim.is_ready)
     for task in moved:
@@ -85,15 +94,15 @@ def test_shop_waits_for_its_cache_and_survives(
     running = engine.containers(filters={"label": label, "status": "running"})
     assert len(running) == 4
 
-    # All die and come back: the same containers.
-    before = {same(task) for task in cluster.serving("shop", 4)}
+    # After all agents crash and restart, they adopt the same containers.
+    before = {task_identity(task) for task in cluster.serving("shop", 4)}
     for node in cluster.nodes:
         node.kill()
     for node in cluster.nodes:
         cluster.start(node)
     for node in cluster.nodes:
         wait_for(f"{node.name} is ready again", node.is_ready)
-    assert {same(task) for task in cluster.serving("shop", 4)} == before
+    assert {task_identity(task) for task in cluster.serving("shop", 4)} == before
     assert all(task["restarts"] == 0 for task in cluster.tasks("shop"))
 
     assert cluster.cube("logs", "shop").returncode == 0
@@ -103,7 +112,7 @@ def test_shop_waits_for_its_cache_and_survives(
     assert engine.containers(all=True, filters={"label": label}) == []
 
 
-def test_an_image_from_the_command_line(
+def test_run_with_image_option_starts_container_or_reports_missing_image(
     docker_cluster: TestCluster, engine: docker.APIClient
 ) -> None:
     cluster = docker_cluster
@@ -121,13 +130,13 @@ def test_an_image_from_the_command_line(
 
 @pytest.fixture
 def book_image(engine: docker.APIClient) -> Iterator[str]:
-    """An image that serves by itself: the book's tasks name no command."""
-    made = engine.create_container("busybox:latest")
+    """Yield an image that starts a web server by default, as the book's tasks set no command."""
+    container = engine.create_container("busybox:latest")
     engine.commit(
-        made["Id"], repository="cube-test-book", tag="1",
+        container["Id"], repository="cube-test-book", tag="1",
         changes='CMD ["httpd", "-f", "-p", "7777", "-h", "/etc"]',
     )  # fmt: skip
-    engine.remove_container(made["Id"])
+    engine.remove_container(container["Id"])
     yield "cube-test-book:1"
     engine.remove_image("cube-test-book:1", force=True)
 
@@ -141,7 +150,7 @@ def call(node: Node, method: str, path: str, body: Json | None = None) -> tuple[
         return answer.status, answer.read()
 
 
-def test_the_books_own_api_and_verbs(
+def test_api_and_commands_from_the_book_still_work(
     book_image: str, docker_cluster: TestCluster, tmp_path: Path
 ) -> None:
     cluster = docker_cluster
@@ -163,12 +172,12 @@ def test_the_books_own_api_and_verbs(
     file.write_text(json.dumps(task))
     cluster.cube("run", "-f", str(file))
 
-    def told() -> Json:
+    def book_task() -> Json:
         items: list[Json] = json.loads(call(node, "GET", "/tasks")[1])
         return next(item for item in items if item["ID"] == task["ID"])
 
-    wait_for("it runs", lambda: told()["State"] == 2)
-    assert answer_of(f"http://127.0.0.1:{port}/hostname")
+    wait_for("it runs", lambda: book_task()["State"] == 2)
+    assert wait_for_response(f"http://127.0.0.1:{port}/hostname")
     assert call(node, "POST", "/tasks", task)[0] == 201
     for path in ("/nodes", "/stats"):
         assert call(node, "GET", path)[0] == 200
@@ -178,29 +187,31 @@ def test_the_books_own_api_and_verbs(
     wait_for("it has ended", lambda: cluster.tasks() == [])
 
 
-def test_images_that_cube_pulled_go_when_asked_and_nobody_elses(
+def test_node_gc_removes_only_images_pulled_by_cube(
     tmp_path: Path, engine: docker.APIClient
 ) -> None:
-    """Asked of the other node, by an operator's token; the agent that pulled was killed meanwhile. So
-    does the output of processes that were forgotten while it was away."""
+    """An operator requests the cleanup through another node, after the agent that pulled the image
+    was restarted. The output of process tasks that were deleted while the agent was down is removed
+    too.
+    """
     environment = {"CUBE_DRIVERS_DOCKER_HOST": engine_for_tests(), "CUBE_GC_IMAGE_UNUSED_FOR": "0s"}
     cluster = TestCluster(tmp_path, environment, is_secure=True)
     with registry() as store:
-        pulled, by_hand = (f"{store.address}/app:{tag}" for tag in ("1", "2"))
+        pulled, pulled_manually = (f"{store.address}/app:{tag}" for tag in ("1", "2"))
         for tag in ("1", "2"):
             store.push("app", tag, tag)
-        engine.pull(by_hand)
+        engine.pull(pulled_manually)
         try:
-            cluster.form(3)  # any of them can be the one that is killed
+            cluster.form(3)  # any node may be killed without losing quorum
             wait_for("every node's engine answers", lambda: docker_ready(cluster))
-            for name, image in (("one", pulled), ("two", by_hand)):
+            for name, image in (("one", pulled), ("two", pulled_manually)):
                 cluster.run("--image", image, "--name", name, "--", "sleep", "1000")
             [task] = cluster.serving("one", 1)
             owner = next(node for node in cluster.nodes if node.name == task["node_name"])
             other = next(node for node in cluster.nodes if node is not owner)
             cluster.run("--name", "left", "--count", "4", "--", "sleep", "1000")
             here = [
-                one["id"] for one in cluster.serving("left", 4) if one["node_name"] == owner.name
+                item["id"] for item in cluster.serving("left", 4) if item["node_name"] == owner.name
             ]
             assert here
             cluster.cube("stop", "left", at=other)
@@ -212,30 +223,34 @@ def test_images_that_cube_pulled_go_when_asked_and_nobody_elses(
             for name in ("one", "two"):
                 cluster.cube("rm", name, "--yes", at=other)
 
-            def may_go() -> tuple[list[str], list[str]]:
+            def removable() -> tuple[list[str], list[str]]:
                 plan = cluster.cube_json("node", "gc", owner.name, "--plan", at=other)
-                images = [one["names"][0] for one in plan["images"] if not one["keep"]]
-                outputs = [one["task_id"] for one in plan["outputs"] if not one["keep"]]
+                images = [item["names"][0] for item in plan["images"] if not item["keep"]]
+                outputs = [item["task_id"] for item in plan["outputs"] if not item["keep"]]
                 return images, outputs
 
             def left() -> list[str]:
-                """Those that the agent had not removed itself when it was killed, or when it was back."""
+                """Return the ids of the tasks whose directories the agent has not already removed."""
                 return sorted(id_ for id_ in here if (owner.directory / "tasks" / id_).exists())
 
-            with contextlib.suppress(AssertionError):  # the next line says what is different
-                wait_for("nothing uses the image any more", lambda: may_go() == ([pulled], left()))
-            assert may_go() == ([pulled], left())
+            with contextlib.suppress(AssertionError):  # the assertion below shows the difference
+                wait_for(
+                    "nothing uses the image any more", lambda: removable() == ([pulled], left())
+                )
+            assert removable() == ([pulled], left())
             outputs = left()
             done = cluster.cube("node", "gc", at=other).stdout
-            told = [line for line in done.splitlines() if line.startswith(owner.name)]
-            assert sorted(line.split()[2] for line in told) == ["image"] + ["output"] * len(outputs)
+            owner_lines = [line for line in done.splitlines() if line.startswith(owner.name)]
+            assert sorted(line.split()[2] for line in owner_lines) == ["image"] + ["output"] * len(
+                outputs
+            )
             assert "removed image" not in done.replace(f"{owner.name}  removed image {pulled}", "")
             for task_id in here:
                 assert not (owner.directory / "tasks" / task_id).exists()
             assert engine.images(pulled) == []
-            assert len(engine.images(by_hand)) == 1
+            assert len(engine.images(pulled_manually)) == 1
         finally:
             cluster.stop()
-            for image in (pulled, by_hand):
+            for image in (pulled, pulled_manually):
                 with contextlib.suppress(docker.errors.NotFound):
                     engine.remove_image(image)

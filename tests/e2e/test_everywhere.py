@@ -1,4 +1,4 @@
-"""An agent on every node beside the service that collects from it, as monitoring stacks for Swarm are."""
+"""Tests for a Swarm-style monitoring stack with an agent on every node and two collectors."""
 
 from __future__ import annotations
 
@@ -17,14 +17,17 @@ CASE = Path(__file__).parents[1] / "unit/compose/files/global-beside-replicated.
 
 
 def groups(cluster: TestCluster, count: int) -> Counter[object]:
-    """So many tasks serve: how many of each group. Agents are on nodes of their own."""
+    """Wait for `count` serving tasks and return the number in each group.
+
+    Also assert that no node runs more than one monitoring agent.
+    """
     tasks = cluster.serving("stack", count)
     agents = [task["node_id"] for task in tasks if task["group"] == "agent"]
     assert len(set(agents)) == len(agents)
     return Counter(task["group"] for task in tasks)
 
 
-def test_an_agent_on_each_of_three_nodes_and_two_collectors(tmp_path: Path) -> None:
+def test_global_group_runs_once_per_node_alongside_replicated_group(tmp_path: Path) -> None:
     with docker_nodes(tmp_path, engine_for_tests(), 3) as cluster:
         stack = tmp_path / "stack" / "compose.yaml"
         stack.parent.mkdir()

@@ -1,6 +1,7 @@
-"""The examples of the README, of the docs and of each command's help do what they show.
+"""Tests that the examples in the README, the docs and the command help work as shown.
 
-tests/documented/pages.py has the marks for those that cannot run here."""
+The markers for examples that cannot run here are defined in tests/documented/pages.py.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +20,11 @@ from tests.e2e.harness import TestCluster
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docker]
 
-ELSEWHERE = {"docs/api.md"}  # needs tokens: test_api_document.py runs it
+TESTED_ELSEWHERE = {"docs/api.md"}  # needs tokens, so test_api_document.py runs it
 PAGES = {
-    name: page for name, page in pages().items() if any(steps_of(page)) and name not in ELSEWHERE
+    name: page
+    for name, page in pages().items()
+    if any(steps_of(page)) and name not in TESTED_ELSEWHERE
 }
 
 
@@ -39,11 +42,11 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
 
 
 @pytest.mark.parametrize("name", list(PAGES))
-def test_a_page_does_what_it_shows(name: str, world: World, tmp_path: Path) -> None:
+def test_documentation_page_examples_work_as_shown(name: str, world: World, tmp_path: Path) -> None:
     _run(PAGES[name], world, tmp_path)
 
 
-def test_the_help_of_commands_does_what_it_shows(world: World, tmp_path: Path) -> None:
+def test_command_help_examples_work_as_shown(world: World, tmp_path: Path) -> None:
     _run(help_page(list(EXAMPLES)), world, tmp_path)
 
 

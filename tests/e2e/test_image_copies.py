@@ -1,4 +1,4 @@
-"""What was pushed outlives any machine: real agents, and the distribution API as any client speaks it."""
+"""Tests that images pushed through the distribution API survive the loss of a node."""
 
 from __future__ import annotations
 
@@ -25,32 +25,35 @@ def digest_of(data: bytes) -> str:
     return f"sha256:{hashlib.sha256(data).hexdigest()}"
 
 
-def ask(
+def registry_request(
     node: Node, method: str, path: str, data: bytes | None = None, type_: str = LAYER
 ) -> tuple[bytes, Mapping[str, str]]:
-    """What /v2 of this node answers. Raises HTTPError."""
+    """Send a request to the node's registry API and return the response body and headers.
+
+    Raise HTTPError if the request fails.
+    """
     url = path if path.startswith("http") else f"http://{node.address}{path}"
     request = urllib.request.Request(url, data, {"Content-Type": type_}, method=method)
     with urllib.request.urlopen(request, timeout=60) as answer:
         return answer.read(), answer.headers
 
 
-def send(node: Node, data: bytes) -> dict[str, object]:
-    """The node has the blob; how a manifest names it."""
-    _, headers = ask(node, "POST", "/v2/shop/web/blobs/uploads/", b"")
-    ask(node, "PUT", f"{headers['Location']}?digest={digest_of(data)}", data)
+def upload_blob(node: Node, data: bytes) -> dict[str, object]:
+    """Upload a blob to the node and return its manifest descriptor."""
+    _, headers = registry_request(node, "POST", "/v2/shop/web/blobs/uploads/", b"")
+    registry_request(node, "PUT", f"{headers['Location']}?digest={digest_of(data)}", data)
     return {"mediaType": LAYER, "digest": digest_of(data), "size": len(data)}
 
 
 def push(node: Node, *layers: bytes, tag: str = "1") -> list[str]:
-    """The cluster has an image of these. All its digests."""
-    sent = [send(node, layer) for layer in layers]
-    config = send(node, b'{"architecture": "amd64", "os": "linux"}') | {"mediaType": CONFIG}
+    """Push an image with the given layers and return its manifest, config and layer digests."""
+    sent = [upload_blob(node, layer) for layer in layers]
+    config = upload_blob(node, b'{"architecture": "amd64", "os": "linux"}') | {"mediaType": CONFIG}
     image = {"schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": sent}
     manifest = json.dumps(image).encode()
-    _, headers = ask(node, "PUT", f"/v2/shop/web/manifests/{tag}", manifest, MANIFEST)
+    _, headers = registry_request(node, "PUT", f"/v2/shop/web/manifests/{tag}", manifest, MANIFEST)
     assert "Warning" not in headers, headers["Warning"]
-    return [digest_of(manifest), *(str(one["digest"]) for one in (config, *sent))]
+    return [digest_of(manifest), *(str(descriptor["digest"]) for descriptor in (config, *sent))]
 
 
 def file_of(node: Node, digest: str) -> Path:
@@ -61,20 +64,22 @@ def has_all(node: Node, digests: list[str]) -> bool:
     return all(file_of(node, digest).exists() for digest in digests)
 
 
-def test_a_push_outlives_the_node_that_took_it(cluster: TestCluster) -> None:
+def test_pushed_image_survives_loss_of_the_node_that_received_it(cluster: TestCluster) -> None:
     cluster.form(3)
-    taker = cluster.follower()
+    receiver = cluster.follower()
     layers = [random.Random(seed).randbytes(3_000_000 + seed) for seed in range(3)]
-    digests = push(taker, *layers)
-    taker.kill()  # right after the answer
+    digests = push(receiver, *layers)
+    receiver.kill()  # immediately after the push is acknowledged
     others = cluster.running()
     for node in others:
         for layer in layers:
-            assert ask(node, "GET", f"/v2/shop/web/blobs/{digest_of(layer)}")[0] == layer
+            assert (
+                registry_request(node, "GET", f"/v2/shop/web/blobs/{digest_of(layer)}")[0] == layer
+            )
 
     wait_for(
         "it can be removed",
-        lambda: not cluster.cube("node", "rm", taker.name, code=None).returncode,
+        lambda: not cluster.cube("node", "rm", receiver.name, code=None).returncode,
     )
     wait_for("both others hold all", lambda: all(has_all(node, digests) for node in others))
 
@@ -82,7 +87,10 @@ def test_a_push_outlives_the_node_that_took_it(cluster: TestCluster) -> None:
     path = file_of(damaged, digest_of(layers[0]))
     with path.open("r+b") as file:
         file.write(b"wrong")
-    assert ask(damaged, "GET", f"/v2/shop/web/blobs/{digest_of(layers[0])}")[0] == layers[0]
+    assert (
+        registry_request(damaged, "GET", f"/v2/shop/web/blobs/{digest_of(layers[0])}")[0]
+        == layers[0]
+    )
     assert "blob_damaged" in damaged.log.read_text()
     wait_for("it is right again", lambda: path.exists() and path.read_bytes() == layers[0])
     assert file_of(good, digest_of(layers[0])).read_bytes() == layers[0]

@@ -1,4 +1,4 @@
-"""`cube image push` and what `cube run --build` builds, with a real engine and its own command line."""
+"""Tests for `cube image push` and `cube run --build` with a real Docker Engine and CLI."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from tests.contract.docker_rig import engine_for_tests
 from tests.fakes.image_registry import ImageRegistry, image_registry
 
 pytestmark = [pytest.mark.docker, pytest.mark.e2e]
-ENDS_S = 60
+TIMEOUT_S = 60
 
 
 @pytest.fixture
 def registry(monkeypatch: pytest.MonkeyPatch) -> Iterator[ImageRegistry]:
-    """It stands for the cluster; and docker asks the engine of the tests."""
+    """Yield a registry that stands in for the cluster, and point docker at the test engine."""
     monkeypatch.setenv("DOCKER_HOST", engine_for_tests())
     monkeypatch.setenv("CUBE_TOKEN", "canary")
     with image_registry() as found:
@@ -34,7 +34,7 @@ def registry(monkeypatch: pytest.MonkeyPatch) -> Iterator[ImageRegistry]:
 
 @pytest.fixture
 def image(registry: ImageRegistry, tmp_path: Path) -> Iterator[str]:
-    """Of two layers, a small one and one of 3 MB that no engine has packed before."""
+    """Build an image with a small base layer and a unique 3 MB layer, and yield its name."""
     name = f"cube-push/{tmp_path.name.lower().strip('_')}:1"
     (tmp_path / "big").write_bytes(os.urandom(3_000_000))
     (tmp_path / "Dockerfile").write_text("FROM busybox:latest\nCOPY big /big\n")
@@ -43,23 +43,26 @@ def image(registry: ImageRegistry, tmp_path: Path) -> Iterator[str]:
     docker("image", "rm", "-f", name)
 
 
-def docker(*words: str) -> str:
-    done = subprocess.run(["docker", *words], capture_output=True, text=True, check=False)
+def docker(*args: str) -> str:
+    done = subprocess.run(["docker", *args], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     return done.stdout
 
 
-def start(registry: ImageRegistry, *words: str) -> subprocess.Popen[str]:
+def start(registry: ImageRegistry, *args: str) -> subprocess.Popen[str]:
     return subprocess.Popen(
-        [sys.executable, "-m", "cube", "--addr", registry.address, *words], text=True,
+        [sys.executable, "-m", "cube", "--addr", registry.address, *args], text=True,
         stderr=subprocess.PIPE, start_new_session=True,
     )  # fmt: skip
 
 
 def push(registry: ImageRegistry, *names: str) -> tuple[int, str]:
-    """Exit code and standard error. The engine has no name of ours afterwards."""
+    """Push the images and return the exit code and stderr.
+
+    Also assert that no temporary image names remain in the Docker Engine.
+    """
     with start(registry, "image", "push", *names) as running:
-        _, err = running.communicate(timeout=ENDS_S)
+        _, err = running.communicate(timeout=TIMEOUT_S)
     check_clean()
     return running.returncode, err
 
@@ -69,7 +72,7 @@ def check_clean() -> None:
     assert not [name for name in names if name.startswith("127.0.0.1:") and "/cube-push/" in name]
 
 
-def test_only_missing_layers_travel_and_the_image_comes_back(
+def test_push_sends_only_missing_layers_and_image_can_be_pulled_back(
     registry: ImageRegistry, image: str
 ) -> None:
     code, err = push(registry, image)
@@ -89,38 +92,40 @@ def test_only_missing_layers_travel_and_the_image_comes_back(
     assert pulled == built
 
 
-def test_an_upload_that_broke_off_is_begun_again(registry: ImageRegistry, image: str) -> None:
+def test_push_retries_interrupted_layer_upload(registry: ImageRegistry, image: str) -> None:
     registry.broken = 1
     code, err = push(registry, image)
     assert (code, registry.broken) == (0, 0), err
 
 
-def test_a_refusal_ends_it_at_once(registry: ImageRegistry, image: str) -> None:
+def test_push_fails_immediately_when_registry_denies_access(
+    registry: ImageRegistry, image: str
+) -> None:
     registry.refuse = 403, "this token may not push"
     assert push(registry, image) == (6, "error: this token may not push\n")
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
-def test_interrupted_in_the_middle(
+def test_push_interrupted_by_signal_exits_cleanly(
     registry: ImageRegistry, image: str, number: signal.Signals, code: int
 ) -> None:
     registry.gate.clear()
     with start(registry, "image", "push", image) as running:
-        assert registry.is_waiting.wait(ENDS_S)
+        assert registry.is_waiting.wait(TIMEOUT_S)
         running.send_signal(number)
-        _, err = running.communicate(timeout=ENDS_S)
+        _, err = running.communicate(timeout=TIMEOUT_S)
     registry.gate.set()
     assert (running.returncode, "Traceback" in err) == (code, False), err
     check_clean()
     assert not registry.manifests
 
 
-def test_an_image_that_is_not_there(registry: ImageRegistry, image: str) -> None:
+def test_push_of_unknown_image_suggests_similar_name(registry: ImageRegistry, image: str) -> None:
     code, err = push(registry, image.replace("push", "psuh"))
     assert (code, f"try: cube image push {image}" in err) == (4, True), err
 
 
-def test_the_name_of_a_file(registry: ImageRegistry, tmp_path: Path) -> None:
+def test_push_of_file_path_suggests_file_option(registry: ImageRegistry, tmp_path: Path) -> None:
     (tmp_path / "web.tar").touch()
     code, err = push(registry, f"{tmp_path}/web.tar")
     assert (code, f"try: cube image push --file {tmp_path}/web.tar" in err) == (2, True), err
@@ -134,7 +139,7 @@ services:
 """
 
 
-def test_services_are_built_and_sent(
+def test_compose_services_are_built_and_pushed(
     registry: ImageRegistry, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "app").mkdir()
@@ -148,15 +153,15 @@ def test_services_are_built_and_sent(
     builds = read_compose([(str(file), file.read_bytes())]).builds
     try:
         with pytest.raises(CommandError, match="the cluster has no cube-push-web"):
-            build.make_sure(settings, files, builds, is_built=False)
-        build.make_sure(settings, files, builds, is_built=True)
+            build.ensure_images(settings, files, builds, is_built=False)
+        build.ensure_images(settings, files, builds, is_built=True)
         assert "built with b" in capfd.readouterr().err
         assert {("cube-push-web", "latest"), ("cube-push/worker", "2")} <= set(registry.manifests)
-        build.make_sure(settings, files, builds, is_built=False)
+        build.ensure_images(settings, files, builds, is_built=False)
 
         dockerfile.write_text("FROM busybox:latest AS last\nRUN echo the reason && false\n")
         with pytest.raises(CommandError, match="cannot build web") as caught:
-            build.make_sure(settings, files, builds, is_built=True)
+            build.ensure_images(settings, files, builds, is_built=True)
         assert caught.value.code == 1
         assert "the reason" in capfd.readouterr().err
     finally:

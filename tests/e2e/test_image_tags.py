@@ -1,4 +1,4 @@
-"""A tag that means another image by now, from the file to the engine."""
+"""End-to-end tests for image tags that are moved to a different image."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ FILE = b"""{"name": "app", "type": "service", "groups": {"web": {
     "update": {"min_healthy": "100ms"}}}}"""
 
 
-def test_an_unchanged_file_follows_its_tag_when_it_says_so(
+def test_unchanged_job_with_pull_always_picks_up_moved_tag(
     docker_cluster: TestCluster, engine: docker.APIClient, store: Registry
 ) -> None:
     cluster, image = docker_cluster, f"{store.address}/app:1"
@@ -37,8 +37,8 @@ def test_an_unchanged_file_follows_its_tag_when_it_says_so(
     wait_for("the engine answers", lambda: docker_ready(cluster))
 
     def run() -> str:
-        words = ("run", "--detach", "-", "--format", "json")
-        return cluster.cube(*words, stdin=FILE.replace(b"IMAGE", image.encode())).stderr
+        args = ("run", "--detach", "-", "--format", "json")
+        return cluster.cube(*args, stdin=FILE.replace(b"IMAGE", image.encode())).stderr
 
     def digests() -> object:
         return cluster.running()[0].get("/v1/jobs/app")["digests"]

@@ -1,4 +1,4 @@
-"""Data that tasks write is kept, in paths beside a compose file and when a node is removed."""
+"""Tests that task data survives redeployment of compose paths and the removal of a node."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def write(directory: Path, files: dict[str, str]) -> None:
         (directory / name).write_text(text)
 
 
-def test_writable_paths_keep_writes_and_follow_the_checkout(
+def test_redeploy_syncs_local_edits_and_keeps_files_written_by_task(
     docker_cluster: TestCluster, engine: docker.APIClient, tmp_path: Path
 ) -> None:
     cluster, site = docker_cluster, tmp_path / "site"
@@ -90,7 +90,7 @@ def test_writable_paths_keep_writes_and_follow_the_checkout(
     assert shell("cat /html/edited") == "task\n"
 
 
-def test_database_waits_after_its_node_is_removed(
+def test_database_waits_for_volume_recovery_after_its_node_is_removed(
     docker_cluster: TestCluster, tmp_path: Path
 ) -> None:
     cluster = docker_cluster
@@ -116,7 +116,7 @@ def test_database_waits_after_its_node_is_removed(
     assert "job kept lost kept_data" in status.stdout + status.stderr
     assert [task["node_id"] for task in cluster.tasks("kept")] == [None]
 
-    # The nodes share an engine, so the survivor has the data, as after a restore by hand.
+    # The nodes share a Docker Engine, so the survivor has the data, as after a manual restore.
     cluster.cube("volume", "recover", "kept_data", "--node", survivor.name)
     assert cluster.serving("kept", 1)[0]["node_name"] == survivor.name
     assert cluster.cube("exec", "kept.db.0", "--", "cat", "/data/table").stdout == "rows\n"

@@ -1,5 +1,7 @@
-"""Looking into tasks through a node that does not have them, with certificates and tokens: exec, logs,
-files, signals, restarts, use. One cluster of two for all of it."""
+"""Tests for exec, logs, cp, signals, restarts and usage metrics of tasks on another node.
+
+All tests share one secure two-node cluster.
+"""
 
 from __future__ import annotations
 
@@ -32,32 +34,32 @@ resources = { cpu = 0.01, memory = "16MiB" }
 """
 RSS_BYTES_MAX = (
     60 << 20
-)  # what following a loud task may cost an agent: sockets and buffers of two hops
+)  # extra memory an agent may use to stream a noisy task's logs over two hops
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
     directory = tmp_path_factory.mktemp("tools")
-    made = TestCluster(directory, {"CUBE_DRIVERS_DOCKER_ENABLED": "off"}, is_secure=True)
+    cluster = TestCluster(directory, {"CUBE_DRIVERS_DOCKER_ENABLED": "off"}, is_secure=True)
     try:
-        made.form(2)
+        cluster.form(2)
         (directory / "shop.toml").write_text(JOB)
-        made.run(str(directory / "shop.toml"))
-        yield made
+        cluster.run(str(directory / "shop.toml"))
+        yield cluster
     finally:
-        made.stop()
+        cluster.stop()
 
 
-def apart(cluster: TestCluster, task: str) -> tuple[Node, Node]:
-    """The node that has the task, and the other one."""
+def owner_and_other(cluster: TestCluster, task: str) -> tuple[Node, Node]:
+    """Return the node that runs the task, followed by the other node."""
     node_id = cluster.nodes[0].get(f"/v1/tasks/{task}")["node_id"]
     first, second = cluster.nodes
     here = first.get("/v1/status")["node"]["id"] == node_id
     return (first, second) if here else (second, first)
 
 
-def test_a_command_runs_where_the_task_is_and_who_ran_it_is_noted(cluster: TestCluster) -> None:
-    owner, other = apart(cluster, "shop.web.0")
+def test_exec_runs_on_the_tasks_node_and_logs_the_caller(cluster: TestCluster) -> None:
+    owner, other = owner_and_other(cluster, "shop.web.0")
     for at in (owner, other):
         done = cluster.cube(
             "exec", "shop.web.0", "--", "sh", "-c", "cat; echo $CUBE_TASK_NAME; exit 9",
@@ -67,14 +69,16 @@ def test_a_command_runs_where_the_task_is_and_who_ran_it_is_noted(cluster: TestC
     assert "no nonsense in PATH" in cluster.cube(
         "exec", "shop.web.0", "nonsense", at=other, code=127
     ).stderr  # fmt: skip
-    noted = [line for line in owner.log.read_text().splitlines() if "exec_started" in line]
-    assert len(noted) == 3
-    assert all("actor=token:" in line and "task=shop.web.0" in line for line in noted)
+    audit_lines = [line for line in owner.log.read_text().splitlines() if "exec_started" in line]
+    assert len(audit_lines) == 3
+    assert all("actor=token:" in line and "task=shop.web.0" in line for line in audit_lines)
     assert "exec_started" not in other.log.read_text()
 
 
-def test_files_go_in_and_come_back(cluster: TestCluster, tmp_path: Path) -> None:
-    _, other = apart(cluster, "shop.web.1")
+def test_cp_copies_files_to_and_from_task_on_another_node(
+    cluster: TestCluster, tmp_path: Path
+) -> None:
+    _, other = owner_and_other(cluster, "shop.web.1")
     (tmp_path / "d" / "e").mkdir(parents=True)
     (tmp_path / "d" / "e" / "f").write_bytes(os.urandom(3_000_000))
     cluster.cube("cp", str(tmp_path / "d"), "shop.web.1:in", at=other)
@@ -83,8 +87,8 @@ def test_files_go_in_and_come_back(cluster: TestCluster, tmp_path: Path) -> None
     assert "No such file" in cluster.cube("cp", "shop.web.1:no", str(tmp_path), code=1).stderr
 
 
-def test_a_signal_arrives_and_a_restart_is_the_next_attempt(cluster: TestCluster) -> None:
-    _, other = apart(cluster, "shop.web.0")
+def test_remote_task_receives_signal_and_restarts_as_next_attempt(cluster: TestCluster) -> None:
+    _, other = owner_and_other(cluster, "shop.web.0")
     cluster.cube("task", "signal", "shop.web.0", "HUP", at=other)
     wait_for("it hears", lambda: "hup" in cluster.cube("logs", "shop.web.0", at=other).stdout)
     cluster.cube("task", "restart", "shop.web.0", at=other)
@@ -104,16 +108,17 @@ def test_a_signal_arrives_and_a_restart_is_the_next_attempt(cluster: TestCluster
     assert "shop.web.0" in rows and "shop.web.1" in rows
 
 
-def test_the_output_of_a_job_is_one_stream_from_any_node(cluster: TestCluster) -> None:
+def test_every_node_serves_job_logs_as_one_ordered_stream(cluster: TestCluster) -> None:
     for node in cluster.nodes:
         lines = list(map(json.loads, node.read("/v1/jobs/shop/logs?group=web").splitlines()))
         assert {line["task"] for line in lines} == {"shop.web.0", "shop.web.1"}
         assert [line["at"] for line in lines] == sorted(line["at"] for line in lines)
 
 
-def test_a_task_that_never_stops_writing_harms_no_agent(cluster: TestCluster) -> None:
-    """It is followed through the other node by somebody who reads little. Memory is bounded, the API
-    answers, and what could not be kept for the reader is told."""
+def test_following_endless_task_output_keeps_agent_memory_bounded(cluster: TestCluster) -> None:
+    """A slow reader follows the logs through another node. Memory use must stay bounded, the API
+    must stay responsive, and the reader must be notified of dropped output.
+    """
     following = subprocess.Popen(
         [sys.executable, "-m", "cube", "--addr", cluster.nodes[0].address, "logs", "-f", "shop/loud"],
         stdout=subprocess.PIPE, cwd=ROOT,
@@ -123,8 +128,9 @@ def test_a_task_that_never_stops_writing_harms_no_agent(cluster: TestCluster) ->
         before = {node: psutil.Process(node.pid).memory_info().rss for node in cluster.nodes}
         cluster.cube("scale", "shop/loud=1")
         assert following.stdout is not None
-        assert b"shop.loud.0@" in following.stdout.readline()  # it has joined by itself
-        owner, _ = apart(cluster, "shop.loud.0")
+        # the stream picks up new tasks automatically
+        assert b"shop.loud.0@" in following.stdout.readline()
+        owner, _ = owner_and_other(cluster, "shop.loud.0")
         task_id = owner.get("/v1/tasks/shop.loud.0")["id"]
         directory = owner.directory / "tasks" / task_id / "logs"
 

@@ -1,4 +1,4 @@
-"""A real Prometheus, plugged into a cluster as docs/monitoring.md says."""
+"""Tests with a real Prometheus that is configured as described in docs/monitoring.md."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ DASHBOARD: Json = json.loads((MONITORING / "grafana.json").read_text())
 needs_prometheus = pytest.mark.skipif(
     shutil.which("prometheus") is None, reason="needs prometheus and promtool (Debian: prometheus)"
 )
-# Says one metric of its own.
+# An application that exports a single metric.
 APPLICATION = """
 import http.server, os
 class Answer(http.server.BaseHTTPRequestHandler):
@@ -38,7 +38,7 @@ class Answer(http.server.BaseHTTPRequestHandler):
         self.wfile.write(b"orders_total 7\\n")
 http.server.HTTPServer(("", int(os.environ["CUBE_PORT_METRICS"])), Answer).serve_forever()
 """
-# Panels that show nothing while all is well, and what there is none of here.
+# Panels that have no data in this healthy cluster, with the reason for each.
 EMPTY = {
     "Tasks not running or not healthy": "all are healthy",
     "Restarts": "there were none",
@@ -48,7 +48,7 @@ EMPTY = {
 
 
 def expressions() -> list[tuple[str, str]]:
-    """(panel, query) as Grafana sends them."""
+    """Return (panel title, query) pairs, with variables filled in as Grafana would."""
     found = []
     for panel in DASHBOARD["panels"]:
         for target in panel.get("targets", ()):
@@ -59,7 +59,10 @@ def expressions() -> list[tuple[str, str]]:
 
 
 def configuration(cluster: TestCluster, directory: Path) -> Path:
-    """The one of the docs, with this cluster's addresses, looking each second."""
+    """Write the documented Prometheus configuration for this cluster and return its path.
+
+    The scrape interval is shortened to one second.
+    """
     page = (ROOT / "docs" / "monitoring.md").read_text()
     found = re.search(r"```yaml\n(.*?)```", page, re.S)
     assert found is not None
@@ -79,7 +82,7 @@ def configuration(cluster: TestCluster, directory: Path) -> Path:
 
 @contextlib.contextmanager
 def prometheus(configured: Path) -> Iterator[str]:
-    """Its address."""
+    """Run Prometheus and yield its address."""
     [port] = free_ports(1)
     address = f"127.0.0.1:{port}"
     command = [
@@ -87,7 +90,10 @@ def prometheus(configured: Path) -> Iterator[str]:
         f"--storage.tsdb.path={configured.parent / 'data'}", "--log.level=warn",
     ]  # fmt: skip
     log = configured.with_suffix(".log")
-    with log.open("wb") as said, subprocess.Popen(command, stdout=said, stderr=said) as process:
+    with (
+        log.open("wb") as log_file,
+        subprocess.Popen(command, stdout=log_file, stderr=log_file) as process,
+    ):
         try:
             yield address
         finally:
@@ -103,7 +109,7 @@ def check(what: str, *path: str, text: str = "") -> None:
 
 
 def metrics_of(node: Node, directory: Path) -> str:
-    """As Prometheus gets them."""
+    """Fetch the node's metrics with the same credentials that Prometheus uses."""
     token = (directory / "cube-token").read_text().strip()
     request = urllib.request.Request(
         f"https://{node.address}/metrics", headers={"Authorization": f"Bearer {token}"}
@@ -114,7 +120,7 @@ def metrics_of(node: Node, directory: Path) -> str:
         return text
 
 
-def ask(address: str, path: str, **query: str) -> Any:
+def query_prometheus(address: str, path: str, **query: str) -> Any:
     url = f"http://{address}/api/v1/{path}?{urllib.parse.urlencode(query)}"
     with contextlib.suppress(OSError), urllib.request.urlopen(url, timeout=10) as answer:
         return json.load(answer)["data"]
@@ -123,7 +129,7 @@ def ask(address: str, path: str, **query: str) -> Any:
 
 @needs_prometheus
 @pytest.mark.e2e
-def test_prometheus_finds_nodes_and_tasks_and_every_query_has_an_answer(
+def test_prometheus_discovers_nodes_and_tasks_and_all_queries_return_data(
     cluster: TestCluster, tmp_path: Path
 ) -> None:
     cluster.is_secure = True
@@ -145,36 +151,45 @@ def test_prometheus_finds_nodes_and_tasks_and_every_query_has_an_answer(
     with prometheus(configured) as address:
 
         def up() -> dict[str, str]:
-            """Health by name. One look may take longer than the second that it has here."""
-            found = (ask(address, "targets") or {}).get("activeTargets", [])
+            """Return the health of each scrape target, by node or task name.
+
+            A single scrape may exceed its one-second limit here.
+            """
+            found = (query_prometheus(address, "targets") or {}).get("activeTargets", [])
             return {
-                one["labels"].get("node") or one["labels"]["task"]: one["health"] for one in found
+                selector["labels"].get("node") or selector["labels"]["task"]: selector["health"]
+                for selector in found
             }
 
         every = dict.fromkeys(("n1", "n2", "n3", "orders.web.0", "orders.web.1"), "up")
         wait_for("three nodes and two tasks are up", lambda: up() == every)
 
-        def silent() -> list[str]:
-            """What has no data yet: a rate needs two looks."""
-            asked = [(title, query) for title, query in expressions() if title not in EMPTY]
-            asked += [(rule["alert"], one) for rule in RULES for one in selectors(rule["expr"])]
+        def empty_queries() -> list[str]:
+            """Return the queries that have no data yet. A rate needs two scrapes."""
+            queries = [(title, query) for title, query in expressions() if title not in EMPTY]
+            queries += [
+                (rule["alert"], selector) for rule in RULES for selector in selectors(rule["expr"])
+            ]
             return [
                 f"{title}: {query}"
-                for title, query in asked
-                if not (ask(address, "query", query=query) or {}).get("result")
+                for title, query in queries
+                if not (query_prometheus(address, "query", query=query) or {}).get("result")
             ]
 
-        wait_for("every query has an answer", lambda: not silent() or None)
-        for title, query in expressions():  # those of EMPTY too can be read
-            assert ask(address, "query", query=query) is not None, (title, query)
-        groups = ask(address, "rules")["groups"]
+        wait_for("every query has an answer", lambda: not empty_queries() or None)
+        for title, query in expressions():  # the queries of panels in EMPTY must be valid too
+            assert query_prometheus(address, "query", query=query) is not None, (title, query)
+        groups = query_prometheus(address, "rules")["groups"]
         rules = [rule for group in groups for rule in group["rules"]]
         assert len(rules) == len(RULES) and {rule["health"] for rule in rules} == {"ok"}
         assert not [rule["name"] for rule in rules if rule["state"] == "firing"]
 
 
 def selectors(expression: str) -> list[str]:
-    """The metrics of an alert, which itself has no data while all is well."""
-    there_are_none = ("cube_site_", "cube_task_restarts_", "cube_task_oom_")
+    """Return the metric selectors in an alert expression.
+
+    The alert itself has no data while the cluster is healthy.
+    """
+    absent_prefixes = ("cube_site_", "cube_task_restarts_", "cube_task_oom_")
     found = re.findall(r"\bcube_\w+(?:\{[^}]*\})?", expression)
-    return [one for one in found if not one.startswith(there_are_none)]
+    return [selector for selector in found if not selector.startswith(absent_prefixes)]

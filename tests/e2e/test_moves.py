@@ -1,4 +1,4 @@
-"""A node that comes back at another address, and a copy of one that does not."""
+"""Tests for restarting a node at a new address and for starting a copy of a running node."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ command = ["sleep", "1000"]
 """
 
 
-def test_a_lone_node_moves_and_a_copy_of_it_does_not_start(cluster: TestCluster) -> None:
+def test_single_node_can_change_address_but_its_copy_cannot_start(cluster: TestCluster) -> None:
     cluster.is_secure = True
     first = cluster.start(cluster.add("n1"))
     wait_for("it is ready", first.is_ready)
@@ -37,13 +37,13 @@ def test_a_lone_node_moves_and_a_copy_of_it_does_not_start(cluster: TestCluster)
     assert f"is running at {first.address}" in copy.log.read_text()
 
     first.terminate()
-    began, first.host = first.host, "127.0.0.9"
+    old_host, first.host = first.host, "127.0.0.9"
     cluster.start(first)
     wait_for("it is ready", first.is_ready)
     assert [(task["id"], task["attempt"]) for task in cluster.serving("web", 1)] == before
 
     second = cluster.add("n2")
-    second.host, second.raft = began, first.raft
+    second.host, second.raft = old_host, first.raft
     cluster.start(second, first)
     wait_for("a new node is at the old address", second.is_ready)
     wait_for("its own replica lists it", lambda: len(second.get("/v1/nodes")["items"]) == 2)

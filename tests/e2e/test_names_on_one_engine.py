@@ -1,4 +1,4 @@
-"""Services of a job reach each other by name, on the engine that the agents share."""
+"""Tests that a job's services reach each other by name on a shared Docker Engine."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 import docker
 import pytest
 
-from tests.e2e.harness import Json, TestCluster, answer_of, same, wait_for
+from tests.e2e.harness import Json, TestCluster, task_identity, wait_for, wait_for_response
 from tests.e2e.test_docker_walks import docker_ready, is_running
 from tests.support.ports import free_port
 
@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.docker]
 
 NAMES = Path(__file__).with_name("names.yaml")
 
-# Two jobs with a service db each; what it serves is its job's name.
+# A template for two jobs, each with a db service that serves the name of its job.
 JOB = """
 name = "{job}"
 type = "service"
@@ -28,7 +28,7 @@ command = ["httpd", "-f", "-p", "80", "-h", "/etc"]
 """
 
 
-def started(cluster: TestCluster, count: int) -> None:
+def form_cluster(cluster: TestCluster, count: int) -> None:
     cluster.form(count)
     wait_for("every node's engine answers", lambda: docker_ready(cluster))
 
@@ -37,34 +37,34 @@ def task_of(cluster: TestCluster, job: str, group: str) -> Json:
     return next(task for task in cluster.serving(job, 2) if task["group"] == group)
 
 
-def asked(cluster: TestCluster, task: str, name: str) -> str:
+def fetch_from_task(cluster: TestCluster, task: str, name: str) -> str:
     done = cluster.cube("exec", task, "--", "wget", "-q", "-O", "-", f"http://{name}/", code=None)
     return done.stdout.strip()
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
-def test_a_compose_file_whose_services_name_each_other(
+def test_compose_services_reach_each_other_by_name(
     docker_cluster: TestCluster, engine: docker.APIClient, nodes: int
 ) -> None:
     cluster = docker_cluster
-    started(cluster, nodes)
+    form_cluster(cluster, nodes)
     cluster.run(str(NAMES))
     web, db = task_of(cluster, "names", "web"), task_of(cluster, "names", "db")
     assert web["health"] == "healthy"
 
-    # Another db takes its place, and is found; web is left alone.
+    # The replacement db is reachable by name, and web is not restarted.
     engine.kill(db["handle"])
 
     def replaced() -> bool:
-        found = [one for one in cluster.tasks("names") if one["group"] == "db"]
-        return any(one["state"] == "running" and one["handle"] != db["handle"] for one in found)
+        found = [task for task in cluster.tasks("names") if task["group"] == "db"]
+        return any(task["state"] == "running" and task["handle"] != db["handle"] for task in found)
 
     wait_for("db runs again", replaced)
     probe = ("exec", "names.web.0", "--", "sh", "-c", "nc -w 2 db 8080 </dev/null")
     wait_for("web finds it", lambda: cluster.cube(*probe, code=None).returncode == 0)
-    assert same(task_of(cluster, "names", "web")) == same(web)
+    assert task_identity(task_of(cluster, "names", "web")) == task_identity(web)
 
-    # Agents die and come back: the same containers, the same names.
+    # After the agents crash and restart, containers and names are unchanged.
     for node in cluster.nodes:
         node.kill()
     assert is_running(engine, web["handle"])
@@ -73,7 +73,7 @@ def test_a_compose_file_whose_services_name_each_other(
     for node in cluster.nodes:
         wait_for(f"{node.name} is ready again", node.is_ready)
     wait_for("web still finds db", lambda: cluster.cube(*probe, code=None).returncode == 0)
-    assert same(task_of(cluster, "names", "web")) == same(web)
+    assert task_identity(task_of(cluster, "names", "web")) == task_identity(web)
 
     label = f"cube.cluster={cluster.running()[0].get('/v1/status')['cluster_id']}"
     assert len(engine.networks(filters={"label": label})) == 1
@@ -81,17 +81,22 @@ def test_a_compose_file_whose_services_name_each_other(
     assert engine.networks(filters={"label": label}) == []
 
 
-def test_each_job_has_its_own_db(docker_cluster: TestCluster, tmp_path: Path) -> None:
+def test_same_service_name_resolves_separately_in_each_job(
+    docker_cluster: TestCluster, tmp_path: Path
+) -> None:
     cluster = docker_cluster
-    started(cluster, 1)
+    form_cluster(cluster, 1)
     for job in ("shop", "blog"):
         file = tmp_path / f"{job}.toml"
         file.write_text(JOB.format(job=job))
         cluster.run(str(file))
     for job, other in (("shop", "blog"), ("blog", "shop")):
         for name in ("db", f"db.{job}", f"db.{job}.cube"):
-            wait_for(f"{name} of {job}", lambda j=job, n=name: asked(cluster, f"{j}.web.0", n) == j)  # type: ignore[misc]
-        assert asked(cluster, f"{job}.web.0", f"db.{other}.cube") == ""
+            wait_for(
+                f"{name} of {job}",
+                lambda j=job, n=name: fetch_from_task(cluster, f"{j}.web.0", n) == j,  # type: ignore[misc]
+            )
+        assert fetch_from_task(cluster, f"{job}.web.0", f"db.{other}.cube") == ""
 
 
 PUBLISHING = """
@@ -109,18 +114,18 @@ publish = {port}
 """
 
 
-def test_one_of_the_tasks_has_a_published_port_and_so_has_one_of_the_next_version(
+def test_published_port_is_bound_by_exactly_one_task_of_each_version(
     docker_cluster: TestCluster, tmp_path: Path
 ) -> None:
     cluster, file, port = docker_cluster, tmp_path / "pub.toml", free_port()
-    started(cluster, 3)
+    form_cluster(cluster, 3)
     for number in range(2):
         file.write_text(PUBLISHING.format(number=number, port=port))
         done = cluster.cube("run", str(file))
         assert f"port {port} leads to one of the 2 tasks" in done.stderr
         hosts = [task["ports"]["http"]["host"] for task in cluster.serving("pub", 2)]
         assert hosts.count(port) == 1
-        assert answer_of(f"http://127.0.0.1:{port}/hostname")
+        assert wait_for_response(f"http://127.0.0.1:{port}/hostname")
 
 
 ADDRESSES = """
@@ -138,11 +143,11 @@ command = ["sleep", "1000"]
 """
 
 
-def test_an_address_of_a_service_is_its_name_on_the_engine_or_there_is_none(
+def test_service_address_variable_resolves_by_name_or_explains_why_it_cannot(
     docker_cluster: TestCluster, tmp_path: Path
 ) -> None:
     cluster, file = docker_cluster, tmp_path / "asks.toml"
-    started(cluster, 1)
+    form_cluster(cluster, 1)
     file.write_text(ADDRESSES.format(network="shop"))
     done = cluster.cube("run", "--detach", str(file))
     assert "groups.web.env.DB: there is no job shop yet; the group waits" in done.stderr
@@ -151,13 +156,13 @@ def test_an_address_of_a_service_is_its_name_on_the_engine_or_there_is_none(
     shop.write_text(JOB.format(job="shop"))
     cluster.run(str(shop))
 
-    def asked_by_address() -> bool:
+    def reaches_db() -> bool:
         ask = ("sh", "-c", "wget -q -O - http://$DB/")
         return cluster.cube("exec", "asks.web.0", "--", *ask, code=None).stdout == "shop\n"
 
-    wait_for("web is led to db", asked_by_address)
+    wait_for("web is led to db", reaches_db)
 
-    def told() -> bool:
+    def explains_missing_port() -> bool:
         return "shop.db has no port of the host" in cluster.cube("why", "asks").stdout
 
-    wait_for("tool is told why it has no address", told)
+    wait_for("tool is told why it has no address", explains_missing_port)

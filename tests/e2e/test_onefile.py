@@ -1,4 +1,4 @@
-"""The one file, built and used on a host without Python."""
+"""Tests that build the single-file executable and use it on a host without Python."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ import pytest
 from onefile.building import identify, pack
 
 from tests.contract.docker_rig import engine_for_tests
-from tests.e2e.clean_root import CleanRoot, furnish
+from tests.e2e.clean_root import CleanRoot, populate_root
 from tests.e2e.harness import ROOT, wait_for
 
 pytestmark = [
@@ -44,9 +44,9 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return out
 
 
-def test_the_same_commit_gives_the_same_bytes(built: Path, tmp_path: Path) -> None:
+def test_single_file_build_is_reproducible(built: Path, tmp_path: Path) -> None:
     payload = tmp_path / "payload"
-    pack(payload, *identify(), level=1)  # gzip takes as long as all the rest
+    pack(payload, *identify(), level=1)  # higher gzip levels would double the run time
     head, magic, packed = built.read_bytes().partition(b"\n\x1f\x8b")
     assert b"exec" in head
     first, second = gzip.decompress(magic[1:] + packed), gzip.decompress(payload.read_bytes())
@@ -55,14 +55,14 @@ def test_the_same_commit_gives_the_same_bytes(built: Path, tmp_path: Path) -> No
 
 @pytest.fixture
 def host(built: Path, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[CleanRoot]:
-    made = CleanRoot(tmp_path / "host", getattr(request, "param", ""))
-    shutil.copy(built, made.root / "bin" / "cube")
-    yield made
-    made.end()
+    root = CleanRoot(tmp_path / "host", getattr(request, "param", ""))
+    shutil.copy(built, root.root / "bin" / "cube")
+    yield root
+    root.end()
 
 
 @pytest.mark.docker
-def test_three_agents_run_processes_and_containers_without_a_python(
+def test_single_file_runs_processes_and_containers_on_host_without_python(
     built: Path, tmp_path: Path
 ) -> None:
     host = CleanRoot(tmp_path / "host", engine_for_tests().removeprefix("unix://"))
@@ -70,7 +70,7 @@ def test_three_agents_run_processes_and_containers_without_a_python(
         shutil.copy(built, host.root / "bin" / "cube")
         assert host.run("command -v python3", code=127) == ""
         assert host.run("cube version") == "cube {} ({})\n".format(*identify())
-        # Where it is started, there is something else of this name.
+        # A cube.py in the working directory must not shadow the bundled package.
         (host.root / "cube.py").write_text("raise SystemExit('not this one')")
         log = host.root / "tmp" / "dev.log"
         log.touch()
@@ -87,14 +87,16 @@ def test_three_agents_run_processes_and_containers_without_a_python(
         host.end()
 
 
-def test_an_upgrade_is_a_new_file_and_leaves_tasks_alone(built: Path, host: CleanRoot) -> None:
+def test_replacing_the_executable_upgrades_agent_without_restarting_tasks(
+    built: Path, host: CleanRoot
+) -> None:
     agent = host.start(AGENT)
     wait_for("a leader", lambda: host.start("cube node ls").wait() == 0)
     host.run(HELLO)
     pid = (host.root / "tmp" / "pid").read_text()
     (old,) = (host.root / "opt" / "cube").iterdir()
 
-    # The same program under another name.
+    # Simulate a new release by changing only the build's name.
     newer = built.read_bytes().replace(
         old.name.encode(), (new := f"{old.name[:-4]}next").encode(), 1
     )
@@ -117,9 +119,9 @@ def test_an_upgrade_is_a_new_file_and_leaves_tasks_alone(built: Path, host: Clea
 
 
 @pytest.mark.docker
-def test_an_image_is_built_of_the_file(built: Path, tmp_path: Path) -> None:
+def test_docker_image_builds_from_the_single_file_executable(built: Path, tmp_path: Path) -> None:
     host = engine_for_tests()
-    furnish(tmp_path / "base")
+    populate_root(tmp_path / "base")
     context = tmp_path / "context"
     context.mkdir()
     shutil.copy(built, context / "cube")
@@ -129,15 +131,15 @@ def test_an_image_is_built_of_the_file(built: Path, tmp_path: Path) -> None:
     env = {**os.environ, "DOCKER_HOST": host}
     build = ["docker", "build", "--build-arg", "BASE=cube-test-base", "-f", str(DOCKERFILE)]
     try:
-        # Its first stage has a name, so that it can be removed.
-        for words in (["--target", "unpacked", "-t", "cube-test-unpacked"], ["-t", "cube-test"]):
+        # Tag the first stage so that it can be removed afterwards.
+        for options in (["--target", "unpacked", "-t", "cube-test-unpacked"], ["-t", "cube-test"]):
             done = subprocess.run(
-                [*build, *words, context], env=env, capture_output=True, text=True, check=False
+                [*build, *options, context], env=env, capture_output=True, text=True, check=False
             )
             assert done.returncode == 0, done.stdout + done.stderr
         run = ["docker", "run", "--rm", "--network", "none", "cube-test", "--version"]
-        said = subprocess.run(run, env=env, capture_output=True, text=True, check=True).stdout
-        assert said == "cube {} ({})\n".format(*identify())
+        output = subprocess.run(run, env=env, capture_output=True, text=True, check=True).stdout
+        assert output == "cube {} ({})\n".format(*identify())
     finally:
         for image in ("cube-test", "cube-test-unpacked", "cube-test-base"):
             with contextlib.suppress(docker.errors.ImageNotFound):

@@ -1,4 +1,4 @@
-"""A service that has the network of another one: `network_mode: service:X`, on a real engine."""
+"""Tests for `network_mode: service:X` (shared networks) on a real Docker Engine."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 import docker
 import pytest
 
-from tests.e2e.harness import Json, TestCluster, same, wait_for
+from tests.e2e.harness import Json, TestCluster, task_identity, wait_for
 from tests.e2e.test_docker_walks import docker_ready
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docker]
@@ -19,7 +19,7 @@ def by_group(cluster: TestCluster) -> dict[str, Json]:
     return {task["group"]: task for task in cluster.serving("partners", 3)}
 
 
-def test_it_follows_the_container_whose_network_it_has(
+def test_container_follows_the_service_whose_network_it_shares(
     docker_cluster: TestCluster, engine: docker.APIClient
 ) -> None:
     cluster = docker_cluster
@@ -33,7 +33,7 @@ def test_it_follows_the_container_whose_network_it_has(
         mode: str = inspected["HostConfig"]["NetworkMode"]
         return mode == f"container:{tasks['tunnel']['handle']}"
 
-    cluster.run(str(FILE))  # web is healthy when it has reached client as tunnel
+    cluster.run(str(FILE))  # web becomes healthy once it reaches client under the name tunnel
     assert is_joined()
     first = by_group(cluster)
 
@@ -43,8 +43,8 @@ def test_it_follows_the_container_whose_network_it_has(
         cluster.start(node)
     for node in cluster.nodes:
         wait_for(f"{node.name} is ready again", node.is_ready)
-    assert {name: same(task) for name, task in by_group(cluster).items()} == {
-        name: same(task) for name, task in first.items()
+    assert {name: task_identity(task) for name, task in by_group(cluster).items()} == {
+        name: task_identity(task) for name, task in first.items()
     }
 
     engine.kill(first["tunnel"]["handle"])

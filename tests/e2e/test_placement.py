@@ -1,5 +1,7 @@
-"""Where tasks go, and why: canaries, important jobs, volumes, a node that joins. Real agents; Docker
-where there are volumes."""
+"""Tests for task placement on real agents: canaries, preemption, volumes and rebalancing.
+
+The volume tests use Docker.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ import docker.errors
 import pytest
 
 from tests.contract.docker_rig import engine_for_tests
-from tests.e2e.harness import Json, TestCluster, same, wait_for
+from tests.e2e.harness import Json, TestCluster, task_identity, wait_for
 from tests.e2e.rollouts import docker_nodes, submit
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docker]
@@ -23,7 +25,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.docker]
 
 @pytest.fixture(scope="module")
 def volume() -> Iterator[str]:
-    """The name of a volume that the engine does not have yet, nor after the tests."""
+    """Yield an unused volume name and remove the volume after the tests."""
     name = f"cube-test-{secrets.token_hex(4)}"
     yield name
     engine = docker.APIClient(base_url=engine_for_tests())
@@ -35,8 +37,11 @@ def volume() -> Iterator[str]:
 def nodes(
     volume: str, tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
 ) -> Iterator[TestCluster]:
-    """Three nodes for the tests here in turn; each removes its jobs, the last one adds a node.
-    `volume`: removed after them."""
+    """Yield a three-node cluster that all tests in this module share.
+
+    Each test removes its own jobs, and the last test adds a node. Depending on `volume` ensures
+    that the volume is removed after the cluster.
+    """
     with docker_nodes(tmp_path_factory.mktemp("nodes"), engine_for_tests(), 3) as cluster:
         failures = request.session.testsfailed
         yield cluster
@@ -45,7 +50,7 @@ def nodes(
 
 
 def sleeper(name: str, count: int, **changes: object) -> Json:
-    """A job of processes that only sleep. `changes` are of its group."""
+    """Return a job whose processes only sleep. `changes` overrides fields of its group."""
     group: Json = {
         "count": count,
         "driver": "process",
@@ -74,7 +79,7 @@ def remove(cluster: TestCluster, *jobs: str) -> None:
         cluster.cube("rm", "--yes", job)
 
 
-def test_canaries_wait_to_be_promoted(nodes: TestCluster) -> None:
+def test_canary_deployment_waits_for_promotion(nodes: TestCluster) -> None:
     update = {"min_healthy": "500ms", "canaries": 1, "order": "start-first"}
     nodes.cube("run", "-", "--format", "json", stdin=as_json(sleeper("bird", 3, update=update)))
     before = nodes.serving("bird", 3)
@@ -85,25 +90,29 @@ def test_canaries_wait_to_be_promoted(nodes: TestCluster) -> None:
         found: Json = nodes.cube_json("deployment", "show", "bird")
         return found if found["awaits_promotion"] else None
 
-    told = wait_for("the canary waits", waiting)
-    assert told is not None
-    assert told["status"] == "running"
-    counts = told["groups"]["g"]
+    waiting_deployment = wait_for("the canary waits", waiting)
+    assert waiting_deployment is not None
+    assert waiting_deployment["status"] == "running"
+    counts = waiting_deployment["groups"]["g"]
     assert (counts["canaries"], counts["healthy"], counts["promoted"]) == (1, 1, False)
     four = nodes.serving("bird", 4)
-    assert {same(task) for task in before} < {same(task) for task in four}, "all old ones serve on"
+    assert {task_identity(task) for task in before} < {task_identity(task) for task in four}, (
+        "all old ones serve on"
+    )
     [canary] = [task for task in four if task["version"] == 2]
     assert "cube deployment promote" in nodes.cube("deployment", "ls", "bird").stdout
     nodes.cube("deployment", "promote", "bird", at=nodes.follower())
     wait_for("it is rolled out", lambda: deployment(nodes, "bird.v2")["status"] == "successful")
     after = nodes.serving("bird", 3)
     assert {task["version"] for task in after} == {2}
-    assert same(canary) in {same(task) for task in after}, "the canary is one of them"
+    assert task_identity(canary) in {task_identity(task) for task in after}, (
+        "the canary is one of them"
+    )
     assert deployment(nodes, "bird.v2")["groups"]["g"]["promoted"]
     remove(nodes, "bird")
 
 
-def test_an_important_job_takes_the_room_of_others(nodes: TestCluster) -> None:
+def test_high_priority_job_preempts_low_priority_task(nodes: TestCluster) -> None:
     nodes.cube("cluster", "settings", "preemption=on")
     cpu = nodes.leader().get("/v1/nodes")["items"][0]["capacity"]["cpu"]
     large = {"cpu": round(0.6 * cpu, 2), "memory": "4MiB"}
@@ -111,24 +120,32 @@ def test_an_important_job_takes_the_room_of_others(nodes: TestCluster) -> None:
     before = nodes.serving("low", 3)
     nodes.run("-", "--format", "json", stdin=as_json(important(large)))
     [task] = nodes.serving("high", 1)
-    rest = {same(one) for one in nodes.tasks("low") if one["state"] == "running"}
-    [victim] = [one for one in before if same(one) not in rest]
+    rest = {
+        task_identity(other_task)
+        for other_task in nodes.tasks("low")
+        if other_task["state"] == "running"
+    }
+    [victim] = [other_task for other_task in before if task_identity(other_task) not in rest]
     assert victim["node_id"] == task["node_id"]
-    told = nodes.cube_json("task", "show", victim["id"])
-    assert told["reason"] == "preempted by high.g"
-    reasons = [entry["reason"] for entry in told["history"]]
-    assert "preempted by high.g" in reasons, told["history"]
+    shown = nodes.cube_json("task", "show", victim["id"])
+    assert shown["reason"] == "preempted by high.g"
+    reasons = [entry["reason"] for entry in shown["history"]]
+    assert "preempted by high.g" in reasons, shown["history"]
     assert "preempted by high.g" in nodes.cube("task", "show", victim["id"]).stdout
     why = nodes.cube("why", "low").stdout
     assert f"low.g.{victim['slot']}" in why and "not enough cpu" in why
-    nodes.cube("rm", "--yes", "high")  # and it comes back
+    nodes.cube("rm", "--yes", "high")  # the preempted task should come back
     again = nodes.serving("low", 3)
-    assert {same(one) for one in before} - {same(victim)} < {same(one) for one in again}
+    assert {task_identity(other_task) for other_task in before} - {task_identity(victim)} < {
+        task_identity(other_task) for other_task in again
+    }
     remove(nodes, "low")
     nodes.cube("cluster", "settings", "preemption=off")
 
 
-def test_a_task_goes_where_its_volume_is_or_waits(nodes: TestCluster, volume: str) -> None:
+def test_task_is_placed_on_its_volumes_node_and_waits_while_it_is_down(
+    nodes: TestCluster, volume: str
+) -> None:
     mount = {"type": "volume", "source": volume, "target": "/data"}
     script = "echo $CUBE_TASK_ID >> /data/who; cat /data/who; exec sleep 1000"
     group = {
@@ -143,7 +160,7 @@ def test_a_task_goes_where_its_volume_is_or_waits(nodes: TestCluster, volume: st
     submit(nodes, sleeper("keeper", 1, **group))
     [first] = nodes.serving("keeper", 1)
     home = next(node for node in nodes.nodes if node.name == first["node_name"])
-    # Every other node would be the better place now.
+    # Load this node so that every other node scores better.
     here = {"attribute": "node.name", "operator": "==", "value": home.name}
     resources = {"cpu": 0.5, "memory": "4MiB"}
     submit(nodes, sleeper("crowd", 1, resources=resources, placement={"constraints": [here]}))
@@ -158,7 +175,7 @@ def test_a_task_goes_where_its_volume_is_or_waits(nodes: TestCluster, volume: st
     assert second is not None
     assert second["node_name"] == home.name
     assert nodes.cube("logs", second["id"]).stdout.split() == [first["id"], second["id"]]
-    # Its node dies: it waits, and says for what.
+    # When the node dies, the task stays pending and `cube why` gives the reason.
     home.kill()
     at = nodes.running()[0]
     reason = f"its volume {volume} is on {home.name}, which is down"
@@ -172,7 +189,7 @@ def test_a_task_goes_where_its_volume_is_or_waits(nodes: TestCluster, volume: st
     remove(nodes, "keeper", "crowd")
 
 
-def test_a_task_leaves_a_node_that_no_longer_fits_however_slowly_it_stops(
+def test_slow_stopping_task_leaves_node_that_no_longer_matches_constraints(
     nodes: TestCluster,
 ) -> None:
     slow = {
@@ -208,12 +225,12 @@ while :; do sleep 0.1; done
 """
 
 
-def test_a_job_that_is_removed_and_run_again_finds_nobody_in_its_directory(
+def test_resubmitted_job_does_not_overlap_with_its_removed_predecessor(
     nodes: TestCluster,
 ) -> None:
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
-        directory.chmod(0o777)  # tasks have accounts of their own
+        directory.chmod(0o777)  # tasks run under their own user accounts
         spec = sleeper("writer", 1, command=["sh", "-c", WRITER], working_dir=name)
         nodes.run("-", "--format", "json", stdin=as_json(spec))
         wait_for("it writes", (directory / "lock").exists)
@@ -223,7 +240,7 @@ def test_a_job_that_is_removed_and_run_again_finds_nobody_in_its_directory(
         assert list(directory.iterdir()) == []
 
 
-def test_a_node_that_joins_gets_its_part(nodes: TestCluster) -> None:
+def test_rebalancing_moves_a_task_to_a_new_node_without_downtime(nodes: TestCluster) -> None:
     nodes.cube("cluster", "settings", "rebalance=on")
     submit(nodes, sleeper("even", 6))
     before = nodes.serving("even", 6)
@@ -247,6 +264,8 @@ def test_a_node_that_joins_gets_its_part(nodes: TestCluster) -> None:
     assert fewest == 6, "each new task served before its old one stopped"
     counts = sorted(sum(t["node_id"] == n for t in after) for n in {t["node_id"] for t in after})
     assert counts == [1, 1, 2, 2]
-    assert len({same(task) for task in before} & {same(task) for task in after}) == 5
+    assert (
+        len({task_identity(task) for task in before} & {task_identity(task) for task in after}) == 5
+    )
     assert "no move is worthwhile" in nodes.cube("rebalance", "--plan").stderr
     remove(nodes, "even")

@@ -1,4 +1,4 @@
-"""What operators do with the log by hand: who leads, saving and restoring it, a lost quorum."""
+"""Tests for manual Raft operations: leadership transfer, snapshots and quorum recovery."""
 
 from __future__ import annotations
 
@@ -12,38 +12,40 @@ from cube.agent.offline.cleanup import end_tasks_now
 from cube.config import load
 from cube.raft.offline import read_contents
 from cube.statemachine import snapshot
-from tests.e2e.harness import Node, TestCluster, same, wait_for
+from tests.e2e.harness import Node, TestCluster, task_identity, wait_for
 
 pytestmark = pytest.mark.e2e
 
 
-def test_leadership_is_handed_over_by_hand_and_by_a_drain(cluster: TestCluster) -> None:
+def test_leadership_is_transferred_on_request_and_on_drain(cluster: TestCluster) -> None:
     cluster.form(4)
     voters = cluster.voters(3)
     leader = cluster.leader()
-    heir = next(n for n in cluster.nodes if n.name in voters and n is not leader)
+    target = next(n for n in cluster.nodes if n.name in voters and n is not leader)
     learner = next(n for n in cluster.nodes if n.name not in voters)
-    # From a node that neither leads nor votes, to the one that is named.
-    done = cluster.cube("raft", "transfer", heir.name, at=learner)
-    assert f"{heir.name} is now the leader (was {leader.name})" in done.stderr
-    assert cluster.leader() is heir
-    assert "is already the leader" in cluster.cube("raft", "transfer", heir.name, at=learner).stderr
+    # Request a transfer to a named voter through a learner.
+    done = cluster.cube("raft", "transfer", target.name, at=learner)
+    assert f"{target.name} is now the leader (was {leader.name})" in done.stderr
+    assert cluster.leader() is target
+    assert (
+        "is already the leader" in cluster.cube("raft", "transfer", target.name, at=learner).stderr
+    )
     cluster.cube("raft", "transfer", learner.name, code=5)
     cluster.cube("raft", "transfer", "nobody", code=4)
-    cluster.cube("raft", "transfer", at=heir)
-    assert cluster.leader() is not heir
-    # Who follows knows what the leader knows of the others.
+    cluster.cube("raft", "transfer", at=target)
+    assert cluster.leader() is not target
+    # A non-leader reports the same member status as the leader.
     rows = [
         line.split() for line in cluster.cube("raft", "members", at=learner).stdout.splitlines()
     ]
     assert sorted(row[3] for row in rows[1:]) == ["leader", "learner", "voter", "voter"]
 
     def all_caught_up() -> bool:
-        told = cluster.cube_json("raft", "members", at=learner)
-        return all(member["caught_up"] for member in (*told["voters"], *told["learners"]))
+        members = cluster.cube_json("raft", "members", at=learner)
+        return all(member["caught_up"] for member in (*members["voters"], *members["learners"]))
 
     wait_for("all have caught up with the new leader", all_caught_up)
-    # A leader that is drained hands over, once; nobody else moves.
+    # A drained or cordoned leader hands over exactly once, with no further elections.
     leader = cluster.leader()
     cluster.cube("node", "drain", leader.name)
     wait_for("another one leads", lambda: cluster.leader() is not leader)
@@ -54,7 +56,7 @@ def test_leadership_is_handed_over_by_hand_and_by_a_drain(cluster: TestCluster) 
     assert cluster.leader().get("/v1/status")["term"] == term + 1
 
 
-def test_a_cluster_that_lost_its_quorum_goes_on_from_one_survivor(cluster: TestCluster) -> None:
+def test_cluster_without_quorum_is_recovered_from_a_single_survivor(cluster: TestCluster) -> None:
     cluster.form(3)
     cluster.run("--name", "x", "--count", "3", "--", "sleep", "1000")
     cluster.serving("x", 3)
@@ -73,28 +75,28 @@ def test_a_cluster_that_lost_its_quorum_goes_on_from_one_survivor(cluster: TestC
     refused = cluster.cube("cluster", "recover", "--data-dir", directory, "--yes", code=5)
     assert "another agent is using" in refused.stderr
     survivor.terminate()
-    # Nobody to ask: nothing is done, and what would have to be said is said.
+    # Without a terminal to prompt on, the command does nothing and suggests --yes.
     refused = cluster.cube("cluster", "recover", "--data-dir", directory, code=2, at=survivor)
     assert "--yes" in refused.stderr
     before = hashes(survivor.directory / "raft")
     done = cluster.cube("cluster", "recover", "--data-dir", directory, "--yes", at=survivor)
-    for told in ("3 jobs: x, y, z", "1 task on", "second cluster", lost[0].name, lost[1].name):
-        assert told in done.stdout, done.stdout
+    for expected in ("3 jobs: x, y, z", "1 task on", "second cluster", lost[0].name, lost[1].name):
+        assert expected in done.stdout, done.stdout
     (copy,) = survivor.directory.glob("raft.before-recover-*")
     assert hashes(copy) == before
     again = cluster.cube(
         "cluster", "recover", "--data-dir", directory, "--yes", code=5, at=survivor
     )
     assert "only voter" in again.stderr
-    # It leads alone: all jobs are there, writes work, its task was never touched.
+    # The survivor leads alone. All jobs exist, writes succeed, and its task kept running.
     cluster.start(survivor)
     wait_for("it is ready", survivor.is_ready)
     assert jobs_at(survivor) == {"x", "y", "z"}
     cluster.cube("run", "--name", "w", "--count", "0", "--detach", "--", "true", at=survivor)
     serving = cluster.serving("x", 3, at=survivor)
     assert {task["node_name"] for task in serving} == {survivor.name}
-    assert same(mine[0]) in {same(task) for task in serving}
-    # New nodes at the old addresses join, and three vote again.
+    assert task_identity(mine[0]) in {task_identity(task) for task in serving}
+    # New nodes join at the old addresses, which restores three voters.
     for node in lost:
         cluster.start(node, survivor)
         wait_for(f"{node.name} is ready", node.is_ready)
@@ -105,8 +107,8 @@ def test_a_cluster_that_lost_its_quorum_goes_on_from_one_survivor(cluster: TestC
     wait_for("they have it all", lambda: jobs_at(writes) == {"x", "y", "z", "w", "v"})
 
 
-def test_an_old_voter_that_comes_back_is_no_trouble(cluster: TestCluster) -> None:
-    """It is refused by the recovered cluster, told why, and takes nothing with it."""
+def test_old_voter_cannot_disrupt_a_recovered_cluster(cluster: TestCluster) -> None:
+    """The recovered cluster rejects the old voter with an explanation and is otherwise unaffected."""
     cluster.form(3)
     survivor, back = cluster.nodes[0], cluster.nodes[1]
     for node in cluster.nodes:
@@ -123,8 +125,8 @@ def test_an_old_voter_that_comes_back_is_no_trouble(cluster: TestCluster) -> Non
     assert back.process is not None
     assert back.process.wait(60) == 78
     back.process = None
-    # It comes back with the third: together they are a majority of before, and nobody can tell them
-    # that they should not go on. Both sides say that there are two; neither moves the other.
+    # Together, the two old voters form a majority of the old cluster and cannot be prevented from
+    # continuing. Both sides warn about the split, and neither changes the other's state.
     third = cluster.nodes[2]
     for node in (back, third):
         cluster.start(node)
@@ -135,15 +137,15 @@ def test_an_old_voter_that_comes_back_is_no_trouble(cluster: TestCluster) -> Non
         )
     assert [voter["name"] for voter in survivor.get("/v1/raft")["voters"]] == [survivor.name]
     assert jobs_at(survivor) == {"w"}
-    assert "w" not in jobs_at_any(back)
+    assert "w" not in try_jobs_at(back)
 
 
-def test_a_state_saved_on_a_follower_is_restored_elsewhere(cluster: TestCluster) -> None:
+def test_snapshot_saved_on_follower_is_restored_on_new_node(cluster: TestCluster) -> None:
     cluster.form(3)
     cluster.run("--name", "x", "--count", "2", "--", "sleep", "1000")
     cluster.serving("x", 2)
     leader, follower = cluster.leader(), cluster.follower()
-    # Written through another node a moment before: it is in what a follower saves.
+    # The follower's snapshot must include a write that was just made through another node.
     cluster.cube("run", "--name", "y", "--count", "0", "--detach", "--", "true", at=leader)
     file = str(cluster.directory / "saved")
     header = cluster.cube_json("raft", "snapshot", "save", file, at=follower)
@@ -168,7 +170,7 @@ def test_a_state_saved_on_a_follower_is_restored_elsewhere(cluster: TestCluster)
     assert jobs_at(new) == {"x", "y"}
     assert new.get("/v1/status")["cluster_id"] == header["cluster_id"]
     cluster.serving("x", 2, at=new)
-    # The nodes of before are not in it; new ones join, also at the old addresses.
+    # The restored cluster has none of the old nodes. New nodes can join at their addresses.
     assert [node["name"] for node in new.get("/v1/nodes")["items"]] == ["n4"]
     for node in (leader, follower):
         cluster.start(node, new)
@@ -176,7 +178,7 @@ def test_a_state_saved_on_a_follower_is_restored_elsewhere(cluster: TestCluster)
     assert len(cluster.voters(3)) == 3
 
 
-OPENS_ITS_SECRET = b"""
+JOB_WITH_SECRET = b"""
 name = "x"
 type = "service"
 [groups.x]
@@ -186,15 +188,15 @@ env = { DB = { secret = "db" } }
 """
 
 
-def test_recovered_and_restored_where_nobody_is_trusted_without_proof(
+def test_secure_cluster_can_be_recovered_and_restored_from_backup(
     cluster: TestCluster,
 ) -> None:
-    """Certificates, keys and tokens go on; old nodes' certificates open nothing any more."""
+    """Certificates, keys and tokens stay valid, but the certificates of the old nodes are rejected."""
     cluster.is_secure = True
     cluster.form(3)
     first, second, third = cluster.nodes
     cluster.cube("secret", "set", "db", "-", at=first, stdin=b"canary")
-    cluster.run("-", at=first, stdin=OPENS_ITS_SECRET)
+    cluster.run("-", at=first, stdin=JOB_WITH_SECRET)
     backups, keys = cluster.directory / "backups", str(cluster.directory / "keys.json")
     cluster.cube("raft", "transfer", "n2", at=third)
     assert cluster.leader() is second
@@ -211,7 +213,7 @@ def test_recovered_and_restored_where_nobody_is_trusted_without_proof(
     cluster.start(first)
     wait_for("it is ready", first.is_ready)
     assert jobs_at(first) == {"x"}
-    # An old node is turned away; new ones join by the token of before.
+    # An old node is rejected, while new nodes can join with the existing token.
     shutil.move(old, second.directory)
     cluster.start(second)
     wait_for("it is told", lambda: "was removed from" in second.log.read_text())
@@ -221,7 +223,7 @@ def test_recovered_and_restored_where_nobody_is_trusted_without_proof(
         cluster.start(node, first)
         wait_for(f"{node.name} is ready", node.is_ready)
     assert len(cluster.voters(3)) == 3
-    # And all machines are lost: from the newest backup, on a host that has nothing but the keys.
+    # Lose all machines, then restore the newest backup on a host that has only the keys.
     wait_for("a backup is there", lambda: first.get("/v1/status")["last_backup_at"])
     for node in cluster.running():
         node.kill()
@@ -255,8 +257,8 @@ def jobs_at(node: Node) -> set[str]:
     return {job["name"] for job in node.get("/v1/jobs?limit=1000")["items"]}
 
 
-def jobs_at_any(node: Node) -> set[str]:
-    """Also of a node that answers nothing."""
+def try_jobs_at(node: Node) -> set[str]:
+    """Return the node's job names, or an empty set if the node does not respond."""
     try:
         return jobs_at(node)
     except OSError:
@@ -269,6 +271,6 @@ def warnings_at(node: Node) -> list[str]:
 
 
 def end_tasks(node: Node) -> None:
-    """As the end of its host would."""
+    """Stop the node's tasks, as the loss of its host would."""
     flags = {"insecure": True, "data_dir": str(node.directory)}
     end_tasks_now(load(None, {"CUBE_DRIVERS_DOCKER_ENABLED": "off"}, flags))

@@ -1,4 +1,4 @@
-"""Tasks that cannot start: given up with the engine's own words, or waiting for somebody's port."""
+"""Tests for tasks that cannot start because of a Docker error or a port that is in use."""
 
 from __future__ import annotations
 
@@ -30,22 +30,26 @@ ports.http.host = %d
 """
 
 
-def test_a_refusal_ends_and_a_taken_port_is_waited_for(docker_cluster: TestCluster) -> None:
+def test_docker_error_fails_the_task_but_busy_port_is_waited_for(
+    docker_cluster: TestCluster,
+) -> None:
     cluster = docker_cluster
     cluster.form(1)
-    said = cluster.cube("run", "-", stdin=REFUSED.encode(), code=1).stderr
-    assert "is not a directory" in said
-    told = cluster.cube("why", "refused").stdout
-    assert "gave up on 1 task: Docker Engine: Cannot mkdir: /bin/sh is not a directory" in told
-    with socket.create_server(("127.0.0.1", 0)) as stranger:
-        port = stranger.getsockname()[1]
+    stderr = cluster.cube("run", "-", stdin=REFUSED.encode(), code=1).stderr
+    assert "is not a directory" in stderr
+    explanation = cluster.cube("why", "refused").stdout
+    assert (
+        "gave up on 1 task: Docker Engine: Cannot mkdir: /bin/sh is not a directory" in explanation
+    )
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
         cluster.cube("run", "--detach", "-", stdin=(WAITING % port).encode())
         named = f"tcp port {port} of 127.0.0.1 is in use by"
-        told = wait_for("the port's owner is named", lambda: _line(cluster, "web", named))
-        assert f"(pid {os.getpid()})" in told
+        explanation = wait_for("the port's owner is named", lambda: _line(cluster, "web", named))
+        assert f"(pid {os.getpid()})" in explanation
     wait_for("it runs", lambda: any(task["state"] == "running" for task in cluster.tasks("web")))
 
 
-def _line(cluster: TestCluster, job: str, words: str) -> str:
+def _line(cluster: TestCluster, job: str, text: str) -> str:
     lines = cluster.cube("why", job).stdout.splitlines()
-    return next((line for line in lines if words in line), "")
+    return next((line for line in lines if text in line), "")

@@ -1,11 +1,11 @@
-"""Nodes are upgraded one after the other, while everybody goes on using the cluster, and go back."""
+"""Tests for upgrading and downgrading nodes one at a time while the cluster is in use."""
 
 from __future__ import annotations
 
 import pytest
 
 from cube.agent.runtime.fatal_errors import EXIT_TOO_OLD
-from tests.e2e.harness import EXAMPLES, Node, TestCluster, same, wait_for
+from tests.e2e.harness import EXAMPLES, Node, TestCluster, task_identity, wait_for
 from tests.e2e.upgrades import following, released
 from tests.e2e.writer import Writer
 from tests.releases.supported import RELEASES
@@ -21,8 +21,10 @@ command = ["sleep", "1h"]
 """
 
 
-def test_nothing_is_lost_and_no_task_touched(cluster: TestCluster) -> None:
-    """From the last release to a version with one more level, in which `cube rebalance` is new."""
+def test_rolling_upgrade_loses_no_writes_and_restarts_no_tasks(cluster: TestCluster) -> None:
+    """The upgrade goes from the last release to a version with one more feature level, which
+    introduces `cube rebalance`.
+    """
     old = released(RELEASES[-1].commit if RELEASES else "HEAD", cluster.directory / "old")
     new = following(cluster.directory / "new", "StartRebalance", settled_ms=1_000)
     cluster.is_secure = True
@@ -30,23 +32,26 @@ def test_nothing_is_lost_and_no_task_touched(cluster: TestCluster) -> None:
     cluster.form(3)
     n1, n2, n3 = cluster.nodes
     cluster.run(str(EXAMPLES / "hello.toml"))
-    before = {same(task) for task in cluster.serving("hello", 3)}
+    before = {task_identity(task) for task in cluster.serving("hello", 3)}
     for number in "12":
         cluster.cube("run", "-", "--detach", stdin=TURNED.replace("1h", f"{number}h").encode())
 
     def change(node: Node, program: object) -> None:
-        """What people do meanwhile is done at that node, and beside a task of another."""
+        """Restart the node with the given version and run typical commands through it.
+
+        The commands include an exec into a task on another node.
+        """
         node.terminate()
         cluster.program = new if program is new else old
         cluster.start(node, *[other for other in cluster.running() if other is not node][:1])
         wait_for(f"{node.name} is back", lambda: cluster.all_ready(3))
         task = next(t for t in cluster.tasks("hello", at=node) if t["node_name"] != node.name)
-        said = cluster.cube("exec", task["name"], "--", "echo", "here", at=node).stdout
-        assert said == "here\n"
+        output = cluster.cube("exec", task["name"], "--", "echo", "here", at=node).stdout
+        assert output == "here\n"
         cluster.cube("token", "create", "--role", "viewer", "--description", node.name, at=node)
         cluster.cube("cluster", "settings", "finished_per_slot=7", at=node)
         cluster.cube("rollback", "turned", "--detach", at=node)
-        assert {same(task) for task in cluster.serving("hello", 3, at=node)} == before
+        assert {task_identity(task) for task in cluster.serving("hello", 3, at=node)} == before
 
     with Writer(cluster) as writer:
         change(n1, new)
@@ -55,7 +60,7 @@ def test_nothing_is_lost_and_no_task_touched(cluster: TestCluster) -> None:
         assert refused.returncode
         assert "n3 runs an older version of Cube without this" in refused.stderr
         assert "n1, n2 run 99.0.0, n3 runs " in cluster.cube("status", at=n1).stdout
-        change(n2, old)  # the way back
+        change(n2, old)  # downgrade
         change(n2, new)
         change(n3, new)
         wait_for(
@@ -68,9 +73,9 @@ def test_nothing_is_lost_and_no_task_touched(cluster: TestCluster) -> None:
         assert node.get("/v1/jobs/turned/versions") == cluster.nodes[0].get(
             "/v1/jobs/turned/versions"
         )
-        assert {same(task) for task in cluster.serving("hello", 3, at=node)} == before
+        assert {task_identity(task) for task in cluster.serving("hello", 3, at=node)} == before
 
-    n3.terminate()  # now nobody goes back
+    n3.terminate()  # downgrading is no longer possible
     cluster.program = old
     cluster.start(n3)
     assert n3.process is not None

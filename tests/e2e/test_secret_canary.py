@@ -1,5 +1,7 @@
-"""A secret is nowhere to be read but where its task reads it: everything that Cube writes, answers, logs
-and prints is searched for values that were given to it."""
+"""Tests that a secret's value is visible only to the task that uses it.
+
+All of Cube's files, responses, logs and output are searched for known canary values.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +47,7 @@ def hash_of(name: str) -> str:
 
 
 def send(node: Node, method: str, path: str, data: bytes, content_type: str) -> bytes:
-    """The answer, whatever its status."""
+    """Send a request and return the response body, regardless of the status code."""
     request = urllib.request.Request(
         f"http://{node.address}{path}", data, {"Content-Type": content_type}, method=method
     )
@@ -56,7 +58,7 @@ def send(node: Node, method: str, path: str, data: bytes, content_type: str) -> 
         return error.read()
 
 
-def give(node: Node, name: str, value: str) -> bytes:
+def set_secret(node: Node, name: str, value: str) -> bytes:
     path = f"/v1/secrets/{name}"
     return send(node, "PUT", path, CANARIES[value].encode(), "application/octet-stream")
 
@@ -70,8 +72,8 @@ def job(name: str = "app", **group: object) -> dict[str, object]:
     return {"name": name, "type": "service", "groups": {"g": {**base, **group}}}
 
 
-def answers(cluster: TestCluster) -> Iterator[tuple[str, bytes]]:
-    """Every GET route of every node that ends by itself, and what the command line prints."""
+def all_outputs(cluster: TestCluster) -> Iterator[tuple[str, bytes]]:
+    """Yield the response of each non-streaming GET route on every node, and the CLI's output."""
     node = cluster.nodes[0]
     names = {
         "job": "app", "task": "app.g.0", "node": "n1", "deployment": "app", "service": "app.g.x",
@@ -86,14 +88,16 @@ def answers(cluster: TestCluster) -> Iterator[tuple[str, bytes]]:
     for each in cluster.nodes:
         for path in [*paths, "/v1/tasks/app.g.0/logs"]:
             yield path, send(each, "GET", path, b"", "text/plain")
-    for words in (
+    for command in (
         "secret ls", "secret show db", "job show app", "job versions app", "task show app.g.0",
         "deployment show app", "why app", "logs app",
     ):  # fmt: skip
-        yield words, cluster.cube(*words.split(), at=node).stdout.encode()
+        yield command, cluster.cube(*command.split(), at=node).stdout.encode()
 
 
-def test_no_value_of_a_secret_is_anywhere(cluster: TestCluster, tmp_path: Path) -> None:
+def test_secret_values_never_appear_in_files_responses_or_logs(
+    cluster: TestCluster, tmp_path: Path
+) -> None:
     cluster.environment |= {"CUBE_LOGS_LEVEL": "debug", "CUBE_RAFT_SNAPSHOT_EVERY": "100"}
     cluster.form(3)
     n1, n2, n3 = cluster.nodes
@@ -101,26 +105,32 @@ def test_no_value_of_a_secret_is_anywhere(cluster: TestCluster, tmp_path: Path) 
     with (tmp_path / "events.txt").open("wb") as file:
         events = subprocess.Popen(command, cwd=ROOT, stdout=file, stderr=file)
     try:
-        told = [give(n1, "db", "one"), give(n2, "env", "env"), give(n3, "never", "lost")]
-        # Wrong requests that have a value in them: no answer quotes it.
+        responses = [
+            set_secret(n1, "db", "one"),
+            set_secret(n2, "env", "env"),
+            set_secret(n3, "never", "lost"),
+        ]
+        # Error responses must not quote a value from an invalid request.
         wrong = json.dumps({"name": "x", "valeu": CANARIES["lost"], "value": 5}).encode()
-        told.append(send(n1, "POST", "/v1/secrets", wrong, "application/json"))
-        told.append(send(n1, "PUT", "/v1/secrets/a%2Fb", wrong, "application/json"))
-        told.append(send(n1, "PUT", "/v1/secrets/x", CANARIES["lost"].encode(), "application/json"))
+        responses.append(send(n1, "POST", "/v1/secrets", wrong, "application/json"))
+        responses.append(send(n1, "PUT", "/v1/secrets/a%2Fb", wrong, "application/json"))
+        responses.append(
+            send(n1, "PUT", "/v1/secrets/x", CANARIES["lost"].encode(), "application/json")
+        )
         _ = n1.call("POST", "/v1/jobs", job())
         await_hashes(cluster, "one")
-        told.append(give(n2, "db", "two"))  # rolls the job
+        responses.append(set_secret(n2, "db", "two"))  # triggers a rolling update
         await_hashes(cluster, "two")
         saved = cluster.cube("raft", "snapshot", "save", str(tmp_path / "saved"), at=n2)
         assert saved.returncode == 0, saved.stderr
         bundle = cluster.cube("debug", "bundle", str(tmp_path / "bundle.tar.gz"), at=n2)
         assert "missing" not in bundle.stderr
         with tarfile.open(tmp_path / "bundle.tar.gz") as archive:
-            archive.extractall(tmp_path / "bundle")  # searched with all other files below
+            archive.extractall(tmp_path / "bundle")  # searched below with all other files
         assert len(list(tmp_path.glob("bundle/*/nodes/*/agent.log"))) == 3
-        for what, data in answers(cluster):
+        for what, data in all_outputs(cluster):
             assert found_in(data) == [], what
-        assert found_in(b"".join(told)) == []
+        assert found_in(b"".join(responses)) == []
     finally:
         events.terminate()
         _ = events.wait()
@@ -146,7 +156,7 @@ def in_memory(node_id: str) -> list[Path]:
 
 
 def await_hashes(cluster: TestCluster, name: str) -> None:
-    """Both tasks have read this value, and the one of their environment."""
+    """Wait until both tasks have read the named file secret and the environment secret."""
 
     def have_read() -> bool:
         tasks = cluster.nodes[0].get("/v1/tasks?job=app&state=running")["items"]

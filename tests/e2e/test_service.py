@@ -1,4 +1,4 @@
-"""`cube agent` as a service of its host: what its manager hears, and what it does on SIGHUP."""
+"""Tests for `cube agent` as a system service, including status notifications and SIGHUP."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import pytest
 from tests.e2e.harness import ROOT, WAIT_S, TestCluster, wait_for
 from tests.support.ports import free_ports
 
-# The log's thread stands still from the signal on.
+# SIGUSR1 freezes the Raft thread.
 FREEZING = """
 import signal, time
 def freeze(*_):
@@ -24,7 +24,7 @@ def freeze(*_):
 signal.signal(signal.SIGUSR1, freeze)
 """
 WATCHDOG_S = 1.2
-# Launchers: each changes what a process inherits, and then becomes the command in its arguments.
+# Each launcher changes some inherited process state and then execs its arguments.
 WITH_FULL_DISK = ("sh", "-c", 'exec "$@" > /dev/full 2>&1', "sh")
 WITH_CLOSED_PIPE = (
     sys.executable,
@@ -38,74 +38,76 @@ WITH_IGNORED_SIGNALS = ("env", "--ignore-signal")
 WITH_BLOCKED_SIGNALS = ("env", "--block-signal")
 
 
-def test_a_service_manager_hears_how_the_agent_is(cluster: TestCluster) -> None:
+def test_agent_notifies_service_manager_of_readiness_reloads_and_liveness(
+    cluster: TestCluster,
+) -> None:
     (cluster.directory / "sitecustomize.py").write_text(FREEZING)
     config = cluster.directory / "cube.toml"
     config.write_text("[logs]\nfiles = 2\n")
     node = cluster.add("n1")
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as heard:
-        heard.bind(str(cluster.directory / "notify"))
-        heard.settimeout(WAIT_S)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notify_socket:
+        notify_socket.bind(str(cluster.directory / "notify"))
+        notify_socket.settimeout(WAIT_S)
         cluster.environment |= {
-            "NOTIFY_SOCKET": heard.getsockname(),
+            "NOTIFY_SOCKET": notify_socket.getsockname(),
             "WATCHDOG_USEC": str(round(WATCHDOG_S * 1e6)),
             "PYTHONPATH": f"{cluster.directory}:{ROOT}",
         }
 
-        def hear(*words: str) -> None:
-            for word in words:
-                while heard.recv(1_000).decode().split("\n")[0] != word:
+        def expect_messages(*messages: str) -> None:
+            for message in messages:
+                while notify_socket.recv(1_000).decode().split("\n")[0] != message:
                     pass
 
         cluster.start(node, arguments=["--config", str(config)])
-        hear("READY=1", "STATUS=node n1 is ready", "WATCHDOG=1")
+        expect_messages("READY=1", "STATUS=node n1 is ready", "WATCHDOG=1")
 
         config.write_text('[logs]\nfiles = 3\nlevel = "debug"\n')
         os.kill(node.pid, signal.SIGHUP)
-        hear("RELOADING=1", "READY=1")
+        expect_messages("RELOADING=1", "READY=1")
         log = node.log.read_text()
         assert "reloaded: applied logs.level" in log
         assert "reloaded: restart the agent to apply logs.files" in log
         config.write_text('[logs]\nlevel = "loud"\n')
         os.kill(node.pid, signal.SIGHUP)
-        hear("RELOADING=1", "READY=1")
+        expect_messages("RELOADING=1", "READY=1")
         assert "not_reloaded why=logs.level" in node.log.read_text()
 
         os.kill(node.pid, signal.SIGUSR1)
-        heard.settimeout(
+        notify_socket.settimeout(
             2 * WATCHDOG_S
-        )  # twice what the manager waits, and there are six beats in it
+        )  # twice the watchdog timeout, which is six heartbeats
         try:
             while True:
-                heard.recv(1_000)
+                notify_socket.recv(1_000)
         except TimeoutError:
             pass
         assert node.get("/v1/livez") is not None, "only the log's thread stands still"
 
 
-def test_agent_at_a_terminal_prints_a_token_and_exits_0_when_it_closes(tmp_path: Path) -> None:
+def test_agent_in_terminal_prints_join_token_and_exits_0_on_hangup(tmp_path: Path) -> None:
     http, raft, gossip = map(str, free_ports(3))
-    ours, theirs = pty.openpty()
+    controller_fd, terminal_fd = pty.openpty()
     command = [
         sys.executable, "-m", "cube", "agent", "--data-dir", str(tmp_path / "n1"),
         "--http", http, "--raft", raft, "--gossip", gossip,
     ]  # fmt: skip
     environment = {**os.environ, "CUBE_DRIVERS_DOCKER_ENABLED": "off"}
     with subprocess.Popen(
-        command, cwd=ROOT, stdin=theirs, stdout=theirs, stderr=theirs, start_new_session=True,
+        command, cwd=ROOT, stdin=terminal_fd, stdout=terminal_fd, stderr=terminal_fd, start_new_session=True,
         env=environment,
     ) as agent:  # fmt: skip
-        os.close(theirs)
+        os.close(terminal_fd)
         shown = b""
 
         def is_shown() -> bool:
             nonlocal shown
-            shown += os.read(ours, 10_000)
+            shown += os.read(controller_fd, 10_000)
             return b"CUBE_JOIN_TOKEN=CUBE-1-" in shown
 
         wait_for("it prints the line for the next node", is_shown)
-        os.close(ours)
-        os.kill(agent.pid, signal.SIGHUP)  # as the kernel and the shell do
+        os.close(controller_fd)
+        os.kill(agent.pid, signal.SIGHUP)  # as the kernel and the shell do on hangup
         assert agent.wait(WAIT_S) == 0
 
 

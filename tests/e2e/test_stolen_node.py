@@ -1,4 +1,4 @@
-"""The cluster's CA and cluster key are replaced while all goes on, and who had the old ones is out."""
+"""Tests that rotating the CA and cluster key locks out a thief without causing downtime."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from cube.trust.adapters.authority import issue, make_key, make_request
 from cube.trust.adapters.envelope import open_envelope
 from cube.trust.joining.certificates import CA_KEY_PURPOSE
 from cube.trust.joining.keyring import Keyring
-from tests.e2e.harness import Node, TestCluster, same, wait_for
+from tests.e2e.harness import Node, TestCluster, task_identity, wait_for
 from tests.e2e.test_trust import status_of
 
 pytestmark = pytest.mark.e2e
@@ -59,7 +59,7 @@ def secure(cluster: TestCluster) -> TestCluster:
 
 
 class Thief:
-    """Has all that was on the disk of a node."""
+    """An attacker who has a copy of a node's data directory."""
 
     def __init__(self, node: Node, directory: Path) -> None:
         state = replayed(read_contents(node.directory / "raft"))
@@ -75,13 +75,17 @@ class Thief:
         directory.mkdir()
 
     def disguised(self, disguise: str) -> Thief:
-        """Return a thief whose certificates pass TLS, but are not directly issued by the stolen CA."""
+        """Return a thief whose certificates pass TLS but are not directly issued by the stolen CA."""
         ca = x509.load_pem_x509_certificate(self.ca.encode())
         thief, name = shallow_copy(self), ca.subject
-        if disguise == "intermediate":  # path_length=0 does not count one with the CA's own name
+        # path_length=0 ignores intermediates that have the CA's name
+        if disguise == "intermediate":
             thief.ca_key = make_key()
-        else:  # OpenSSL compares names without regard to case
-            name = x509.Name(x509.NameAttribute(one.oid, str(one.value).upper()) for one in name)
+        else:  # OpenSSL compares names case-insensitively
+            name = x509.Name(
+                x509.NameAttribute(attribute.oid, str(attribute.value).upper())
+                for attribute in name
+            )
         signer, key = (
             serialization.load_pem_private_key(pem.encode(), None)
             for pem in (self.ca_key, thief.ca_key)
@@ -97,35 +101,37 @@ class Thief:
             x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()),
         ):
             builder = builder.add_extension(extension, critical=False)
-        made = builder.sign(signer, hashes.SHA256())
-        thief.ca = made.public_bytes(serialization.Encoding.PEM).decode()
+        certificate = builder.sign(signer, hashes.SHA256())
+        thief.ca = certificate.public_bytes(serialization.Encoding.PEM).decode()
         thief.chain = thief.ca if disguise == "intermediate" else ""
         return thief
 
     def context(self, node_id: str) -> ssl.SSLContext:
-        """As this node, with a certificate made just now; believes everybody."""
+        """Return a TLS context that impersonates the node and does not verify the server."""
         key, identity = (
             make_key(),
             CertificateIdentity(self.cluster_id, NodeRole.NODE, NodeId(node_id)),
         )
         now_ms = int(time.time() * 1000)
-        made = issue(self.ca, self.ca_key, make_request(key), identity, ["127.0.0.1"], now_ms)
+        certificate = issue(
+            self.ca, self.ca_key, make_request(key), identity, ["127.0.0.1"], now_ms
+        )
         path = self._directory / f"{node_id}.pem"
-        path.write_text(made + self.chain + key)
+        path.write_text(certificate + self.chain + key)
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         context.load_cert_chain(path)
         return context
 
     def gets(self, node: Node, node_id: str) -> int:
-        """What comes of asking for something; 0: TLS lets nobody in."""
+        """Return the HTTP status of a request made as `node_id`, or 0 if TLS rejects it."""
         try:
             return status_of(f"https://{node.address}/v1/nodes", self.context(node_id))
         except OSError:
             return 0
 
     def is_hung_up_on(self, node: Node, node_id: str) -> bool:
-        """By the Raft port, before it has waited for a greeting in vain."""
+        """Return True if the Raft port closes the connection before the hello deadline."""
         context = self.context(node_id)
         with socket.create_connection((node.host, node.raft), 10) as plain:
             plain.settimeout(HELLO_DEADLINE_S / 2)
@@ -139,18 +145,18 @@ class Thief:
 
 
 class Load:
-    """Sets one secret after the other, each at any node that takes it, until stop()."""
+    """A background thread that writes secrets through two nodes until stop() is called."""
 
     def __init__(self, cluster: TestCluster, *nodes: Node) -> None:
         self.acknowledged: list[str] = []
         self._nodes, self._cluster = nodes, cluster
-        self._ends = threading.Event()
+        self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run)
         self._thread.start()
 
     def _run(self) -> None:
         number = 0
-        while not self._ends.is_set():
+        while not self._stopped.is_set():
             if self.put(f"load-{number}", str(number).encode(), self._nodes[number % 2]):
                 self.acknowledged.append(f"load-{number}")
                 number += 1
@@ -167,22 +173,22 @@ class Load:
         try:
             context = ssl.create_default_context(cafile=node.trusted / "ca.crt")
             with urllib.request.urlopen(request, timeout=15, context=context) as answer:
-                told: dict[str, object] = json.load(answer)
-                return told
+                response: dict[str, object] = json.load(answer)
+                return response
         except OSError:
             return None
 
     def stop(self) -> None:
-        self._ends.set()
+        self._stopped.set()
         self._thread.join()
 
 
 def phase(node: Node) -> str | None:
-    told = node.try_get("/v1/cluster/ca")
-    return None if told is None else told["phase"]
+    response = node.try_get("/v1/cluster/ca")
+    return None if response is None else response["phase"]
 
 
-def test_a_stolen_node_is_out_at_once_and_nobody_else_notices(
+def test_ca_rotation_locks_out_stolen_node_at_once_without_disrupting_tasks(
     secure: TestCluster, tmp_path: Path
 ) -> None:
     secure.form(4)
@@ -191,16 +197,16 @@ def test_a_stolen_node_is_out_at_once_and_nobody_else_notices(
         secure.cube("node", "cordon", node.name)
     secure.cube("secret", "set", "password", "-", stdin=b"first")
     secure.run("-", stdin=JOB.encode())
-    before = {same(task) for task in secure.serving("keeps", 4)}
+    before = {task_identity(task) for task in secure.serving("keeps", 4)}
     secure.cube("raft", "transfer", shaky.name, code=None)
     stolen.kill()
     wait_for("it is declared down", lambda: "down" in secure.cube("node", "ls").stdout)
     thief = Thief(stolen, tmp_path / "thief")
     living = first.get("/v1/status")["node"]["id"]
     gone = next(n["id"] for n in first.get("/v1/nodes")["items"] if n["name"] == stolen.name)
-    said = secure.cube("node", "rm", stolen.name).stderr
-    assert "cube cluster rotate-ca" in said
-    # With the CA's key anybody is a node, but for those that are registered, and those that were.
+    stderr = secure.cube("node", "rm", stolen.name).stderr
+    assert "cube cluster rotate-ca" in stderr
+    # With the CA key, the thief can use any node id except those of current and removed nodes.
     assert thief.gets(second, "another") == 200
     assert not thief.is_hung_up_on(second, "another")
     assert [thief.gets(second, id_) for id_ in (living, gone)] == [403, 403]
@@ -212,13 +218,13 @@ def test_a_stolen_node_is_out_at_once_and_nobody_else_notices(
             "cluster", "rotate-ca", "--yes", "--detach", "--reason", "n4 was stolen", at=second
         )
         shaky.kill()
-        # It holds the rotation up, but the thief is out already.
+        # The dead node delays the rotation, but the thief is already locked out.
         wait_for("n1 has applied it", lambda: phase(first))
         for node in (first, second):
             assert [thief.gets(node, id_) for id_ in ("another", living, gone)] == [403] * 3
             assert thief.is_hung_up_on(node, "another")
             disguised = [thief.disguised(how) for how in ("intermediate", "other case")]
-            assert [one.gets(node, "another") for one in disguised] == [403, 403]
+            assert [item.gets(node, "another") for item in disguised] == [403, 403]
         wait_for(
             "it is known who holds it up", lambda: "waiting for n3" in secure.cube("status").stdout
         )
@@ -233,23 +239,23 @@ def test_a_stolen_node_is_out_at_once_and_nobody_else_notices(
     finally:
         load.stop()
 
-    # Tasks and values are what they were.
-    assert {same(task) for task in secure.serving("keeps", 4)} == before
-    kept = {one["name"]: one for one in first.get("/v1/secrets?limit=1000")["items"]}
+    # Tasks and secret values are unchanged.
+    assert {task_identity(task) for task in secure.serving("keeps", 4)} == before
+    stored_secrets = {item["name"]: item for item in first.get("/v1/secrets?limit=1000")["items"]}
     assert len(load.acknowledged) > 5
     for name in (*load.acknowledged, "password"):
-        assert kept[name]["version"] == 1, name
+        assert stored_secrets[name]["version"] == 1, name
     again = load.put("password", b"first", second)
     assert again is not None and again["changed"] is False
     secure.cube("run", "-", stdin=ONCE.encode())
 
-    # The thief gets in nowhere, and opens nothing.
+    # The thief can neither connect to a node nor decrypt any stored value.
     for node in (first, second, shaky):
         assert [thief.gets(node, id_) for id_ in ("another", living, gone)] == [0] * 3
         assert thief.is_hung_up_on(node, living)
         keys = json.loads((node.directory / "keys.json").read_bytes())
-        assert not {json.dumps(key) for key in flat(keys)} & {
-            json.dumps(key) for key in flat(thief.keys)
+        assert not {json.dumps(key) for key in all_keys(keys)} & {
+            json.dumps(key) for key in all_keys(thief.keys)
         }
         assert (node.directory / "ca.crt").read_text().count("BEGIN") == 1
     secure.start(stolen)
@@ -272,33 +278,31 @@ def test_a_stolen_node_is_out_at_once_and_nobody_else_notices(
         open_envelope(thief.known.cluster_key, CA_KEY_PURPOSE, state.trust.ca_key_sealed)
 
 
-def flat(keys: dict[str, object]) -> list[object]:
-    """Every key of a keys.json."""
+def all_keys(keys: dict[str, object]) -> list[object]:
+    """Return all keys in a parsed keys.json as a flat list."""
     found: list[object] = []
     for value in keys.values():
         found += value if isinstance(value, list) else [value]
     return found
 
 
-def test_a_compromised_node_is_removed_and_all_keys_are_replaced(
-    secure: TestCluster, tmp_path: Path
-) -> None:
+def test_removing_compromised_node_replaces_all_keys(secure: TestCluster, tmp_path: Path) -> None:
     secure.form(3)
-    gone, kept, third = secure.nodes  # only the first node's disk has an operator's token
+    gone, survivor, third = secure.nodes  # only the first node stores an operator token
     for name in ("password", "other"):
         secure.cube("secret", "set", name, "-", stdin=b"first")
-    for node in (kept, third):
+    for node in (survivor, third):
         secure.cube("node", "cordon", node.name)
     secure.run("-", stdin=JOB.replace("count = 4", "count = 1").encode())
     secure.voters(3)
-    assert secure.leader() is gone  # it keeps running, and is not asked to do anything
+    assert secure.leader() is gone  # the compromised node keeps running but does not cooperate
     gone_id = gone.get("/v1/status")["node"]["id"]
     old_keys = json.loads((gone.directory / "keys.json").read_bytes())["gossip_keys"]
-    asked_itself = secure.cube(
+    self_removal = secure.cube(
         "node", "rm", gone.name, "--compromised", "--yes", at=gone, code=None
     )
-    assert "--addr of another node" in asked_itself.stderr
-    copy = tmp_path / "copy.crt"  # as users elsewhere have it
+    assert "--addr of another node" in self_removal.stderr
+    copy = tmp_path / "copy.crt"  # a remote user's copy of the CA certificate
     copy.write_bytes((gone.directory / "ca.crt").read_bytes())
     token = (gone.directory / "operator-token").read_text().strip()
     token_file = tmp_path / "token"
@@ -313,12 +317,12 @@ def test_a_compromised_node_is_removed_and_all_keys_are_replaced(
     }
     assert token in on_disk
     nothing = tmp_path / "nothing"
-    said = secure.cube(
+    stderr = secure.cube(
         *user, "node", "rm", gone.name, "--compromised", "--yes",
-        at=kept, data_dir=nothing, timeout_s=200,
+        at=survivor, data_dir=nothing, timeout_s=200,
     ).stderr  # fmt: skip
     gone.kill()
-    for node in (kept, third):
+    for node in (survivor, third):
         keys = json.loads((node.directory / "keys.json").read_bytes())["gossip_keys"]
         assert set(keys).isdisjoint(old_keys)
     assert gone_id not in secure.cube(*user, "-o", "json", "node", "ls", data_dir=nothing).stdout
@@ -326,22 +330,24 @@ def test_a_compromised_node_is_removed_and_all_keys_are_replaced(
         "secrets of jobs that ran there: password\n", "so these too: other\n", "the new keys go to n2, n3",
         f"added the cluster's new CA to {copy}", "replaced the CA", "cube events --topic audit",
     ):  # fmt: skip
-        assert sentence in said
+        assert sentence in stderr
     assert "no nodes" not in secure.cube(*user, "node", "ls", data_dir=nothing).stdout
-    assert copy.read_text().strip() == (kept.directory / "ca.crt").read_text().strip()
-    assert re.search(r"nodes that joined in the last 30 days:\n  n[23] at", said)
+    assert copy.read_text().strip() == (survivor.directory / "ca.crt").read_text().strip()
+    assert re.search(r"nodes that joined in the last 30 days:\n  n[23] at", stderr)
     for stolen in (*on_disk, added):
         secure.cube("--cacert", str(copy), "--token", stolen, "node", "ls", code=6)
-    # Who was away all the time is told what to do.
+    # A user who missed the whole rotation gets instructions for updating the CA.
     copy.write_text(replayed(read_contents(gone.directory / "raft")).trust.ca_certificate_pem)
     refused = secure.cube(*user, "node", "ls", data_dir=nothing, code=7).stderr
     assert "copy ca.crt from the data directory of a node" in refused
 
 
-def test_a_state_that_was_saved_in_the_middle_is_restored_and_goes_on(
+def test_snapshot_saved_during_ca_rotation_is_restored_and_finishes_rotation(
     secure: TestCluster, tmp_path: Path
 ) -> None:
-    """With keys of before: the new one is lost, so another one is made."""
+    """The restore uses keys from before the rotation. The new key is lost, so the cluster must
+    generate another.
+    """
     secure.form(2)
     first, down = secure.nodes
     secure.cube("secret", "set", "password", "-", stdin=b"first")

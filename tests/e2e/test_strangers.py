@@ -1,4 +1,4 @@
-"""Who merely reaches an agent's ports does not bring it down."""
+"""Tests that unauthenticated clients cannot bring down an agent through its ports."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.e2e.harness import Node, TestCluster, wait_for
 
 pytestmark = pytest.mark.e2e
 
-FILES = 256  # that the agent may open; the usual limit is 1,024
+FILES = 256  # the agent's open file limit, normally 1,024
 FEW_FILES = ("prlimit", f"--nofile={FILES}:{FILES}")
 HALF_A_HEADER = b"GET /v1/status HTTP/1.1\r\nHost: localhost\r\n"
 HALF_A_BODY = (
@@ -26,8 +26,8 @@ HALF_A_BODY = (
     b"Content-Length: 1000000\r\n\r\n" + b" " * 100_000
 )
 
-# Where sitecustomize.py has this, SIGUSR1 makes an agent run out of descriptors, whatever it closes, until
-# it gets it again.
+# A sitecustomize.py that makes the agent use up all file descriptors on SIGUSR1, including any that
+# it frees later. A second SIGUSR1 releases them.
 HOG = """
 import os, signal, threading
 
@@ -53,31 +53,35 @@ signal.signal(signal.SIGUSR1, begin)
 
 
 @contextlib.contextmanager
-def strangers(node: Node, port: int, count: int, said: bytes, *, tls: bool) -> Iterator[None]:
-    """As many connections that said this much, and are held for as long as they are let."""
+def idle_connections(
+    node: Node, port: int, count: int, payload: bytes, *, tls: bool
+) -> Iterator[None]:
+    """Open `count` connections, send `said` on each, and hold them as long as the agent allows."""
     context = ssl.create_default_context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     with contextlib.ExitStack() as held:
         for _ in range(count):
             with contextlib.suppress(OSError):
-                one = held.enter_context(socket.create_connection((node.host, port), timeout=5))
+                connection = held.enter_context(
+                    socket.create_connection((node.host, port), timeout=5)
+                )
                 if tls:
-                    one = held.enter_context(context.wrap_socket(one))
-                one.sendall(said)
+                    connection = held.enter_context(context.wrap_socket(connection))
+                connection.sendall(payload)
         yield
 
 
-def lives(node: Node) -> bool:
+def is_alive(node: Node) -> bool:
     return node.process is not None and node.process.poll() is None
 
 
-def test_more_connections_than_files(cluster: TestCluster) -> None:
-    """Users are answered, the log goes on, tasks start."""
+def test_agent_keeps_working_when_connections_exceed_its_file_limit(cluster: TestCluster) -> None:
+    """During the flood, the API must respond, Raft must commit, and tasks must start."""
     cluster.is_secure = True
     cluster.through = FEW_FILES
     node = cluster.start(cluster.add("n1"))
     wait_for("the node is ready", node.is_ready)
-    for number, (port, said, tls) in enumerate(
+    for number, (port, payload, tls) in enumerate(
         (
             (node.http, HALF_A_HEADER, True),
             (node.http, HALF_A_BODY, True),
@@ -86,20 +90,24 @@ def test_more_connections_than_files(cluster: TestCluster) -> None:
             (node.gossip, b"", False),
         )
     ):
-        with strangers(node, port, FILES + 50, said, tls=tls):
+        with idle_connections(node, port, FILES + 50, payload, tls=tls):
             assert node.get("/v1/status")["quorum"]
             cluster.run("--name", f"job-{number}", "--", "sleep", "1000")
             cluster.serving(f"job-{number}", 1)
-        assert lives(node)
-    said_of_them = [
+        assert is_alive(node)
+    problem_lines = [
         line for line in node.log.read_text().splitlines()
         if " WARNING " in line or " ERROR " in line or "Traceback" in line
     ]  # fmt: skip
-    assert len(said_of_them) < 10, said_of_them
+    assert len(problem_lines) < 10, problem_lines
 
 
-def test_an_agent_without_descriptors_goes_on(cluster: TestCluster, tmp_path: Path) -> None:
-    """Whatever took them. Its tasks are not taken for dead, and what it could not start it starts later."""
+def test_agent_recovers_after_running_out_of_file_descriptors(
+    cluster: TestCluster, tmp_path: Path
+) -> None:
+    """Whatever the cause, running tasks must not be treated as dead, and failed starts must be
+    retried later.
+    """
     (tmp_path / "hog").mkdir()
     (tmp_path / "hog" / "sitecustomize.py").write_text(HOG)
     cluster.environment["PYTHONPATH"] = str(tmp_path / "hog")
@@ -117,12 +125,12 @@ def test_an_agent_without_descriptors_goes_on(cluster: TestCluster, tmp_path: Pa
     os.kill(node.pid, signal.SIGUSR1)
     wait_for("nothing can be opened", lambda: descriptors() >= FILES)
     os.kill(int(ending["handle"]), signal.SIGKILL)
-    # With pauses between them: other loops have had their turns by then.
+    # Failures are spaced out, so after several of them the other loops have run too.
     wait_for("its loops have failed", lambda: node.log.read_text().count("Too many open") > 3)
     os.kill(node.pid, signal.SIGUSR1)
     wait_for("there are descriptors again", lambda: descriptors() < FILES // 2)
     wait_for("it is ready", node.is_ready)
-    assert lives(node)
+    assert is_alive(node)
     wait_for(
         "the task that ended runs again",
         lambda: (
@@ -134,10 +142,10 @@ def test_an_agent_without_descriptors_goes_on(cluster: TestCluster, tmp_path: Pa
 
 
 @pytest.mark.docker
-def test_a_container_is_a_stranger_to_its_host(
+def test_container_flooding_its_nodes_ports_cannot_disrupt_the_agent(
     docker_cluster: TestCluster, engine: docker.APIClient
 ) -> None:
-    """It holds connections to all ports of its node, and talks garbage to them."""
+    """The container holds connections to all of the agent's ports and sends garbage to them."""
     cluster = docker_cluster
     assert engine_for_tests()
     gateway = engine.inspect_network("bridge")["IPAM"]["Config"][0]["Gateway"]
@@ -171,8 +179,8 @@ def test_a_container_is_a_stranger_to_its_host(
     assert "connections_refused" in node.log.read_text(), (
         "it has its share of places, like any other"
     )
-    [seen] = node.get("/v1/nodes")["items"]
-    assert seen["status"] == "ready"
+    [node_info] = node.get("/v1/nodes")["items"]
+    assert node_info["status"] == "ready"
     cluster.run("--name", "polite", *image, "--", "sleep", "1000")
     cluster.serving("polite", 1)
-    assert lives(node)
+    assert is_alive(node)

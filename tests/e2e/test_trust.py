@@ -1,4 +1,4 @@
-"""Nodes that prove who they are, and users who do: real agents without --insecure."""
+"""Tests for node and user authentication on real agents that run without --insecure."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from cube.model.security.trust import parse_join_token
 from cube.ports.trust import EnrolRequest
 from cube.trust.adapters.authority import X509Certificates
 from cube.trust.joining.record import NodeRecord
-from tests.e2e.harness import EXAMPLES, ROOT, Node, TestCluster, curl, same, wait_for
+from tests.e2e.harness import EXAMPLES, ROOT, Node, TestCluster, curl, task_identity, wait_for
 
 pytestmark = pytest.mark.e2e
 
@@ -34,7 +34,7 @@ def secure(cluster: TestCluster) -> TestCluster:
 
 
 def status_of(url: str, context: ssl.SSLContext, token: str = "") -> int:
-    """HTTP status of a GET. Raises OSError when TLS refuses."""
+    """Return the HTTP status of a GET request. Raise OSError if the TLS handshake fails."""
     headers = {"Authorization": f"Bearer {token}"} if token else {}
     try:
         request = urllib.request.Request(url, headers=headers)
@@ -45,8 +45,8 @@ def status_of(url: str, context: ssl.SSLContext, token: str = "") -> int:
         return error.code
 
 
-def ended(node: Node) -> int:
-    """The exit code of an agent that gives up."""
+def wait_for_exit(node: Node) -> int:
+    """Wait for the agent to exit and return its exit code."""
     assert node.process is not None
     code = node.process.wait(60)
     node.process = None
@@ -54,10 +54,10 @@ def ended(node: Node) -> int:
 
 
 def _use_application_token(secure: TestCluster, at: Node, foreign_task: str) -> None:
-    """Run a job with an application's token, and reach its task through another node."""
-    made = secure.cube_json("token", "create", "--role", "deployer", "--app", "shop")
+    """Run a job with an application token and access its task through another node."""
+    created = secure.cube_json("token", "create", "--role", "deployer", "--app", "shop")
     secure.cube("app", "grant", "shop", "allow=process")
-    shop = ("--token", made["token"])
+    shop = ("--token", created["token"])
     secure.run(*shop, "--name", "shop", "--", "sh", "-c", "echo opened; exec sleep 600", at=at)
     [task] = secure.serving("shop", 1)
     other = next(node for node in secure.nodes if node.name != task["node_name"])
@@ -68,29 +68,29 @@ def _use_application_token(secure: TestCluster, at: Node, foreign_task: str) -> 
     secure.cube(*shop, "rm", "--yes", "--detach", "shop", at=other)
 
 
-def test_a_cluster_that_trusts_nobody_without_proof(secure: TestCluster) -> None:
+def test_secure_cluster_authenticates_users_and_enforces_roles(secure: TestCluster) -> None:
     secure.form(3)
     first, second = secure.nodes[:2]
-    # The command line finds CA and token where the first agent left them; other users do not.
+    # The CLI finds the CA and token in the first agent's data directory. Other users have neither.
     assert "healthy" in secure.cube("run", HELLO, at=second).stderr
-    before = {same(task) for task in secure.serving("hello", 3)}
+    before = {task_identity(task) for task in secure.serving("hello", 3)}
     nothing = secure.directory / "nothing"
     refused = secure.cube("ps", at=second, code=7, data_dir=nothing)
     assert "cannot reach" in refused.stderr
     ca = ("--cacert", str(first.directory / "ca.crt"))
     assert "requires an API token" in secure.cube(*ca, "ps", code=6, data_dir=nothing).stderr
-    # Whoever can read a node's data directory may read what the node may, and no more.
+    # Access to a node's data directory grants only that node's read permissions.
     assert "hello.web.0" in secure.cube("ps", at=second, data_dir=second.directory).stdout
     secure.cube("stop", "hello", at=second, data_dir=second.directory, code=6)
-    # Roles
-    made = secure.cube_json("token", "create", "--role", "viewer", "--description", "for a wall")
-    viewer = (*ca, "--token", made["token"])
+    # A viewer token can read but not write, and stops working once it is removed.
+    created = secure.cube_json("token", "create", "--role", "viewer", "--description", "for a wall")
+    viewer = (*ca, "--token", created["token"])
     assert "hello.web.0" in secure.cube(*viewer, "ps", data_dir=nothing).stdout
     assert "viewer" in secure.cube(*viewer, "stop", "hello", code=6, data_dir=nothing).stderr
-    secure.cube("token", "rm", "--yes", made["id"])
+    secure.cube("token", "rm", "--yes", created["id"])
     secure.cube(*viewer, "ps", code=6, data_dir=nothing)
-    assert made["id"] not in secure.cube("token", "ls").stdout
-    # Logs go from node to node
+    assert created["id"] not in secure.cube("token", "ls").stdout
+    # Logs are forwarded between nodes.
     task = next(t for t in secure.serving("hello", 3) if t["node_name"] != "n2")
     curl(f"http://{task['address']}:{task['ports']['http']['host']}/")
     wait_for(
@@ -102,9 +102,9 @@ def test_a_cluster_that_trusts_nobody_without_proof(secure: TestCluster) -> None
         "its node remembers what it used",
         lambda: second.get(f"/v1/tasks/{task['id']}/stats")["earlier"],
     )
-    # What needs a role goes with a ticket: the token stays at the node that was asked.
-    said = secure.cube("exec", task["name"], "--", "echo", "beside it", at=second).stdout
-    assert said == "beside it\n"
+    # Privileged requests are forwarded with a ticket, so the token never leaves the first node.
+    output = secure.cube("exec", task["name"], "--", "echo", "beside it", at=second).stdout
+    assert output == "beside it\n"
     wait_for(
         "all nodes know who ran it",
         lambda: all(
@@ -115,12 +115,14 @@ def test_a_cluster_that_trusts_nobody_without_proof(secure: TestCluster) -> None
     )
     secure.cube("task", "signal", task["name"], "SIGCONT", at=second)
     _use_application_token(secure, second, task["name"])
-    # The leader dies; what it knew, all know.
+    # After the leader dies, the other nodes still have all of its state.
     leader = secure.leader()
     leader.kill()
     survivor = secure.running()[0]
     assert secure.new_token(at=survivor) != secure.token
-    kept = {t for t in before if t in {same(x) for x in secure.tasks("hello", at=survivor)}}
+    kept = {
+        t for t in before if t in {task_identity(x) for x in secure.tasks("hello", at=survivor)}
+    }
     assert len(kept) >= 2
     wait_for(
         "all nodes tell who leads now",
@@ -132,37 +134,37 @@ def test_a_cluster_that_trusts_nobody_without_proof(secure: TestCluster) -> None
     wait_for("it is back", leader.is_ready)
 
 
-def test_who_has_no_token_does_not_join(secure: TestCluster) -> None:
+def test_node_without_valid_join_token_cannot_join(secure: TestCluster) -> None:
     secure.form(1)
     first, token = secure.nodes[0], secure.token
-    for wrong, exit_code, said in (
+    for wrong, exit_code, message in (
         ("", 2, "join token"),
         (token[:-4] + "0000", 1, "invalid or has expired"),
         ("CUBE-1-x", 2, "damaged"),
     ):
         secure.token = wrong
         joiner = secure.start(secure.add(f"j{exit_code}{len(wrong)}"), first)
-        assert ended(joiner) == exit_code
-        assert said in joiner.log.read_text()
+        assert wait_for_exit(joiner) == exit_code
+        assert message in joiner.log.read_text()
         secure.nodes.remove(joiner)
-    # Another cluster's token: the secret is not sent, and the agent goes on asking.
+    # With another cluster's token, the agent withholds the secret and keeps retrying.
     secure.token = f"CUBE-1-{'0' * 64}-{'0' * 32}"
     joiner = secure.start(secure.add("other"), first)
     wait_for("it says why", lambda: "the token was not sent" in joiner.log.read_text())
     joiner.kill()
-    # A token that was rotated is worth nothing.
+    # The old token is invalid after a rotation.
     rotated = secure.new_token("--rotate")
     assert rotated != token
     secure.token = token
-    assert ended(secure.start(secure.add("late"), first)) == 1
-    # With the new one, the very data directory that was refused gets in.
+    assert wait_for_exit(secure.start(secure.add("late"), first)) == 1
+    # With the new token, the same data directory that was rejected can join.
     secure.token = rotated
     secure.start(secure.nodes[-1], first)
     wait_for("it joined", secure.nodes[-1].is_ready)
 
 
-def enrolled_and_lost(node: Node, through: Node, token: str) -> None:
-    """The node asked, was let in, and was killed before it heard so."""
+def enrol_and_lose_response(node: Node, through: Node, token: str) -> None:
+    """Simulate a node that was enrolled but was killed before it received the response."""
     node_id = NodeId("7d1b7a52-0000-4000-8000-000000000003")
     record = NodeRecord(node_id=node_id, raft_address=f"{node.host}:{node.raft}")
     node.directory.mkdir(mode=0o700)
@@ -177,44 +179,45 @@ def enrolled_and_lost(node: Node, through: Node, token: str) -> None:
     assert "certificate_pem" in answer
 
 
-def test_a_join_token_is_for_as_many_nodes_and_as_long_as_it_says(secure: TestCluster) -> None:
+def test_join_token_enforces_its_use_limit_and_lifetime(secure: TestCluster) -> None:
     secure.form(1)
     first = secure.nodes[0]
-    second = secure.start(secure.add("n2"), first)  # with a token for any number, within an hour
+    # uses a token with unlimited uses, valid for an hour
+    second = secure.start(secure.add("n2"), first)
     wait_for("it joined", second.is_ready)
     once = secure.token = secure.new_token("--description", "for n3", at=second)
     third = secure.add("n3")
-    enrolled_and_lost(third, first, once)
+    enrol_and_lose_response(third, first, once)
     secure.start(third, second)
     wait_for("it joined, though it asks a second time", third.is_ready)
     for through in (first, second):
         late = secure.start(secure.add("late"), through)
-        assert ended(late) == 1
+        assert wait_for_exit(late) == 1
         assert "was used by another node" in late.log.read_text()
     listed = secure.cube("cluster", "join-token", "ls").stdout
     assert re.search(r"used up .* 1/1 .* for n3", listed)
     assert "joined with join token" in secure.cube("events", "--topic", "node").stdout
-    # One that has expired, and one that was removed.
+    # Expired and removed tokens are rejected.
     secure.token = secure.new_token("--lifetime", "1s", "--uses", "any")
     wait_for(
         "it has expired", lambda: "expired" in secure.cube("cluster", "join-token", "ls").stdout
     )
     late = secure.start(secure.add("late"), first)
-    assert ended(late) == 1
+    assert wait_for_exit(late) == 1
     assert "expired" in late.log.read_text()
-    made = secure.cube_json("cluster", "join-token", "--lifetime", "never", "--uses", "2")
-    secure.token = made["token"]
-    secure.cube("cluster", "join-token", "rm", made["id"])
+    created = secure.cube_json("cluster", "join-token", "--lifetime", "never", "--uses", "2")
+    secure.token = created["token"]
+    secure.cube("cluster", "join-token", "rm", created["id"])
     late = secure.start(secure.add("late"), second)
-    assert ended(late) == 1
+    assert wait_for_exit(late) == 1
     assert "invalid or has expired" in late.log.read_text()
-    told = secure.cube("events", "--topic", "cluster").stdout
-    assert f"{made['id']} join_token_removed" in " ".join(told.split())
-    assert "(operator, first operator)" in told
+    events = secure.cube("events", "--topic", "cluster").stdout
+    assert f"{created['id']} join_token_removed" in " ".join(events.split())
+    assert "(operator, first operator)" in events
 
 
-def seen_by_others(secret: str) -> set[str]:
-    """Where any process of this host shows the secret."""
+def proc_files_exposing(secret: str) -> set[str]:
+    """Return the /proc files that expose the secret in a command line or an environment."""
     found = set()
     for file in (*Path("/proc").glob("[0-9]*/cmdline"), *Path("/proc").glob("[0-9]*/environ")):
         with contextlib.suppress(OSError):
@@ -223,11 +226,11 @@ def seen_by_others(secret: str) -> set[str]:
     return found
 
 
-def test_a_join_token_is_in_no_process_list_and_no_log(secure: TestCluster) -> None:
+def test_join_token_appears_in_no_process_list_or_log(secure: TestCluster) -> None:
     first = secure.add("n1")
     secure.start(first)
     wait_for("the first node is ready", lambda: "is ready." in first.log.read_text())
-    assert "CUBE-1-" not in first.log.read_text()  # only a terminal gets one
+    assert "CUBE-1-" not in first.log.read_text()  # a token is printed only to a terminal
     assert "cube cluster join-token" in first.log.read_text()
     token = secure.new_token("--uses", "any")
     file = secure.directory / "token"
@@ -236,18 +239,18 @@ def test_a_join_token_is_in_no_process_list_and_no_log(secure: TestCluster) -> N
     for name, arguments in ways.items():
         secure.start(secure.add(name), first, arguments=arguments)
     secure.token = token
-    secure.start(secure.add("n4"), first)  # by the environment
+    secure.start(secure.add("n4"), first)  # passes the token in the environment
     for node in secure.nodes[1:]:
-        wait_for("its arguments are hidden", lambda: not seen_by_others(token))
+        wait_for("its arguments are hidden", lambda: not proc_files_exposing(token))
         pid = node.pid
         wait_for(f"{node.name} is ready", node.is_ready)
         assert Path(f"/proc/{pid}/cmdline").read_bytes().count(b"--data-dir") == 1
         assert token.rpartition("-")[2] not in node.log.read_text()
     secure.cube("run", HELLO)
-    assert seen_by_others(token) == set()
+    assert proc_files_exposing(token) == set()
 
 
-def test_a_removed_node_is_refused_everywhere(secure: TestCluster) -> None:
+def test_removed_node_cannot_rejoin_or_use_the_api(secure: TestCluster) -> None:
     secure.form(3)
     gone = secure.follower()
     gone.kill()
@@ -268,7 +271,7 @@ def test_a_removed_node_is_refused_everywhere(secure: TestCluster) -> None:
     assert rest[0].get("/v1/status")["term"] == term
 
 
-def test_strangers_get_nothing(secure: TestCluster) -> None:
+def test_unauthenticated_clients_are_rejected_and_secrets_stay_private(secure: TestCluster) -> None:
     secure.form(1)
     first = secure.nodes[0]
     known = ssl.create_default_context(cafile=first.directory / "ca.crt")
@@ -281,12 +284,12 @@ def test_strangers_get_nothing(secure: TestCluster) -> None:
         status_of(f"{base}/v1/livez", ssl.create_default_context())
     with pytest.raises(OSError):
         urllib.request.urlopen(f"http://{first.address}/v1/livez", timeout=15)
-    # Started with --insecure, the same data directory is refused.
+    # The agent rejects the same data directory when it is started with --insecure.
     first.kill()
     secure.is_secure = False
-    assert ended(secure.start(first)) == 1
+    assert wait_for_exit(secure.start(first)) == 1
     assert "made without --insecure" in first.log.read_text()
-    # The secrets are in files that are ours alone, and nowhere else.
+    # All files are private to their owner, and only operator-token contains a secret.
     secrets = [
         (first.directory / "operator-token").read_text().strip().rpartition("_")[2],
         secure.token.rpartition("-")[2],
@@ -301,7 +304,9 @@ def test_strangers_get_nothing(secure: TestCluster) -> None:
                     assert bytes.fromhex(secret) not in data, path
 
 
-def test_bootstrap_expect_with_a_shared_secret(secure: TestCluster, tmp_path: Path) -> None:
+def test_bootstrap_expect_forms_secure_cluster_from_shared_secret(
+    secure: TestCluster, tmp_path: Path
+) -> None:
     nodes = [secure.add(f"n{i}") for i in (1, 2, 3)]
     shared = tmp_path / "secret"
     subprocess.run(
@@ -323,26 +328,27 @@ def test_bootstrap_expect_with_a_shared_secret(secure: TestCluster, tmp_path: Pa
     assert not (nodes[1].directory / "node.crt").exists()
     nodes[0].kill()
     secure.start(nodes[0], arguments=["--config", str(config)])
-    made = wait_for("one of them made the cluster", lambda: [
+    founders = wait_for("one of them made the cluster", lambda: [
         node for node in nodes if (node.directory / "operator-token").exists()
     ])  # fmt: skip
-    assert len(made) == 1
+    assert len(founders) == 1
     for node in nodes:
-        node.trusted = made[0].directory
+        node.trusted = founders[0].directory
     for node in nodes:
         wait_for(f"{node.name} is ready", node.is_ready)
     wait_for("all see all", lambda: secure.all_ready(3))
     assert len({node.get("/v1/status")["cluster_id"] for node in nodes}) == 1
-    assert all("CUBE-1-" not in node.log.read_text() for node in nodes)  # it would never end
+    # a token in the log would never expire
+    assert all("CUBE-1-" not in node.log.read_text() for node in nodes)
     # A fourth host joins with the same secret and no token.
     later = secure.add("n4")
-    later.trusted = made[0].directory
+    later.trusted = founders[0].directory
     config.write_text(f'[cluster]\nsecret_file = "{shared}"\n')
     secure.start(later, nodes[0], arguments=["--config", str(config)])
     wait_for("it joined", later.is_ready)
 
 
-def test_gossip_keys_are_rotated_while_all_goes_on(secure: TestCluster) -> None:
+def test_gossip_key_rotation_keeps_all_nodes_ready(secure: TestCluster) -> None:
     secure.form(3)
     before = [(node.directory / "keys.json").read_bytes() for node in secure.nodes]
     assert len(set(before)) == 1

@@ -1,4 +1,4 @@
-"""Nobody assigns roles: the cluster picks its voters, and replaces the dead ones."""
+"""Tests that the cluster picks its own voters and replaces dead voters automatically."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ GRACE_S = 2
 
 @pytest.fixture
 def quick(cluster: TestCluster) -> TestCluster:
-    """A cluster that gives a dead voter two seconds."""
+    """Return a cluster that replaces a dead voter after two seconds."""
     cluster.environment["CUBE_CLUSTER_DEAD_VOTER_GRACE"] = f"{GRACE_S}s"
     return cluster
 
@@ -30,7 +30,9 @@ def by_name(cluster: TestCluster, name: str) -> Node:
     return next(node for node in cluster.nodes if node.name == name)
 
 
-def test_two_nodes_have_one_voter_and_a_learner_that_does_everything(cluster: TestCluster) -> None:
+def test_two_node_cluster_has_one_voter_and_a_fully_functional_learner(
+    cluster: TestCluster,
+) -> None:
     cluster.form(2)
     first, second = cluster.nodes
     assert cluster.voters(1) == {"n1"}
@@ -40,11 +42,11 @@ def test_two_nodes_have_one_voter_and_a_learner_that_does_everything(cluster: Te
     assert "only one voter" in cluster.cube("status").stdout
     members = cluster.cube("raft", "members", at=second).stdout
     assert [line.split()[3] for line in members.splitlines()[1:3]] == ["leader", "learner"]
-    # It takes writes, answers reads from its own log, and runs tasks.
+    # The learner accepts writes, serves reads from its own replica and runs tasks.
     cluster.run("--name", "x", "--count", "2", "--", "sleep", "1000", at=second)
     tasks = cluster.serving("x", 2, at=second)
     assert {task["node_name"] for task in tasks} == {"n1", "n2"}
-    # Killed and started again it is the same learner; the leader goes on alone.
+    # The leader continues alone, and the restarted node comes back as a learner.
     second.kill()
     cluster.cube("run", "--name", "y", "--count", "0", "--detach", "--", "true", at=first)
     cluster.start(second)
@@ -53,7 +55,7 @@ def test_two_nodes_have_one_voter_and_a_learner_that_does_everything(cluster: Te
     assert second.get("/v1/status")["role"] == "learner"
 
 
-def test_a_dead_voter_is_replaced_by_the_learner(quick: TestCluster) -> None:
+def test_dead_voter_is_replaced_by_learner(quick: TestCluster) -> None:
     quick.form(4)
     voters = quick.voters(3)
     learner = next(node for node in quick.nodes if node.name not in voters)
@@ -68,11 +70,11 @@ def test_a_dead_voter_is_replaced_by_the_learner(quick: TestCluster) -> None:
             lambda: quick.voters(3) == voters - {victim.name} | {learner.name},
         )
         writer.wait_for(3)
-        # Its vote counts: another one may die now.
+        # The promoted learner counts towards quorum, so another voter can fail now.
         other = next(n for n in quick.running() if n.name in quick.voters(3) and n is not leader)
         other.kill()
         writer.wait_for(3)
-        # They come back, as what the cluster needs: three vote, one follows.
+        # When the dead nodes return, the cluster ends up with three voters and one learner.
         for node in (victim, other):
             quick.start(node)
             wait_for(f"{node.name} is ready", node.is_ready)
@@ -83,8 +85,8 @@ def test_a_dead_voter_is_replaced_by_the_learner(quick: TestCluster) -> None:
     assert roles == ["leader", "learner", "voter", "voter"]
 
 
-def test_the_leader_is_killed_while_voters_are_replaced(quick: TestCluster) -> None:
-    """At any time: also between a removal and the addition that belongs to it."""
+def test_voter_replacement_completes_when_leader_dies_midway(quick: TestCluster) -> None:
+    """The leader may die at any moment, even between removing a voter and adding its replacement."""
     quick.form(5)
     for node in (quick.add("n6"), quick.add("n7")):
         quick.start(node, quick.nodes[0])
@@ -95,7 +97,7 @@ def test_the_leader_is_killed_while_voters_are_replaced(quick: TestCluster) -> N
         follower = quick.follower()
         first = quick.leader()
         follower.kill()
-        time.sleep(GRACE_S)  # about now it is being replaced, wherever the leader has got to
+        time.sleep(GRACE_S)  # the replacement should be in progress about now
         first.kill()
         writer.wait_for(3)
         wait_for(
@@ -108,37 +110,40 @@ def test_the_leader_is_killed_while_voters_are_replaced(quick: TestCluster) -> N
     writer.check()
 
 
-def test_a_node_that_is_down_is_removed_with_its_vote(cluster: TestCluster) -> None:
+def test_removing_a_down_voter_promotes_the_learner(cluster: TestCluster) -> None:
     cluster.form(4)
     voters = cluster.voters(3)
     leader = cluster.leader()
     victim = next(node for node in cluster.nodes if node.name in voters and node is not leader)
-    cluster.cube("node", "rm", victim.name, at=leader, code=None)  # it is up: refused
+    cluster.cube("node", "rm", victim.name, at=leader, code=None)  # rejected because the node is up
     assert len(leader.get("/v1/nodes")["items"]) == 4
     victim.kill()
-    asked = next(node for node in cluster.running() if node is not leader)
+    observer = next(node for node in cluster.running() if node is not leader)
     wait_for(
         "it is down",
         lambda: (
-            {n["name"]: n["status"] for n in asked.get("/v1/nodes")["items"]}[victim.name] == "down"
+            {n["name"]: n["status"] for n in observer.get("/v1/nodes")["items"]}[victim.name]
+            == "down"
         ),
     )
-    cluster.cube("node", "rm", victim.name, at=asked)  # long before dead_voter_grace
+    cluster.cube("node", "rm", victim.name, at=observer)  # long before dead_voter_grace expires
     spare = next(n.name for n in cluster.nodes if n.name not in voters)
     wait_for(
         "the learner votes in its place",
         lambda: cluster.voters(3) == voters - {victim.name} | {spare},
     )
     assert len(leader.get("/v1/nodes")["items"]) == 3
-    # When it comes back it is told, and is no trouble.
+    # When the removed node returns, it learns of its removal and does not rejoin.
     cluster.start(victim)
     wait_for("it is told", lambda: "was removed from" in victim.log.read_text())
     assert len(leader.get("/v1/nodes")["items"]) == 3
     assert not victim.is_ready()
 
 
-def test_a_leader_dies_right_after_it_admitted_a_node(quick: TestCluster, tmp_path: Path) -> None:
-    """Whoever leads next goes on with it, or it asks again."""
+def test_node_joins_even_if_leader_dies_right_after_admitting_it(
+    quick: TestCluster, tmp_path: Path
+) -> None:
+    """Either the next leader completes the join, or the node repeats its request."""
     quick.form(3)
     leader = quick.leader()
     joiner = quick.add("n4")

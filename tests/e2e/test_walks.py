@@ -1,4 +1,7 @@
-"""What a user does in the first ten minutes, with plain processes. Docker: test_docker_walks.py."""
+"""Walkthroughs of a user's first ten minutes, with the process driver.
+
+The Docker walkthroughs are in test_docker_walks.py.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ from tests.e2e.harness import (
     TestCluster,
     curl,
     pid_exists,
-    same,
+    task_identity,
     wait_for,
 )
 from tests.support.ports import free_ports
@@ -59,7 +62,7 @@ def test_bootstrap_expect_makes_one_cluster(cluster: TestCluster, tmp_path: Path
     cluster.leader()
 
 
-def test_hello_runs_and_every_command_answers_at_every_node(cluster: TestCluster) -> None:
+def test_hello_example_runs_and_commands_work_through_every_node(cluster: TestCluster) -> None:
     cluster.form(3)
     done = cluster.cube("run", HELLO)
     for slot in range(3):
@@ -78,13 +81,17 @@ def test_hello_runs_and_every_command_answers_at_every_node(cluster: TestCluster
             assert "GET /" in cluster.cube("logs", task["name"], at=node).stdout
     cluster.cube("scale", "hello/web=5", at=cluster.nodes[2])
     after = cluster.serving("hello", 5)
-    assert {same(task) for task in tasks} <= {same(task) for task in after}
+    assert {task_identity(task) for task in tasks} <= {task_identity(task) for task in after}
     lines = cluster.cube("logs", "hello", "-o", "json").stdout.splitlines()
     assert {json.loads(line)["task"] for line in lines} >= {task["name"] for task in tasks}
     lines = cluster.cube("scale", "hello/web=5", "-o", "json").stdout.splitlines()
-    told = [json.loads(line) for line in lines]
-    assert (told[-1]["event"], told[-1]["result"], told[-1]["job"]) == ("outcome", "done", "hello")
-    assert {one["task"] for one in told if one["event"] == "task"} == {
+    events = [json.loads(line) for line in lines]
+    assert (events[-1]["event"], events[-1]["result"], events[-1]["job"]) == (
+        "outcome",
+        "done",
+        "hello",
+    )
+    assert {event["task"] for event in events if event["event"] == "task"} == {
         f"hello.web.{slot}" for slot in range(5)
     }
     assert cluster.cube_json("status", "hello")["groups"]["web"]["healthy"] == 5
@@ -96,11 +103,11 @@ def test_hello_runs_and_every_command_answers_at_every_node(cluster: TestCluster
     cluster.serving("hello", 5)
     cluster.cube("rm", "--yes", "hello")
     cluster.cube("status", "hello", code=4)
-    cluster.cube("run", HELLO)  # the name may be used again at once
+    cluster.cube("run", HELLO)  # the name can be reused immediately
     cluster.serving("hello", 3)
 
 
-def test_the_leader_is_killed_and_nothing_healthy_is_touched(cluster: TestCluster) -> None:
+def test_killing_the_leader_leaves_tasks_on_other_nodes_running(cluster: TestCluster) -> None:
     cluster.form(3)
     cluster.cube("run", HELLO)
     before = cluster.serving("hello", 3)
@@ -108,7 +115,7 @@ def test_the_leader_is_killed_and_nothing_healthy_is_touched(cluster: TestCluste
     victim_id = victim.get("/v1/status")["node"]["id"]
     survivors = [node for node in cluster.nodes if node is not victim]
     victim.kill()
-    # Reads and writes go on, through whichever survivor is asked.
+    # Reads and writes keep working through either survivor.
     done = cluster.cube("run", "--name", "second", "--", "sleep", "1000", at=survivors[0])
     assert "second v1 is running: 1 task running" in done.stderr
     assert cluster.leader() is not victim
@@ -119,12 +126,12 @@ def test_the_leader_is_killed_and_nothing_healthy_is_touched(cluster: TestCluste
         ),
     )
     after = {task["id"]: task for task in cluster.tasks("hello", at=survivors[0])}
-    kept = [task for task in before if task["node_id"] != victim_id]
-    assert len(kept) == 2
-    for task in kept:
-        assert same(after[task["id"]]) == same(task)
+    untouched = [task for task in before if task["node_id"] != victim_id]
+    assert len(untouched) == 2
+    for task in untouched:
+        assert task_identity(after[task["id"]]) == task_identity(task)
         assert pid_exists(task["handle"])
-    # Back with the same data directory: the same node, and nothing twice.
+    # With the same data directory, the node keeps its id, and no task runs twice.
     cluster.start(victim)
     wait_for("the killed node is ready again", victim.is_ready)
     assert victim.get("/v1/status")["node"]["id"] == victim_id
@@ -133,17 +140,21 @@ def test_the_leader_is_killed_and_nothing_healthy_is_touched(cluster: TestCluste
         wait_for("the stale task is stopped", lambda pid=task["handle"]: not pid_exists(pid))  # type: ignore[misc]
     wait_for("all nodes are ready", lambda: cluster.all_ready(3))
     again = cluster.serving("hello", 3, at=victim)
-    assert {same(task) for task in again} == {same(task) for task in after.values()}
+    assert {task_identity(task) for task in again} == {
+        task_identity(task) for task in after.values()
+    }
 
 
-def test_a_paused_leader_is_replaced_and_ends_what_was_replaced(cluster: TestCluster) -> None:
+def test_paused_leader_is_replaced_and_stops_its_stale_tasks_on_resume(
+    cluster: TestCluster,
+) -> None:
     cluster.form(3)
     cluster.cube("run", HELLO)
     before = cluster.serving("hello", 3)
     leader = cluster.leader()
     leader_id = leader.get("/v1/status")["node"]["id"]
     survivors = [node for node in cluster.nodes if node is not leader]
-    os.kill(leader.pid, signal.SIGSTOP)  # it hangs: nothing is refused, nothing answered
+    os.kill(leader.pid, signal.SIGSTOP)  # a hung node neither rejects nor answers requests
     try:
         wait_for(
             "its tasks run elsewhere",
@@ -151,36 +162,38 @@ def test_a_paused_leader_is_replaced_and_ends_what_was_replaced(cluster: TestClu
                 t["node_id"] != leader_id for t in cluster.serving("hello", 3, at=survivors[0])
             ),
         )
-        after = {same(task) for task in cluster.serving("hello", 3, at=survivors[0])}
+        after = {task_identity(task) for task in cluster.serving("hello", 3, at=survivors[0])}
     finally:
         os.kill(leader.pid, signal.SIGCONT)
     for task in before:
         if task["node_id"] == leader_id:
             wait_for("the replaced task ends", lambda t=task: not pid_exists(t["handle"]))  # type: ignore[misc]
     wait_for("all nodes are ready", lambda: cluster.all_ready(3))
-    assert {same(task) for task in cluster.serving("hello", 3, at=leader)} == after
+    assert {task_identity(task) for task in cluster.serving("hello", 3, at=leader)} == after
     assert len({json.dumps(node.get("/v1/status")["leader"]) for node in cluster.nodes}) == 1
 
 
-def test_an_agent_killed_and_restarted_takes_its_tasks_up_again(cluster: TestCluster) -> None:
+def test_restarted_agent_adopts_its_running_tasks(cluster: TestCluster) -> None:
     cluster.form(3)
     cluster.cube("run", HELLO)
-    before = {same(task) for task in cluster.serving("hello", 3)}
+    before = {task_identity(task) for task in cluster.serving("hello", 3)}
     for node in (cluster.leader(), cluster.follower()):
         node.kill()
         cluster.start(node)
         wait_for(f"{node.name} is ready again", node.is_ready)
         wait_for("all nodes are ready", lambda: cluster.all_ready(3))
         tasks = cluster.serving("hello", 3, at=node)
-        assert {same(task) for task in tasks} == before
+        assert {task_identity(task) for task in tasks} == before
         assert all(task["restarts"] == 0 for task in tasks)
 
 
-def test_all_agents_are_killed_and_everything_is_as_before(cluster: TestCluster) -> None:
+def test_jobs_and_tasks_survive_killing_all_agents(cluster: TestCluster) -> None:
     cluster.form(3)
     cluster.cube("run", HELLO)
     cluster.run("--name", "other", "--count", "2", "--", "sleep", "1000")
-    before = {same(t) for t in [*cluster.serving("hello", 3), *cluster.serving("other", 2)]}
+    before = {
+        task_identity(t) for t in [*cluster.serving("hello", 3), *cluster.serving("other", 2)]
+    }
     jobs = cluster.cube_json("job", "ls")["items"]
     nodes = {n["id"]: n["name"] for n in cluster.cube_json("node", "ls")["items"]}
     for node in cluster.nodes:
@@ -194,12 +207,14 @@ def test_all_agents_are_killed_and_everything_is_as_before(cluster: TestCluster)
     assert [
         (j["name"], j["version"], j["spec"]) for j in cluster.cube_json("job", "ls")["items"]
     ] == [(j["name"], j["version"], j["spec"]) for j in jobs]
-    assert {same(t) for t in [*cluster.serving("hello", 3), *cluster.serving("other", 2)]} == before
-    cluster.cube("scale", "other=3")  # and it goes on
+    assert {
+        task_identity(t) for t in [*cluster.serving("hello", 3), *cluster.serving("other", 2)]
+    } == before
+    cluster.cube("scale", "other=3")  # the cluster still accepts changes
     cluster.serving("other", 3)
 
 
-def test_an_acknowledged_write_is_there_whoever_is_killed_next(cluster: TestCluster) -> None:
+def test_acknowledged_writes_survive_repeated_leader_crashes(cluster: TestCluster) -> None:
     cluster.form(3)
     stop = threading.Event()
     acknowledged: list[str] = []
@@ -240,12 +255,12 @@ def test_an_acknowledged_write_is_there_whoever_is_killed_next(cluster: TestClus
         )
 
 
-def test_a_planned_restart_moves_nothing(cluster: TestCluster) -> None:
-    """However long it takes, within a minute; the leader hands over."""
+def test_graceful_agent_restart_moves_no_tasks(cluster: TestCluster) -> None:
+    """The restart may take up to a minute. A leader transfers leadership before it stops."""
     cluster.environment["CUBE_CLUSTER_NODE_GRACE"] = "2s"
     cluster.form(3)
     cluster.cube("run", HELLO)
-    before = {same(task) for task in cluster.serving("hello", 3)}
+    before = {task_identity(task) for task in cluster.serving("hello", 3)}
     leader = cluster.leader()
     for node in (leader, cluster.follower()):
         assert node.terminate() == 0
@@ -259,10 +274,10 @@ def test_a_planned_restart_moves_nothing(cluster: TestCluster) -> None:
         cluster.start(node)
         wait_for("it is ready again", node.is_ready)
         wait_for("all nodes are ready", lambda: cluster.all_ready(3))
-        assert {same(task) for task in cluster.serving("hello", 3)} == before
+        assert {task_identity(task) for task in cluster.serving("hello", 3)} == before
 
 
-def test_a_job_that_fits_nowhere_says_why_and_exits_3(cluster: TestCluster) -> None:
+def test_run_of_unplaceable_job_explains_why_and_exits_3(cluster: TestCluster) -> None:
     cluster.form(1)
     big = """
 name = "big"
@@ -283,7 +298,7 @@ memory = "900GiB"
     assert [(t["name"], t["state"]) for t in pending] == [("big.g.0", "pending")]
 
 
-def test_a_failing_job_says_so_and_exits_1(cluster: TestCluster) -> None:
+def test_run_of_failing_batch_job_reports_failure_and_exits_1(cluster: TestCluster) -> None:
     cluster.form(1)
     done = cluster.cube(
         "run", "-", "--timeout", "40s", code=None,
@@ -295,7 +310,7 @@ def test_a_failing_job_says_so_and_exits_1(cluster: TestCluster) -> None:
     assert "bad.g.0: failed, exited with code 1" in done.stderr
 
 
-def test_a_service_that_dies_is_a_failure_with_its_last_words(cluster: TestCluster) -> None:
+def test_run_of_crashing_service_fails_and_shows_its_last_output(cluster: TestCluster) -> None:
     cluster.form(1)
     good = b"""
 name = "site"
@@ -321,16 +336,16 @@ update = { min_healthy = "2s" }
     assert "v3 failed and is rolled back to v2" in cluster.cube("status", "site").stdout
 
 
-def test_a_command_runs_where_it_was_typed(cluster: TestCluster) -> None:
+def test_ad_hoc_command_runs_in_callers_directory_if_accessible(cluster: TestCluster) -> None:
     cluster.form(1)
     cluster.directory.joinpath("here").touch()
-    said = cluster.run("--name", "x", "--", "sh", "-c", "ls; sleep 1000")
-    is_open = f"the command runs in {cluster.directory}" in said
-    assert is_open or "in an empty directory of its own; the account that tasks run as" in said
+    stderr = cluster.run("--name", "x", "--", "sh", "-c", "ls; sleep 1000")
+    is_open = f"the command runs in {cluster.directory}" in stderr
+    assert is_open or "in an empty directory of its own; the account that tasks run as" in stderr
     wait_for("it has looked", lambda: not is_open or "here" in cluster.cube("logs", "x").stdout)
 
 
-def test_batch_runs_to_completion(cluster: TestCluster) -> None:
+def test_batch_job_runs_to_completion(cluster: TestCluster) -> None:
     cluster.form(1)
     done = cluster.cube("run", str(EXAMPLES / "batch.toml"))
     assert "complete" in done.stderr
@@ -343,22 +358,22 @@ def test_batch_runs_to_completion(cluster: TestCluster) -> None:
     assert "is unchanged" in again.stderr
 
 
-def test_a_taken_port_and_a_held_directory_are_said_clearly(cluster: TestCluster) -> None:
+def test_agent_reports_busy_port_and_locked_data_directory(cluster: TestCluster) -> None:
     cluster.form(1)
     node = cluster.nodes[0]
     spare = [str(p) for p in free_ports(3)]
     ports = ["--raft", spare[1], "--gossip", spare[2]]
     other = ["agent", "--insecure", "--data-dir", str(node.directory.with_name("d2"))]
-    code, text = cluster_less([*other, "--http", str(node.http), *ports])
+    code, text = run_cube([*other, "--http", str(node.http), *ports])
     assert code == 1
     assert str(node.http) in text
     held = ["agent", "--insecure", "--data-dir", str(node.directory), "--http", spare[0], *ports]
-    code, text = cluster_less(held)
+    code, text = run_cube(held)
     assert code == 1
     assert "another agent" in text
 
 
-def cluster_less(arguments: list[str]) -> tuple[int, str]:
+def run_cube(arguments: list[str]) -> tuple[int, str]:
     import subprocess
     import sys
 

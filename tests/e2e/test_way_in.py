@@ -1,4 +1,4 @@
-"""From the first agent's own words to a second host, and from a laptop to the cluster."""
+"""Tests for logging in to a cluster from a laptop and for guidance given to removed nodes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from pathlib import Path
 from tests.e2e.harness import ROOT, TestCluster, wait_for
 
 
-def test_a_laptop_logs_in_once(cluster: TestCluster, tmp_path: Path) -> None:
+def test_remote_user_logs_in_once_and_then_needs_no_options(
+    cluster: TestCluster, tmp_path: Path
+) -> None:
     cluster.is_secure = True
     cluster.form(1)
     (node,) = cluster.nodes
@@ -35,7 +37,7 @@ def test_a_laptop_logs_in_once(cluster: TestCluster, tmp_path: Path) -> None:
     assert f"cube login {node.address}".encode() in unknown.stderr
     raft = laptop("--addr", f"{node.host}:{node.raft}", "ps")
     assert b"the port of Raft" in raft.stderr
-    # Nobody there to compare the fingerprint, or another one: the token is not sent, nothing is kept.
+    # If the fingerprint is unconfirmed or wrong, the token is not sent and nothing is saved.
     assert laptop("login", node.address, stdin=token).returncode == 2
     assert laptop("login", node.address, "--fingerprint", "0" * 64, stdin=token).returncode == 6
     assert laptop("context", "ls", "-o", "name").stdout == b""
@@ -45,7 +47,7 @@ def test_a_laptop_logs_in_once(cluster: TestCluster, tmp_path: Path) -> None:
     assert laptop("context", "ls", "-o", "name").stdout == b"cube\n"
 
 
-def test_a_removed_node_ends_and_says_what_to_do(cluster: TestCluster) -> None:
+def test_removed_node_exits_and_prints_how_to_rejoin(cluster: TestCluster) -> None:
     cluster.form(2)
     first, gone = cluster.nodes
     gone.kill()
@@ -58,8 +60,8 @@ def test_a_removed_node_ends_and_says_what_to_do(cluster: TestCluster) -> None:
     assert gone.process is not None
     assert gone.process.wait(60) == 78
     gone.process = None
-    told = gone.log.read_text()
-    assert told.count("follow_failed") == 1
-    assert "error: node n2 was removed from cluster cube" in told
-    assert f"rm -r {gone.directory}" in told
-    assert "cube cluster join-token" in told
+    log = gone.log.read_text()
+    assert log.count("follow_failed") == 1
+    assert "error: node n2 was removed from cluster cube" in log
+    assert f"rm -r {gone.directory}" in log
+    assert "cube cluster join-token" in log

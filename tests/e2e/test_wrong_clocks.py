@@ -1,4 +1,4 @@
-"""Agents whose clocks are wrong: cluster time is most nodes', and it comes back."""
+"""Tests that cluster time follows the majority of nodes and recovers from wrong clocks."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ def from_now_s(rfc3339: str) -> float:
     return datetime.datetime.fromisoformat(rfc3339).timestamp() - time.time()
 
 
-def test_cluster_time_comes_back(cluster: TestCluster) -> None:
-    """The first node begins in 2099. Later the leader's clock goes ahead by two hours."""
+def test_cluster_time_recovers_from_clocks_set_far_ahead(cluster: TestCluster) -> None:
+    """The first node starts in 2099. Later, the leader's clock jumps two hours ahead."""
     if why_no_clocks():
         pytest.skip(why_no_clocks())
     build(cluster.directory)
@@ -60,13 +60,13 @@ def test_cluster_time_comes_back(cluster: TestCluster) -> None:
     clocks[wrong.name].step(2 * HOUR_MS)
     wait_for("another node leads", lambda: cluster.leader() is not wrong)
     at = cluster.leader()
-    told = f"clocks differ: {wrong.name} is 2h ahead; synchronize them"
-    wait_for("status names it", lambda: told in cluster.cube("status", at=at).stdout)
+    warning = f"clocks differ: {wrong.name} is 2h ahead; synchronize them"
+    wait_for("status names it", lambda: warning in cluster.cube("status", at=at).stdout)
     assert from_now_s(job()["next_run_at"]) < 90
     events = at.get("/v1/nodes")["items"]
     assert all(from_now_s(node["joined_at"]) < 5 for node in events if node.get("joined_at"))
 
-    # All hosts are off for longer than certificates last.
+    # Keep all hosts off until their certificates have expired.
     for node in cluster.nodes:
         node.terminate()
     for node in cluster.nodes:

@@ -1,4 +1,4 @@
-"""Programs of other versions."""
+"""Helpers that prepare older and newer versions of Cube for upgrade tests."""
 
 from __future__ import annotations
 
@@ -13,8 +13,11 @@ from tests.e2e.harness import ROOT
 
 
 def released(commit: str, directory: Path) -> Path:
-    """A directory with Cube as it was at that commit, ready to run. As it is, where the checkout has no
-    history: then only the levels differ."""
+    """Fill the directory with a runnable Cube from the given commit, and return it.
+
+    If the checkout lacks that commit, use the current code. The versions then differ only in their
+    feature level.
+    """
     found = subprocess.run(
         ["git", "archive", commit, "cube"], cwd=ROOT, capture_output=True, check=False
     )
@@ -27,13 +30,16 @@ def released(commit: str, directory: Path) -> Path:
     return _compiled(directory)
 
 
-def following(directory: Path, news: str, settled_ms: int) -> Path:
-    """A directory with Cube as it is, but for one more level, which `news` came with."""
+def following(directory: Path, feature: str, settled_ms: int) -> Path:
+    """Fill the directory with a copy of Cube one feature level ahead, and return it.
+
+    `feature` names the feature that the new level introduces.
+    """
     _copy(directory)
     for file, name, value in (
         ("__init__.py", "__version__", '"99.0.0"'),
         ("model/levels.py", "LEVEL", f"{LEVEL + 1}"),
-        ("model/levels.py", "SETTLED_MS", f'{settled_ms}; SINCE["{news}"] = {LEVEL + 1}'),
+        ("model/levels.py", "SETTLED_MS", f'{settled_ms}; SINCE["{feature}"] = {LEVEL + 1}'),
     ):
         path, line = directory / "cube" / file, rf"^{re.escape(name)} = .*$"
         text, count = re.subn(line, f"{name} = {value}", path.read_text(), flags=re.MULTILINE)

@@ -1,4 +1,4 @@
-"""Somebody who writes all the time, while nodes come and go."""
+"""A background client that keeps writing to the cluster while nodes fail and return."""
 
 from __future__ import annotations
 
@@ -8,19 +8,21 @@ import time
 
 from tests.e2e.harness import Node, TestCluster, wait_for
 
-PAUSE_S = 0.05  # between two writes: the machine has other things to do
-KNOWN = "/v1/configs?limit=1000"
+PAUSE_S = 0.05  # pause between writes, to limit CPU use
+CONFIGS_PATH = "/v1/configs?limit=1000"
 
 
 class Writer:
-    """While it is entered, configs are written one after the other, by turns at each node that runs.
-    `pause_ms`: the longest time without an acknowledged write."""
+    """A context manager that keeps writing configs, rotating through the running nodes.
+
+    `pause_ms` is the longest interval without an acknowledged write.
+    """
 
     def __init__(self, cluster: TestCluster) -> None:
         self.written: set[str] = set()
         self.pause_ms = 0
         self._cluster = cluster
-        self._over = threading.Event()
+        self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
 
     def __enter__(self) -> Writer:
@@ -28,7 +30,7 @@ class Writer:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._over.set()
+        self._stopped.set()
         self._thread.join()
 
     def _run(self) -> None:
@@ -36,13 +38,13 @@ class Writer:
         for number in itertools.count():
             name = f"load-{number}"
             while not self._write(name, number):
-                if self._over.wait(PAUSE_S):
+                if self._stopped.wait(PAUSE_S):
                     return
             now = time.monotonic()
             self.written.add(name)
             self.pause_ms = max(self.pause_ms, round((now - last) * 1000))
             last = now
-            if self._over.wait(PAUSE_S):
+            if self._stopped.wait(PAUSE_S):
                 return
 
     def _write(self, name: str, turn: int) -> bool:
@@ -52,27 +54,31 @@ class Writer:
             try:
                 node.call("POST", "/v1/configs", {"name": name, "value": name})
             except OSError as error:
-                if getattr(error, "code", 0) == 409:  # written, but the answer was lost
+                # the write succeeded earlier, but its response was lost
+                if getattr(error, "code", 0) == 409:
                     return True
             else:
                 return True
         return False
 
     def wait_for(self, more: int) -> None:
-        """So many writes have been acknowledged since."""
+        """Wait until `more` additional writes have been acknowledged."""
         enough = len(self.written) + more
         wait_for("writes go on", lambda: len(self.written) >= enough)
 
     def check(self) -> None:
-        """Every running node has all that was acknowledged."""
+        """Assert that every acknowledged write reaches every running node."""
         for node in self._cluster.running():
-            wait_for(f"every acknowledged write is at {node.name}", lambda at=node: self._is_at(at))  # type: ignore[misc]
+            wait_for(
+                f"every acknowledged write is at {node.name}",
+                lambda at=node: self._has_all_writes(at),  # type: ignore[misc]
+            )
 
-    def _is_at(self, node: Node) -> bool:
+    def _has_all_writes(self, node: Node) -> bool:
         known: set[str] = set()
-        page = node.get(KNOWN)
+        page = node.get(CONFIGS_PATH)
         while True:
-            known |= {one["name"] for one in page["items"]}
+            known |= {config["name"] for config in page["items"]}
             if page["next"] is None:
                 return self.written <= known
-            page = node.get(f"{KNOWN}&cursor={page['next']}")
+            page = node.get(f"{CONFIGS_PATH}&cursor={page['next']}")

@@ -1,4 +1,4 @@
-"""An authority that certifies names, in memory: cube.sites.core.acme_interface.CertificateAuthority."""
+"""An in-memory cube.sites.core.acme_interface.CertificateAuthority."""
 
 from __future__ import annotations
 
@@ -23,11 +23,15 @@ class _Order(msgspec.Struct):
     account: str
     key: str
     token: str
-    stage: str = "pending"  # then valid or invalid
+    stage: str = "pending"  # later "valid" or "invalid"
 
 
 class FakeAuthority:
-    """`ask`: what a name answers to a token; None: nothing. `is_away`: nobody answers there."""
+    """A fake ACME certificate authority.
+
+    `ask` returns a host name's response to a challenge token, or None if there is no response. Set
+    `is_away` to make the authority unreachable.
+    """
 
     def __init__(self, ask: Callable[[str, str], str | None], now_ms: Callable[[], int]) -> None:
         self._ask = ask
@@ -39,12 +43,12 @@ class FakeAuthority:
         self.revoked: set[str] = set()
 
     async def revoke(self, revocation: Revocation) -> None:
-        self._reach()
+        self._check_reachable()
         self.revoked.add(revocation.pem)
 
     async def order(self, order: CertificateOrder, desk: OrderStore) -> Issued:
         if order.stolen_account_key:
-            self._reach()
+            self._check_reachable()
             self.deactivated.add(order.stolen_account_key)
         account = order.account_key
         if account in self.deactivated:
@@ -52,7 +56,7 @@ class FakeAuthority:
         if not account:
             account = f"account key {len(self.accounts) + 1}"
             await desk.keep_account(account)
-        self._reach()
+        self._check_reachable()
         if account not in self.accounts:
             self.accounts.append(account)
         url = order.order_url
@@ -65,7 +69,7 @@ class FakeAuthority:
         if found.stage == "pending":
             answer = f"{found.token}.{account}"
             await desk.answer(found.token, answer)
-            self._reach()
+            self._check_reachable()
             found.stage = "valid" if self._ask(found.name, found.token) == answer else "invalid"
         if found.stage == "invalid":
             raise OrderRefused(f"http://{found.name}/.well-known/… does not answer as it should")
@@ -74,6 +78,6 @@ class FakeAuthority:
             chain=f"chain of {url}\n", key=found.key, from_ms=now_ms, until_ms=now_ms + VALID_MS
         )
 
-    def _reach(self) -> None:
+    def _check_reachable(self) -> None:
         if self.is_away:
             raise Unavailable("cannot reach the authority")

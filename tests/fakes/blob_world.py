@@ -1,4 +1,4 @@
-"""Nodes with blobs: real disks, the real API between them, and a state that tests write."""
+"""A cluster of blob-storing nodes with real disks, the real API and a test-controlled state."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from cube.images.adapters.http_blobs import HttpBlobs
 from cube.images.blob_keeper import BlobKeeper
 from cube.images.blob_members import BlobMembers
 from cube.images.blob_upkeep import BlobUpkeep
-from cube.images.core.blob_placement import RoomGauge
+from cube.images.core.blob_placement import DiskSpaceGauge
 from cube.model import commands as c
 from cube.model.diagnostics.node_gc import DiskRoom
 from cube.model.images.repository import Blob, PushedImage
@@ -28,7 +28,7 @@ GIB = 1 << 30
 
 
 class BlobNode:
-    """`room`: what its disk says."""
+    """A node with a real blob store. Tests set `room` to fake its free disk space."""
 
     def __init__(self, name: str, world: World, directory: Path) -> None:
         self.name = name
@@ -41,7 +41,7 @@ class BlobNode:
         members = BlobMembers(self.id, lambda: world.state)
         self.blobs = BlobKeeper(self.store, self.peers, members, self.clock, entropy.new_id)
         self.upkeep = BlobUpkeep(
-            self.blobs, members, RoomGauge(80), lambda: self.room, lambda: True,
+            self.blobs, members, DiskSpaceGauge(80), lambda: self.room, lambda: True,
             self.clock.monotonic_ms,
         )  # fmt: skip
         self.up = contextlib.AsyncExitStack()
@@ -54,8 +54,8 @@ class BlobNode:
 
     @property
     def leftovers(self) -> list[str]:
-        """Of what has not become a blob."""
-        return [one.name for one in (self.directory / ARRIVING).iterdir()]
+        """Return the file names of unfinished uploads and downloads."""
+        return [entry.name for entry in (self.directory / ARRIVING).iterdir()]
 
     async def upload(self, data: bytes) -> str:
         upload = await self.blobs.begin()
@@ -68,19 +68,19 @@ class BlobNode:
         return await read(self.blobs, digest, first, last)
 
     async def die(self) -> None:
-        """Nobody answers any more."""
+        """Shut down the node's API server."""
         await self.up.aclose()
 
 
 class BlobWorld:
-    """`nodes`, by the order of their names."""
+    """A cluster of BlobNode objects, listed in `nodes` in name order."""
 
     def __init__(self, count: int) -> None:
         self.world = World(*(node_facts(f"n{i}", i) for i in range(1, count + 1)))
         self.nodes: list[BlobNode] = []
 
     def push(self, *digests: str) -> None:
-        """The cluster has an image of these, each of which lies on a node."""
+        """Record an image made of these blobs. Each blob must already be stored on some node."""
         blobs = tuple(
             Blob(digest, self.having(digest)[0].path(digest).stat().st_size)
             for digest in sorted(digests)
@@ -92,7 +92,7 @@ class BlobWorld:
         return [one for one in self.nodes if one.has(digest)]
 
     def fill(self, node: BlobNode) -> None:
-        """The cluster knows that it is full."""
+        """Register the node as having a full disk."""
         facts = self.world.state.nodes[node.id].facts
         full = "its disk is more than 80% full ([images] disk_percent)"
         self.world.do(c.RegisterNode(msgspec.structs.replace(facts, images_full=full)))
@@ -104,15 +104,15 @@ class BlobWorld:
 
 @contextlib.asynccontextmanager
 async def blob_world(directory: Path, count: int) -> AsyncIterator[BlobWorld]:
-    made = BlobWorld(count)
+    cluster = BlobWorld(count)
     async with contextlib.AsyncExitStack() as stack:
         for number in range(1, count + 1):
-            node = BlobNode(f"n{number}", made.world, directory / f"n{number}")
+            node = BlobNode(f"n{number}", cluster.world, directory / f"n{number}")
             await node.store.open()
             stack.callback(node.store.close)
             stack.push_async_callback(node.peers.close)
             stack.push_async_callback(node.blobs.close)
-            await node.up.enter_async_context(served(made.world, node.name, blobs=node.blobs))
+            await node.up.enter_async_context(served(cluster.world, node.name, blobs=node.blobs))
             stack.push_async_callback(node.die)
-            made.nodes.append(node)
-        yield made
+            cluster.nodes.append(node)
+        yield cluster

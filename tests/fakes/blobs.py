@@ -1,4 +1,4 @@
-"""Blobs of a cluster of one, in memory: for tests."""
+"""An in-memory blob store for a single-node cluster."""
 
 from __future__ import annotations
 
@@ -12,8 +12,11 @@ ONE_NODE = Secured(1, "the cluster has one node")
 
 
 class FakeBlobs:
-    """`kept`: by digest. `paths`: files of those that lie on the disk. `trouble`: every call raises it.
-    `secured`: what secure() returns, and `asked_to_secure` what it was asked."""
+    """A fake blob store that keeps its blobs in `kept`, by digest.
+
+    `paths` maps digests to files for blobs that are stored on disk. If `trouble` is set, store
+    operations raise it. secure() records its argument in `asked_to_secure` and returns `secured`.
+    """
 
     def __init__(self) -> None:
         self.kept: dict[str, bytes] = {}

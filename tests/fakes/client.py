@@ -1,4 +1,4 @@
-"""What commands ask a cluster through, with answers that a test gives."""
+"""A fake API client that gives CLI commands canned responses."""
 
 from __future__ import annotations
 
@@ -9,8 +9,11 @@ from cube.client.client import Client
 
 
 class FakeClient(Client):
-    """`FakeClient(job=JOB, tasks=[])`: each method's answer, or a function that makes it of the arguments.
-    For a real API see tests/fakes/served.py."""
+    """An API client with stubbed methods, as in `FakeClient(job=JOB, tasks=[])`.
+
+    Each keyword gives a method's return value, or a function to call instead of the method. For a
+    real API, see tests/fakes/served.py.
+    """
 
     def __init__(self, **answers: Any) -> None:
         for name, answer in answers.items():

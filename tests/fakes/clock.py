@@ -1,4 +1,7 @@
-"""Clocks that stand until they are moved. In a virtual event loop take tests/support/virtual_time.py's."""
+"""Clocks that advance only when a test moves them.
+
+In a virtual event loop, use the clock in tests/support/virtual_time.py instead.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,10 @@ from tests.support.builders import START_MS
 
 
 class FakeClock:
-    """cube.ports.clock.Clock, by hand. Wall clock and monotonic clock move together, unless set."""
+    """A manually advanced cube.ports.clock.Clock.
+
+    advance() moves the wall clock and the monotonic clock together. Each can also be set directly.
+    """
 
     def __init__(self) -> None:
         self.wall_ms = START_MS
@@ -24,7 +30,7 @@ class FakeClock:
 
 
 class FakeTime:
-    """Python's module `time` for a command that waits: sleeping moves it, and takes no time."""
+    """A stand-in for the `time` module whose sleep() advances the clock and returns at once."""
 
     def __init__(self) -> None:
         self.at_s = 0.0

@@ -1,7 +1,7 @@
-"""What the API asks of its node, in memory: the ports of cube.ports.cluster.
+"""In-memory implementations of the cube.ports.cluster interfaces that the API depends on.
 
-Commands are applied at once, by the real state machine: a World, or any other Machine. Tests act as the
-scheduler and the workers through it.
+Commands are applied immediately by the real state machine, wrapped in a World or any other Machine.
+Tests use that object to play the scheduler and the workers.
 """
 
 from __future__ import annotations
@@ -44,12 +44,15 @@ from tests.support.builders import START_MS, Machine
 
 
 class FakeNodeGc:
-    """cube.ports.node_gc.NodeGc. `answers` are those of clean(), in order; then there is nothing to do."""
+    """A fake cube.ports.node_gc.NodeGc.
+
+    clean() returns the items of `answers` in order, and then empty results.
+    """
 
     def __init__(self) -> None:
         self.found = Waste()
         self.answers: list[Cleaned] = []
-        self.asked: list[str] = []  # by whom
+        self.asked: list[str] = []  # the actor of each clean() call
 
     async def waste(self) -> Waste:
         return self.found
@@ -60,10 +63,15 @@ class FakeNodeGc:
 
 
 class FakeCluster:
-    """One node's door to the state. `weather` is raised by the next proposals, an OutcomeUnknown after they
-    were done, and an Unavailable by barriers. `behind`: what this node sees until it asks the leader.
-    `heard`: nodes that are down, and alive for gossip. `forgotten_index`: events up to there are not
-    remembered. `not_joined` is said by joined."""
+    """A fake of one node's access to the cluster state, which tests control through attributes.
+
+    - `weather` is an error for proposals to raise. Unavailable is raised before the command is
+      applied, and also by barriers. OutcomeUnknown is raised after it is applied.
+    - `behind` is a stale state that the node sees until it contacts the leader.
+    - `heard` holds nodes that are marked down but that gossip considers alive.
+    - `forgotten_index` is the index up to which events have been discarded.
+    - `not_joined` is the return value of joined().
+    """
 
     def __init__(self, world: Machine, node: str = "n1", leader: str | None = "n1") -> None:
         self.world = world
@@ -81,11 +89,11 @@ class FakeCluster:
         self.explanations: list[Explanation] = []
         self.barriers = 0
         self.transfers: list[NodeId | None] = []
-        self.seen: tuple[Progress, ...] = ()  # progress, as the leader sees it
-        self.voters: tuple[str, ...] | None = None  # names; None: all nodes
+        self.seen: tuple[Progress, ...] = ()  # replication progress, as the leader sees it
+        self.voters: tuple[str, ...] | None = None  # voter names; None means all nodes
         self.votes_removed: list[NodeId] = []
-        self.told: tuple[str, ...] = ()  # warnings
-        self.failing = ""  # MemberStats.failing of this node
+        self.told: tuple[str, ...] = ()  # returned by warnings()
+        self.failing = ""  # this node's MemberStats.failing
         self.local_tasks = FakeLocalTasks()
         self.node_gc = FakeNodeGc()
 
@@ -206,7 +214,7 @@ class FakeCluster:
         ]
 
     def events_kept(self) -> list[AppliedEvents]:
-        return [one for one in self.world.published if one.index > self.forgotten_index]
+        return [entry for entry in self.world.published if entry.index > self.forgotten_index]
 
     def explain(self, state: ClusterState, job: str) -> list[Explanation]:
         return [found for found in self.explanations if found.job == job]
@@ -219,8 +227,11 @@ class FakeCluster:
 
 
 class FakeLocalTasks:
-    """`chunks` are what every task said so far, except those in `said_by`; a follower then gets what is
-    `say`-ed, to the end."""
+    """A fake of a node's local tasks, with scripted output.
+
+    Every task's past output is `chunks`, unless `said_by` has an entry for the task. A log follower
+    then receives each chunk passed to `say`, until None is passed.
+    """
 
     def __init__(self) -> None:
         self.chunks: list[LogChunk] = []
@@ -229,7 +240,7 @@ class FakeLocalTasks:
         self.failure: CubeError | None = None
         self.followers = 0
         self.volumes: dict[str, bool] = {}
-        self.tags: dict[str, str] = {}  # by image: its digest in its registry; others have none
+        self.tags: dict[str, str] = {}  # registry digest, by image; other images fail to resolve
         self.tags_asked: list[tuple[str, str]] = []
         self.sessions: list[tuple[ExecOrder, str, FakeSession]] = []
         self.callers: list[ExecCaller] = []
@@ -274,8 +285,8 @@ class FakeLocalTasks:
             yield END_OF_PAST
         self.followers += 1
         try:
-            while (said := await self._more.get()) is not None:
-                yield said
+            while (new_chunk := await self._more.get()) is not None:
+                yield new_chunk
         finally:
             self.followers -= 1
 

@@ -1,4 +1,4 @@
-"""A cron job in a cluster whose leader plans by hand."""
+"""A cluster with a cron job, in which tests run the scheduler manually."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def nightly(
 
 
 class Crontab(Cluster):
-    """A cluster whose clock stands at the full hour."""
+    """A cluster for cron tests whose clock starts on the hour."""
 
     def __init__(self, *nodes: str) -> None:
         super().__init__(*(nodes or ("a",)))
@@ -47,7 +47,7 @@ class Crontab(Cluster):
         self.plan()
 
     def finish(self, run: int, exit_code: int = 0) -> None:
-        """Every unfinished task of the run ends."""
+        """End every unfinished task of the run with `exit_code`, then run the scheduler."""
         child = next(one for one in self.state.runs_of(self.job) if one.run == run)
         for task in self.state.tasks_of_job(child.id):
             if not task.ended:

@@ -1,4 +1,4 @@
-"""A disk in memory that survives its users."""
+"""An in-memory disk whose contents survive simulated restarts."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from cube.model.errors import Unavailable
 
 
 class FakeDisk:
-    """cube.ports.disk.Disk. `is_broken`: every write fails, as when it is full."""
+    """A fake cube.ports.disk.Disk. Set `is_broken` to make writes fail as on a full disk."""
 
     def __init__(self) -> None:
         self.files: dict[str, bytes] = {}

@@ -1,4 +1,4 @@
-"""Holds the API to its own document: whatever a test is answered must be as /v1/openapi.json says."""
+"""Checks that every API response in a test conforms to /v1/openapi.json."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ _NAME = "urn:cube:api"
 
 @functools.cache
 def api_document() -> dict[str, Any]:
-    """As a client gets it."""
-    told: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(document(ROUTES)))
-    return told
+    """Return the OpenAPI document as a client would receive it."""
+    decoded: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(document(ROUTES)))
+    return decoded
 
 
 @functools.cache
 def validator(pointer: str) -> jsonschema_rs.Validator:
-    """Of the schema at this place of the document."""
+    """Return a validator for the schema at this JSON pointer in the OpenAPI document."""
     return jsonschema_rs.Draft202012Validator(
         {"$ref": f"{_NAME}#{quote(pointer)}"}, registry=_registry(), validate_formats=True
     )
@@ -34,7 +34,7 @@ def validator(pointer: str) -> jsonschema_rs.Validator:
 
 @functools.cache
 def _registry() -> jsonschema_rs.Registry:
-    """With the document: read once, and not for each of its schemas."""
+    """Return a schema registry for the OpenAPI document, cached so that it is parsed only once."""
     return jsonschema_rs.Registry([(_NAME, api_document())], draft=jsonschema_rs.Draft202012)
 
 
@@ -49,13 +49,16 @@ def escaped(path: str) -> str:
     return path.replace("~", "~0").replace("/", "~1")
 
 
-def answer_faults(method: str, path: str, status: int, media: str, body: bytes) -> list[str]:
-    """What is wrong with this answer. `path` as the document has it."""
-    told = api_document()["paths"][path][method.lower()]["responses"]
-    if str(status) not in told:
-        return [f"{status} is not among {', '.join(told)}: {body[:300]!r}"]
+def response_violations(method: str, path: str, status: int, media: str, body: bytes) -> list[str]:
+    """Return the ways in which a response violates the OpenAPI document.
+
+    `path` is the path template as it appears in the document.
+    """
+    responses = api_document()["paths"][path][method.lower()]["responses"]
+    if str(status) not in responses:
+        return [f"{status} is not among {', '.join(responses)}: {body[:300]!r}"]
     place = f"/paths/{escaped(path)}/{method.lower()}/responses/{status}"
-    answer = told[str(status)]
+    answer = responses[str(status)]
     if "$ref" in answer:
         place, answer = (
             f"/components/responses/{status}",
@@ -71,10 +74,10 @@ def answer_faults(method: str, path: str, status: int, media: str, body: bytes) 
     return faults(f"{place}/content/{escaped(media)}/schema", msgspec.json.decode(body))
 
 
-async def check_answer(request: web.Request, response: web.StreamResponse) -> None:
-    """Signal on_response_prepare. Notes what is wrong in the application."""
+async def check_response(request: web.Request, response: web.StreamResponse) -> None:
+    """Record the response's OpenAPI violations in the app, as an on_response_prepare handler."""
     if request.transport is None or request.transport.is_closing():
-        return  # nobody gets it
+        return  # the client has disconnected
     resource = request.match_info.route.resource
     path = "" if resource is None else resource.canonical
     if (
@@ -83,9 +86,10 @@ async def check_answer(request: web.Request, response: web.StreamResponse) -> No
     ):
         return
     body = response.body if isinstance(response, web.Response) else b""
-    # What is compressed on its way keeps its body; the document itself has a compressed one.
+    # Responses compressed in transit still have a plain body here. Only the OpenAPI document is
+    # precompressed.
     if isinstance(body, bytes | None) and not (body or b"").startswith(_GZIP):
-        found = answer_faults(
+        found = response_violations(
             request.method, path, response.status, response.content_type, body or b""
         )
         request.app[FAULTS].extend(

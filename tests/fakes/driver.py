@@ -1,22 +1,22 @@
-"""A driver in memory whose launches say how it shall misbehave. For tests of what uses a driver.
+"""An in-memory driver with scriptable failures, for testing code that uses a driver.
 
-The behaviour is read from the launch's environment, so that a test says it in the job it submits:
+A test selects the behavior through environment variables in the job that it submits:
 
-    FAKE_RUN_FOR_MS       ends by itself after this long (absent: runs for ever)
-    FAKE_EXIT_CODE        … with this code (0)
-    FAKE_OOM              … killed for its memory when "1": code 137
-    FAKE_STDOUT, FAKE_STDERR    written at the start
-    FAKE_TICK             a line written to stdout each TICK_MS
-    FAKE_IGNORE_SIGTERM   only KILL ends it
-    FAKE_PREPARE_ERROR, FAKE_START_ERROR    "code" (lasting) or "code:transient"
-    FAKE_PREPARE_BLOCK_MS, FAKE_START_BLOCK_MS    takes this long first
-    FAKE_HEALTHCHECK      its image has a check of its own when "1": see FakeHost.judge
-    FAKE_START_ANSWER_MS  runs at once, but start() says so only this much later
-    FAKE_EXEC_EXIT_CODE   what execute() answers for any other command than `say` and `hang`
+    FAKE_RUN_FOR_MS       exit after this long (default: run forever)
+    FAKE_EXIT_CODE        exit with this code (default: 0)
+    FAKE_OOM              if "1", exit as out of memory, with code 137
+    FAKE_STDOUT, FAKE_STDERR    output to write at startup
+    FAKE_TICK             a line to write to stdout every TICK_MS
+    FAKE_IGNORE_SIGTERM   stop only on SIGKILL
+    FAKE_PREPARE_ERROR, FAKE_START_ERROR    fail with "code" (permanent) or "code:transient"
+    FAKE_PREPARE_BLOCK_MS, FAKE_START_BLOCK_MS    block this long first
+    FAKE_HEALTHCHECK      if "1", the image has its own health check; see FakeHost.judge
+    FAKE_START_ANSWER_MS  start the task at once, but delay the return of start() this long
+    FAKE_EXEC_EXIT_CODE   exit code of execute() for commands other than `say` and `hang`
 
-`FakeHost.engine_down` makes every call fail, as an engine that hangs does. What was started lives in
-the FakeHost: a second FakeDriver on the same host is the agent started again. All waiting is done on
-the running loop and all times come from the clock, so a virtual-time loop makes it deterministic.
+Setting `FakeHost.engine_down` makes every call fail, as a hung engine would. Started tasks live in
+the FakeHost, so a second FakeDriver on the same host simulates a restarted agent. The driver waits
+only on the running loop and reads time only from its clock, so it is deterministic in virtual time.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ from tests.fakes.images import FakeImages
 from tests.fakes.sessions import FakeSession
 
 TICK_MS = 20
-OUTPUT_CHUNKS_MAX = 10_000  # per task: a fake that ticks all day stays small
+OUTPUT_CHUNKS_MAX = 10_000  # per task, to bound memory in long simulations
 EXEC_BYTES_MAX = 4096
 
 Listener = Callable[[Observation], None]
@@ -64,17 +64,19 @@ class FakeAttempt:
 
 @dataclass
 class FakeHost:
-    """What outlives the agent. Tests read and poke it; `starts` counts what really was started.
+    """The host state that survives agent restarts. Tests can read and modify it.
 
-    Shape: tasks are keyed by their node's mark and their id, so several nodes may share a host.
+    `starts` counts how often each attempt was actually started. Tasks are keyed by node id and task
+    id, so several nodes can share a host.
     """
 
     attempts: dict[tuple[NodeId, TaskId], FakeAttempt] = field(default_factory=dict)
     output: dict[tuple[NodeId, TaskId], list[LogChunk]] = field(default_factory=dict)
     listeners: dict[NodeId, Listener] = field(default_factory=dict)
     starts: dict[tuple[TaskId, int], int] = field(default_factory=dict)
-    digests: dict[str, str] = field(default_factory=dict)  # by image: what its name means now
-    gone: set[str] = field(default_factory=set)  # digests that no registry has any more
+    # the digest that each image name resolves to
+    digests: dict[str, str] = field(default_factory=dict)
+    gone: set[str] = field(default_factory=set)  # digests that were deleted from their registry
     images: FakeImages = field(default_factory=FakeImages)
     prepared: list[Launch] = field(default_factory=list)
     engine_down: bool = False
@@ -91,8 +93,10 @@ class FakeHost:
         reason: str = "",
         interrupted: str = "",
     ) -> None:
-        """The task's running attempt has ended, as if by itself, unless it was `interrupted`; the node's
-        driver is told."""
+        """End the task's running attempt and notify the node's driver.
+
+        The attempt appears to have exited by itself unless `interrupted` is set.
+        """
         attempt = self.attempts[node_id, task_id]
         if attempt.seen.state is not RunState.RUNNING:
             return
@@ -113,7 +117,7 @@ class FakeHost:
             asyncio.get_running_loop().call_soon(listener, attempt.seen)
 
     def kill_children(self, node_id: NodeId, task_id: TaskId, count: int) -> None:
-        """So many processes of the running attempt were killed for want of memory; it goes on."""
+        """Simulate OOM kills of `count` child processes while the attempt keeps running."""
         attempt = self.attempts[node_id, task_id]
         assert attempt.seen.state is RunState.RUNNING
         kills = attempt.seen.oom_kills + count
@@ -123,7 +127,7 @@ class FakeHost:
             asyncio.get_running_loop().call_soon(listener, attempt.seen)
 
     def judge(self, node_id: NodeId, task_id: TaskId, health: Health, said: str = "") -> None:
-        """The image's own check says so of the running attempt, from now on."""
+        """Set the result of the image's own health check for the running attempt."""
         attempt = self.attempts[node_id, task_id]
         attempt.seen = msgspec.structs.replace(attempt.seen, health=health, health_message=said)
         listener = self.listeners.get(node_id)
@@ -131,13 +135,13 @@ class FakeHost:
             asyncio.get_running_loop().call_soon(listener, attempt.seen)
 
     def write(self, node_id: NodeId, task_id: TaskId, stream: str, data: str, at_ms: int) -> None:
-        """Output of the task, as if it had written it."""
+        """Append to the task's output, as if the task had written the data."""
         chunks = self.output.setdefault((node_id, task_id), [])
         chunks.append(LogChunk(stream=stream, data=data.encode(), at_ms=at_ms))
         del chunks[:-OUTPUT_CHUNKS_MAX]
 
     def halt(self) -> None:
-        """No timer is left and nobody is told of anything any more; for the end of a test."""
+        """Cancel all timers and remove all listeners at the end of a test."""
         self.listeners.clear()
         for attempt in self.attempts.values():
             for timer in attempt.timers:
@@ -145,7 +149,7 @@ class FakeHost:
 
 
 class FakeDriver:
-    """cube.ports.driver.Driver over a FakeHost."""
+    """A cube.ports.driver.Driver that runs its tasks on a FakeHost."""
 
     name = "fake"
 
@@ -183,11 +187,11 @@ class FakeDriver:
         digest = "" if launch.image_digest in self._host.gone else launch.image_digest
         digest = digest or self._host.digests.get(launch.image, "")
         if launch.image:
-            self._have(launch, digest)
+            self._ensure_image(launch, digest)
         return digest
 
-    def _have(self, launch: Launch, digest: str) -> None:
-        """The launch's image is here, pulled if its policy says so."""
+    def _ensure_image(self, launch: Launch, digest: str) -> None:
+        """Pull the launch's image if it is missing or if the pull policy requires it."""
         images = self._host.images
         reference = pinned(launch.image, launch.image_digest)
         if launch.docker.pull == "always" or images.find(reference) is None:
@@ -195,8 +199,8 @@ class FakeDriver:
             if pulled is not None:
                 self._on_pulled(pulled)
 
-    def tell_pulls(self, on_pulled: Callable[[ImagePulled], None]) -> None:
-        """See cube.ports.images.ImageStore."""
+    def report_pulls(self, on_pulled: Callable[[ImagePulled], None]) -> None:
+        """Set the callback for image pulls. See cube.ports.images.ImageStore."""
         self._on_pulled = on_pulled
 
     async def images(self) -> list[ImageSeen]:
@@ -290,10 +294,12 @@ class FakeDriver:
         if seen.state is not RunState.RUNNING:
             return seen
         known = self._host.attempts[self._node_id, task_id]
-        is_deaf = known.launch.env.get("FAKE_IGNORE_SIGTERM") == "1" and stop_signal != "SIGKILL"
+        ignores_signal = (
+            known.launch.env.get("FAKE_IGNORE_SIGTERM") == "1" and stop_signal != "SIGKILL"
+        )
         if timeout_ms == 0 or stop_signal == "SIGKILL":
             self._end(task_id, 137, False)
-        elif is_deaf:
+        elif ignores_signal:
             self._later(known, timeout_ms, lambda: self._end(task_id, 137, False))
         else:
             self._end(task_id, 143, False)
@@ -320,7 +326,7 @@ class FakeDriver:
             self._host.images.leave(self._node_id, task_id)
 
     async def kept(self) -> list[TaskId]:
-        """See cube.ports.kept.OutputKeeper."""
+        """Return the ids of removed tasks whose output is kept. See cube.ports.kept.OutputKeeper."""
         return sorted(
             task_id
             for node_id, task_id in self._host.output
@@ -345,27 +351,31 @@ class FakeDriver:
         sent = len(chunks)
         while follow:
             known = self._attempt(task_id)
-            is_last_look = known is None or known.seen.state is not RunState.RUNNING
+            is_last_poll = known is None or known.seen.state is not RunState.RUNNING
             chunks = self._host.output.get((self._node_id, task_id), [])
             for chunk in chunks[sent:]:
                 if chunk.stream in streams:
                     yield chunk
             sent = len(chunks)
-            if is_last_look:
+            if is_last_poll:
                 return
             await asyncio.sleep(TICK_MS / 1000)
 
     async def execute(
         self, task_id: TaskId, attempt: int, argv: tuple[str, ...], timeout_ms: int
     ) -> ExecResult:
-        """`say TEXT CODE` answers, `hang` never does, all else exits as FAKE_EXEC_EXIT_CODE says."""
-        seen = await self.inspect(task_id, attempt)
-        if seen.state is not RunState.RUNNING:
+        """Simulate running a command in the task.
+
+        `say TEXT CODE` prints TEXT and exits with CODE, and `hang` times out. Any other command
+        exits with FAKE_EXEC_EXIT_CODE.
+        """
+        observation = await self.inspect(task_id, attempt)
+        if observation.state is not RunState.RUNNING:
             raise DriverFailed("not_running", f"task {task_id} does not run", transient=False)
         env = self._host.attempts[self._node_id, task_id].launch.env
         match argv:
-            case ("say", words, code):
-                return ExecResult(int(code), words.encode()[:EXEC_BYTES_MAX])
+            case ("say", text, code):
+                return ExecResult(int(code), text.encode()[:EXEC_BYTES_MAX])
             case ("hang",):
                 await asyncio.sleep(timeout_ms / 1000)
                 return ExecResult(None, b"")
@@ -373,15 +383,15 @@ class FakeDriver:
                 return ExecResult(int(env.get("FAKE_EXEC_EXIT_CODE", "0")), b"")
 
     async def stats(self, task_id: TaskId, attempt: int) -> TaskStats:
-        """A tenth of a core, FAKE_MEMORY_BYTES (1 MiB), three processes."""
-        seen = await self.inspect(task_id, attempt)
-        if seen.state is not RunState.RUNNING:
+        """Report a tenth of a core, FAKE_MEMORY_BYTES of memory (default 1 MiB) and three processes."""
+        observation = await self.inspect(task_id, attempt)
+        if observation.state is not RunState.RUNNING:
             raise DriverFailed("not_running", f"task {task_id} does not run", transient=False)
         env = self._host.attempts[self._node_id, task_id].launch.env
         now_ms = self._clock.now_ms()
         return TaskStats(
             at_ms=now_ms,
-            cpu_ms=(now_ms - seen.started_at_ms) // 10,
+            cpu_ms=(now_ms - observation.started_at_ms) // 10,
             memory_bytes=int(env.get("FAKE_MEMORY_BYTES", 1 << 20)),
             pids=3,
         )

@@ -1,4 +1,4 @@
-"""A node with a fake engine, and what it does when its disk is full."""
+"""A node with a fake engine, for testing garbage collection when its disk fills up."""
 
 from __future__ import annotations
 
@@ -20,11 +20,15 @@ from tests.support.builders import World, node_facts
 
 CLUSTER = ClusterId("cluster-1")
 N1 = node_facts("n1", 1).id
-FULL_BYTES = 100 * SIZE_BYTES  # of the disk; by default a fifth of it is to be free
+FULL_BYTES = 100 * SIZE_BYTES  # disk size; by default, 20% must stay free
 
 
 class GcNode:
-    """Its disk has `others_bytes` of other things. `path`: where it knows the engine to be."""
+    """A node with real garbage collectors, a fake engine and a fake disk.
+
+    `others_bytes` is the disk space used by anything other than images. `path` is where the node
+    believes the engine stores its data.
+    """
 
     def __init__(
         self, *, world: World | None = None, path: str = "/engine", **settings: int
@@ -40,7 +44,7 @@ class GcNode:
         self.start()
 
     def start(self, driver: Any = None, clock: Clock | None = None) -> None:
-        """The agent, again: the one before was killed."""
+        """Start a new agent, as if the previous one had been killed."""
         clock = clock or self.clock
         self.driver = driver or FakeDriver(CLUSTER, N1, self.host, clock)
         drivers = {"fake": self.driver}
@@ -63,7 +67,7 @@ class GcNode:
         )  # fmt: skip
 
     async def pull(self, *images: str) -> None:
-        """One each second."""
+        """Pull the images one second apart."""
         for image in images:
             await self.driver.prepare(self.launch("t", image))
             self.clock.advance(1000)

@@ -1,6 +1,6 @@
-"""Gossip machines on an event heap in virtual time: seeded, with loss, delay and partitions.
+"""A seeded virtual-time simulation of gossip nodes, with packet loss, delay and partitions.
 
-Everything that happens follows from the seed. Bytes really go through encode and decode.
+The seed determines the whole run. Packets go through the real encoder and decoder.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ TCP_RETRY_MS = 200
 
 
 class World:
-    """`changes` has every MemberChanged so far as (at_ms, who believes it, change)."""
+    """A simulated network of gossip nodes.
+
+    `changes` records every MemberChanged as (at_ms, observing node, change).
+    """
 
     def __init__(
         self, seed: int, size: int, *, loss: float = 0.0, settings: GossipSettings | None = None
@@ -33,10 +36,10 @@ class World:
         self.settings = settings or GossipSettings()
         self.now_ms = 1_000_000
         self.nodes: dict[str, Swim] = {}
-        self.islands: dict[str, int] = {}  # nodes on different islands do not hear each other
+        self.islands: dict[str, int] = {}  # partition, by node; packets do not cross partitions
         self.has_udp = True
-        self.deaf: set[str] = set()  # hears nothing, can speak
-        self.stopped: dict[str, list[Callable[[], None]]] = {}  # like SIGSTOP: input waits
+        self.deaf: set[str] = set()  # nodes that can send but not receive
+        self.stopped: dict[str, list[Callable[[], None]]] = {}  # queued input of paused nodes
         self.changes: list[tuple[int, str, MemberChanged]] = []
         self.counts: Counter[str] = Counter()
         self._heap: list[tuple[int, int, Callable[[], None]]] = []
@@ -49,7 +52,7 @@ class World:
             self.join(name, "n000")
 
     def boot(self, name: str, incarnation: int | None = None) -> Swim:
-        """A process with this node id starts, with nothing remembered."""
+        """Start a fresh process for this node id, with no memory of earlier runs."""
         self._boots += 1
         swim = Swim(
             self.settings,
@@ -66,7 +69,7 @@ class World:
 
     def join(self, name: str, *seeds: str) -> None:
         swim = self.nodes[name]
-        self._obey(name, swim.on_join(self.now_ms, [_address(seed) for seed in seeds]))
+        self._apply_effects(name, swim.on_join(self.now_ms, [_address(seed) for seed in seeds]))
 
     def kill(self, name: str) -> None:
         del self.nodes[name]
@@ -79,17 +82,17 @@ class World:
             action()
 
     def act(self, name: str, action: Callable[[Swim], list[Effect]]) -> None:
-        self._obey(name, action(self.nodes[name]))
+        self._apply_effects(name, action(self.nodes[name]))
 
     def run(self, duration_ms: int) -> None:
         self.run_until(lambda: False, duration_ms, must=False)
 
     def run_until(self, condition: Callable[[], bool], within_ms: int, *, must: bool = True) -> int:
-        """How long it took in virtual time until the condition held, looking every 10 ms."""
+        """Run until the condition holds, checking every 10 ms, and return the virtual ms elapsed."""
         started_ms = self.now_ms
-        look_ms = started_ms
-        while self.now_ms < look_ms or not condition():
-            look_ms = self.now_ms - self.now_ms % 10 + 10
+        next_check_ms = started_ms
+        while self.now_ms < next_check_ms or not condition():
+            next_check_ms = self.now_ms - self.now_ms % 10 + 10
             if not self._heap or self._heap[0][0] > started_ms + within_ms:
                 assert not must, f"seed {self.seed}: not within {within_ms} ms\n{self.story()}"
                 self.now_ms = started_ms + within_ms
@@ -116,7 +119,7 @@ class World:
         return None if member is None else member.state
 
     def verdicts(self, state: MemberState) -> list[tuple[int, str, Member]]:
-        """Every time that someone came to believe this state of someone."""
+        """Return every occasion on which a node saw a member enter the given state."""
         return [
             (at_ms, by, change.after)
             for at_ms, by, change in self.changes
@@ -139,9 +142,9 @@ class World:
             return
         self.counts["ticks"] += 1
         self._ticks_at.pop(name, None)
-        self._obey(name, swim.on_tick(self.now_ms))
+        self._apply_effects(name, swim.on_tick(self.now_ms))
 
-    def _obey(self, name: str, effects: list[Effect]) -> None:
+    def _apply_effects(self, name: str, effects: list[Effect]) -> None:
         for effect in effects:
             match effect:
                 case Send():
@@ -166,7 +169,7 @@ class World:
         self.counts["packets"] += 1
         self.counts["bytes"] += len(data)
         is_lost = self.dice.random() < self.loss or not self.has_udp
-        if is_lost or not self._hears(name, effect.address):
+        if is_lost or not self._can_reach(name, effect.address):
             return
         target = _name(effect.address)
         self._at(
@@ -181,7 +184,7 @@ class World:
         if target in self.stopped:
             self.stopped[target].append(lambda: self._deliver(target, sender, data))
             return
-        self._obey(target, swim.on_packet(self.now_ms, sender, decode(data)))
+        self._apply_effects(target, swim.on_packet(self.now_ms, sender, decode(data)))
 
     def _exchange(self, name: str, effect: Exchange) -> None:
         self.counts["exchanges"] += 1
@@ -194,27 +197,31 @@ class World:
             delay_ms += TCP_RETRY_MS
         if delay_ms > effect.timeout_ms:
             return
-        asker = self.nodes[name]
+        initiator = self.nodes[name]
 
         def arrive() -> None:
             swim = self.nodes.get(target)
-            ways = self._hears(name, effect.address) and self._hears(target, _address(name))
+            ways = self._can_reach(name, effect.address) and self._can_reach(target, _address(name))
             if swim is None or not ways or target in self.stopped:
                 return
             request: Packet = decode(encode(effect.packet))
             answer, effects = swim.on_exchange(self.now_ms, _address(name), request)
-            self._obey(target, effects)
-            if answer is not None and self.nodes.get(name) is asker and name not in self.stopped:
+            self._apply_effects(target, effects)
+            if (
+                answer is not None
+                and self.nodes.get(name) is initiator
+                and name not in self.stopped
+            ):
                 self.counts["bytes"] += len(encode(answer))
-                self._obey(name, asker.on_answer(self.now_ms, effect.address, answer))
+                self._apply_effects(name, initiator.on_answer(self.now_ms, effect.address, answer))
 
         self._at(self.now_ms + delay_ms, arrive)
 
-    def _hears(self, speaker: str, address: str) -> bool:
+    def _can_reach(self, sender: str, address: str) -> bool:
         target = _name(address)
         if target in self.deaf:
             return False
-        return self.islands.get(speaker, 0) == self.islands.get(target, 0)
+        return self.islands.get(sender, 0) == self.islands.get(target, 0)
 
     def _at(self, at_ms: int, action: Callable[[], None]) -> None:
         self._order += 1

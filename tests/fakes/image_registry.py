@@ -1,4 +1,4 @@
-"""A registry that takes images, as the cluster's /v2/ does: in memory, and it can refuse and break off."""
+"""An in-memory stand-in for the cluster's /v2/ registry that can reject or abort pushes."""
 
 from __future__ import annotations
 
@@ -16,8 +16,11 @@ _UPLOAD = re.compile(r"/v2/(.+)/blobs/uploads/([0-9]*)")
 
 
 class ImageRegistry(ThreadingHTTPServer):
-    """`refuse`: the status for each write, and its message. `broken`: so many uploads break off first.
-    `gate`: closed, uploads wait at it, and `is_waiting` is set."""
+    """An HTTP server that accepts image pushes and can inject failures.
+
+    If `refuse` is set, every write fails with that status and message. `broken` is the number of
+    uploads to abort. While `gate` is cleared, uploads block and set `is_waiting`.
+    """
 
     daemon_threads = True
     block_on_close = False
@@ -26,7 +29,7 @@ class ImageRegistry(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.lock = threading.Lock()
         self.blobs: dict[str, bytes] = {}
-        self.manifests: dict[tuple[str, str], tuple[str, bytes]] = {}  # media type and bytes
+        self.manifests: dict[tuple[str, str], tuple[str, bytes]] = {}  # (media type, body)
         self.uploads: dict[str, bytearray] = {}
         self.tokens: set[str] = set()
         self.warning = ""
@@ -41,7 +44,7 @@ class ImageRegistry(ThreadingHTTPServer):
         return f"http://127.0.0.1:{self.server_address[1]}"
 
     def handle_error(self, request: object, client_address: object) -> None:
-        """The other end went away."""
+        """Ignore errors caused by clients that disconnect."""
 
 
 @contextlib.contextmanager

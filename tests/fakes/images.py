@@ -1,4 +1,4 @@
-"""The images of a fake engine: cube.ports.images.ImageStore in memory."""
+"""The image store of a fake engine, an in-memory cube.ports.images.ImageStore."""
 
 from __future__ import annotations
 
@@ -9,26 +9,28 @@ from cube.model.errors import DriverFailed
 from cube.model.ids import NodeId, TaskId
 from cube.model.images.references import ImagePulled, ImageSeen, canonical, pinned, repository
 
-SIZE_BYTES = 1 << 20  # of each
+SIZE_BYTES = 1 << 20  # the size of every image
 
 
 @dataclass
 class FakeImages:
-    """By id, with the names of each: canonical, and canonical is how this engine writes them.
-    `containers`: the image of each, by the container's name. An image's id is its digest, or its name
-    where no registry has given it one."""
+    """The images on a fake engine.
+
+    `names` maps each image id to its names in canonical form. `containers` maps container names to
+    image ids. An image's id is its digest, or its name if it has no digest from a registry.
+    """
 
     names: dict[str, set[str]] = field(default_factory=dict)
     containers: dict[str, str] = field(default_factory=dict)
-    bases: set[str] = field(default_factory=set)  # images that others are built on
+    bases: set[str] = field(default_factory=set)  # images that other images are built on
 
     def find(self, name: str) -> str | None:
-        """The id of what has this name."""
+        """Return the id of the image with this name, or None."""
         wanted = canonical(name)
         return next((id_ for id_, names in sorted(self.names.items()) if wanted in names), None)
 
     def pull(self, image: str, digest: str) -> ImagePulled | None:
-        """It is here under that name. None: it was already."""
+        """Store the image under its name and describe the pull. Return None if it was already there."""
         name = canonical(pinned(image.partition("@")[0], digest) if "@" in image else image)
         id_ = digest or name
         before, was_here = self.find(name), id_ in self.names
@@ -41,7 +43,7 @@ class FakeImages:
         return ImagePulled(id=id_, name=name, was_here=was_here)
 
     def use(self, node_id: NodeId, task_id: TaskId, image: str) -> None:
-        """A container of this task has the image, until `leave`."""
+        """Mark the image as used by the task's container until `leave` is called."""
         if id_ := self.find(image):
             self.containers[f"{node_id}/{task_id}"] = id_
 

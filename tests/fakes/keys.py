@@ -1,4 +1,4 @@
-"""What a node of tests can open: every one has the same keys."""
+"""Keyrings for tests, in which every node has the same keys by default."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ NODE_KEYS = NodeKeys(cluster_key=b"c" * 32, gossip_keys=(b"g" * 32,))
 
 
 def keyring(keys: NodeKeys = NODE_KEYS) -> Keyring:
-    made = Keyring(FakeDisk())
-    made.take(keys)
-    return made
+    ring = Keyring(FakeDisk())
+    ring.take(keys)
+    return ring
 
 
 def stored_values(state: Callable[[], ClusterState], keys: NodeKeys = NODE_KEYS) -> StoredValues:

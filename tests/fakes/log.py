@@ -1,11 +1,11 @@
-"""An in-memory Log: a whole cluster in one event loop, with no thread, clock or disk.
+"""An in-memory Log that runs a whole cluster in one event loop, without threads, clock or disk.
 
-FakeLogCluster is the agreed list of entries and outlives its members, as data directories do.
-What real clusters only do now and then can be asked for: `outcomes_to_lose`, `cut_off`.
+FakeLogCluster holds the committed entries and, like a data directory, outlives its members. Use
+`outcomes_to_lose` and `cut_off` to provoke failures that are rare in real clusters.
 
-The simulator has a log of its own (tests/simulation/log.py): Raft, whose members disagree and take time to
-elect, as chance wants it. Here a test of one loop says who leads, and it is so at once. Both keep the
-contract of the port (tests/contract/test_log_contract.py).
+The simulator has its own log (tests/simulation/log.py), a Raft whose members can disagree and whose
+elections take a random time. Here, the test chooses the leader and the choice takes effect
+immediately. Both logs satisfy the port's contract (tests/contract/test_log_contract.py).
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from cube.ports.log import (
     Voter,
 )
 
-FEED_LOOK_MS = 10
+FEED_POLL_INTERVAL_MS = 10
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """`data` is None for a leader's first entry, a barrier and a change of the voters."""
+    """A log entry. `data` is None for a leader's first entry, a barrier or a voter change."""
 
     index: int
     term: int
@@ -43,7 +43,7 @@ class Entry(msgspec.Struct, frozen=True):
 
 
 class FakeAnswer(msgspec.Struct, frozen=True):
-    """What feed() answers."""
+    """The payload that feed() returns."""
 
     leader: str | None
     entries: list[Entry]
@@ -51,7 +51,7 @@ class FakeAnswer(msgspec.Struct, frozen=True):
 
 
 class FakeLogCluster:
-    """What all members agree on. There is a leader while a majority of the voters runs."""
+    """The state that all members share. A leader exists while a majority of the voters is up."""
 
     def __init__(self) -> None:
         self.entries: list[Entry] = []
@@ -60,11 +60,11 @@ class FakeLogCluster:
         self.joining: set[str] = set()
         self.term = 0
         self.leader: str | None = None
-        # This many next proposals are committed, and their proposers not told.
+        # The number of upcoming proposals that will commit but raise OutcomeUnknown.
         self.outcomes_to_lose = 0
-        # These run, but hear nobody and are heard by nobody.
+        # Members that are running but partitioned from all others.
         self.cut_off: set[str] = set()
-        # Where each member's snapshot stands: (bytes, index). Entries before it are not replayed.
+        # Each member's snapshot, as (data, index). Earlier entries are not replayed.
         self.snapshots: dict[str, tuple[bytes, int]] = {}
 
     @property
@@ -78,7 +78,10 @@ class FakeLogCluster:
         return address in self.running and address not in self.cut_off
 
     def hears_leader(self, address: str) -> bool:
-        """A leader sends its log to voters; others are told of it by whom they follow."""
+        """Return True if the member is in contact with the leader.
+
+        Voters hear from the leader directly. Learners find out about it from the node they follow.
+        """
         if self.leader is None or not self.is_reachable(address):
             return False
         return address in self.voters or self.running[address].told_leader == self.leader
@@ -87,7 +90,7 @@ class FakeLogCluster:
         return len(self.reachable()) > len(self.voters) // 2
 
     def settle(self) -> None:
-        """A leader holds office exactly while it can; everybody knows all that is committed."""
+        """Elect or depose a leader according to quorum, then deliver the committed entries."""
         leader = self.leader
         if not self.has_quorum():
             self.leader = None
@@ -116,7 +119,7 @@ class FakeLogCluster:
 
 
 class FakeLog:
-    """A member. Restart it by making another one of the same address."""
+    """One member's log. To restart a member, create a new FakeLog with the same address."""
 
     def __init__(
         self,
@@ -138,10 +141,11 @@ class FakeLog:
         self._results: dict[int, object] = {}
         self._watchers: list[Callable[[LogStatus], None]] = []
         self._watched: tuple[object, ...] = ()
-        self.told_leader: str | None = None  # by whom it follows, without a vote
+        # a learner's leader, as reported by the node it follows
+        self.told_leader: str | None = None
         self._waiting = 0
 
-    # --- the Log port
+    # -- Log interface -----------------------------------------------------------------------------
 
     async def start(self) -> None:
         cluster = self.cluster
@@ -169,7 +173,7 @@ class FakeLog:
             raise Unavailable("too large")
         await self._expect_leader(timeout_ms)
         entry = self.cluster.append(data, self.cluster.voters)
-        await self._applied(entry.index, timeout_ms)
+        await self._wait_until_applied(entry.index, timeout_ms)
         if self.cluster.outcomes_to_lose:
             self.cluster.outcomes_to_lose -= 1
             raise OutcomeUnknown("the outcome was lost")
@@ -180,7 +184,7 @@ class FakeLog:
     async def barrier(self, timeout_ms: int) -> int:
         await self._expect_leader(timeout_ms)
         entry = self.cluster.append(None, self.cluster.voters)
-        await self._applied(entry.index, timeout_ms)
+        await self._wait_until_applied(entry.index, timeout_ms)
         if self._applied_index < entry.index:
             raise Unavailable("cut off on the way")
         return self._applied_index
@@ -216,34 +220,36 @@ class FakeLog:
 
     async def feed(self, position: LogPosition, wait_ms: int) -> bytes:
         cluster = self.cluster
-        for look in range(1 + wait_ms // FEED_LOOK_MS):
+        for poll in range(1 + wait_ms // FEED_POLL_INTERVAL_MS):
             if not cluster.is_reachable(self.address):
                 raise Unavailable("nobody hears it")
             leader = cluster.leader if cluster.hears_leader(self.address) else None
             entries = cluster.entries[position.index : self._applied_index]
-            is_late = (look + 1) * FEED_LOOK_MS > wait_ms
+            is_late = (poll + 1) * FEED_POLL_INTERVAL_MS > wait_ms
             if entries or is_late or position.office != (leader or "nobody"):
                 return msgspec.msgpack.encode(FakeAnswer(leader, entries, self._applied_index))
-            await asyncio.sleep(FEED_LOOK_MS / 1000)
+            await asyncio.sleep(FEED_POLL_INTERVAL_MS / 1000)
         raise AssertionError("the last look answers")
 
     async def take(self, source: str, answer: bytes) -> Taken:
         cluster = self.cluster
         try:
-            told = msgspec.msgpack.decode(answer, type=FakeAnswer)
+            response = msgspec.msgpack.decode(answer, type=FakeAnswer)
         except msgspec.MsgspecError as error:
             raise BadPacket(str(error)) from None
         if not cluster.is_reachable(self.address):
             raise Unavailable("nobody hears it")
         if self.address not in cluster.voters:
-            self.told_leader = told.leader
-            for entry in told.entries:
+            self.told_leader = response.leader
+            for entry in response.entries:
                 if entry.index == self._applied_index + 1:
                     self._apply(entry)
-        self._tell_watchers()
+        self._notify_watchers()
         position = self.position()
-        position = msgspec.structs.replace(position, office=told.leader or "nobody")
-        return Taken(position, told.leader is not None, told.applied_index > self._applied_index)
+        position = msgspec.structs.replace(position, office=response.leader or "nobody")
+        return Taken(
+            position, response.leader is not None, response.applied_index > self._applied_index
+        )
 
     def progress(self) -> tuple[Progress, ...]:
         cluster = self.cluster
@@ -293,7 +299,7 @@ class FakeLog:
             self._applied_index,
         )
 
-    # --- inside
+    # -- Internals ---------------------------------------------------------------------------------
 
     @property
     def applied_index(self) -> int:
@@ -303,7 +309,7 @@ class FakeLog:
         if is_heard and self.address in self.cluster.voters:
             for entry in self.cluster.entries[self._applied_index :]:
                 self._apply(entry)
-        self._tell_watchers()
+        self._notify_watchers()
 
     def _apply(self, entry: Entry) -> None:
         self._applied_index = entry.index
@@ -312,7 +318,7 @@ class FakeLog:
             self._results[entry.index] = result
             self._results.pop(entry.index - 10_000, None)
 
-    def _tell_watchers(self) -> None:
+    def _notify_watchers(self) -> None:
         status = self.status()
         watched = (status.role, status.term, status.leader, status.voters, status.quorum)
         if watched != self._watched:
@@ -320,16 +326,16 @@ class FakeLog:
             for watcher in self._watchers:
                 asyncio.get_running_loop().call_soon(watcher, status)
 
-    async def _applied(self, index: int, timeout_ms: int) -> None:
-        """Until the entry is applied here, or the deadline: who follows gets it a little later."""
+    async def _wait_until_applied(self, index: int, timeout_ms: int) -> None:
+        """Wait until the entry is applied locally or the timeout expires, since learners lag behind."""
         await asyncio.sleep(0)
         self._waiting += 1
-        for _ in range(timeout_ms // FEED_LOOK_MS):
+        for _ in range(timeout_ms // FEED_POLL_INTERVAL_MS):
             if self._applied_index >= index or self.cluster.running.get(self.address) is not self:
                 break
             if self.address in self.cluster.voters:
                 break
-            await asyncio.sleep(FEED_LOOK_MS / 1000)
+            await asyncio.sleep(FEED_POLL_INTERVAL_MS / 1000)
         self._waiting -= 1
 
     async def _expect_leader(self, timeout_ms: int) -> None:

@@ -1,4 +1,4 @@
-"""Nodes over a log in memory, in virtual time."""
+"""Test nodes that share an in-memory log and run in virtual time."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.virtual_time import VirtualClock
 
 
 class LogNode:
-    """Its log, its state, and how it proposes."""
+    """A minimal node that consists of a log, a state feed and a proposer."""
 
     def __init__(
         self,
@@ -37,7 +37,7 @@ class LogNode:
         self.feed.open(asyncio.get_running_loop())
         self.log = log_type(
             f"{name}:7701", cluster, self.feed, self.clock.now_ms,
-            members=tuple(f"{one}:7701" for one in members), joining=joining,
+            members=tuple(f"{member}:7701" for member in members), joining=joining,
         )  # fmt: skip
         self.proposer = Proposer(self.log, self.clock, 5_000, self.new_id)
         self._numbers = 0
@@ -51,7 +51,7 @@ class LogNode:
 
 
 class Leader(LogNode):
-    """One that plans while it leads. `proposed` has all that its loop proposed."""
+    """A node that runs the leader loop and records the loop's commands in `proposed`."""
 
     def __init__(
         self,
@@ -63,11 +63,11 @@ class Leader(LogNode):
     ) -> None:
         super().__init__(cluster, name, members, log_type=log_type)
         self.gossip = dict.fromkeys(
-            [self.id, *(NodeId(f"id-{one}") for one in members)], GossipStatus.ALIVE
+            [self.id, *(NodeId(f"id-{member}") for member in members)], GossipStatus.ALIVE
         )
         self.proposed: list[c.Body] = []
         self.outcomes: list[Proposed] = []
-        self.failures: list[Exception] = []  # the next proposals fail so, before they happen
+        self.failures: list[Exception] = []  # raised by the next proposals, before they commit
         self.loop = LeaderLoop(
             self.id, self.log, self.feed, self.clock,
             LeaderClock(self.clock, lambda: self.feed.state.now_ms),

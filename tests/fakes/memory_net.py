@@ -1,4 +1,4 @@
-"""Datagrams without sockets: several members in one event loop."""
+"""An in-memory datagram network that connects several members in one event loop."""
 
 from __future__ import annotations
 
@@ -14,8 +14,11 @@ OnExchange = Callable[[str, bytes], Awaitable[bytes]]
 
 
 class MemoryNet:
-    """`cut` holds addresses that nothing reaches and that reach nothing; `is_deaf`: no datagram
-    arrives anywhere, exchanges do."""
+    """An in-memory network of datagram endpoints.
+
+    Addresses in `cut` can neither send nor receive. If `is_deaf` is set, all datagrams are dropped
+    but exchanges still work.
+    """
 
     def __init__(self) -> None:
         self.open: dict[str, MemoryDatagrams] = {}

@@ -1,4 +1,4 @@
-"""A state machine by hand whose nodes are in the network between tasks."""
+"""A manually driven state machine whose nodes belong to the task network."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ SQL = PortSpec(target=5432)
 
 def mesh_facts(name: str, **changes: Any) -> NodeFacts:
     mesh = Mesh(MeshKind.KERNEL, f"key-{name}", 7703, 1420)
-    room = Resources(1_000_000, 1000 * GIB, 1000 * GIB)
-    return facts(name, **({"mesh": mesh, "capacity": room} | changes))
+    capacity = Resources(1_000_000, 1000 * GIB, 1000 * GIB)
+    return facts(name, **({"mesh": mesh, "capacity": capacity} | changes))
 
 
 def container(**changes: Any) -> GroupSpec:
@@ -32,7 +32,7 @@ def container(**changes: Any) -> GroupSpec:
 
 
 class MeshCluster(Machine):
-    """Nodes have numbers in the order of their names here."""
+    """A Machine with the task network enabled. Nodes are numbered in the order given."""
 
     def __init__(self, *nodes: str | NodeFacts, settings: NetworkSettings = ON) -> None:
         super().__init__()
@@ -41,12 +41,12 @@ class MeshCluster(Machine):
             self.do(c.RegisterNode(mesh_facts(node) if isinstance(node, str) else node))
 
     def run(self, job: str, group_name: str, *nodes: str, state: str = "running") -> list[Task]:
-        """A task on each of these nodes, in slots from 0 on."""
+        """Place one task on each of the nodes, with slots numbered from 0, and return the tasks."""
         placed = self.assign(job, group_name, range(len(nodes)), *nodes)
         return placed if state == "scheduled" else [self.report(task, state) for task in placed]
 
     def plan(self, node: str, *suspects: str) -> NodeNetwork:
-        """Of a node that takes part."""
+        """Return the network plan of a node, which must be part of the task network."""
         found = self.maybe_plan(node, *suspects)
         assert found is not None
         return found
@@ -58,9 +58,9 @@ class MeshCluster(Machine):
 
     def service(self, node: str, job: str, group_name: str, *suspects: str) -> Service:
         found = [
-            one
-            for one in self.plan(node, *suspects).services
-            if (one.job, one.group) == (job, group_name)
+            service
+            for service in self.plan(node, *suspects).services
+            if (service.job, service.group) == (job, group_name)
         ]
         return found[0]
 

@@ -1,4 +1,4 @@
-"""The network between tasks, of one node: in memory, and the loop that keeps it up."""
+"""An in-memory task network for one node, and a harness for the loop that maintains it."""
 
 from __future__ import annotations
 
@@ -20,9 +20,11 @@ from tests.support.builders import Machine, facts, job
 
 
 class FakeNetwork:
-    """cube.network.core.host_interface.Network. `wanted`: what is in force; None: nothing is.
-    `refusal`: what
-    apply() says no with."""
+    """A fake cube.network.core.host_interface.Network.
+
+    `wanted` is the configuration in effect, or None. If `refusal` is set, apply() fails with that
+    message.
+    """
 
     def __init__(self, mesh: Mesh | None = None) -> None:
         self.mesh = mesh or Mesh(kind=MeshKind.KERNEL, public_key="key", port=7703, mtu=1420)
@@ -49,7 +51,7 @@ class FakeNetwork:
         self._call = call
 
     def disturb(self) -> None:
-        """Others have flushed the host's rules."""
+        """Simulate another program flushing the host's firewall rules."""
         self.wanted = None
         if self._call is not None:
             self._call()
@@ -57,16 +59,21 @@ class FakeNetwork:
     def where(
         self, source: str, address: str, port: int, protocol: Protocol = Protocol.TCP
     ) -> set[str]:
-        """At which addresses a new connection may arrive; none: it is refused. `source`: a task, or
-        somebody outside. `address`: of a service, of a task, or this host's own."""
+        """Return the addresses that a new connection may reach, or an empty set if it is rejected.
+
+        `source` is the address of a task or of an external client. `address` belongs to a service,
+        a task or this host.
+        """
         if self.wanted is None:
             return set()
-        found, is_from_task = self._led(address, port, protocol), source in self.wanted.clients
+        found, is_from_task = self._route(address, port, protocol), source in self.wanted.clients
         if address != self.wanted.address and is_from_task:
-            return {one.address for one in found if self._may_talk(source, one.address)}
-        return {one.address for one in found}
+            return {
+                endpoint.address for endpoint in found if self._may_talk(source, endpoint.address)
+            }
+        return {endpoint.address for endpoint in found}
 
-    def _led(self, address: str, port: int, protocol: Protocol) -> tuple[Endpoint, ...]:
+    def _route(self, address: str, port: int, protocol: Protocol) -> tuple[Endpoint, ...]:
         assert self.wanted is not None
         if address == self.wanted.address:
             for one in self.wanted.host_ports:
@@ -85,7 +92,10 @@ class FakeNetwork:
         return (Endpoint(address),) if address in self.wanted.clients else ()
 
     def _may_talk(self, source: str, target: str) -> bool:
-        """Processes have the address of their host, and are open to all tasks."""
+        """Return True if `source` may connect to `target`.
+
+        Process tasks use their host's address and accept connections from all tasks.
+        """
         assert self.wanted is not None
         there = self.wanted.clients.get(target)
         mine = self.wanted.clients[source].networks
@@ -93,7 +103,10 @@ class FakeNetwork:
 
 
 class FakePorts:
-    """A host's ports: cube.ports.host_ports.HostPorts, and who holds published ones. `taken`: by whom."""
+    """A fake cube.ports.host_ports.HostPorts that also reserves published ports.
+
+    `taken` maps each busy port to a description of its owner.
+    """
 
     def __init__(self) -> None:
         self.taken: dict[int, str] = {}
@@ -132,7 +145,7 @@ def in_mesh(name: str) -> NodeFacts:
 
 
 def networked(*nodes: str, settings: NetworkSettings = ON) -> MeshCluster:
-    """Nodes by letter; `db` of job shop has a place on each of them."""
+    """Return a cluster with one shop.db task scheduled on each node. Node names are letters."""
     cluster = MeshCluster(*map(in_mesh, nodes), settings=settings)
     cluster.submit(job("shop", {"db": container(count=len(nodes))}))
     cluster.run("shop", "db", *nodes, state="scheduled")
@@ -140,7 +153,7 @@ def networked(*nodes: str, settings: NetworkSettings = ON) -> MeshCluster:
 
 
 class World:
-    """A loop on node `a`, not caught up yet."""
+    """A running network loop for node `a`, which has not caught up with the log yet."""
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine

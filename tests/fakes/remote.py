@@ -1,4 +1,4 @@
-"""Other nodes, as scripts."""
+"""Scripted stand-ins for the other nodes of a cluster."""
 
 from __future__ import annotations
 
@@ -14,14 +14,17 @@ T = TypeVar("T")
 
 
 class FakeRemote:
-    """cube.ports.remote.RemoteNodes. What an address answers is a function that is put there;
-    nobody is at any other address. `asked` has every call: (verb, address)."""
+    """A fake cube.ports.remote.RemoteNodes.
+
+    Tests register a handler for each address, and all other addresses are unreachable. `asked`
+    records every call as (verb, address).
+    """
 
     def __init__(self) -> None:
         self.joins: dict[str, Callable[[JoinRequest], JoinGrant]] = {}
         self.beats: dict[str, Callable[[NodeId], None]] = {}
-        self.leases: dict[str, int] = {}  # the index that goes with one
-        self.log_index_told: int | None = None  # by the last heartbeat
+        self.leases: dict[str, int] = {}  # log index granted with a lease, by address
+        self.log_index_told: int | None = None  # sent with the last heartbeat
         self.logs: dict[str, Callable[[LogRequest], Awaitable[bytes]]] = {}
         self.states: dict[str, Callable[[], bytes]] = {}
         self.views: dict[str, Callable[[], BootstrapView]] = {}

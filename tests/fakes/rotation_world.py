@@ -1,5 +1,7 @@
-"""A cluster whose CA is replaced, without sockets: each node has a state of its own (a part of one log), a
-disk, and certificates that are words.
+"""A socket-free cluster for testing CA rotation.
+
+Each node has its own disk and its own state, built from a prefix of a shared log. Certificates are
+plain strings.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from cube.statemachine.apply import apply
 from cube.statemachine.handlers.rotation import objection
 from cube.trust.adapters.authority import X509Certificates
 from cube.trust.adapters.envelope import open_envelope, seal_envelope
-from cube.trust.ca_rotation import CaRotations, to_be_given_the_key
+from cube.trust.ca_rotation import CaRotations, key_recipients
 from cube.trust.joining.keyring import Keyring, first_gossip_key, rotation_step
 from cube.trust.joining.token_issuer import KeyringTokenIssuer
 from cube.trust.stored_values import StoredValues
@@ -33,8 +35,8 @@ OLD_KEY, OLD_CA = b"0" * 32, "old ca\n"
 NAMES = ("a", "b", "c")
 
 
-class Words(X509Certificates):
-    """An authority whose keys and CAs are words; what is not here is the real one's."""
+class PlaceholderCertificates(X509Certificates):
+    """An X509Certificates whose keys and CAs are readable placeholder strings."""
 
     def __init__(self) -> None:
         self._count = 0
@@ -48,11 +50,11 @@ class Words(X509Certificates):
 
 
 class Killed(Exception):
-    """Between two writes."""
+    """A simulated crash between two disk writes."""
 
 
 class Disk(FakeDisk):
-    """`dies_after`: so many more writes are done."""
+    """A disk that raises Killed after `dies_after` more writes."""
 
     dies_after: int | None = None
 
@@ -65,13 +67,16 @@ class Disk(FakeDisk):
 
 
 class World:
-    """`log` is what is committed; `secrets`: values set last, and how often another one was set."""
+    """A three-node cluster whose committed entries are in `log`.
+
+    `secrets` maps each secret's name to its latest value and the number of times that it changed.
+    """
 
     def __init__(self) -> None:
         self.log: list[c.Entry] = []
-        self.states = [ClusterState()]  # by index
+        self.states = [ClusterState()]  # indexed by log index
         self.random = 0
-        self.authority = Words()
+        self.authority = PlaceholderCertificates()
         self.secrets: dict[str, tuple[bytes, int]] = {}
         self.on_its_way: list[tuple[c.StoreVersion, bytes]] = []
         keys = NodeKeys(cluster_key=OLD_KEY, gossip_keys=(b"g" * 32,))
@@ -110,7 +115,7 @@ class World:
         self.secrets[body.name] = (value, changes + (value != before))
 
     def round(self, *, leads: bool = True, is_lost: bool = False) -> None:
-        """Everybody does what is asked of it, but for who is down."""
+        """Let every node that is up do its pending rotation work, then run the leader's step."""
         for node in self.nodes.values():
             if node.name != self.down:
                 node.catch_up()
@@ -127,27 +132,27 @@ class World:
         return self.random.to_bytes(length, "big")
 
     def check(self) -> None:
-        """No two nodes that belong to the cluster refuse each other."""
+        """Assert that the state is consistent and that all nodes accept each other."""
         assert violations(self.state) == []
-        for one in self.nodes.values():
+        for node in self.nodes.values():
             for other in self.nodes.values():
-                assert one.admits(other) == "", f"{one.name} refuses {other.name}"
+                assert node.admits(other) == "", f"{node.name} refuses {other.name}"
 
 
 class Member:
-    """A node. `applied`: how much of the log it has seen."""
+    """A node that has applied the log up to index `applied`."""
 
     def __init__(self, world: World, name: str, keys: NodeKeys) -> None:
         self.world, self.name, self.id = world, name, NodeId(f"id-{name}")
         self.disk = Disk()
         Keyring(self.disk).take(keys)
         self.disk.files["ca.crt"] = msgspec.json.encode((OLD_CA,))
-        self.disk.files["node.crt"] = OLD_CA.encode()  # who has issued it
+        self.disk.files["node.crt"] = OLD_CA.encode()  # the certificate holds only its issuer
         self.applied = len(world.states) - 1
         self.start()
 
     def start(self) -> None:
-        """What was in memory only is lost."""
+        """Start or restart the node, discarding everything that was only in memory."""
         self.disk.dies_after = None
         self.keyring = Keyring(self.disk)
         self.values = StoredValues(lambda: self.state, self.keyring, open_envelope, seal_envelope)
@@ -167,7 +172,7 @@ class Member:
     def catch_up(self) -> None:
         self.applied = len(self.world.states) - 1
 
-    # trust.ca_rotation.NodeFiles
+    # Implementation of trust.ca_rotation.NodeFiles
 
     def trusted_cas(self) -> tuple[str, ...]:
         return msgspec.json.decode(self.disk.files["ca.crt"], type=tuple[str, ...])
@@ -183,7 +188,7 @@ class Member:
         assert any(opens(key, "ca-key", sealed) for key in self.keyring.known.cluster_keys)
         self.disk.replace("node.crt", ca.encode())
 
-    # What the others see
+    # Behavior visible to other nodes
 
     @property
     def issuer(self) -> str:
@@ -205,10 +210,13 @@ class Member:
         outcome = self.world.commit(c.RegisterNode(facts(self.name, keys=shown)))
         assert not isinstance(outcome, Rejected), outcome
 
-    # What happens to it
+    # Simulation steps
 
     def follow(self, dies_after: int | None = None) -> None:
-        """Killed after so many writes, it begins anew: with a state of long ago, then the present one."""
+        """Follow the rotation, optionally crashing after `dies_after` disk writes.
+
+        After a crash, the node restarts with an old state and catches up later.
+        """
         self.disk.dies_after = dies_after
         try:
             self.rotations._follow()
@@ -219,7 +227,7 @@ class Member:
         self.disk.dies_after = None
 
     def lead(self, *, is_lost: bool = False) -> None:
-        """One look of the leader's loop, and of the others'."""
+        """Run one iteration of the rotation loop on the leader and on the other nodes."""
         self.catch_up()
         rotation = self.state.trust.rotation
         if rotation is None:
@@ -228,18 +236,18 @@ class Member:
         for node in self.world.nodes.values():
             key = node.rotations._key_of(rotation)
             nodes = self.state.nodes.values()
-            for lacking in to_be_given_the_key(nodes, rotation, node.id, leader) if key else ():
+            for lacking in key_recipients(nodes, rotation, node.id, leader) if key else ():
                 if self.world.down in (node.name, lacking.name):
                     continue
                 assert key is not None
-                with contextlib.suppress(Unavailable):  # it has not heard of the rotation yet
+                with contextlib.suppress(Unavailable):  # the node has not seen the rotation yet
                     self.world.nodes[lacking.name].rotations.take(key)
         has_key = self.rotations._key_of(rotation) is not None
         step = self.rotations._step() if has_key or not is_lost else self.rotations._lost(rotation)
         if step is None:
             trust = self.state.trust
             up = [node for node in self.world.nodes.values() if node.name != self.world.down]
-            applied = [node.applied for node in up]  # gossip does not wait for the dead
+            applied = [node.applied for node in up]  # gossip ignores dead nodes
             step = rotation_step(trust, applied)
         if step is not None:
             self.world.commit(step)

@@ -1,4 +1,4 @@
-"""A cluster whose leader plans by hand: for tests of what the scheduler proposes."""
+"""A cluster in which tests run the scheduler manually and inspect its plans."""
 
 from __future__ import annotations
 
@@ -22,8 +22,11 @@ from tests.support.invariants import violations
 
 
 class Cluster(Machine):
-    """A machine with a scheduler beside it. `silent_ms`: for how long its leader has not heard of nodes
-    that are down; None: it does not say."""
+    """A state machine together with a scheduler.
+
+    `silent_ms` maps each down node to the time since the leader last heard from it. None means that
+    the leader does not provide this information.
+    """
 
     def __init__(self, *nodes: str | NodeFacts, state: ClusterState | None = None) -> None:
         super().__init__(*nodes, state=state)
@@ -42,12 +45,12 @@ class Cluster(Machine):
         return plan
 
     def change_leader(self) -> None:
-        """The next one knows the state, and nothing of earlier plans."""
+        """Switch to a new leader that has the state but no memory of earlier plans."""
         self.term += 1
         self.scheduler = Scheduler()
 
     def settle(self) -> None:
-        """Plans until nothing is left to do now, with every task running and every stop obeyed."""
+        """Plan and simulate the nodes repeatedly until the state stops changing."""
         for _ in range(50):
             before = self.state.index
             self.plan()
@@ -57,8 +60,7 @@ class Cluster(Machine):
         raise AssertionError("the scheduler does not come to rest")
 
     def roll(self, until_ms: int = 3_600_000) -> None:
-        """settle, and time goes on from one wake to the next until there is none within
-        `until_ms`."""
+        """Settle the cluster, advancing time to each scheduler wake-up within `until_ms`."""
         end_ms = self.now_ms + until_ms
         for _ in range(500):
             before = self.state.index
@@ -72,8 +74,10 @@ class Cluster(Machine):
         raise AssertionError("the scheduler does not come to rest")
 
     def obey(self) -> None:
-        """Every node does as it is told: what is to run runs (and fails, where its command is
-        `broken`), what is to stop ends."""
+        """Simulate the nodes starting and stopping their tasks as desired.
+
+        A task whose command is `broken` fails instead of running.
+        """
         for task in list(self.state.tasks.values()):
             self.obey_one(task)
 
@@ -94,7 +98,7 @@ class Cluster(Machine):
         return made_from is not None and made_from.command == ("broken",)
 
     def deployment(self, job_name: str = "web") -> Deployment:
-        """The newest."""
+        """Return the job's latest deployment."""
         found = self.state.job_named(job_name)
         assert found is not None
         return found.deployments[-1]

@@ -1,4 +1,4 @@
-"""The real API over a fake cluster, on a real socket."""
+"""The real API, served on a real socket and backed by a fake cluster."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from cube.trust.adapters.envelope import seal_envelope
 from cube.trust.joining.token_issuer import KeyringTokenIssuer
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster, FakeLocalTasks, FakeNodeGc, FakePeers
-from tests.fakes.document import FAULTS, check_answer
+from tests.fakes.document import FAULTS, check_response
 from tests.fakes.keys import keyring, stored_values
 from tests.support.builders import Machine, World
 
@@ -41,7 +41,10 @@ SETTINGS = ApiSettings(
 
 @dataclass
 class Served:
-    """One node's API. `client` keeps no cookies and follows no redirects that a test does not ask."""
+    """One node's running API, with its fakes and an HTTP client.
+
+    `client` keeps no cookies and follows redirects only if a test requests it.
+    """
 
     world: Machine
     cluster: FakeCluster
@@ -58,14 +61,17 @@ class Served:
         return f"127.0.0.1:{self.server.port}"
 
     async def get(self, path: str, status: int = 200, **headers: str) -> object:
-        """The JSON of the answer, which has this status."""
+        """Send a GET request, assert its status and return the parsed JSON body."""
         async with self.client.get(path, headers=headers) as response:
             return await read(response, status)
 
     async def problem(
         self, method: str, path: str, status: int, **sent: object
     ) -> dict[str, object]:
-        """The problem of the answer, which has this status; and the state is as it was."""
+        """Send a request that must fail with `status`, and return the problem document.
+
+        Also assert that the request changed no jobs, tasks or nodes.
+        """
         before = self.world.state
         async with self.client.request(method, path, **sent) as response:  # type: ignore[arg-type]
             found = await read(response, status)
@@ -88,16 +94,19 @@ async def read(response: ClientResponse, status: int = 200) -> object:
 
 
 class PlainServer(TestServer):
-    """As an agent runs it: aiohttp's own would cancel handlers whose client has gone. When it closes it
-    hardly waits for those that wait."""
+    """A test server that is configured like an agent's.
+
+    Unlike aiohttp's test server, it does not cancel a handler when the client disconnects. On
+    shutdown, it waits only briefly for pending handlers.
+    """
 
     async def _make_runner(self, **options: Any) -> BaseRunner:
-        agents = {"handler_cancellation": False, "shutdown_timeout": 0.1}
-        return await super()._make_runner(**{**options, **agents})
+        agent_options = {"handler_cancellation": False, "shutdown_timeout": 0.1}
+        return await super()._make_runner(**{**options, **agent_options})
 
 
-def token_desk(world: Machine) -> KeyringTokenIssuer:
-    """The real one, with the keys that every node of these tests has."""
+def token_issuer(world: Machine) -> KeyringTokenIssuer:
+    """Return a real token issuer that uses the shared test keys."""
     return KeyringTokenIssuer(
         lambda: world.state, keyring(), X509Certificates(), seal_envelope, entropy.secret
     )
@@ -117,14 +126,14 @@ async def served(
     peers, clock = FakePeers(), FakeClock()
     numbers = itertools.count(1)
     api = Api(
-        cluster, peers, token_desk(world), stored_values(lambda: world.state).seal, settings, access,
+        cluster, peers, token_issuer(world), stored_values(lambda: world.state).seal, settings, access,
         clock=clock,
         new_id=lambda: f"{node}-id-{next(numbers)}",
         blobs=blobs,
     )  # fmt: skip
     app = make_app(api)
     app[FAULTS] = []
-    app.on_response_prepare.append(check_answer)
+    app.on_response_prepare.append(check_response)
     server = PlainServer(app)
     async with TestClient(server) as client:
         found = Served(
@@ -138,7 +147,7 @@ async def served(
             api,
             cluster.node_gc,
         )
-        # Others reach this node where it really listens.
+        # Register the actual listening address so that other nodes can reach this node.
         known = world.state.nodes[cluster.node_id()].facts
         facts = msgspec.structs.replace(known, http_address=found.address)
         world.do(c.RegisterNode(facts))

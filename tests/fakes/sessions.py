@@ -1,8 +1,12 @@
-"""Sessions of the fake driver: cube.ports.session.Session in memory.
+"""In-memory exec sessions (cube.ports.session.Session) for the fake driver.
 
-What a command does is in its name: `say TEXT CODE` writes and ends, `hang` never does, `copy` writes
-what it reads until its input ends, `size` writes its terminal's size at each change, and `pour BYTES`
-writes as much as is taken.
+The command's name selects its behavior:
+
+- `say TEXT CODE` prints TEXT and exits with CODE.
+- `hang` never exits.
+- `copy` echoes its input until end of file.
+- `size` prints the terminal size whenever it changes.
+- `pour BYTES` writes that many bytes as fast as they are read.
 """
 
 from __future__ import annotations
@@ -12,49 +16,49 @@ from collections.abc import AsyncIterator
 
 from cube.model.sessions import NOT_FOUND, ExecOrder, ExecOutput
 
-WAITING_MAX = 4  # pieces that nobody has taken yet; then the command waits
+WAITING_MAX = 4  # unread chunks to buffer before the command blocks
 PIECE_BYTES = 16 * 1024
 
 
 class FakeSession:
-    """`over`: set when the task ends."""
+    """A scripted exec session that is killed when the `over` event signals the task's exit."""
 
     def __init__(self, order: ExecOrder, over: asyncio.Event, other_code: int) -> None:
         self._order = order
-        self._over = over
+        self._task_exited = over
         self._other_code = other_code
         self._out: asyncio.Queue[ExecOutput | None] = asyncio.Queue(WAITING_MAX)
         self._in: asyncio.Queue[bytes | None] = asyncio.Queue(WAITING_MAX)
         self._sizes: asyncio.Queue[tuple[int, int]] = asyncio.Queue()
         self._code: int | None = None
         self.is_closed = False
-        self.written_bytes = 0  # by the command, taken or waiting
+        self.written_bytes = 0  # total output, whether read or still buffered
         self._command = asyncio.create_task(self._run())
         self._killer = asyncio.create_task(self._die_with_the_task())
 
     async def _run(self) -> None:
         code = self._other_code
         match self._order.argv:
-            case ("say", words, text):
-                await self._say(f"{words}\n".encode())
+            case ("say", message, text):
+                await self._emit(f"{message}\n".encode())
                 code = int(text)
             case ("hang",):
                 await asyncio.Event().wait()
             case ("copy",):
                 while (data := await self._in.get()) is not None:
-                    await self._say(data)
+                    await self._emit(data)
                 code = 0
             case ("size",):
                 self._sizes.put_nowait((self._order.rows, self._order.columns))
                 while True:
                     rows, columns = await self._sizes.get()
-                    await self._say(f"{rows} {columns}\n".encode())
+                    await self._emit(f"{rows} {columns}\n".encode())
             case ("pour", count):
                 for _ in range(0, int(count), PIECE_BYTES):
-                    await self._say(b"x" * PIECE_BYTES)
+                    await self._emit(b"x" * PIECE_BYTES)
                 code = 0
             case ("/no/such/command",):
-                await self._say(b"cube: there is no /no/such/command\n", "stderr")
+                await self._emit(b"cube: there is no /no/such/command\n", "stderr")
                 code = NOT_FOUND
             case _:
                 pass
@@ -62,7 +66,7 @@ class FakeSession:
         await self._out.put(None)
 
     async def _die_with_the_task(self) -> None:
-        await self._over.wait()
+        await self._task_exited.wait()
         if self._code is None:
             self._command.cancel()
             self._code = 137
@@ -70,7 +74,7 @@ class FakeSession:
                 self._out.get_nowait()
             self._out.put_nowait(None)
 
-    async def _say(self, data: bytes, stream: str = "stdout") -> None:
+    async def _emit(self, data: bytes, stream: str = "stdout") -> None:
         await self._out.put(ExecOutput("stdout" if self._order.tty else stream, data))
         self.written_bytes += len(data)
 

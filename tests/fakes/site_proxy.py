@@ -1,4 +1,4 @@
-"""A proxy that remembers what it serves: cube.sites.core.proxy_interface.SiteProxy."""
+"""A fake cube.sites.core.proxy_interface.SiteProxy that records its configuration."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ from cube.model.job import MountSpec, MountType
 
 
 class FakeSiteProxy:
-    """Runs once start() was called. `refusal`: what it says of any document."""
+    """A fake site proxy that counts as running once start() has been called.
+
+    If `refusal` is set, the proxy rejects every configuration with that message.
+    """
 
     def __init__(self) -> None:
         self.user = ""
@@ -22,7 +25,7 @@ class FakeSiteProxy:
         self._started = 0
 
     def start(self) -> None:
-        """A new one, which serves nothing yet."""
+        """Simulate the start of a new proxy process that has no configuration yet."""
         self._started += 1
         self.serving = b""
 

@@ -1,4 +1,7 @@
-"""One node in virtual time: real apply, real worker and loop, the fake driver. Tests are the leader."""
+"""One node in virtual time, with the real state machine and worker loop and a fake driver.
+
+The test plays the role of the leader.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +35,11 @@ from tests.support.virtual_time import VirtualClock, run_virtual
 CLUSTER = ClusterId("cluster-1")
 NODE = NodeId("id-a")
 COMMIT_MS = 5
-PATIENCE_MS = 3_600_000
+TIMEOUT_MS = 3_600_000
 
 
 class FakeProber:
-    """Answers what it is told to, by port; `hangs` ports only after their timeout."""
+    """A health prober that fails for ports in `bad` and times out for ports in `hangs`."""
 
     def __init__(self) -> None:
         self.bad: set[int] = set()
@@ -56,18 +59,21 @@ class FakeProber:
 
 
 class VirtualCluster(Cluster):
-    """Its entries have the time of the running loop."""
+    """A cluster that timestamps its log entries with the running loop's virtual time."""
 
     def next_ms(self) -> int:
         return VirtualClock().now_ms()
 
 
 class World:
-    """Use as `async with World() as world`. `skipped` collects reports that changed nothing."""
+    """A simulated node, used as `async with World() as world`.
+
+    `skipped` collects the task reports that did not change the state.
+    """
 
     def __init__(self, settings: WorkerSettings | None = None) -> None:
         self.settings = settings or WorkerSettings()
-        self.states = VirtualCluster("a", "b")  # the leader's, which the node follows
+        self.states = VirtualCluster("a", "b")  # the leader's state, which the node follows
         self.host = FakeHost()
         self.prober = FakeProber()
         self.ports = FakePorts()
@@ -78,7 +84,7 @@ class World:
         self.reports: list[c.TaskReport] = []
         self.commits_ms: list[int] = []
         self.skipped: list[c.TaskReport] = []
-        self.beside: dict[str, Driver] = {}  # further drivers of the next agent
+        self.beside: dict[str, Driver] = {}  # extra drivers for the next agent start
         self.loop: WorkerLoop | None = None
         self._agent: asyncio.Task[None] | None = None
 
@@ -115,7 +121,7 @@ class World:
         self._agent = asyncio.get_running_loop().create_task(self.loop.run())
 
     async def kill_agent(self) -> None:
-        """Without warning: what it was doing is not finished."""
+        """Kill the agent abruptly, leaving its current work unfinished."""
         if self._agent is None:
             return
         if self._agent.done():
@@ -127,7 +133,7 @@ class World:
         self._agent = None
 
     def forget_agent(self) -> None:
-        """It has ended by itself, and the test has seen how."""
+        """Discard an agent that has exited by itself, once the test has checked its result."""
         self._agent = None
 
     async def restart_agent(self) -> None:
@@ -150,13 +156,13 @@ class World:
             raise OutcomeUnknown("the link broke")
 
     def lease(self, sent_ms: int | None = None, index: int | None = None) -> None:
-        """A heartbeat that was sent at that time, or just now, is acknowledged."""
+        """Acknowledge a heartbeat that was sent at `sent_ms`, which defaults to now."""
         assert self.loop is not None
         sent_ms = VirtualClock().monotonic_ms() if sent_ms is None else sent_ms
-        self.leased_from_ms = sent_ms  # what the lease file would have
+        self.leased_from_ms = sent_ms  # stands in for the lease file
         self.loop.on_leased(sent_ms, self.states.state.index if index is None else index)
 
-    # What a leader does
+    # Leader actions
 
     def run(
         self,
@@ -168,7 +174,10 @@ class World:
         placed_reason: str = "",
         **group: Any,
     ) -> list[TaskId]:
-        """A job with `count` tasks, all placed here. `env` values say how the fake misbehaves."""
+        """Submit a job, place its `count` tasks on this node and return their ids.
+
+        Variables in `env` control the fake driver's behavior.
+        """
         spec = builders.job(
             name,
             {"g": builders.group(**({"driver": DriverName.FAKE, "count": count} | group))},
@@ -188,17 +197,17 @@ class World:
     def reap(self, task_id: TaskId) -> None:
         self.states.do(c.ApplyPlan(1, "", reaps=(task_id,)))
 
-    # What can be seen
+    # Inspection
 
     def task(self, task_id: TaskId) -> Task:
         return self.states.state.tasks[task_id]
 
     def starts(self, task_id: TaskId) -> int:
-        """How often anything of the task was really started."""
+        """Return how often the driver actually started the task, across all attempts."""
         return sum(n for (id_, _), n in self.host.starts.items() if id_ == task_id)
 
-    async def until(self, claim: Callable[[], Any], patience_ms: int = PATIENCE_MS) -> None:
-        """The claim holds. Looked at each 5 ms of virtual time."""
+    async def until(self, claim: Callable[[], Any], patience_ms: int = TIMEOUT_MS) -> None:
+        """Wait until `claim` returns a true value, checking every 5 ms of virtual time."""
         for _ in range(patience_ms // 5):
             if claim():
                 return

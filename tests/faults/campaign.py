@@ -1,4 +1,4 @@
-"""What a seed stands for: so that a round that failed can be run again."""
+"""Derives a fault round from a seed, so that a failed round can be reproduced."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from tests.faults.cluster import FaultCluster
 from tests.faults.nemeses import ALL
 from tests.faults.rounds import Result, Round
 
-FAULT_S_MIN, FAULT_S_MAX = 0.5, 6.0  # shorter and longer than elections and timeouts
-FIVES_PERCENT = 25
+FAULT_S_MIN, FAULT_S_MAX = 0.5, 6.0  # from below to above the election and other timeouts
+FIVE_NODE_PERCENT = 25
 
 
 @dataclass(frozen=True)
@@ -21,14 +21,14 @@ class Planned:
     fault_s: float
 
     def run(self, cluster: FaultCluster) -> Result:
-        """Raises AssertionError."""
+        """Run the round on the cluster. Raise AssertionError if it fails."""
         return Round(cluster, self.nemesis, self.seed, self.fault_s).run()
 
 
 def plan(seed: int, nodes: int | None = None, nemesis: str | None = None) -> Planned:
-    """The round of this seed; `nodes` and `nemesis` in place of what it says."""
-    dice = random.Random(f"round {seed}")
-    found = 5 if dice.randrange(100) < FIVES_PERCENT else 3
-    chosen = dice.choice(list(ALL))
-    fault_s = dice.uniform(FAULT_S_MIN, FAULT_S_MAX)
-    return Planned(seed, nodes or found, nemesis or chosen, fault_s)
+    """Return the round for this seed. `nodes` and `nemesis` override the random choices."""
+    rng = random.Random(f"round {seed}")
+    node_count = 5 if rng.randrange(100) < FIVE_NODE_PERCENT else 3
+    chosen = rng.choice(list(ALL))
+    fault_s = rng.uniform(FAULT_S_MIN, FAULT_S_MAX)
+    return Planned(seed, nodes or node_count, nemesis or chosen, fault_s)

@@ -1,5 +1,7 @@
-"""Nodes join, die, return and are removed, at random, while clients write; a majority of the voters is
-alive at every step. Nobody says who votes: the cluster looks after that itself."""
+"""Random membership churn, in which nodes join, die, return and are removed while clients write.
+
+A majority of the voters stays alive at every step. The cluster chooses its voters by itself.
+"""
 
 from __future__ import annotations
 
@@ -19,36 +21,36 @@ from tests.faults.registers import Workload
 from tests.faults.rounds import final_reads
 from tests.raft.disks import directory_for_disks
 
-FIRST = 3
-NODES_MIN, NODES_MAX = 3, 7  # members, the dead too
+INITIAL_NODES = 3
+NODES_MIN, NODES_MAX = 3, 7  # including dead members
 VOTERS_MAX = 5
-PAUSE_S_MAX = 2.5  # between events: some while voters still change, some after
-GAP_TOLD_S = 0.7
-LOOK_S = 0.02
+PAUSE_S_MAX = 2.5  # pause between events; some then overlap with voter changes
+REPORTED_GAP_MIN_S = 0.7
+POLL_INTERVAL_S = 0.02
 _KINDS = {"join": 3, "death": 4, "return": 4, "removal": 2}
 ENVIRONMENT = {"CUBE_CLUSTER_DEAD_VOTER_GRACE": "2s", "CUBE_CLUSTER_NODE_GRACE": "2s"}
 
 
 @contextlib.contextmanager
 def on_loopback() -> Iterator[FaultCluster]:
-    """A cluster of FIRST nodes that gives dead nodes and voters two seconds."""
+    """Yield a cluster of FIRST nodes with a two-second grace period for dead nodes and voters."""
     with directory_for_disks() as directory:
         cluster = FaultCluster(directory, Loopback(), ENVIRONMENT)
         try:
-            cluster.form(FIRST)
+            cluster.form(INITIAL_NODES)
             yield cluster
         finally:
             cluster.close()
 
 
 class LeaderWatch:
-    """When somebody led: intervals in which nobody was known to, and in how many terms."""
+    """A background monitor that records leaderless intervals and the terms that had a leader."""
 
     def __init__(self, cluster: FaultCluster) -> None:
         self.leaderless: list[tuple[float, float]] = []
         self.terms: set[int] = set()
         self._cluster = cluster
-        self._over = threading.Event()
+        self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
 
     def __enter__(self) -> LeaderWatch:
@@ -56,34 +58,35 @@ class LeaderWatch:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._over.set()
+        self._stopped.set()
         self._thread.join()
 
     def _run(self) -> None:
         last: Agent | None = None
         seen_at = time.monotonic()
-        while not self._over.wait(LOOK_S):
-            asked_at = time.monotonic()
+        while not self._stopped.wait(POLL_INTERVAL_S):
+            polled_at = time.monotonic()
             for agent in sorted(self._cluster.running(), key=lambda one: one is not last):
                 status = agent.try_get("/v1/status", 0.5)
                 if status is None or status["role"] != "leader" or not status["quorum"]:
                     continue
                 if status["term"] not in self.terms:
-                    # From when the old one was last known until the new one was first asked for.
+                    # The gap runs from the last sighting of the old leader to the first of the new
+                    # leader.
                     self.terms.add(status["term"])
                     self.leaderless.append((seen_at, time.monotonic()))
-                last, seen_at = agent, asked_at
+                last, seen_at = agent, polled_at
                 break
 
     def beyond(self, begin: float, end: float) -> float:
-        """How much of this interval somebody led."""
+        """Return for how many seconds of this interval the cluster had a leader."""
         out = sum(max(0.0, min(end, b) - max(begin, a)) for a, b in self.leaderless)
         return max(0.0, end - begin - out)
 
 
 @dataclass
 class Churn:
-    """run() raises AssertionError when something is not as it must be."""
+    """A random sequence of membership changes. run() raises AssertionError if a check fails."""
 
     cluster: FaultCluster
     seed: int
@@ -96,8 +99,8 @@ class Churn:
     acknowledged: int = 0
 
     def __post_init__(self) -> None:
-        self._dice = random.Random(self.seed)
-        self._began = time.monotonic()
+        self._rng = random.Random(self.seed)
+        self._started_at = time.monotonic()
         self._removed: set[Agent] = set()
 
     def run(self, events: int) -> None:
@@ -109,7 +112,7 @@ class Churn:
                 workload.start()
                 for _ in range(events):
                     self._event()
-                    time.sleep(self._dice.uniform(0.0, self.pause_s_max))
+                    time.sleep(self._rng.uniform(0.0, self.pause_s_max))
                 for agent in self._dead():
                     self._return(agent)
                 self._settle()
@@ -124,53 +127,53 @@ class Churn:
         bad = [one for one in check(history) if one.verdict is not Verdict.GOOD]
         assert not bad, [f"{one.key}: {one.verdict} {one.why}" for one in bad]
 
-    # Events
+    # Membership events
 
     def _event(self) -> None:
         possible = {
             "join": len(self._members()) < NODES_MAX,
-            "death": bool(self._mortal()),
+            "death": bool(self._killable()),
             "return": bool(self._dead()),
             "removal": bool(self._dead()) and len(self._members()) > NODES_MIN,
         }
         kinds = [kind for kind in _KINDS if possible[kind]]
-        kind = self._dice.choices(kinds, [_KINDS[kind] for kind in kinds])[0]
+        kind = self._rng.choices(kinds, [_KINDS[kind] for kind in kinds])[0]
         self.events[kind] += 1
         match kind:
             case "join":
                 self._join()
             case "death":
-                mortal = self._mortal()
-                if mortal:  # who votes may have changed since a moment ago
-                    self._kill(self._dice.choice(mortal))
+                killable = self._killable()
+                if killable:  # the voters may have changed since the check above
+                    self._kill(self._rng.choice(killable))
             case "return":
-                self._return(self._dice.choice(self._dead()))
+                self._return(self._rng.choice(self._dead()))
             case _:
-                self._remove(self._dice.choice(self._dead()))
+                self._remove(self._rng.choice(self._dead()))
         self.cluster.check_alive()
 
     def _join(self) -> None:
         agent = self.cluster.add()
-        self._tell("join", agent)
+        self._record("join", agent)
         self.cluster.start(agent, *self.cluster.running())
         self.cluster.wait_ready(agent)
 
     def _kill(self, agent: Agent) -> None:
-        self._tell("kill", agent)
+        self._record("kill", agent)
         agent.kill()
 
     def _return(self, agent: Agent) -> None:
-        self._tell("return", agent)
+        self._record("return", agent)
         self.cluster.start(agent)
         self.cluster.wait_ready(agent)
 
     def _remove(self, agent: Agent) -> None:
-        """As an operator would: once it is down."""
-        self._tell("remove", agent)
+        """Wait until the node is marked down and then remove it, as an operator would."""
+        self._record("remove", agent)
         keys = (f"rm-{number}" for number in itertools.count())
 
         def is_removed() -> bool:
-            through = self._dice.choice(self.cluster.running())
+            through = self._rng.choice(self.cluster.running())
             listed = through.try_get("/v1/nodes?consistent=1", 5)
             if listed is None:
                 return False
@@ -186,10 +189,10 @@ class Churn:
         self.cluster.wait_for(f"{agent.name} is removed", is_removed)
         self._removed.add(agent)
 
-    def _tell(self, what: str, agent: Agent) -> None:
-        self.story.append(f"{time.monotonic() - self._began:.2f} {what} {agent.name}")
+    def _record(self, what: str, agent: Agent) -> None:
+        self.story.append(f"{time.monotonic() - self._started_at:.2f} {what} {agent.name}")
 
-    # Who is there
+    # Membership queries
 
     def _members(self) -> list[Agent]:
         return [agent for agent in self.cluster.agents if agent not in self._removed]
@@ -197,8 +200,8 @@ class Churn:
     def _dead(self) -> list[Agent]:
         return [agent for agent in self._members() if not agent.runs]
 
-    def _mortal(self) -> list[Agent]:
-        """Whose death leaves a majority of the voters alive, whatever change is under way."""
+    def _killable(self) -> list[Agent]:
+        """Return the agents that can be killed without losing quorum, even during a voter change."""
         voters = self._voters()
         live = {agent.name for agent in self.cluster.running()}
 
@@ -209,22 +212,24 @@ class Churn:
         return [agent for agent in self.cluster.running() if survives(agent)]
 
     def _voters(self) -> set[str]:
-        """Names, as the leader has them, once those that run agree who leads and who votes."""
+        """Wait until the running nodes agree on the leader and voters, and return the voters' names."""
         found: set[str] = set()
 
         def agreed() -> bool:
-            told = [agent.try_get("/v1/raft") for agent in self.cluster.running()]
-            sets = {tuple(sorted(v["name"] for v in one["voters"])) for one in told if one}
-            leaders = {(one["leader"] or {}).get("id") for one in told if one}
+            views = [agent.try_get("/v1/raft") for agent in self.cluster.running()]
+            sets = {tuple(sorted(v["name"] for v in view["voters"])) for view in views if view}
+            leaders = {(view["leader"] or {}).get("id") for view in views if view}
             found.clear()
             found.update(*sets)
-            return None not in told and len(sets) == 1 and len(leaders) == 1 and None not in leaders
+            return (
+                None not in views and len(sets) == 1 and len(leaders) == 1 and None not in leaders
+            )
 
         self.cluster.wait_for("all agree who votes", agreed)
         return found
 
     def _settle(self) -> None:
-        """All members run and are ready, and as many vote as should."""
+        """Wait until all members are ready and the cluster has the expected number of voters."""
         members = self._members()
         most = min(len(members), VOTERS_MAX)
         target = most if most % 2 else most - 1
@@ -250,8 +255,8 @@ class Churn:
         for begin, end in itertools.pairwise(ends):
             self.gaps_s.append(end - begin)
             self.gaps_beyond_elections_s.append(watch.beyond(begin, end))
-            if end - begin > GAP_TOLD_S:
-                at = begin - self._began
+            if end - begin > REPORTED_GAP_MIN_S:
+                at = begin - self._started_at
                 self.story.append(
                     f"{at:.2f} no write for {end - begin:.2f} s, "
                     f"of which somebody led for {self.gaps_beyond_elections_s[-1]:.2f} s"

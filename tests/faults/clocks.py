@@ -1,5 +1,4 @@
-"""Wall clocks that can be wrong: a small library, preloaded into an agent, and the file that it reads
-the error from."""
+"""Skewed wall clocks for agents, using a preloaded library that reads an offset from a file."""
 
 from __future__ import annotations
 
@@ -13,12 +12,12 @@ _LIBRARY = "clockstep.so"
 
 
 def why_no_clocks() -> str:
-    """Why this machine cannot do it; empty when it can."""
+    """Return the reason why clocks cannot be skewed on this machine, or "" if they can."""
     return "" if shutil.which("cc") else "needs cc, to build a wrong clock"
 
 
 def build(directory: Path) -> None:
-    """`directory` has what clocks need."""
+    """Compile the clock library into `directory`."""
     subprocess.run(
         ["cc", "-shared", "-fPIC", "-O2", "-Wall", "-o", str(directory / _LIBRARY),
          str(_SOURCE), "-ldl"],
@@ -27,7 +26,7 @@ def build(directory: Path) -> None:
 
 
 class Clock:
-    """The wall clock of every process that is started with this environment."""
+    """The wall clock of every process that is started with this object's `environment`."""
 
     def __init__(self, directory: Path, name: str) -> None:
         self._path = directory / f"{name}.clock"
@@ -38,6 +37,6 @@ class Clock:
         self._path.write_bytes(struct.pack("=q", 0))
 
     def step(self, error_ms: int) -> None:
-        """It is wrong by so much from now on."""
+        """Set the clock's offset from real time to `error_ms`."""
         with self._path.open("r+b") as file:
             file.write(struct.pack("=q", error_ms))

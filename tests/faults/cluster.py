@@ -1,5 +1,7 @@
-"""Agents as real processes, each on a host of its own where the test has such: the one place that
-knows how an agent is started and how to talk to it."""
+"""Starts agents as real processes for fault tests and provides connections to them.
+
+Each agent runs on its own simulated host if the test's network has hosts.
+"""
 
 from __future__ import annotations
 
@@ -26,20 +28,20 @@ from tests.faults.networks import Network
 from tests.raft.disks import Disk
 
 Json = dict[str, Any]
-ASK_S = 1.0  # for the test's own questions: a paused agent answers none
+REQUEST_TIMEOUT_S = 1.0  # request timeout, because a paused agent never responds
 READY_S = 60.0
-TOLD_LINES = 15  # of each agent's log, when something went wrong
-REMOVED = 78  # how an agent ends that the cluster has removed
-# In the first node's data directory.
+LOG_TAIL_LINES = 15  # lines of each agent's log to show on failure
+REMOVED = 78  # exit code of an agent that was removed from its cluster
+# These files are in the first node's data directory.
 CA_FILE, OPERATOR_TOKEN_FILE = "ca.crt", "operator-token"
-# What an agent logs of a bug, and of nothing else.
+# Matches the log lines that an agent writes only because of a bug.
 _BUG = re.compile(r"^Traceback|\bCRITICAL\b|\bERROR asyncio\b")
 _ENVIRONMENT = {"CUBE_DRIVERS_DOCKER_ENABLED": "off", "PYTHONUNBUFFERED": "1"}
 
 
 @dataclass
 class Trust:
-    """What a user of a cluster off loopback has: what its first node printed and left behind."""
+    """A user's credentials for a secure cluster, obtained from its first node."""
 
     founder: Agent
 
@@ -54,18 +56,21 @@ class Trust:
 
     @cached_property
     def join_token(self) -> str:
-        """One without end, whatever becomes of the clocks: made when the first node joins."""
+        """Return a join token, creating it on first use.
+
+        The token never expires, so it works even if the clocks are skewed.
+        """
         body = b'{"lifetime": null, "uses": null}'
         json_body = {"Content-Type": "application/json"}
         with contextlib.closing(self.founder.connection()) as connection:
-            status, made, _ = connection.ask("POST", "/v1/cluster/join-tokens", body, json_body)
-        assert status == 201, made
-        token: str = made["token"]
+            status, created, _ = connection.ask("POST", "/v1/cluster/join-tokens", body, json_body)
+        assert status == 201, created
+        token: str = created["token"]
         return token
 
 
 class Connection(http.client.HTTPConnection):
-    """To one agent, kept. Raises OSError, http.client.HTTPException."""
+    """A persistent connection to one agent. Requests may raise OSError or HTTPException."""
 
     def __init__(self, agent: Agent, timeout_s: float) -> None:
         super().__init__(agent.address, agent.http, timeout=timeout_s)
@@ -74,12 +79,12 @@ class Connection(http.client.HTTPConnection):
 
     def connect(self) -> None:
         agent = self._agent
-        made = agent.network.dial(agent.address, agent.http, self._timeout_s)
-        made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.sock = made
+        sock = agent.network.dial(agent.address, agent.http, self._timeout_s)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.sock = sock
         if agent.trust is not None:
             try:
-                self.sock = agent.trust.tls.wrap_socket(made, server_hostname=agent.address)
+                self.sock = agent.trust.tls.wrap_socket(sock, server_hostname=agent.address)
             except BaseException:
                 self.close()
                 raise
@@ -87,7 +92,7 @@ class Connection(http.client.HTTPConnection):
     def ask(
         self, method: str, path: str, body: bytes | None = None, headers: Json | None = None
     ) -> tuple[int, Json, http.client.HTTPMessage]:
-        """Status, body and headers of the answer."""
+        """Send a request and return the response's status, JSON body and headers."""
         trust = self._agent.trust
         self.request(method, path, body, {**(headers or {}), **(trust.headers if trust else {})})
         answer = self.getresponse()
@@ -97,18 +102,18 @@ class Connection(http.client.HTTPConnection):
 
 @dataclass(eq=False)
 class Agent:
-    """One agent: where it runs and, while it runs, its process. `number` counts from 1."""
+    """An agent with its addresses and, while it runs, its process. `number` starts at 1."""
 
     number: int
     network: Network
-    directory: Path  # of its data
+    directory: Path  # data directory
     log: Path
     http: int
     raft: int
     gossip: int
     disk: Disk | None = None
     clock: Clock | None = None
-    trust: Trust | None = None  # none on loopback: there everything is --insecure
+    trust: Trust | None = None  # None on loopback, where agents run with --insecure
     process: subprocess.Popen[bytes] | None = None
 
     @property
@@ -127,11 +132,11 @@ class Agent:
     def runs(self) -> bool:
         return self.process is not None
 
-    def connection(self, timeout_s: float = ASK_S) -> Connection:
+    def connection(self, timeout_s: float = REQUEST_TIMEOUT_S) -> Connection:
         return Connection(self, timeout_s)
 
-    def try_get(self, path: str, timeout_s: float = ASK_S) -> Json | None:
-        """The answer to a GET, when there is a good one."""
+    def try_get(self, path: str, timeout_s: float = REQUEST_TIMEOUT_S) -> Json | None:
+        """Return the JSON body of a GET request, or None if the request fails."""
         try:
             with contextlib.closing(self.connection(timeout_s)) as connection:
                 status, body, _ = connection.ask("GET", path)
@@ -144,7 +149,7 @@ class Agent:
         self.process.send_signal(number)
 
     def kill(self) -> None:
-        """kill -9. One that does not run stays so."""
+        """Kill the agent with SIGKILL if it is running."""
         if self.process is not None:
             self.process.kill()
             self.process.wait()
@@ -153,8 +158,11 @@ class Agent:
 
 @dataclass
 class FaultCluster:
-    """Agents of one cluster, on `network`. With `disks`, each has a disk that can fill up and lose
-    power; with `clocks` (a directory that has been built), a wall clock that can be wrong."""
+    """The agents of one cluster, connected by `network`.
+
+    With `disks`, each agent has a disk that can fill up or lose power. With `clocks`, the directory
+    of the compiled clock library, each agent has a wall clock that can be skewed.
+    """
 
     directory: Path
     network: Network
@@ -182,7 +190,7 @@ class FaultCluster:
         return agent
 
     def start(self, agent: Agent, *join: Agent) -> None:
-        """Its process has been started; with `join`, as a new member of their cluster."""
+        """Start the agent's process. If `join` is given, the agent joins those agents' cluster."""
         assert agent.process is None
         environment = os.environ | _ENVIRONMENT | self.environment
         if agent.clock is not None:
@@ -211,7 +219,7 @@ class FaultCluster:
         return command
 
     def form(self, count: int) -> None:
-        """`count` ready nodes in one cluster, and as many of them vote as should."""
+        """Form a cluster of `count` ready nodes with the expected number of voters."""
         first = self.add()
         self.start(first)
         self.wait_ready(first)
@@ -224,8 +232,8 @@ class FaultCluster:
 
     def _is_formed(self, nodes: int, voters: int) -> bool:
         for agent in self.running():
-            told = agent.try_get("/v1/raft")
-            if told is None or len(told["voters"]) != voters:
+            raft = agent.try_get("/v1/raft")
+            if raft is None or len(raft["voters"]) != voters:
                 return False
             listed = agent.try_get("/v1/nodes")
             if listed is None or [n["status"] for n in listed["items"]] != ["ready"] * nodes:
@@ -239,8 +247,11 @@ class FaultCluster:
         self.wait_for(f"{agent.name} is ready", lambda: agent.try_get("/v1/readyz") is not None)
 
     def wait_for(self, what: str, condition: Callable[[], object]) -> None:
-        """The condition is true. Raises AssertionError with what the agents said last; at once when
-        one of them has ended by itself."""
+        """Wait until the condition is true.
+
+        Raise AssertionError with the agents' recent logs on timeout, or as soon as an agent exits
+        unexpectedly.
+        """
 
         def checked() -> object:
             self.check_alive()
@@ -257,14 +268,14 @@ class FaultCluster:
             assert code in (None, REMOVED), f"{agent.name} ended by itself, with code {code}"
 
     def check_logs(self) -> None:
-        """No agent has logged a bug of its own."""
+        """Assert that no agent has logged a traceback or another sign of a bug."""
         for agent in self.agents:
             text = agent.log.read_text(errors="replace") if agent.log.exists() else ""
             found = [line for line in text.splitlines() if _BUG.search(line)]
             assert not found, f"{agent.name} logged: {found[:5]}"
 
     def leader(self) -> Agent:
-        """As the running nodes agree."""
+        """Wait until the running nodes agree on a leader, and return it."""
         found: list[Agent] = []
 
         def agreed() -> bool:
@@ -279,16 +290,16 @@ class FaultCluster:
         return found[0]
 
     def told(self) -> str:
-        """What each agent says of itself, and the end of its log."""
+        """Return each agent's status and the tail of its log."""
         parts = []
         for agent in self.agents:
             lines = agent.log.read_text(errors="replace").splitlines() if agent.log.exists() else []
             status = agent.try_get("/v1/status") if agent.runs else "does not run"
-            parts.append("\n".join([f"--- {agent.name}: {status}", *lines[-TOLD_LINES:]]))
+            parts.append("\n".join([f"--- {agent.name}: {status}", *lines[-LOG_TAIL_LINES:]]))
         return "\n".join(parts)
 
     def close(self) -> None:
-        """No agent, disk or host is left."""
+        """Kill all agents and remove their disks and hosts."""
         for agent in self.agents:
             agent.kill()
         for agent in self.agents:

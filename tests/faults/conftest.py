@@ -12,7 +12,7 @@ from tests.raft.disks import directory_for_disks
 
 @pytest.fixture(scope="module")
 def local() -> Iterator[FaultCluster]:
-    """Three nodes on loopback, for the tests of a module in turn: each leaves it whole."""
+    """Yield a three-node loopback cluster shared by a module. Each test must leave it healthy."""
     with directory_for_disks() as directory:
         cluster = FaultCluster(directory, Loopback())
         try:
@@ -24,7 +24,7 @@ def local() -> Iterator[FaultCluster]:
 
 @pytest.fixture(scope="module")
 def three() -> Iterator[FaultCluster]:
-    """Three hosts with disks and clocks that can fail."""
+    """Yield a cluster on three hosts whose disks and clocks can fail."""
     reason = why_no_hosts_with_everything()
     if reason:
         pytest.skip(reason)
@@ -34,7 +34,7 @@ def three() -> Iterator[FaultCluster]:
 
 @pytest.fixture(scope="module")
 def five() -> Iterator[FaultCluster]:
-    """Five hosts."""
+    """Yield a cluster on five hosts without disk or clock faults."""
     reason = why_no_hosts()
     if reason:
         pytest.skip(reason)

@@ -1,4 +1,4 @@
-"""Hosts that each have a Docker Engine of their own, in their own network."""
+"""Simulated hosts that each run their own Docker Engine in their own network namespace."""
 
 from __future__ import annotations
 
@@ -22,12 +22,15 @@ PROGRAMS = ("dockerd", "nft", "iptables", "wg")
 
 
 class HostsWithEngines(Hosts):
-    """Commands find their host's engine in DOCKER_HOST. It has the image busybox."""
+    """Simulated hosts that each have a Docker Engine with the busybox image.
+
+    Commands that run on a host find its engine through DOCKER_HOST.
+    """
 
     def __init__(self, count: int) -> None:
         self._homes = Path(
             tempfile.mkdtemp(prefix="engines-")
-        )  # not tmp_path: too long for a socket
+        )  # tmp_path is too long for a socket path
         super().__init__(count)
         try:
             for number in range(1, count + 1):
@@ -43,29 +46,33 @@ class HostsWithEngines(Hosts):
     def _home(self, number: int) -> Path:
         return self._homes / str(number)
 
-    def start_engine(self, number: int, *words: str) -> None:
-        """`words`: further ones for scripts/test-engine."""
-        start = ["scripts/test-engine", "start", str(self._home(number)), "--net", "none", *words]
+    def start_engine(self, number: int, *args: str) -> None:
+        """Start the host's Docker Engine, passing `args` on to scripts/test-engine."""
+        start = ["scripts/test-engine", "start", str(self._home(number)), "--net", "none", *args]
         _script(start, super().wrap(number, []))
 
     def kill_engine(self, number: int) -> None:
-        """Its containers go on."""
+        """Kill the host's Docker Engine but leave its containers running."""
         pid = int((self._home(number) / "docker.pid").read_text())
         os.kill(pid, signal.SIGKILL)
         wait_for("the engine has ended", lambda: not Path(f"/proc/{pid}").exists())
 
     def crash(self, number: int) -> None:
-        """The host has lost its power and is back: nothing runs, and eth0 is all that its kernel knows."""
+        """Simulate a power loss and reboot of the host.
+
+        This kills all processes, deletes the veth links other than eth0 and flushes the firewall
+        rules.
+        """
         client = docker.APIClient(base_url=self.engine(number))
         for container in client.containers():
             client.kill(container["Id"])
         client.close()
         name = self._namespace(number)
-        _end_all(name)
+        _kill_all(name)
         for link in json.loads(_output("ip", "-n", name, "-json", "link", "show", "type", "veth")):
-            if link["ifname"] != "eth0":  # one end goes with the other
-                words = ["ip", "-n", name, "link", "del", link["ifname"]]
-                subprocess.run(words, check=False, capture_output=True)
+            if link["ifname"] != "eth0":  # deleting one end of a veth pair deletes both
+                args = ["ip", "-n", name, "link", "del", link["ifname"]]
+                subprocess.run(args, check=False, capture_output=True)
         _output(*self.wrap(number, ["nft", "flush", "ruleset"]))
 
     def wrap(self, number: int, command: list[str]) -> list[str]:
@@ -75,13 +82,13 @@ class HostsWithEngines(Hosts):
         for home in self._homes.glob("*"):
             _script(["scripts/test-engine", "stop", str(home)])
         for number in range(1, self.count + 1):
-            _end_all(self._namespace(number))  # tunnels outlive their agent
+            _kill_all(self._namespace(number))  # tunnels outlive their agent
         shutil.rmtree(self._homes, ignore_errors=True)
         super().close()
 
 
-def _end_all(namespace: str) -> None:
-    """No process is left that is on this host."""
+def _kill_all(namespace: str) -> None:
+    """Kill every process in the network namespace."""
     done = subprocess.run(
         ["ip", "netns", "pids", namespace], capture_output=True, text=True, timeout=60, check=False
     )
@@ -90,19 +97,19 @@ def _end_all(namespace: str) -> None:
             os.kill(int(pid), signal.SIGKILL)
 
 
-def _output(*words: str) -> str:
-    return subprocess.run(words, capture_output=True, text=True, timeout=60, check=True).stdout
+def _output(*args: str) -> str:
+    return subprocess.run(args, capture_output=True, text=True, timeout=60, check=True).stdout
 
 
-def _script(words: list[str], before: list[str] | None = None) -> None:
+def _script(args: list[str], before: list[str] | None = None) -> None:
     done = subprocess.run(
-        [*(before or []), sys.executable, *words],
+        [*(before or []), sys.executable, *args],
         cwd=CHECKOUT, capture_output=True, text=True, timeout=180, check=False,
     )  # fmt: skip
-    assert done.returncode == 0, f"{' '.join(words)}: {done.stderr}"
+    assert done.returncode == 0, f"{' '.join(args)}: {done.stderr}"
 
 
 def why_no_engines() -> str:
-    """Why this machine cannot do it; empty when it can."""
+    """Return the reason why this machine cannot run per-host engines, or "" if it can."""
     missing = [program for program in PROGRAMS if shutil.which(program) is None]
     return f"needs {', '.join(missing)}" if missing else why_no_hosts()

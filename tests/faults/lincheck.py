@@ -1,12 +1,13 @@
-"""Is a history of a register linearizable? Wing and Gong's search, with Lowe's memory of what was
-tried already.
+"""A linearizability checker for register histories.
 
-A register is a job of the API: a value and a version that counts its changes; version 0 is a job
-that does not exist. Each key is checked for itself, which is enough: a history is linearizable when
-the part of every key is.
+It uses Wing and Gong's search algorithm with Lowe's memoization.
 
-An operation without a return has an unknown outcome: it may have taken effect at any time since its
-call, or never. One that certainly did nothing does not belong into a history.
+A register is a job in the API. It has a value and a version that counts its changes, and version 0
+means that the job does not exist. Each key is checked separately, because a history is linearizable
+if the sub-history of every key is.
+
+An operation that never returned has an unknown outcome. It may have taken effect at any time after
+its call, or not at all. Operations that definitely had no effect must be left out of the history.
 """
 
 from __future__ import annotations
@@ -15,8 +16,8 @@ import enum
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-STEPS_MAX = 2_000_000  # of the search, for one key: some seconds; what is harder is undecided
-SHOWN_MAX = 12  # operations around a violation that are told
+STEPS_MAX = 2_000_000  # search steps per key (a few seconds) before the verdict is "undecided"
+SHOWN_MAX = 12  # operations to show around a violation
 
 
 @dataclass(frozen=True)
@@ -27,18 +28,21 @@ class Register:
 
 @dataclass(frozen=True)
 class Read:
-    """It answered this."""
+    """A read that returned the register state `seen`."""
 
     seen: Register
 
     def after(self, now: Register) -> Register | None:
-        """The register afterwards, or None: it cannot have answered so."""
+        """Return the register after this read, or None if the read could not have seen `now`."""
         return now if now == self.seen else None
 
 
 @dataclass(frozen=True)
 class Write:
-    """It was acknowledged as this version. `expected`: it was to happen at that version only."""
+    """A write that was acknowledged as `version`.
+
+    If `expected` is set, the write was conditional on the register having that version.
+    """
 
     value: str
     version: int
@@ -51,7 +55,7 @@ class Write:
 
 @dataclass(frozen=True)
 class Refused:
-    """A write at `expected` that was answered: not at that version."""
+    """A conditional write that was rejected because the version was not `expected`."""
 
     expected: int
 
@@ -61,7 +65,7 @@ class Refused:
 
 @dataclass(frozen=True)
 class Unknown:
-    """A write of which nobody knows whether it happened."""
+    """A write that may or may not have taken effect."""
 
     value: str
     expected: int | None = None
@@ -77,7 +81,7 @@ Action = Read | Write | Refused | Unknown
 
 @dataclass(frozen=True)
 class Operation:
-    """`client` did `action` to `key` between `call` and `end`, on one clock."""
+    """A client's action on a key, with `call` and `end` times taken from a shared clock."""
 
     client: int
     key: str
@@ -97,7 +101,10 @@ class Verdict(enum.Enum):
 
 @dataclass(frozen=True)
 class Finding:
-    """`why` tells of a violation: the operation that no order explains, and those around it."""
+    """The verdict for one key.
+
+    For a violation, `why` shows the operation that could not be linearized and its neighbors.
+    """
 
     key: str
     verdict: Verdict
@@ -107,13 +114,13 @@ class Finding:
 
 @dataclass(eq=False)
 class _Event:
-    """The call or the return of an operation, in a list of those not yet placed in the order."""
+    """An operation's call or return, as a node in the linked list of unlinearized events."""
 
-    number: int  # of the operation
+    number: int  # index of the operation
     is_call: bool
     before: _Event
     after: _Event
-    partner: _Event  # a call's return, and the other way round
+    partner: _Event  # links a call and its return to each other
 
     @staticmethod
     def new(number: int, *, is_call: bool) -> _Event:
@@ -130,7 +137,7 @@ class _Event:
 
 
 def check(history: Iterable[Operation], steps_max: int = STEPS_MAX) -> list[Finding]:
-    """One finding for each key, in order of key."""
+    """Check the history and return one finding per key, sorted by key."""
     by_key: dict[str, list[Operation]] = {}
     for operation in history:
         by_key.setdefault(operation.key, []).append(operation)
@@ -138,8 +145,11 @@ def check(history: Iterable[Operation], steps_max: int = STEPS_MAX) -> list[Find
 
 
 def check_key(key: str, operations: list[Operation], steps_max: int = STEPS_MAX) -> Finding:
-    """Whether some order explains all answers: each operation between its call and its return, each
-    answer what a register would have said. The register does not exist at first."""
+    """Check whether the operations on one key are linearizable.
+
+    There must be an order in which each operation takes effect between its call and its return, and
+    in which every response matches a register that initially does not exist.
+    """
     facts = _Facts(operations)
     if facts.contradiction:
         return Finding(key, Verdict.BAD, 0, facts.contradiction)
@@ -153,8 +163,10 @@ def check_key(key: str, operations: list[Operation], steps_max: int = STEPS_MAX)
 
 
 class _Search:
-    """An order that grows from the front, one operation at a time, and shrinks where it leads
-    nowhere. `stuck`: the operation at which the longest one ended."""
+    """A backtracking search that extends a linearization one operation at a time.
+
+    `stuck` is the index of the operation that the longest attempt could not place.
+    """
 
     def __init__(self, operations: list[Operation], facts: _Facts) -> None:
         self.steps = 0
@@ -162,15 +174,15 @@ class _Search:
         self._operations = operations
         self._facts = facts
         self._head = _events(operations)
-        self._missing = sum(not isinstance(one.action, Unknown) for one in operations)
+        self._missing = sum(not isinstance(first.action, Unknown) for first in operations)
         self._fewest = self._missing + 1
         self._now = Register()
-        self._placed = 0  # a bit for each operation
+        self._placed = 0  # bit set of the operations placed so far
         self._path: list[tuple[_Event, Register]] = []
         self._tried: set[tuple[int, int]] = set()
 
     def run(self, steps_max: int) -> bool:
-        """Raises TimeoutError beyond `steps_max`."""
+        """Return True if a linearization exists. Raise TimeoutError after `steps_max` steps."""
         event = self._settle()
         while self._missing:
             self.steps += 1
@@ -184,18 +196,20 @@ class _Search:
                 else:
                     event = event.after
                 continue
-            # The return of an operation that has found no place before it: not this way.
+            # This operation returned before it could be placed, so backtrack.
             if self._missing < self._fewest:
                 self._fewest, self.stuck = self._missing, event.number
-            choice = self._back()
+            choice = self._backtrack()
             if choice is None:
                 return False
             event = choice.after
         return True
 
     def _settle(self) -> _Event:
-        """What could come next and changes nothing has come: placed later it would help nobody.
-        Returns where to go on."""
+        """Place all eligible operations that leave the register unchanged.
+
+        Placing them later could never help. Return the event at which the search continues.
+        """
         event = self._head.after
         while event.is_call:
             self.steps += 1
@@ -205,7 +219,7 @@ class _Search:
         return self._head.after
 
     def _after(self, event: _Event) -> Register | None:
-        """The register when this is placed next; None when it does not fit."""
+        """Return the register after placing this operation next, or None if it does not fit."""
         action = self._operations[event.number].action
         then = action.after(self._now)
         if isinstance(action, Unknown) and not self._facts.allow(self._now, then):
@@ -226,8 +240,8 @@ class _Search:
         event.take_out()
         event.partner.take_out()
 
-    def _back(self) -> _Event | None:
-        """The last operation that changed something is not placed, nor any after it."""
+    def _backtrack(self) -> _Event | None:
+        """Undo placements back to the last operation that changed the register, and return its event."""
         while self._path:
             event, before = self._path.pop()
             is_choice, self._now = self._now != before, before
@@ -241,13 +255,16 @@ class _Search:
 
 
 class _Facts:
-    """What the answers say outright. Every version is made by one write and has one value: this is
-    what keeps the search short where many outcomes are unknown."""
+    """The constraints that follow directly from the responses.
+
+    Each version is created by exactly one write and has exactly one value. This keeps the search
+    short when many outcomes are unknown.
+    """
 
     def __init__(self, operations: list[Operation]) -> None:
         self.contradiction = ""
         self._made_by: dict[int, Operation] = {}
-        self._told_by: dict[int, tuple[str, Operation]] = (
+        self._observed: dict[int, tuple[str, Operation]] = (
             {0: ("", operations[0])} if operations else {}
         )
         for operation in operations:
@@ -259,9 +276,9 @@ class _Facts:
                 self._tell(action.version, action.value, operation)
             elif isinstance(action, Read):
                 self._tell(action.seen.version, action.seen.value, operation)
-        values = {value for value, _ in self._told_by.values()}
-        # Bits of the unknown writes that are all the same to everybody: any version, a value that
-        # nobody saw. Once called they stay possible, so it only matters how many have happened.
+        values = {value for value, _ in self._observed.values()}
+        # A bit set of the interchangeable unknown writes, which are unconditional and whose value
+        # was never read. Once called they remain possible, so only their number matters.
         self.alike = sum(
             1 << number
             for number, operation in enumerate(operations)
@@ -271,8 +288,8 @@ class _Facts:
         )
 
     def _tell(self, version: int, value: str, operation: Operation) -> None:
-        told, other = self._told_by.setdefault(version, (value, operation))
-        if told != value:
+        observed, other = self._observed.setdefault(version, (value, operation))
+        if observed != value:
             self._contradict("one version had two values", other, operation)
 
     def _contradict(self, what: str, one: Operation, other: Operation) -> None:
@@ -281,17 +298,21 @@ class _Facts:
         )
 
     def allow(self, now: Register, then: Register | None) -> bool:
-        """A write of unknown outcome may have made `then` of `now`. One that changes nothing need
-        not be placed at all."""
+        """Return True if a write with an unknown outcome could have changed `now` into `then`.
+
+        A write that would change nothing never needs to be placed.
+        """
         if then is None or then == now or then.version in self._made_by:
             return False
-        told = self._told_by.get(then.version)
-        return told is None or told[0] == then.value
+        observed = self._observed.get(then.version)
+        return observed is None or observed[0] == then.value
 
 
 def _events(operations: list[Operation]) -> _Event:
-    """The head of the list of calls and returns in order of time. At the same moment calls come
-    first: then the two may have been in either order."""
+    """Link all calls and returns in time order and return the head of the list.
+
+    On a tie, calls come first, so that the two operations count as concurrent.
+    """
     timed: list[tuple[float, int, _Event]] = []
     for number, operation in enumerate(operations):
         call, end = _Event.new(number, is_call=True), _Event.new(number, is_call=False)
@@ -309,8 +330,8 @@ def _events(operations: list[Operation]) -> _Event:
 
 
 def _tell(operations: list[Operation], stuck: int) -> str:
-    one = operations[stuck]
-    near = sorted(operations, key=lambda op: abs(op.end - one.end))[:SHOWN_MAX]
-    lines = [f"no order explains {one}; around it:"]
+    first = operations[stuck]
+    near = sorted(operations, key=lambda op: abs(op.end - first.end))[:SHOWN_MAX]
+    lines = [f"no order explains {first}; around it:"]
     lines += [f"  {operation}" for operation in sorted(near, key=lambda op: op.call)]
     return "\n".join(lines)

@@ -1,6 +1,6 @@
-"""What goes wrong: one thing at a time, and healed at the end of its block.
+"""Fault injectors. Each applies one fault and heals it at the end of its `with` block.
 
-Each takes the cluster, dice and how long it lasts, and tells what it did.
+A nemesis takes the cluster, a random generator and a duration, and records its actions.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.faults.networks import Hosts
 from tests.faults.registers import ATTEMPT_S, job
 
 PAUSE_S = 5.0
-CLOCK_STEP_MS_MAX = 50 * 60_000  # certificates are valid from an hour before they were made
+CLOCK_STEP_MS_MAX = 50 * 60_000  # certificates are backdated by one hour
 LOSS_PERCENT = 30
 _BALLAST = "ballast"
 LARGE_JOB = "large"
@@ -29,7 +29,7 @@ _LARGE_BYTES = 30_000
 
 @dataclass
 class Nemesis:
-    """`story`: what it did, for who reads of a failure."""
+    """A fault injector that records its actions in `story` for failure messages."""
 
     cluster: FaultCluster
     dice: random.Random
@@ -40,7 +40,7 @@ class Nemesis:
         return self.dice.choice(self.cluster.agents)
 
     def minority(self, first: Agent) -> list[Agent]:
-        """As many as may fail, `first` among them."""
+        """Return a largest possible minority of the agents that includes `first`."""
         others = [agent for agent in self.cluster.agents if agent is not first]
         count = (len(self.cluster.agents) - 1) // 2
         return [first, *self.dice.sample(others, count - 1)]
@@ -51,7 +51,7 @@ class Nemesis:
     def last(self) -> None:
         time.sleep(self.lasts_s)
 
-    # Processes
+    # Process faults
 
     @contextlib.contextmanager
     def kill(self, agents: list[Agent]) -> Iterator[None]:
@@ -78,11 +78,11 @@ class Nemesis:
             for agent in agents:
                 agent.signal(signal.SIGCONT)
 
-    # The network
+    # Network faults
 
     @contextlib.contextmanager
     def cut(self, what: str, links: list[tuple[Agent, Agent]]) -> Iterator[None]:
-        """What the first of each pair sends does not reach the second."""
+        """Drop all packets from the first to the second agent of each pair."""
         hosts = self._hosts()
         self.story.append(f"{what}: {' '.join(f'{a.name}>{b.name}' for a, b in links)}")
         try:
@@ -120,7 +120,7 @@ class Nemesis:
         assert isinstance(hosts, Hosts)
         return hosts
 
-    # Clocks and disks
+    # Clock and disk faults
 
     @contextlib.contextmanager
     def step_clocks(self, agents: list[Agent]) -> Iterator[None]:
@@ -146,22 +146,24 @@ class Nemesis:
         try:
             for disk in disks:
                 _fill(disk.path / _BALLAST)
-            self._press(agents)
+            self._write_until_disks_fail(agents)
             self.last()
             yield
         finally:
             for disk in disks:
                 (disk.path / _BALLAST).unlink(missing_ok=True)
 
-    def _press(self, agents: list[Agent]) -> None:
-        """Each of them has said that its disk failed: an agent has room in advance for many small
-        writes, so these are large."""
+    def _write_until_disks_fail(self, agents: list[Agent]) -> None:
+        """Send large writes until each of the agents reports a disk failure.
+
+        Small writes would not be enough, because agents preallocate disk space.
+        """
         others = [agent for agent in self.cluster.agents if agent not in agents]
         numbers = itertools.count()
 
-        def all_say_so() -> bool:
-            told = [agent.try_get("/v1/status") for agent in agents]
-            if all(status and any("disk" in w for w in status["warnings"]) for status in told):
+        def all_report_disk_failure() -> bool:
+            statuses = [agent.try_get("/v1/status") for agent in agents]
+            if all(status and any("disk" in w for w in status["warnings"]) for status in statuses):
                 return True
             body = job(LARGE_JOB, str(next(numbers)), padding=_LARGE_BYTES)
             with (
@@ -171,7 +173,7 @@ class Nemesis:
                 to.ask("POST", "/v1/jobs", body, {"Content-Type": "application/json"})
             return False
 
-        self.cluster.wait_for("a full disk is told", all_say_so)
+        self.cluster.wait_for("a full disk is told", all_report_disk_failure)
 
     @contextlib.contextmanager
     def cut_power(self, agents: list[Agent]) -> Iterator[None]:
@@ -193,7 +195,7 @@ class Nemesis:
 
 
 def _fill(path: os.PathLike[str]) -> None:
-    """Nothing more fits beside this file."""
+    """Grow the file until its file system is full."""
     with open(path, "wb", buffering=0) as file, contextlib.suppress(OSError):
         while True:
             file.write(bytes(1 << 16))
@@ -210,7 +212,7 @@ def _leader(nemesis: Nemesis) -> Agent:
 
 
 def _partial(nemesis: Nemesis) -> contextlib.AbstractContextManager[None]:
-    """The leader and one other do not reach each other; whoever else there is reaches both."""
+    """Cut the link between the leader and one other node. All other nodes still reach both."""
     leader = _leader(nemesis)
     other = nemesis.dice.choice([a for a in nemesis.cluster.agents if a is not leader])
     return nemesis.cut("partial", [(leader, other), (other, leader)])

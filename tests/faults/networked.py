@@ -1,4 +1,4 @@
-"""Agents with an engine each, whose tasks reach each other; and clients of theirs, outside and within."""
+"""A multi-host cluster with a task network, and clients inside and outside that network."""
 
 from __future__ import annotations
 
@@ -26,58 +26,58 @@ from tests.faults.networks import inside
 from tests.raft.disks import directory_for_disks
 
 TASK_LABEL = "cube.task_name"
-SERVER = "server"  # the image, and the program in it: see server.c
-INTERFACE = f"t{os.getpid()}"  # wireguard-go has its sockets in one directory, for all hosts here
-# Each line one name looked up and one connection made.
-ASKING = (
+SERVER = "server"  # name of both the image and its program; see server.c
+INTERFACE = f"t{os.getpid()}"  # unique, because all hosts share wireguard-go's socket directory
+# Prints one line for each name lookup and connection attempt.
+CONNECT_LOOP = (
     "while :; do nc -w 5 db $PORT </dev/null >/dev/null && echo ok || echo failed; sleep 0.1; done"
 )
-ANSWER_S = 20.0  # a client waits so long: a connection that is lost is answered at once, by a reset
-PAUSE_S = 0.01  # of each client between two requests: who is asked shares the machine
+RESPONSE_TIMEOUT_S = 20.0  # can be generous, because a lost connection is reset at once
+PAUSE_S = 0.01  # pause between a client's requests, to leave CPU for the servers
 
 
 class Networked(FaultCluster):
     network: HostsWithEngines
 
-    def cube(self, *words: str, at: int = 1) -> str:
-        """On that host, as the cluster's operator."""
+    def cube(self, *args: str, at: int = 1) -> str:
+        """Run a `cube` command on host `at` as the cluster's operator and return its stdout."""
         first = self.agents[0]
         where = self.agents[at - 1].where
         environment = {"CUBE_ADDR": where, "CUBE_DATA_DIR": str(first.directory)}
         done = subprocess.run(
-            self.network.wrap(at, [sys.executable, "-m", "cube", *words]),
+            self.network.wrap(at, [sys.executable, "-m", "cube", *args]),
             cwd=CHECKOUT, capture_output=True, text=True, timeout=120, check=False,
             env=os.environ | environment,
         )  # fmt: skip
-        assert done.returncode == 0, f"cube {' '.join(words)}: {done.stderr}\n{self.told()}"
+        assert done.returncode == 0, f"cube {' '.join(args)}: {done.stderr}\n{self.told()}"
         return done.stdout
 
-    def try_cube(self, *words: str) -> bool:
-        """Whether it went well."""
+    def try_cube(self, *args: str) -> bool:
+        """Run a `cube` command and return True if it succeeds."""
         try:
-            self.cube(*words)
+            self.cube(*args)
         except AssertionError:
             return False
         return True
 
     def tasks(self, group: str) -> list[dict[str, Any]]:
-        """Those that run, as the first node that answers knows them."""
+        """Return the group's running tasks, according to the first node that responds."""
         found = next(filter(None, (one.try_get("/v1/tasks") for one in self.running())), None)
         items = found["items"] if found else []
         return [one for one in items if one["group"] == group and one["state"] == "running"]
 
     def homes(self, group: str) -> list[str]:
-        """The nodes of its healthy tasks."""
+        """Return the node ids of the group's healthy tasks."""
         return [one["node_id"] for one in self.tasks(group) if one["health"] == "healthy"]
 
     def address_of(self, service: str) -> str:
-        """Its one address, for all its tasks: `service` is JOB.GROUP."""
+        """Return the virtual IP address of a service, which is given as JOB.GROUP."""
         found = self.agents[0].try_get("/v1/services") or {"items": []}
         [address] = {one["vip"] for one in found["items"] if one["name"].startswith(service)}
         return str(address)
 
     def containers(self, agent: Agent, name: str) -> list[Container]:
-        """Of a group (`shop.web`) that run there."""
+        """Return the running containers of a group, such as `shop.web`, on the agent's host."""
         client = docker.APIClient(base_url=self.network.engine(agent.number))
         with contextlib.closing(client):
             found = client.containers(filters={"status": "running"})
@@ -106,50 +106,55 @@ class Container:
     def run(self, script: str, *, detach: bool = False) -> str:
         client = docker.APIClient(base_url=self._engine)
         with contextlib.closing(client):
-            made = client.exec_create(self._id, ["sh", "-c", script])
-            said: Any = client.exec_start(made["Id"], detach=detach)
-        return "" if detach else said.decode()
+            exec_instance = client.exec_create(self._id, ["sh", "-c", script])
+            output: Any = client.exec_start(exec_instance["Id"], detach=detach)
+        return "" if detach else output.decode()
 
     def rules(self) -> str:
         """Return the nftables rules of the container's own network namespace."""
         command = ["nsenter", f"--net=/proc/{self._pid}/ns/net", "nft", "list", "ruleset"]
         return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
-    def keep_asking(self, port: int) -> None:
-        """For db, until the container ends."""
-        self.run(f"({ASKING.replace('$PORT', str(port))}) >/tmp/asked", detach=True)
+    def start_connect_loop(self, port: int) -> None:
+        """Start a background loop in the container that keeps connecting to db."""
+        self.run(f"({CONNECT_LOOP.replace('$PORT', str(port))}) >/tmp/asked", detach=True)
 
     def asked(self) -> tuple[int, int]:
-        """How often it went well, and how often not."""
+        """Return the numbers of successful and failed connection attempts to db."""
         lines = self.run("cat /tmp/asked").split()
         return lines.count("ok"), lines.count("failed")
 
     def dial(self, address: str, port: int) -> socket.socket:
-        """A connection of this container's."""
+        """Open a TCP connection from the container's network namespace."""
         with inside(f"/proc/{self._pid}/ns/net"):
-            one = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
-        one.settimeout(ANSWER_S)
-        one.connect((address, port))
-        return one
+            sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
+        sock.settimeout(RESPONSE_TIMEOUT_S)
+        sock.connect((address, port))
+        return sock
 
 
 def ask(one: socket.socket, *, is_last: bool = False) -> tuple[str, bool]:
-    """What server.c says over this connection, and whether it goes on. Raises OSError."""
+    """Send a request to server.c and return the body and whether the connection stays open.
+
+    Raise OSError if the connection fails.
+    """
     one.sendall(b"GET / HTTP/1.1\r\nHost: x\r\n%s\r\n" % (b"Connection: close\r\n" * is_last))
-    heard = b""
-    while not heard.endswith(b"\n") or b"\r\n\r\n" not in heard or heard.endswith(b"\r\n"):
+    received = b""
+    while not received.endswith(b"\n") or b"\r\n\r\n" not in received or received.endswith(b"\r\n"):
         part = one.recv(4096)
         if not part:
-            raise ConnectionResetError(f"closed after {heard!r}")
-        heard += part
-    head, _, body = heard.partition(b"\r\n\r\n")
+            raise ConnectionResetError(f"closed after {received!r}")
+        received += part
+    head, _, body = received.partition(b"\r\n\r\n")
     return body.decode().strip(), b"Connection: close" not in head
 
 
 class Clients:
-    """While it is entered, clients outside ask a published port at each of these hosts: one with a
-    connection for each request, and one that keeps its connection. `failures` has each request that got no
-    answer, `said` how often which task answered."""
+    """A context manager that runs external clients against a published port on each host.
+
+    Each host gets one client that connects for every request and one that reuses its connection.
+    `failures` lists the unanswered requests, and `said` counts the responses per task.
+    """
 
     def __init__(self, network: HostsWithEngines, port: int, hosts: tuple[int, ...]) -> None:
         self.failures: list[str] = []
@@ -177,30 +182,30 @@ class Clients:
     def _run(self, host: int, keeps: bool) -> None:
         one: socket.socket | None = None
         while not self._over.wait(PAUSE_S):
-            began = time.monotonic()
-            said, failure, goes_on = "", "", False
+            started_at = time.monotonic()
+            output, failure, is_open = "", "", False
             try:
                 if one is None:
                     address = self._network.address(host)
-                    one = self._network.dial(address, self._port, ANSWER_S)
-                said, goes_on = ask(one, is_last=not keeps)
+                    one = self._network.dial(address, self._port, RESPONSE_TIMEOUT_S)
+                output, is_open = ask(one, is_last=not keeps)
             except OSError as error:
                 kind = "kept" if keeps else "new"
-                failure = f"{kind} at {host} after {time.monotonic() - began:.2f} s: {error!r}"
-            if one is not None and not goes_on:
+                failure = f"{kind} at {host} after {time.monotonic() - started_at:.2f} s: {error!r}"
+            if one is not None and not is_open:
                 one.close()
                 one = None
             with self._lock:
                 if failure:
                     self.failures.append(failure)
                 else:
-                    self.said[said.rpartition(" ")[0]] += 1
+                    self.said[output.rpartition(" ")[0]] += 1
         if one is not None:
             one.close()
 
 
 def add_server(engine: str) -> None:
-    """The engine has the image: busybox, and server.c."""
+    """Build the server image, which is busybox plus server.c, on the given engine."""
     with tempfile.TemporaryDirectory() as directory:
         program = Path(directory, SERVER)
         source = Path(__file__).with_name("server.c")
@@ -217,20 +222,20 @@ def add_server(engine: str) -> None:
             tar.addfile(entry, io.BytesIO(text))
     with contextlib.closing(docker.APIClient(base_url=engine)) as client:
         packed.seek(0)
-        told = list(client.build(fileobj=packed, custom_context=True, tag=SERVER, decode=True))
-        assert client.images(SERVER), told
+        build_log = list(client.build(fileobj=packed, custom_context=True, tag=SERVER, decode=True))
+        assert client.images(SERVER), build_log
 
 
 @contextlib.contextmanager
 def networked(count: int, **more: str) -> Iterator[Networked]:
-    """A cluster of so many hosts. `more`: of its agents' environment."""
+    """Yield a cluster of `count` hosts. `more` is added to the agents' environment."""
     reason = why_no_engines()
     if reason:
         pytest.skip(reason)
     with directory_for_disks() as directory:
         environment = {
             "CUBE_DRIVERS_DOCKER_ENABLED": "on",
-            "CUBE_CLUSTER_NODE_GRACE": "60s",  # an agent that is away for a moment keeps its tasks
+            "CUBE_CLUSTER_NODE_GRACE": "60s",  # an agent keeps its tasks during a short outage
             "CUBE_NETWORK_INTERFACE": INTERFACE,
             **more,
         }

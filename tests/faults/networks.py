@@ -1,8 +1,9 @@
-"""Where the agents of a test run: on loopback, or each on a host of its own.
+"""The networks that test agents run on, either loopback or one simulated host per agent.
 
-A host is a network namespace with one interface; all are on a bridge that itself lives in a
-namespace, with one more for the clients. The machine's own namespace is not touched. What is cut or
-lost is dropped by the receiver's nftables, as a broken network would: nobody is told.
+A host is a network namespace with one interface. All hosts are attached to a bridge in a separate
+namespace, and the clients have a namespace of their own. The machine's own namespace is never
+changed. Partitions and packet loss are simulated by nftables rules that silently drop packets at
+the receiver.
 """
 
 from __future__ import annotations
@@ -28,22 +29,22 @@ _CHAIN = "add table inet cube; add chain inet cube in { type filter hook input p
 
 
 class Network(Protocol):
-    """`number` counts hosts from 1."""
+    """The network that a test cluster runs on. Hosts are numbered from 1."""
 
     is_loopback: bool
 
     def address(self, number: int) -> str: ...
 
     def ports(self) -> tuple[int, int, int]:
-        """For HTTP, Raft and gossip of one more agent."""
+        """Return the HTTP, Raft and gossip ports for a new agent."""
         ...
 
     def wrap(self, number: int, command: list[str]) -> list[str]:
-        """The command as it runs on that host; its process is the command's."""
+        """Return a command line that runs `command` on the given host, without an extra process."""
         ...
 
     def dial(self, address: str, port: int, timeout_s: float) -> socket.socket:
-        """A connection of a client. Raises OSError."""
+        """Open a client connection. Raise OSError if it fails."""
         ...
 
     def close(self) -> None: ...
@@ -70,17 +71,17 @@ class Loopback:
 
 
 class Hosts:
-    """`count` hosts that reach each other; close() leaves nothing of them behind."""
+    """A network of `count` simulated hosts. Call close() to remove them."""
 
     is_loopback = False
-    _made = 0
+    _instances = 0
     _lock = threading.Lock()
 
     def __init__(self, count: int) -> None:
         remove_stale_namespaces()
         with Hosts._lock:
-            Hosts._made += 1
-            self._name = namespace_name(str(Hosts._made))
+            Hosts._instances += 1
+            self._name = namespace_name(str(Hosts._instances))
         self.count = count
         try:
             self._make()
@@ -112,7 +113,7 @@ class Hosts:
         return f"{self._name}-{which}"
 
     def space(self, number: int) -> str:
-        """The host's network namespace."""
+        """Return the name of the host's network namespace."""
         return self._namespace(number)
 
     def close(self) -> None:
@@ -126,39 +127,39 @@ class Hosts:
         return 7700, 7701, 7702
 
     def wrap(self, number: int, command: list[str]) -> list[str]:
-        # Not `ip netns exec`: that makes a mount namespace, which would hold on to every disk.
+        # `ip netns exec` would create a mount namespace, which would keep every disk mounted.
         return ["nsenter", f"--net={_NAMESPACES / self._namespace(number)}", "--", *command]
 
     def dial(self, address: str, port: int, timeout_s: float) -> socket.socket:
         with inside(self._namespace("clients")):
-            made = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
+            sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
         try:
-            made.settimeout(timeout_s)
-            made.connect((address, port))
+            sock.settimeout(timeout_s)
+            sock.connect((address, port))
         except BaseException:
-            made.close()
+            sock.close()
             raise
-        return made
+        return sock
 
     def outside(self) -> contextlib.AbstractContextManager[None]:
-        """What this thread opens and starts is where the clients are."""
+        """Return a context manager that moves this thread into the clients' network namespace."""
         return inside(self._namespace("clients"))
 
     def witness(self) -> tuple[socket.socket, str]:
-        """A datagram socket where every host reaches it, whatever is cut between them; and where."""
+        """Return a UDP socket and its address, reachable from every host despite any partition."""
         with inside(self._namespace("clients")):
-            made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        made.bind((_CLIENTS, 0))
-        return made, f"{_CLIENTS}:{made.getsockname()[1]}"
+            sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        sock.bind((_CLIENTS, 0))
+        return sock, f"{_CLIENTS}:{sock.getsockname()[1]}"
 
-    # What is wrong with the network; all of it until heal()
+    # Network faults, which last until heal() is called
 
     def cut(self, source: int, target: int) -> None:
-        """What `source` sends does not reach `target`. The other way is as it was."""
+        """Drop all packets from `source` to `target`. The opposite direction is unaffected."""
         self._nft(target, f"add rule inet cube in ip saddr {self.address(source)} drop")
 
     def lose(self, percent: int) -> None:
-        """Of what hosts send each other so much is lost, at random. Clients are spared."""
+        """Randomly drop `percent` of the packets between hosts. Client traffic is unaffected."""
         peers = ", ".join(self.address(number) for number in range(1, self.count + 1))
         rule = f"ip saddr {{ {peers} }} numgen random mod 100 < {percent} drop"
         for number in range(1, self.count + 1):
@@ -173,7 +174,7 @@ class Hosts:
 
 
 def why_no_hosts() -> str:
-    """Why this machine cannot do it; empty when it can."""
+    """Return the reason why this machine cannot simulate hosts, or "" if it can."""
     if os.geteuid() != 0:
         return "needs root, to make hosts of network namespaces"
     for command in ("ip", "nft", "nsenter"):
@@ -187,7 +188,7 @@ def why_no_hosts() -> str:
 
 
 def namespace_name(label: str) -> str:
-    """Return a name for a network namespace, by which it is found if this process is killed."""
+    """Return a namespace name that includes our pid, so that it can be cleaned up after a crash."""
     return f"{_PREFIX}-{os.getpid()}-{label}"
 
 
@@ -201,7 +202,7 @@ def remove_stale_namespaces() -> None:
 
 @contextlib.contextmanager
 def inside(namespace: str) -> Iterator[None]:
-    """This thread's sockets are made there; other threads are where they were."""
+    """Move the calling thread into the network namespace for the duration of the block."""
     libc = ctypes.CDLL(None, use_errno=True)
 
     def enter(descriptor: int) -> None:

@@ -1,9 +1,10 @@
-"""Jobs as registers: what clients did to them through the API, and what they were told.
+"""Clients that use jobs as registers and record their operations and the API's responses.
 
-A job with a count of 0 runs nothing; its `meta.value` is the register's value, its version the
-register's. Writes carry an Idempotency-Key and are sometimes tried again with it, at another node;
-some hold only for a version (If-Match). Reads ask with ?consistent=1. Between them clients read
-locally, at least as new as they have seen (?min_index=): such a read must not turn back.
+A job with a count of 0 runs nothing. Its `meta.value` is the register's value, and its version is
+the register's version. Writes carry an Idempotency-Key and are sometimes retried with it on another
+node. Some writes are conditional on a version (If-Match). Reads use ?consistent=1. In between,
+clients make local reads with ?min_index=, which must never return an older state than the client
+has already seen.
 """
 
 from __future__ import annotations
@@ -22,10 +23,10 @@ from tests.faults.cluster import Agent, Connection, FaultCluster, Json
 from tests.faults.lincheck import Action, Operation, Read, Refused, Register, Unknown, Write
 
 CLIENTS = 8
-ATTEMPT_S = 2.0  # then another node is asked
-AGAIN = 0.1  # so many acknowledged writes are sent once more, with the same key
-PAUSE_S_MAX = 0.04  # between a client's operations: the processor is the agents'
-# What may be answered while something is wrong.
+ATTEMPT_S = 2.0  # timeout before trying another node
+RESEND_PROBABILITY = 0.1  # fraction of acknowledged writes to resend with the same key
+PAUSE_S_MAX = 0.04  # pause between a client's operations, to leave CPU for the agents
+# The HTTP error statuses that are acceptable during a fault.
 _NOT_DONE, _UNKNOWN = 503, 504
 
 
@@ -43,28 +44,31 @@ def job(key: str, value: str, padding: int = 0) -> bytes:
 
 
 def register(status: int, body: Json) -> Register:
-    """What a GET of a job says."""
+    """Return the register state described by the response to a job GET request."""
     if status == 404:
         return Register()
     return Register(body["version"], body["spec"]["meta"]["value"])
 
 
 class NotDone(Exception):
-    """It certainly did not happen."""
+    """The request definitely had no effect."""
 
 
 class Lost(Exception):
-    """It may have happened, or may yet."""
+    """The request may have taken effect, or may still do so."""
 
 
 class Unexpected(Exception):
-    """An answer that no fault explains."""
+    """The response cannot be explained by any injected fault."""
 
 
 @dataclass(eq=False)
 class Client(threading.Thread):
-    """One of several. With `pinned` it asks that agent only, whatever becomes of it: an agent that
-    is cut off must not tell it anything wrong."""
+    """A thread that performs random reads and writes on the registers.
+
+    With `pinned`, it talks only to that agent. This checks that a partitioned agent never gives
+    wrong answers.
+    """
 
     number: int
     agents: Callable[[], list[Agent]]
@@ -77,38 +81,38 @@ class Client(threading.Thread):
 
     def __post_init__(self) -> None:
         super().__init__(name=f"client-{self.number}", daemon=True)
-        self._dice = random.Random(f"{self.seed}/{self.number}")
+        self._rng = random.Random(f"{self.seed}/{self.number}")
         self._values = (f"{self.number}.{count}" for count in itertools.count())
-        self._over = threading.Event()
-        self._at = self.pinned or self._dice.choice(self.agents())
-        self._kept: Connection | None = None
-        self._seen: dict[str, int] = {}  # key → the highest version this client knows of
-        self._index = 0  # the newest state this client has been told
+        self._stopped = threading.Event()
+        self._at = self.pinned or self._rng.choice(self.agents())
+        self._connection: Connection | None = None
+        self._seen: dict[str, int] = {}  # highest version seen, by key
+        self._index = 0  # highest log index seen
 
     def finish(self) -> None:
-        self._over.set()
+        self._stopped.set()
 
     def run(self) -> None:
         try:
-            while not self._over.is_set():
-                key = self._dice.choice(self.keys)
-                draw = self._dice.random()
-                # One that stays with a node reads more: a write there may wait for long.
+            while not self._stopped.is_set():
+                key = self._rng.choice(self.keys)
+                draw = self._rng.random()
+                # A pinned client reads more often, because its writes may block for a long time.
                 if draw < (0.5 if self.pinned else 0.35):
                     self._read(key)
                 elif draw < (0.6 if self.pinned else 0.5):
-                    self._read_again(key)
+                    self._read_local(key)
                 elif draw < (0.8 if self.pinned else 0.75):
                     self._write(key, None)
                 else:
                     self._write(key, self._seen.get(key, 0))
-                self._over.wait(self._dice.uniform(0, PAUSE_S_MAX))
+                self._stopped.wait(self._rng.uniform(0, PAUSE_S_MAX))
         except Exception as error:  # noqa: BLE001 - told by the thread that joins this one
             self.wrong.append(f"client {self.number}: {error!r}")
         finally:
-            self._hang_up()
+            self._disconnect()
 
-    # Operations
+    # Register operations
 
     def _read(self, key: str) -> None:
         call = time.monotonic()
@@ -118,11 +122,11 @@ class Client(threading.Thread):
             self.counts["unread"] += 1
             return
         found = register(status, body)
-        self._note(key, Read(found), call)
+        self._record(key, Read(found), call)
         self._seen[key] = found.version
 
-    def _read_again(self, key: str) -> None:
-        """Locally: never older than what this client has seen, of any node."""
+    def _read_local(self, key: str) -> None:
+        """Read the key locally and check that it is not older than a version seen earlier."""
         known = self._seen.get(key, 0)
         path = f"/v1/jobs/{key}?min_index={self._index}"
         try:
@@ -149,7 +153,7 @@ class Client(threading.Thread):
         elif expected is not None:
             headers["If-Match"] = f'"{expected}"'
         call = time.monotonic()
-        tries = 1 if self.pinned else self._dice.choice([1, 4])
+        tries = 1 if self.pinned else self._rng.choice([1, 4])
         action: Action = Unknown(value, expected)
         is_lost = False
         for _ in range(tries):
@@ -171,12 +175,12 @@ class Client(threading.Thread):
             if not is_lost:
                 self.counts["not done"] += 1
                 return
-        self._note(key, action, call)
-        if isinstance(action, Write) and self._dice.random() < AGAIN:
+        self._record(key, action, call)
+        if isinstance(action, Write) and self._rng.random() < RESEND_PROBABILITY:
             self._write_again(key, headers, action)
 
     def _write_again(self, key: str, headers: Json, done: Write) -> None:
-        """Asked once more with its key, it does not happen again, and is answered the same."""
+        """Resend an acknowledged write with the same key and check that the result is the same."""
         try:
             status, body = self._ask("POST", "/v1/jobs", job(key, done.value), headers)
         except (NotDone, Lost):
@@ -188,31 +192,35 @@ class Client(threading.Thread):
                 "asked again with its key"
             )
 
-    def _note(self, key: str, action: Action, call: float) -> None:
+    def _record(self, key: str, action: Action, call: float) -> None:
         self.history.append(Operation(self.number, key, action, call, time.monotonic()))
         self.counts[type(action).__name__.lower()] += 1
 
-    # One request
+    # Request handling
 
     def _ask(self, method: str, path: str, body: bytes | None, headers: Json) -> tuple[int, Json]:
-        """Raises NotDone, Lost (and then asks another node next time), Unexpected."""
-        connection, self._kept = self._kept, None
+        """Send one request and return its status and body.
+
+        On failure, switch to another node and raise NotDone or Lost. Raise Unexpected for a
+        response that no fault explains.
+        """
+        connection, self._connection = self._connection, None
         try:
             if connection is None:
                 connection = self._at.connection(ATTEMPT_S)
                 connection.connect()
         except OSError as error:
-            self._move()
+            self._switch_node()
             raise NotDone(str(error)) from None
         try:
             status, answer, sent = connection.ask(method, path, body, headers)
         except (OSError, http.client.HTTPException, ValueError) as error:
             connection.close()
-            self._move()
+            self._switch_node()
             raise Lost(str(error)) from None
-        self._kept = connection
+        self._connection = connection
         if status in (_NOT_DONE, _UNKNOWN):
-            self._move()
+            self._switch_node()
             raise (NotDone if status == _NOT_DONE else Lost)(answer.get("detail", ""))
         allowed = (200, 404) if method == "GET" else (200, 201, 412)
         if status not in allowed:
@@ -220,22 +228,25 @@ class Client(threading.Thread):
         self._index = max(self._index, int(sent["X-Cube-Index"]))
         return status, answer
 
-    def _move(self) -> None:
-        self._hang_up()
+    def _switch_node(self) -> None:
+        self._disconnect()
         agents = self.agents()
         if self.pinned is None and agents:
-            self._at = self._dice.choice(agents)
-        self._over.wait(0.05)  # who is refused at once must not ask a thousand times a second
+            self._at = self._rng.choice(agents)
+        self._stopped.wait(0.05)  # avoid a busy loop when requests fail immediately
 
-    def _hang_up(self) -> None:
-        connection, self._kept = self._kept, None
+    def _disconnect(self) -> None:
+        connection, self._connection = self._connection, None
         if connection is not None:
             connection.close()
 
 
 class Workload:
-    """CLIENTS clients at work on `keys` between start() and stop(). Half of them go to whichever node
-    answers, the others each stay with one; when the members change, all go to those that run."""
+    """A set of CLIENTS clients that operate on `keys` between start() and stop().
+
+    Half of the clients switch nodes on failure, and the rest are each pinned to one node. With
+    `members_change`, none is pinned and all choose among the running nodes.
+    """
 
     def __init__(
         self, cluster: FaultCluster, keys: list[str], seed: int, *, members_change: bool = False

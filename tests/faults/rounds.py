@@ -1,4 +1,4 @@
-"""One round: clients at work, one nemesis in the middle, and what must be true afterwards."""
+"""A fault round, which runs clients, injects one fault and then checks the invariants."""
 
 from __future__ import annotations
 
@@ -26,16 +26,18 @@ KEYS = 5
 BEFORE_S = 0.5
 FAULT_S = 3.0
 AFTER_S = 1.0
-CONVERGE_S = 60.0  # a loaded machine; what the campaigns measure is told beside
-LOOK_S = 0.1
-# Shorter than clients wait: what an agent says of a write that it gave up (503, 504) must be true.
+CONVERGE_S = 60.0  # generous for loaded machines; campaigns report the actual time
+POLL_INTERVAL_S = 0.1
+# Shorter than the client timeout, so that an agent's 503 and 504 responses get checked.
 WRITE_TIMEOUT = "1s"
 
 
 @contextlib.contextmanager
 def on_hosts(count: int, *, is_bare: bool = False) -> Iterator[FaultCluster]:
-    """A cluster of `count` nodes, each on a host of its own, with a disk and a clock that can fail
-    unless it is bare. Nothing is left of it."""
+    """Yield a cluster with one host per node, then clean it up.
+
+    Unless `is_bare` is set, each host has a disk and a clock that can fail.
+    """
     with directory_for_disks() as directory:
         if not is_bare:
             clocks.build(directory)
@@ -54,7 +56,7 @@ def on_hosts(count: int, *, is_bare: bool = False) -> Iterator[FaultCluster]:
 
 
 def why_no_hosts_with_everything() -> str:
-    """Why this machine cannot do every nemesis; empty when it can."""
+    """Return the reason why this machine cannot run every nemesis, or "" if it can."""
     reason = why_no_hosts() or clocks.why_no_clocks()
     if not reason:
         with directory_for_disks() as directory:
@@ -69,15 +71,15 @@ class Result:
     story: list[str]
     counts: Counter[str]
     undecided: int
-    converged_s: float  # from the moment everything was healed
+    converged_s: float  # measured from when the fault was healed
 
 
 class Watch:
-    """Who was seen to lead in which term, asked of every agent all the while."""
+    """A background monitor that polls every agent and records the leaders of each term."""
 
     def __init__(self, agents: list[Agent]) -> None:
         self.leaders: dict[int, set[str]] = {}
-        self._over = threading.Event()
+        self._stopped = threading.Event()
         self._threads = [
             threading.Thread(target=self._look, args=(agent,), daemon=True) for agent in agents
         ]
@@ -87,12 +89,12 @@ class Watch:
             thread.start()
 
     def stop(self) -> None:
-        self._over.set()
+        self._stopped.set()
         for thread in self._threads:
             thread.join()
 
     def _look(self, agent: Agent) -> None:
-        while not self._over.wait(LOOK_S):
+        while not self._stopped.wait(POLL_INTERVAL_S):
             status = agent.try_get("/v1/status")
             if status is not None and status["role"] == "leader":
                 self.leaders.setdefault(status["term"], set()).add(status["node"]["name"])
@@ -108,7 +110,7 @@ class Watch:
 
 @dataclass
 class Round:
-    """run() raises AssertionError when something is not as it must be."""
+    """A client workload with one injected fault. run() raises AssertionError if a check fails."""
 
     cluster: FaultCluster
     nemesis: str
@@ -143,11 +145,11 @@ class Round:
             watch.check()
             history = workload.history + final_reads(self.cluster.agents, self.keys)
             undecided = _check_history(history, workload)
-            self._agree()
+            self._check_replicas_agree()
         except AssertionError as error:
-            told = "; ".join(nemesis.story)
+            story = "; ".join(nemesis.story)
             raise AssertionError(
-                f"seed {self.seed}, {self.nemesis} ({told}): {error}\n{self.cluster.told()}"
+                f"seed {self.seed}, {self.nemesis} ({story}): {error}\n{self.cluster.told()}"
             ) from None
         self._clear()
         return Result(
@@ -155,8 +157,11 @@ class Round:
         )
 
     def _converge(self, term_min: int, *, is_quiet: bool = False) -> None:
-        """Every node is ready, all say the same of leader and term, and have applied what was
-        committed when this was asked; when all is quiet, exactly the same."""
+        """Wait until all nodes are ready, agree on the leader and term, and have caught up.
+
+        Each node must have applied the entries that were committed at the time of the call. With
+        `is_quiet`, all nodes must be at exactly the same index.
+        """
         statuses: list[Json | None] = []
         commit_min = 0
 
@@ -171,8 +176,12 @@ class Round:
             has_log = (
                 len(logs) == 1 if is_quiet else min(applied for _, applied in logs) >= commit_min
             )
-            told = {(s["leader"]["id"], s["term"]) for s in good}
-            return has_log and len(told) == 1 and [s["role"] for s in good].count("leader") == 1
+            leader_terms = {(s["leader"]["id"], s["term"]) for s in good}
+            return (
+                has_log
+                and len(leader_terms) == 1
+                and [s["role"] for s in good].count("leader") == 1
+            )
 
         try:
             wait_for("all nodes agree on leader, term and log", agreed, CONVERGE_S)
@@ -183,24 +192,24 @@ class Round:
         for agent in self.cluster.agents:
             self.cluster.wait_ready(agent)
 
-    def _agree(self) -> None:
-        """Nodes that have applied the same entries say the same of all jobs."""
+    def _check_replicas_agree(self) -> None:
+        """Assert that nodes at the same log index return the same jobs."""
 
         def same() -> bool:
-            told = set()
+            views = set()
             for agent in self.cluster.agents:
                 with contextlib.closing(agent.connection(10)) as connection:
                     status, body, sent = connection.ask("GET", "/v1/jobs?limit=1000")
                     assert status == 200, body
-                    told.add((sent["X-Cube-Index"], json.dumps(body["items"])))
-            indexes = {index for index, _ in told}
-            assert len(told) == len(indexes), f"nodes differ at one index: {told}"
-            return len(told) == 1
+                    views.add((sent["X-Cube-Index"], json.dumps(body["items"])))
+            indexes = {index for index, _ in views}
+            assert len(views) == len(indexes), f"nodes differ at one index: {views}"
+            return len(views) == 1
 
         wait_for("all nodes tell of the same jobs", same, CONVERGE_S)
 
     def _clear(self) -> None:
-        """The registers are gone, as far as that is to be had: the next round has its own."""
+        """Delete this round's registers. Failures are ignored, as the next round uses new keys."""
         with contextlib.closing(self.cluster.agents[0].connection(10)) as connection:
             for key in [*self.keys, LARGE_JOB]:
                 with contextlib.suppress(OSError, http.client.HTTPException):
@@ -208,8 +217,10 @@ class Round:
 
 
 def final_reads(agents: list[Agent], keys: list[str]) -> list[Operation]:
-    """Every register as every node tells it in the end, consistent and local: a part of the history,
-    so that what was acknowledged and is gone shows. All is quiet."""
+    """Read every register from every idle node, both consistently and locally.
+
+    Adding these reads to the history reveals acknowledged writes that were lost.
+    """
     found = []
     for agent in agents:
         with contextlib.closing(agent.connection(10)) as connection:
@@ -224,7 +235,7 @@ def final_reads(agents: list[Agent], keys: list[str]) -> list[Operation]:
 
 
 def _check_history(history: list[Operation], workload: Workload) -> int:
-    """How many registers are undecided. Raises AssertionError."""
+    """Assert that the history is linearizable and return the number of undecided registers."""
     wrong = workload.wrong
     assert not wrong, "\n".join(wrong[:5])
     findings = check(history)

@@ -1,5 +1,4 @@
-"""Sites with certificates that clients trust: the real proxy on each host, and an authority outside of the
-cluster, which asks one of them."""
+"""Tests that sites get trusted certificates, with real proxies and an external ACME server."""
 
 from __future__ import annotations
 
@@ -14,25 +13,25 @@ from tests.faults.cluster import Agent
 from tests.faults.engines import HostsWithEngines
 from tests.faults.networked import Networked, networked
 from tests.faults.test_sites import HOST, IMAGE, JOB, import_proxy
-from tests.support.pebble import Pebble, is_there
+from tests.support.pebble import Pebble, is_installed
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker]
 OUTSIDE = "10.99.0.250"
 
 
 def is_trusted(cluster: Networked, agent: Agent, context: ssl.SSLContext) -> bool:
-    """By a browser that has looked the name up and found this host."""
+    """Return True if a browser connecting to this host would trust the site's certificate."""
     try:
         with contextlib.closing(cluster.network.dial(agent.address, 443, 10)) as sock:
             context.wrap_socket(sock, server_hostname=HOST).close()
-    except OSError:  # of which SSLError is one
+    except OSError:  # includes SSLError
         return False
     return True
 
 
 @pytest.fixture
 def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Agents find the site's name at both hosts, as DNS would say."""
+    """Make agents resolve the site's name to both hosts, as DNS would."""
     file = tmp_path / "hosts"
     file.write_text(f"127.0.0.1 localhost\n10.99.0.1 {HOST}\n10.99.0.2 {HOST}\n")
     script = f'mount --bind {file} /etc/hosts && exec "$@"'
@@ -47,8 +46,8 @@ def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("hosts")
-def test_browsers_trust_a_site_on_every_node(tmp_path: Path) -> None:
-    if shutil.which("caddy") is None or not is_there():
+def test_every_node_serves_site_with_trusted_acme_certificate(tmp_path: Path) -> None:
+    if shutil.which("caddy") is None or not is_installed():
         pytest.skip("needs caddy and pebble")
     with networked(2) as cluster:
         for agent in cluster.agents:

@@ -1,5 +1,7 @@
-"""Members come and go while clients write. scripts/campaigns/faults churn does a hundred events
-and more."""
+"""Tests for membership changes while clients write.
+
+`scripts/campaigns/faults churn` runs the same scenario with a hundred or more events.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ pytestmark = pytest.mark.e2e
 EVENTS = 10
 
 
-def test_members_come_and_go_and_nothing_is_lost() -> None:
+def test_random_membership_changes_lose_no_writes() -> None:
     with on_loopback() as cluster:
         churn = Churn(cluster, seed=1, pause_s_max=0.5)
         churn.run(EVENTS)
@@ -26,8 +28,10 @@ def test_members_come_and_go_and_nothing_is_lost() -> None:
     print(f"longest gap {max(churn.gaps_s):.2f} s", "\n".join(churn.story))
 
 
-def test_a_node_that_knew_only_nodes_that_are_gone_is_found() -> None:
-    """Nobody whom it could ask is there any more; those who are there know it, and gossip with it."""
+def test_node_rejoins_even_if_all_peers_it_knew_are_dead() -> None:
+    """The returning node cannot reach any peer that it knows. The current members know the node and
+    contact it through gossip.
+    """
     with directory_for_disks() as directory:
         cluster = FaultCluster(directory, Loopback(), ENVIRONMENT)
         try:
@@ -47,11 +51,11 @@ def test_a_node_that_knew_only_nodes_that_are_gone_is_found() -> None:
 
 
 def voters(agent: Agent) -> set[str]:
-    told = agent.try_get("/v1/raft") or {"voters": []}
-    return {voter["name"] for voter in told["voters"]}
+    raft = agent.try_get("/v1/raft") or {"voters": []}
+    return {voter["name"] for voter in raft["voters"]}
 
 
-def test_time_without_a_leader_is_not_counted(tmp_path: Path) -> None:
+def test_leader_watch_excludes_leaderless_time_from_an_interval(tmp_path: Path) -> None:
     watch = LeaderWatch(FaultCluster(tmp_path, Loopback()))
     watch.leaderless = [(0.0, 1.0), (2.0, 4.0)]
     assert watch.beyond(0.5, 3.0) == 1.0

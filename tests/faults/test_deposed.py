@@ -1,4 +1,4 @@
-"""What a leader decided, and another one's term commits, is refused: through a real log."""
+"""Tests on a real log that a deposed leader's commands are rejected in a later term."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from cube.model.ids import ClusterId, NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, Rejected, RejectReason
 from cube.ports.log import Log
-from tests.contract.test_raft_faults import Cut, node_of
+from tests.contract.test_raft_faults import Partition, node_of
 from tests.support.builders import facts
 from tests.support.raft_support import RealCluster
 from tests.support.waiting import until
 
 WRITE_MS = 15_000
-OLD = 0  # the member that leads at first
+OLD = 0  # the initial leader
 
 
 class StateCluster(RealCluster):
-    """Its members apply the cluster's commands."""
+    """A Raft cluster whose members run the real state machine."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
@@ -38,16 +38,18 @@ class StateCluster(RealCluster):
 
 
 def proposer(log: Log) -> Proposer:
-    made = Proposer(log, SystemClock(), WRITE_MS, new_id)
-    log.watch(made.on_log_status)
-    return made
+    result = Proposer(log, SystemClock(), WRITE_MS, new_id)
+    log.watch(result.on_log_status)
+    return result
 
 
 @pytest.mark.parametrize("is_begun", [True, False])
-async def test_a_deposed_leaders_command_is_refused_by_its_term(
+async def test_command_of_deposed_leader_is_rejected_for_its_stale_term(
     tmp_path: Path, is_begun: bool
 ) -> None:
-    """Begun while it still believed to lead, and proposed again after; or only sent afterwards."""
+    """The command is either first proposed while the old leader still believes that it leads, or
+    sent only after it has been deposed.
+    """
     cluster = StateCluster(tmp_path)
     old = await cluster.found(3)
     term = old.status().term
@@ -56,14 +58,14 @@ async def test_a_deposed_leaders_command_is_refused_by_its_term(
     await at_old.propose(InitCluster(ClusterId("c"), "c"))
     await at_old.propose(RegisterNode(node))
     decided = SetNodeStatus(term, NodeId(node.id), NodeStatus.DOWN)
-    cut = Cut(node_of(cluster, OLD))
+    cut = Partition(node_of(cluster, OLD))
     begun = asyncio.create_task(at_old.propose(decided)) if is_begun else None
     await until(lambda: any(number != OLD for number in cluster.leaders()))
     cut.heal()
     outcome = (await (begun or at_old.propose(decided))).outcome
     assert isinstance(outcome, Rejected)
     assert outcome.reason is RejectReason.STALE_TERM
-    # The same by who leads now, in its own term, is done.
+    # The current leader can apply the same kind of command in its own term.
     await until(lambda: len(cluster.leaders()) == 1)
     leader = cluster.leader()
     now = SetNodeStatus(leader.status().term, NodeId(node.id), NodeStatus.SUSPECT)

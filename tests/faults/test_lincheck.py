@@ -1,4 +1,4 @@
-"""The checker itself: histories that it must accept, and histories that it must not."""
+"""Tests for the linearizability checker, using known good and bad histories."""
 
 from __future__ import annotations
 
@@ -114,33 +114,33 @@ BAD = {
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_accepts(name: str) -> None:
+def test_checker_accepts_linearizable_history(name: str) -> None:
     assert check_key("x", GOOD[name]).verdict is Verdict.GOOD
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_refuses(name: str) -> None:
+def test_checker_rejects_non_linearizable_history(name: str) -> None:
     found = check_key("x", BAD[name])
     assert found.verdict is Verdict.BAD
     assert "no order explains" in found.why
 
 
-def test_each_key_is_found_for_itself() -> None:
+def test_checker_gives_a_separate_verdict_for_each_key() -> None:
     history = [
         op(Write("a", 1), 0, 1, key="good"),
         op(Write("a", 1), 0, 1, key="bad"),
         op(Read(ABSENT), 2, 3, key="bad"),
     ]
-    found = {one.key: one.verdict for one in check(history)}
+    found = {finding.key: finding.verdict for finding in check(history)}
     assert found == {"good": Verdict.GOOD, "bad": Verdict.BAD}
 
 
-def test_what_is_too_hard_is_undecided() -> None:
+def test_verdict_is_undecided_when_search_exceeds_step_limit() -> None:
     assert check_key("x", GOOD["absent, written, read"], steps_max=1).verdict is Verdict.UNDECIDED
 
 
-def by_trying_all(operations: list[Operation]) -> bool:
-    """The definition, word for word: slow, and nothing to get wrong."""
+def brute_force_check(operations: list[Operation]) -> bool:
+    """Return True if the history is linearizable, by brute force straight from the definition."""
     known = [o for o in operations if not isinstance(o.action, Unknown)]
     unknown = [o for o in operations if isinstance(o.action, Unknown)]
     for count in range(len(unknown) + 1):
@@ -184,33 +184,33 @@ operations = st.builds(
 
 @settings(max_examples=examples(400), deadline=None)
 @given(st.lists(operations, max_size=5))
-def test_agrees_with_the_definition(history: list[Operation]) -> None:
-    expected = Verdict.GOOD if by_trying_all(history) else Verdict.BAD
+def test_checker_agrees_with_brute_force_on_random_histories(history: list[Operation]) -> None:
+    expected = Verdict.GOOD if brute_force_check(history) else Verdict.BAD
     assert check_key("x", history).verdict is expected
 
 
 def simulated(count: int, seed: int) -> list[Operation]:
-    """What clients of a perfect register see, eight at once, with lost answers."""
-    dice = random.Random(seed)
+    """Return a history of eight concurrent clients on a correct register, with lost responses."""
+    rng = random.Random(seed)
     free_at = [0.0] * 8
     moments = []
     for number in range(count):
-        client = dice.randrange(8)
-        call = free_at[client] + dice.random()
-        end = free_at[client] = call + 3 * dice.random()
-        moments.append((dice.uniform(call, end), number, client, call, end))
+        client = rng.randrange(8)
+        call = free_at[client] + rng.random()
+        end = free_at[client] = call + 3 * rng.random()
+        moments.append((rng.uniform(call, end), number, client, call, end))
     now = Register()
     history = []
     for _, number, client, call, end in sorted(moments):
-        expected = now.version - dice.choice([0, 0, 1]) if dice.random() < 0.5 else None
+        expected = now.version - rng.choice([0, 0, 1]) if rng.random() < 0.5 else None
         action: Action
         then = Register(now.version + 1, f"v{number}")
         is_refused = expected is not None and expected != now.version
-        if dice.random() < 0.4:
+        if rng.random() < 0.4:
             action = Read(now)
-        elif dice.random() < 0.05:
+        elif rng.random() < 0.05:
             action = Unknown(then.value, expected)
-            if not is_refused and dice.random() < 0.5:
+            if not is_refused and rng.random() < 0.5:
                 now = then
         elif is_refused:
             assert expected is not None
@@ -222,7 +222,7 @@ def simulated(count: int, seed: int) -> list[Operation]:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_long_histories_are_decided(seed: int) -> None:
+def test_checker_decides_histories_of_a_thousand_operations(seed: int) -> None:
     history = simulated(1_000, seed)
     assert check_key("x", history).verdict is Verdict.GOOD
     acknowledged = [h.action for h in history if isinstance(h.action, Write)]

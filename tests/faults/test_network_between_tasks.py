@@ -1,5 +1,7 @@
-"""An unchanged compose file on several hosts: its services find each other by name and are found from
-outside, whatever is away, dies or is replaced."""
+"""Tests that an unmodified compose file works across several hosts despite failures.
+
+Its services must find each other by name and stay reachable from outside the cluster.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,7 @@ WEB, DB, PUBLISHED, DB_PORT = "shop.web", "shop.db", 8080, 5432
 EVERYWHERE = (1, 2, 3)
 
 
-def test_services_of_a_compose_file_find_each_other_on_one_host_and_after_its_reboot() -> None:
+def test_compose_services_find_each_other_before_and_after_host_reboot() -> None:
     with networked(1) as cluster:
         [agent] = cluster.agents
 
@@ -46,7 +48,7 @@ def test_services_of_a_compose_file_find_each_other_on_one_host_and_after_its_re
         cluster.network.start_engine(1)
         cluster.start(agent)
         cluster.wait_ready(agent)
-        # Both are found dead, and run again in a network that was made anew.
+        # Both tasks are found dead and are restarted in a recreated network.
         cluster.wait_for("web finds db again", lambda: is_healthy(2))
 
 
@@ -88,13 +90,13 @@ for at in env["DB"], env["CUBE_SERVICE_API_HTTP"], env["CUBE_SERVICE_DB_HOST"] +
 """
 
 
-def test_the_address_of_a_service_in_an_environment_leads_to_it(tmp_path: Path) -> None:
+def test_service_address_in_environment_reaches_the_service(tmp_path: Path) -> None:
     with networked(2, CUBE_DRIVERS_PROCESS_ENABLED="on") as cluster:
         cluster.cube("cluster", "settings", "policy=spread")
         for job in ("shop", "blog"):
             file = tmp_path / f"{job}.toml"
             file.write_text(ADDRESSES.format(job=job))
-            cluster.cube("run", str(file))  # comes back once the checks of web and tool pass
+            cluster.cube("run", str(file))  # returns once the checks of web and tool pass
         before = {task["id"]: task["attempt"] for task in cluster.tasks("web")}
         known = {task["id"] for task in cluster.tasks("db")}
         cluster.cube("stop", "shop.db.0")
@@ -106,16 +108,17 @@ def test_the_address_of_a_service_in_an_environment_leads_to_it(tmp_path: Path) 
         assert {task["id"]: task["attempt"] for task in cluster.tasks("web")} == before
 
 
-def test_a_service_with_the_network_of_another_one_finds_the_others() -> None:
+def test_container_sharing_another_services_network_resolves_names() -> None:
     with networked(2) as cluster:
-        cluster.cube("run", str(NAMES.with_name("partners.yaml")))  # web reaches client as tunnel
+        # web reaches client under the name tunnel
+        cluster.cube("run", str(NAMES.with_name("partners.yaml")))
         for name in ("tunnel", "tunnel.partners.cube"):
             cluster.cube("exec", "partners.client.0", "--", "nc", "-w", "5", name, "8080")
 
 
 @pytest.fixture(scope="module")
 def shop() -> Iterator[Networked]:
-    """Three hosts: `web` on each, `db` on one. Each test leaves it so."""
+    """Yield three hosts with `web` on each and `db` on one. Each test must restore this setup."""
     with networked(3) as cluster:
         for number in EVERYWHERE:
             add_server(cluster.network.engine(number))
@@ -127,54 +130,70 @@ def shop() -> Iterator[Networked]:
 
 
 def wait_for_web(cluster: Networked) -> list[Container]:
-    """On all hosts, healthy: it finds `db` by its name."""
+    """Wait until `web` is healthy on all hosts, and return its containers.
+
+    Its health check connects to `db` by name.
+    """
     found: list[Container] = []
 
     def is_there() -> bool:
-        found[:] = [one for agent in cluster.agents for one in cluster.containers(agent, WEB)]
+        found[:] = [
+            container for agent in cluster.agents for container in cluster.containers(agent, WEB)
+        ]
         return len(set(cluster.homes("web"))) == len(found) == 3
 
     cluster.wait_for("web is healthy everywhere", is_there)
     return found
 
 
-def wait_for_answers(cluster: Networked, askers: list[Container]) -> None:
-    """Each has found db some times more."""
-    wanted = [one.asked()[0] + 10 for one in askers]
+def wait_for_answers(cluster: Networked, containers: list[Container]) -> None:
+    """Wait until each container has made ten more successful connections to db."""
+    wanted = [container.asked()[0] + 10 for container in containers]
 
     def answered() -> bool:
-        return all(one.asked()[0] >= count for one, count in zip(askers, wanted, strict=True))
+        return all(
+            container.asked()[0] >= count
+            for container, count in zip(containers, wanted, strict=True)
+        )
 
     cluster.wait_for("tasks go on finding db", answered)
 
 
 @contextlib.contextmanager
-def held(cluster: Networked, askers: list[Container]) -> Iterator[list[socket.socket]]:
-    """A connection of each of them to db, and of clients outside to each host."""
+def held_connections(
+    cluster: Networked, containers: list[Container]
+) -> Iterator[list[socket.socket]]:
+    """Hold connections from each container to db and from outside to each host.
+
+    On exit, check that every connection still works.
+    """
     db = cluster.address_of(DB)
     with contextlib.ExitStack() as stack:
-        made = [asker.dial(db, DB_PORT) for asker in askers]
-        made += [
+        connections = [container.dial(db, DB_PORT) for container in containers]
+        connections += [
             cluster.network.dial(cluster.network.address(n), PUBLISHED, 20) for n in EVERYWHERE
         ]
-        for one in made:
-            stack.enter_context(one)
-            ask(one)
-        yield made
-        for one in made:
-            ask(one)
+        for sock in connections:
+            stack.enter_context(sock)
+            ask(sock)
+        yield connections
+        for sock in connections:
+            ask(sock)
 
 
-def test_names_connections_and_published_ports_go_on_while_agents_die(shop: Networked) -> None:
-    """One after the other, and then two at once: nobody leads."""
-    askers = wait_for_web(shop)
-    for one in askers:
-        one.keep_asking(DB_PORT)
-    with held(shop, askers) as connections, Clients(shop.network, PUBLISHED, EVERYWHERE) as clients:
+def test_dns_connections_and_published_ports_survive_agent_crashes(shop: Networked) -> None:
+    """The agents are killed one at a time, and then two at once so that there is no leader."""
+    containers = wait_for_web(shop)
+    for container in containers:
+        container.start_connect_loop(DB_PORT)
+    with (
+        held_connections(shop, containers) as connections,
+        Clients(shop.network, PUBLISHED, EVERYWHERE) as clients,
+    ):
         for away in ((1,), (2,), (3,), (1, 2)):
             for number in away:
                 shop.agents[number - 1].kill()
-            wait_for_answers(shop, askers)
+            wait_for_answers(shop, containers)
             for connection in connections:
                 ask(connection)
             for number in away:
@@ -182,33 +201,37 @@ def test_names_connections_and_published_ports_go_on_while_agents_die(shop: Netw
             for number in away:
                 shop.wait_ready(shop.agents[number - 1])
     assert clients.failures == []
-    # What is under way in the moment of a kill may be lost, once: of some hundred that each asked.
-    assert all(one.asked()[1] <= 1 for one in askers)
+    # Each container made hundreds of attempts. One that was in flight during a kill may fail.
+    assert all(container.asked()[1] <= 1 for container in containers)
 
 
-def test_the_network_changes_its_transport_under_an_application(shop: Networked) -> None:
-    """From WireGuard to VXLAN and back. Connections go on that are not busy in that moment."""
-    askers = wait_for_web(shop)
+def test_connections_survive_switching_the_network_transport(shop: Networked) -> None:
+    """The transport changes from WireGuard to VXLAN and back. Connections that are idle during the
+    switch must survive.
+    """
+    containers = wait_for_web(shop)
 
     def uses(transport: str) -> bool:
-        """On all hosts."""
+        """Return True if all hosts use the given transport."""
         found = {"dstport 7703" in shop.run(host, "ip", "-d", "link") for host in EVERYWHERE}
         return found == {transport == "plain"}
 
-    for one in askers:
-        one.keep_asking(DB_PORT)
-    with held(shop, askers):
+    for container in containers:
+        container.start_connect_loop(DB_PORT)
+    with held_connections(shop, containers):
         for transport in ("plain", "wireguard"):
             shop.cube("cluster", "settings", f"network_transport={transport}")
             shop.wait_for(
                 f"all hosts use {transport}",
                 partial(uses, transport),
             )
-            wait_for_answers(shop, askers)
+            wait_for_answers(shop, containers)
 
 
-def test_status_and_why_name_a_node_that_firewalld_cuts_off(shop: Networked) -> None:
-    """The table rejects what firewalld's default zone rejects, and has its name."""
+def test_status_and_why_name_a_node_blocked_by_firewalld(shop: Networked) -> None:
+    """The test installs an nftables table named firewalld that rejects the same traffic as
+    firewalld's default zone.
+    """
     rule = f'iifname "{INTERFACE}*" ct state new reject with icmpx admin-prohibited'
     chains = "".join(
         f"chain filter_{hook} {{ type filter hook {hook} priority filter + 10; {rule}; }}; "
@@ -228,13 +251,13 @@ def test_status_and_why_name_a_node_that_firewalld_cuts_off(shop: Networked) -> 
     wait_for_web(shop)
 
 
-def test_every_container_has_a_filter_on_its_interface(shop: Networked) -> None:
+def test_every_container_has_an_egress_filter_on_its_interface(shop: Networked) -> None:
     for container in wait_for_web(shop):
         assert "hook egress" in container.rules()
 
 
-def test_a_rolling_update_fails_no_request(shop: Networked, tmp_path: Path) -> None:
-    """Neither of clients with a connection for each, nor of those that keep theirs."""
+def test_rolling_update_fails_no_request_to_published_port(shop: Networked, tmp_path: Path) -> None:
+    """This holds both for clients that connect for every request and for keep-alive clients."""
     newer = tmp_path / "shop.yaml"
     newer.write_text(SHOP.read_text().replace('"v1"', '"v2"'))
     with Clients(shop.network, PUBLISHED, EVERYWHERE) as clients:
@@ -244,17 +267,22 @@ def test_a_rolling_update_fails_no_request(shop: Networked, tmp_path: Path) -> N
             lambda: len(shop.tasks("web")) == 3 and len(set(shop.homes("web"))) == 3,
         )
     assert clients.failures == []
-    assert {said.split()[0] for said in clients.said} == {"v1", "v2"}
+    assert {response.split()[0] for response in clients.said} == {"v1", "v2"}
 
 
-def test_an_engine_that_is_killed_takes_nothing_along(shop: Networked) -> None:
-    """It keeps containers (live-restore), and no packet needs it. Without that they are started again."""
-    askers = wait_for_web(shop)
-    with held(shop, askers), Clients(shop.network, PUBLISHED, EVERYWHERE) as clients:
+def test_killing_docker_engine_does_not_interrupt_task_traffic(shop: Networked) -> None:
+    """With live-restore, containers keep running, and their traffic does not depend on the engine.
+    Without live-restore, the tasks are restarted.
+    """
+    containers = wait_for_web(shop)
+    with (
+        held_connections(shop, containers),
+        Clients(shop.network, PUBLISHED, EVERYWHERE) as clients,
+    ):
         shop.network.kill_engine(1)
-        for one in askers[1:]:
-            one.keep_asking(DB_PORT)
-        wait_for_answers(shop, askers[1:])
+        for container in containers[1:]:
+            container.start_connect_loop(DB_PORT)
+        wait_for_answers(shop, containers[1:])
         shop.network.start_engine(1)
     assert clients.failures == []
     shop.network.kill_engine(2)
@@ -266,8 +294,12 @@ def test_an_engine_that_is_killed_takes_nothing_along(shop: Networked) -> None:
     wait_for_web(shop)
 
 
-def test_a_port_that_somebody_has_on_a_host_stays_theirs(shop: Networked, tmp_path: Path) -> None:
-    """sshd, say: a rule for it would lock its people out. The others publish it."""
+def test_published_port_is_skipped_on_host_where_another_program_listens(
+    shop: Networked, tmp_path: Path
+) -> None:
+    """If the program were sshd, redirecting its port would lock users out. The other hosts still
+    publish the port.
+    """
     with inside(shop.network.space(3)):
         sshd = socket.socket()
     git = tmp_path / "git.yaml"
@@ -282,18 +314,18 @@ def test_a_port_that_somebody_has_on_a_host_stays_theirs(shop: Networked, tmp_pa
         sshd.listen()
         shop.cube("run", str(git))
         for number in (1, 2):
-            with dial(shop.network.address(number)) as one:
-                assert ask(one)[0].startswith("git")
+            with dial(shop.network.address(number)) as sock:
+                assert ask(sock)[0].startswith("git")
         sshd.settimeout(20)
         with dial(shop.network.address(3)):
             session, _ = sshd.accept()
-        session.close()  # not before its client: the kernel would keep the port for a minute
+        session.close()  # close after the client, or TIME_WAIT would hold the port for a minute
     shop.wait_for("the port is free, and published", lambda: is_git(shop, 3))
     shop.cube("stop", "git")
 
 
 def is_reset(one: socket.socket) -> bool:
-    """By what is answered to something new."""
+    """Return True if writing to the socket fails because the connection was reset."""
     try:
         one.sendall(b"x")
     except ConnectionError:
@@ -309,34 +341,36 @@ def is_git(cluster: Networked, host: int) -> bool:
         return False
 
 
-def test_a_host_that_dies_is_left_and_may_come_back_as_another_node(shop: Networked) -> None:
-    """New connections find other tasks within seconds, open ones are reset once it is down. Removed, it
-    joins anew with an empty data directory: without a network while its host has that range already."""
+def test_traffic_avoids_dead_host_which_can_rejoin_as_a_new_node(shop: Networked) -> None:
+    """New connections reach other tasks within seconds, and open connections are reset once the
+    node is marked down. After its removal, the host rejoins with an empty data directory. It gets
+    no task network while one of its addresses overlaps the network's range.
+    """
     shop.environment["CUBE_CLUSTER_NODE_GRACE"] = "3s"
     for agent in shop.agents:
         agent.kill()
         shop.start(agent)
     for agent in shop.agents:
         shop.wait_ready(agent)
-    askers = wait_for_web(shop)
+    containers = wait_for_web(shop)
     dead, web = shop.agents[2], shop.address_of(WEB)
     with contextlib.ExitStack() as stack:
         open_: dict[str, socket.socket] = {}
         while len(open_) < 3:
-            one = stack.enter_context(askers[0].dial(web, 80))
-            open_.setdefault(ask(one)[0].split()[1], one)
-        lost = open_[askers[2].host_name]
+            sock = stack.enter_context(containers[0].dial(web, 80))
+            open_.setdefault(ask(sock)[0].split()[1], sock)
+        lost = open_[containers[2].host_name]
         dead.kill()
         shop.run(3, "ip", "link", "set", "eth0", "down")
         for _ in range(20):
-            with askers[0].dial(web, 80) as one:  # each within ANSWER_S
-                ask(one)
+            with containers[0].dial(web, 80) as sock:  # each must connect before the client timeout
+                ask(sock)
         shop.wait_for("the open one is reset", lambda: is_reset(lost))
     shop.wait_for("it can be removed", lambda: shop.try_cube("node", "rm", dead.name))
     shop.run(3, "ip", "link", "set", "eth0", "up")
-    made = shop.run(3, "ip", "-o", "link").count(INTERFACE)
-    assert made
-    shop.start(dead)  # it hears of it, and takes down what it made
+    interfaces = shop.run(3, "ip", "-o", "link").count(INTERFACE)
+    assert interfaces
+    shop.start(dead)  # the agent learns of its removal and deletes its interfaces
     shop.wait_for("it has gone", lambda: INTERFACE not in shop.run(3, "ip", "-o", "link"))
     dead.kill()
     shutil.rmtree(dead.directory)

@@ -1,4 +1,4 @@
-"""A team's own application on several hosts, from its source to its tasks, without a registry."""
+"""Tests for building an application from source and running it on hosts without a registry."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ services:
       replicas: 3
       update_config: { order: start-first, parallelism: 3, monitor: 1s }
 """
-DOCKERFILE = "FROM server\nCOPY page /page\n"  # an image that only the developer's engine has
+DOCKERFILE = "FROM server\nCOPY page /page\n"  # only the developer's engine has the base image
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Networked]:
-    """The developer is at the first host."""
+    """Yield a three-host cluster whose first host is the developer's machine."""
     with networked(3, CUBE_CLUSTER_NODE_GRACE="3s") as found:
         add_server(found.network.engine(1))
         found.cube("cluster", "settings", "policy=spread")
@@ -37,22 +37,24 @@ def cluster() -> Iterator[Networked]:
 
 
 def hosts(cluster: Networked, group: str) -> int:
-    """On which a task of it runs."""
-    return len({one["node_id"] for one in cluster.tasks(group)})
+    """Return the number of hosts that run a task of the group."""
+    return len({task["node_id"] for task in cluster.tasks(group)})
 
 
 def pages(cluster: Networked, name: str) -> list[str]:
-    """What the tasks of the group have, a word each; of one that ends meanwhile, none."""
+    """Return the content of /page in each of the group's containers, skipping any that exit."""
     found = []
     for agent in cluster.running():
-        for one in cluster.containers(agent, name):
+        for container in cluster.containers(agent, name):
             with contextlib.suppress(docker.errors.APIError):
-                found.append(one.run("cat /page").strip())
+                found.append(container.run("cat /page").strip())
     return found
 
 
-def test_source_code_becomes_tasks_on_every_host(cluster: Networked, tmp_path: Path) -> None:
-    """Changed source, the same file and the same tag: it is another version, and there is a way back."""
+def test_image_built_from_source_runs_on_every_host(cluster: Networked, tmp_path: Path) -> None:
+    """Changing the source creates a new version even though the compose file and tag are the same.
+    That version can be rolled back.
+    """
     (tmp_path / "compose.yaml").write_text(COMPOSE)
     (tmp_path / "Dockerfile").write_text(DOCKERFILE)
     for page in ("first", "second"):
@@ -65,13 +67,15 @@ def test_source_code_becomes_tasks_on_every_host(cluster: Networked, tmp_path: P
     assert "from this cluster" in cluster.cube("status", "own")
 
 
-def test_the_node_that_took_an_image_dies_right_after(cluster: Networked, tmp_path: Path) -> None:
-    taker = cluster.agents[1]
+def test_image_runs_even_if_receiving_node_dies_right_after_push(
+    cluster: Networked, tmp_path: Path
+) -> None:
+    receiver = cluster.agents[1]
     with contextlib.closing(docker.APIClient(base_url=cluster.network.engine(1))) as client:
         client.tag("server", "tools/server", "1")
-    cluster.cube("--addr", taker.where, "image", "push", "tools/server:1")
-    taker.kill()
-    cluster.run(taker.number, "ip", "link", "set", "eth0", "down")
+    cluster.cube("--addr", receiver.where, "image", "push", "tools/server:1")
+    receiver.kill()
+    cluster.run(receiver.number, "ip", "link", "set", "eth0", "down")
     job = tmp_path / "tools.toml"
     job.write_text(
         'name = "tools"\ntype = "service"\n[groups.server]\nimage = "tools/server:1"\n'
@@ -79,6 +83,6 @@ def test_the_node_that_took_an_image_dies_right_after(cluster: Networked, tmp_pa
     )
     cluster.cube("run", str(job))
     assert hosts(cluster, "server") == 2
-    cluster.run(taker.number, "ip", "link", "set", "eth0", "up")
-    cluster.start(taker)
-    cluster.wait_ready(taker)
+    cluster.run(receiver.number, "ip", "link", "set", "eth0", "up")
+    cluster.start(receiver)
+    cluster.wait_ready(receiver)

@@ -1,5 +1,7 @@
-"""Agents are killed and stopped while clients use jobs as registers: what clients were told is
-linearizable, and everybody agrees in the end. scripts/campaigns/faults does as many rounds as asked."""
+"""Tests that writes stay linearizable and nodes converge when agents are killed or paused.
+
+Clients use jobs as registers. scripts/campaigns/faults runs any number of such rounds.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +15,8 @@ pytestmark = pytest.mark.e2e
 
 
 @pytest.mark.parametrize("nemesis", list(PROCESSES))
-def test_registers_hold(local: FaultCluster, nemesis: str) -> None:
+def test_cluster_stays_linearizable_when_agents_are_killed_or_paused(
+    local: FaultCluster, nemesis: str
+) -> None:
     result = Round(local, nemesis, seed=1_000 + list(PROCESSES).index(nemesis)).run()
     assert not result.undecided

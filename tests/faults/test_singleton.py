@@ -1,5 +1,8 @@
-"""An at_most_one task tells a witness whom no partition touches that it is there. The witness never
-hears two at once: whatever becomes of the task's node, its agent and its leader."""
+"""Tests that two instances of an at_most_one task never run at the same time.
+
+The task keeps sending its fencing token to a witness that no partition affects. The witness must
+never hear from two instances at once, whatever happens to the node, its agent or the leader.
+"""
 
 from __future__ import annotations
 
@@ -21,10 +24,10 @@ from tests.raft.disks import directory_for_disks
 pytestmark = [pytest.mark.e2e, pytest.mark.root]
 
 NODES = 5
-# Nodes are declared down long before their tasks have ended, so only the lease keeps two apart.
+# Nodes are marked down long before their tasks stop, so only the lease prevents an overlap.
 ENVIRONMENT = {"CUBE_DRIVERS_PROCESS_ENABLED": "on", "CUBE_CLUSTER_NODE_GRACE": "1s"}
 LOST_AFTER, STOP_TIMEOUT = "2s", "3s"
-# Ends by KILL only: the longest that a lease allows.
+# The task ignores SIGTERM, so it runs for as long as its lease allows.
 TASK = """
 import os, signal, socket, sys, time
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
@@ -38,7 +41,7 @@ while True:
 
 @dataclass
 class Witness:
-    """What it heard, and when by its own clock."""
+    """A listener that records each fencing token with its local arrival time."""
 
     inbox: socket.socket
     where: str
@@ -52,11 +55,11 @@ class Witness:
             self.heard.append((time.monotonic(), int(data)))
 
     def fences(self) -> list[int]:
-        """In the order in which they were heard; one that came again after another is there twice."""
+        """Return the fencing tokens in order of arrival, with consecutive repeats collapsed."""
         return [fence for fence, _ in itertools.groupby(fence for _, fence in list(self.heard))]
 
     def gap_s(self, before: int, after: int) -> float:
-        """Of silence between the last of one and the first of the other."""
+        """Return the seconds between the last message with `before` and the first with `after`."""
         heard = list(self.heard)
         first_s = next(at_s for at_s, fence in heard if fence == after)
         return first_s - max(at_s for at_s, fence in heard if fence == before)
@@ -117,22 +120,22 @@ def submit(cluster: FaultCluster, name: str, witness: Witness, not_on: Agent) ->
     assert status == 201, answer
 
 
-def task_of(asked: Agent, job: str) -> Json:
-    """The one that has not ended, or else nothing."""
-    listed = asked.try_get(f"/v1/tasks?job={job}") or {"items": []}
+def task_of(observer: Agent, job: str) -> Json:
+    """Return the job's unfinished task, or an empty dict if there is none."""
+    listed = observer.try_get(f"/v1/tasks?job={job}") or {"items": []}
     ended = ("completed", "failed", "lost", "rejected")
     live = [task for task in listed["items"] if task["state"] not in ended]
     return live[0] if live else {}
 
 
-def cut_off(cluster: FaultCluster, some: list[Agent]) -> None:
+def cut_off(cluster: FaultCluster, isolated: list[Agent]) -> None:
     network = cluster.network
     assert isinstance(network, Hosts)
-    for one in some:
+    for agent in isolated:
         for other in cluster.agents:
-            if other not in some:
-                network.cut(one.number, other.number)
-                network.cut(other.number, one.number)
+            if other not in isolated:
+                network.cut(agent.number, other.number)
+                network.cut(other.number, agent.number)
 
 
 CASES: dict[str, Callable[[Agent, Agent], list[Agent]]] = {
@@ -142,7 +145,9 @@ CASES: dict[str, Callable[[Agent, Agent], list[Agent]]] = {
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_the_witness_never_hears_two(cluster: FaultCluster, witness: Witness, case: str) -> None:
+def test_at_most_one_task_never_overlaps_with_its_replacement_in_partition(
+    cluster: FaultCluster, witness: Witness, case: str
+) -> None:
     network = cluster.network
     assert isinstance(network, Hosts)
     job = f"one-{list(CASES).index(case)}"
@@ -153,7 +158,7 @@ def test_the_witness_never_hears_two(cluster: FaultCluster, witness: Witness, ca
     task = task_of(leader, job)
     [node] = [agent for agent in cluster.agents if agent.name == task["node_name"]]
     away = CASES[case](node, leader)
-    asked = next(agent for agent in cluster.agents if agent not in away)
+    observer = next(agent for agent in cluster.agents if agent not in away)
     cut_off(cluster, away)
     cut_s = time.monotonic()
     if "dead" in case:
@@ -170,11 +175,12 @@ def test_the_witness_never_hears_two(cluster: FaultCluster, witness: Witness, ca
     cluster.wait_for("one remains", lambda: len(witness.heard) > heard + 20)
     fences = witness.fences()
     assert fences == sorted(set(fences)), "two at once, or an old one after a new one"
-    assert fences[-1] == task_of(asked, job)["fence"]
-    with contextlib.closing(asked.connection(10.0)) as connection:
+    assert fences[-1] == task_of(observer, job)["fence"]
+    with contextlib.closing(observer.connection(10.0)) as connection:
         assert connection.ask("DELETE", f"/v1/jobs/{job}")[0] == 202
     cluster.wait_for(
-        "it is gone", lambda: not (asked.try_get(f"/v1/tasks?job={job}") or {"items": [1]})["items"]
+        "it is gone",
+        lambda: not (observer.try_get(f"/v1/tasks?job={job}") or {"items": [1]})["items"],
     )
     cluster.check_logs()
 

@@ -1,4 +1,4 @@
-"""Sites on several hosts, with the real proxy: asked from outside, by their names."""
+"""Tests that external clients reach sites by name through the real proxy on several hosts."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ checks = [{{ name = "up", type = "http", port = "http", interval = "200ms" }}]
 
 
 def import_proxy(engine: str) -> None:
-    """Debian's caddy beside busybox, as the image IMAGE."""
+    """Import an image named IMAGE that contains busybox and the host's caddy binary."""
     caddy = shutil.which("caddy")
     assert caddy is not None
     client = docker.APIClient(base_url=engine, timeout=120)
@@ -63,24 +63,28 @@ def import_proxy(engine: str) -> None:
 
 
 def libraries(program: str) -> list[str]:
-    """Where the program looks for them; some have none."""
-    said = subprocess.run(["ldd", program], capture_output=True, text=True, check=False, timeout=10)
-    return [word for word in said.stdout.split() if word.startswith("/")]
+    """Return the paths of the program's shared libraries, if it has any."""
+    output = subprocess.run(
+        ["ldd", program], capture_output=True, text=True, check=False, timeout=10
+    )
+    return [word for word in output.stdout.split() if word.startswith("/")]
 
 
-ANYBODY = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # may show any certificate
-ANYBODY.check_hostname, ANYBODY.verify_mode = False, ssl.CERT_NONE
+UNVERIFIED_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # accepts any certificate
+UNVERIFIED_TLS.check_hostname, UNVERIFIED_TLS.verify_mode = False, ssl.CERT_NONE
 
 
 class Site:
-    """A client outside of the cluster, who has looked the name up and found this host."""
+    """An external client that has resolved the site's name to the given agent's host."""
 
     def __init__(self, cluster: Networked, agent: Agent, host: str = HOST) -> None:
         self._cluster, self._agent, self._host = cluster, agent, host
 
     def ask(self, path: str = "/", *, tls: bool = True) -> tuple[int, str, str]:
-        """Status, body and where it leads. Raises OSError."""
-        sock = self._secured() if tls else self._cluster.network.dial(self._agent.address, 80, 10)
+        """Return the status, body and Location header of a GET request. Raise OSError on failure."""
+        sock = (
+            self._connect_tls() if tls else self._cluster.network.dial(self._agent.address, 80, 10)
+        )
         connection = http.client.HTTPConnection(self._host)
         connection.sock = sock
         with contextlib.closing(connection):
@@ -96,49 +100,52 @@ class Site:
             return None
 
     def certificate(self) -> bytes | None:
-        """As it is shown. None: a proxy drops connections in the moment in which its document changes."""
+        """Return the certificate that the proxy presents, or None if the connection fails.
+
+        A proxy drops connections at the moment when its configuration changes.
+        """
         try:
-            with contextlib.closing(self._secured()) as sock:
+            with contextlib.closing(self._connect_tls()) as sock:
                 return sock.getpeercert(binary_form=True)
         except OSError:
             return None
 
-    def _secured(self) -> ssl.SSLSocket:
+    def _connect_tls(self) -> ssl.SSLSocket:
         sock = self._cluster.network.dial(self._agent.address, 443, 10)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        return ANYBODY.wrap_socket(sock, server_hostname=self._host)
+        return UNVERIFIED_TLS.wrap_socket(sock, server_hostname=self._host)
 
 
 @contextlib.contextmanager
-def asking(site: Site) -> Iterator[list[object]]:
-    """Again and again, meanwhile. What went wrong is in the list."""
-    wrong: list[object] = []
-    over, count = threading.Event(), [0]
+def background_requests(site: Site) -> Iterator[list[object]]:
+    """Keep requesting the site during the block, and yield a list that collects the failures."""
+    failures: list[object] = []
+    stopped, count = threading.Event(), [0]
 
     def ask() -> None:
-        while not over.wait(0.02):
+        while not stopped.wait(0.02):
             count[0] += 1
             try:
                 answer: object = site.ask()
             except (OSError, http.client.HTTPException) as error:
                 answer = error
             if not isinstance(answer, tuple) or answer[0] != 200:
-                wrong.append(answer)
+                failures.append(answer)
 
     threads = [threading.Thread(target=ask) for _ in range(3)]
     for thread in threads:
         thread.start()
     try:
-        yield wrong
+        yield failures
     finally:
-        over.set()
+        stopped.set()
         for thread in threads:
             thread.join()
     assert count[0] > 50, "too few requests to tell"
 
 
 class Shop:
-    """A job with sites on two hosts. `text`: what it serves."""
+    """A job with sites on two hosts. `text` is the content that it serves."""
 
     def __init__(self, cluster: Networked, directory: Path) -> None:
         self.cluster = cluster
@@ -147,13 +154,13 @@ class Shop:
         self.text = ""
 
     def run(self, text: str) -> str:
-        """This is served, by each node."""
+        """Deploy a version that serves `text`, wait until every node serves it, and return stdout."""
         file = self.directory / "shop.toml"
         file.write_text(JOB.format(text=text))
-        said = self.cluster.cube("run", str(file))
+        output = self.cluster.cube("run", str(file))
         self.text = text
         self.wait()
-        return said
+        return output
 
     def wait(self) -> None:
         wanted = (200, self.text, "")
@@ -178,13 +185,13 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
         cluster.cube("cluster", "settings", f"ingress_image={IMAGE}")
         made = Shop(cluster, tmp_path_factory.mktemp("shop"))
         assert f"https://{HOST}" in made.run("one")
-        # All began at once, in a network that was not there yet.
+        # No task needed a restart, although all started before the network existed.
         assert {task["attempt"] for task in cluster.tasks("proxy") + cluster.tasks("web")} == {1}
         yield made
         cluster.check_logs()
 
 
-def test_every_node_serves_a_site_and_leads_http_to_https(shop: Shop) -> None:
+def test_every_node_serves_site_and_redirects_http_to_https(shop: Shop) -> None:
     for site in shop.sites:
         assert site.ask("/x?y=1", tls=False) == (308, "", f"https://{HOST}/x?y=1")
     docs = Site(shop.cluster, shop.cluster.agents[0], "www.example.com")
@@ -193,14 +200,14 @@ def test_every_node_serves_a_site_and_leads_http_to_https(shop: Shop) -> None:
     assert shop.sites[0].certificate() == shop.sites[1].certificate()
 
 
-def test_no_request_fails_while_the_group_or_the_proxies_are_replaced(shop: Shop) -> None:
-    with asking(shop.sites[0]) as wrong:
+def test_no_site_request_fails_while_tasks_or_proxies_are_replaced(shop: Shop) -> None:
+    with background_requests(shop.sites[0]) as failures:
         shop.run("two")
         shop.cluster.cube("restart", INGRESS_JOB)
-    assert wrong == []
+    assert failures == []
 
 
-def test_a_certificate_of_a_user_is_served_and_so_is_the_next_one(shop: Shop) -> None:
+def test_proxy_serves_user_certificate_and_picks_up_its_replacement(shop: Shop) -> None:
     before = shop.sites[0].certificate()
     assert before is not None
     for _ in range(2):
@@ -213,7 +220,7 @@ def test_a_certificate_of_a_user_is_served_and_so_is_the_next_one(shop: Shop) ->
     shop.wait_shown(before)
 
 
-def test_without_an_agent_a_site_goes_on_and_its_proxy_starts_again(shop: Shop) -> None:
+def test_site_is_served_and_proxy_can_restart_while_agent_is_down(shop: Shop) -> None:
     agent, site = shop.cluster.agents[1], shop.sites[1]
     before = site.certificate()
     agent.kill()
@@ -229,11 +236,11 @@ def test_without_an_agent_a_site_goes_on_and_its_proxy_starts_again(shop: Shop) 
     shop.wait()
 
 
-def test_why_names_the_host_whose_port_another_program_has(shop: Shop) -> None:
+def test_why_names_node_where_another_program_uses_port_80(shop: Shop) -> None:
     cluster = shop.cluster
     cluster.cube("stop", INGRESS_JOB)
     assert f"job {INGRESS_JOB} is stopped" in cluster.cube("why", "shop")
-    # Once nobody wants the port, it is free for others.
+    # Once no job needs the port, other programs can bind it.
     cluster.cube("rm", "--yes", "shop")
     cluster.cube("rm", "--yes", INGRESS_JOB)
     listen = (

@@ -1,4 +1,4 @@
-"""`cube agent install` on a host with a real systemd: its tasks outlive whatever befalls the agent."""
+"""Tests for `cube agent install` on hosts with a real systemd."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ command = ["sleep", "1000000"]
 
 
 def pids(host: SystemdHost) -> tuple[int, int]:
-    """Of the agent, and of the task."""
+    """Return the pids of the agent and the task."""
     agent = int(host.run("systemctl", "show", "cube", "--property=MainPID", "--value").stdout)
     tasks = host.run("pgrep", "--full", "^sleep 1000000").stdout.split()
     assert len(tasks) == 1
@@ -36,29 +36,29 @@ def pids(host: SystemdHost) -> tuple[int, int]:
 
 
 def is_ready(host: SystemdHost) -> bool:
-    told = host.run("systemctl", "show", "cube", "--property=StatusText", "--value").stdout
-    return told == "node h1 is ready\n"
+    output = host.run("systemctl", "show", "cube", "--property=StatusText", "--value").stdout
+    return output == "node h1 is ready\n"
 
 
-def test_tasks_outlive_whatever_befalls_the_agent_of_a_service() -> None:
+def test_tasks_survive_restart_hang_crash_and_uninstall_of_systemd_agent() -> None:
     with systemd_hosts(2) as [host, other]:
-        told = host.cube("agent", "install", "--bind", "10.99.0.9", code=2)
-        assert "10.99.0.9" in told
+        output = host.cube("agent", "install", "--bind", "10.99.0.9", code=2)
+        assert "10.99.0.9" in output
         host.run("chown", "nobody", CUBE)
-        for user in ("root", "cube"):  # with --user too, the unit runs the program once as root
-            told = host.cube("agent", "install", "--user", user, code=1)
-            assert f"an account other than root can change {CUBE}" in told
+        for user in ("root", "cube"):  # even with --user, the unit runs the program once as root
+            output = host.cube("agent", "install", "--user", user, code=1)
+            assert f"an account other than root can change {CUBE}" in output
         host.run("chown", "root", CUBE)
         host.run("sh", "-c", "mkdir -p /srv/ann/cube && chown nobody /srv/ann")
         for user, path in (("root", "/srv/ann"), ("cube", "/srv/ann"), ("cube", "/srv/ann/cube")):
-            told = host.cube("agent", "install", "--user", user, "--data-dir", path, code=1)
-            assert "an account other than root can change /srv/ann" in told
+            output = host.cube("agent", "install", "--user", user, "--data-dir", path, code=1)
+            assert "an account other than root can change /srv/ann" in output
         assert host.run("ls", "/etc/cube", code=2).stdout == "", "nothing was written"
         host.run("mkdir", "/etc/cube")
         config = '[drivers.docker]\nenabled = "false"\n[drivers.process]\nenabled = "true"\n'
         host.run("tee", "/etc/cube/cube.toml", text=config)
-        told = host.cube("agent", "install", "--advertise", "10.99.0.1")
-        assert "node h1 is ready" in told
+        output = host.cube("agent", "install", "--advertise", "10.99.0.1")
+        assert "node h1 is ready" in output
         assert host.run("systemd-analyze", "verify", "cube.service").stderr == ""
         host.run("tee", "/etc/cube/shop.toml", text=JOB)
         host.cube("run", "--detach", "/etc/cube/shop.toml")
@@ -69,15 +69,15 @@ def test_tasks_outlive_whatever_befalls_the_agent_of_a_service() -> None:
         assert "nothing changed; node h1 is ready" in host.cube("agent", "install")
         assert pids(host) == (agent, task)
 
-        # Frozen: the watchdog ends it, after less time than people get.
+        # The watchdog must kill a frozen agent. The test shortens the default timeout.
         host.run("mkdir", "/etc/systemd/system/cube.service.d")
         shorter = "[Service]\nWatchdogSec=3\nTimeoutStopSec=1\n"
         host.run("tee", "/etc/systemd/system/cube.service.d/test.conf", text=shorter)
         host.run("systemctl", "daemon-reload")
         host.run("systemctl", "restart", "cube")
         until(lambda: is_ready(host), WAIT_S)
-        frozen, kept = pids(host)
-        assert (frozen != agent, kept) == (True, task)
+        frozen, task_pid = pids(host)
+        assert (frozen != agent, task_pid) == (True, task)
         host.run("kill", "-STOP", str(frozen))
         until(lambda: pids(host)[0] not in (0, frozen) and is_ready(host), WAIT_S)
         assert pids(host)[1] == task
@@ -93,13 +93,14 @@ def test_tasks_outlive_whatever_befalls_the_agent_of_a_service() -> None:
         )
         _, task = pids(host)
 
-        # Its address changes: systemd starts it every second, in vain, until somebody says the new one.
+        # After an address change, the agent fails on every restart until it is given the new
+        # address.
         moves = "ip addr del 10.99.0.1/24 dev eth0; ip addr add 10.99.0.5/24 dev eth0"
         host.run("sh", "-c", f"{moves}; systemctl restart cube", code=1)
-        told = host.cube("agent", "install", "--advertise", "10.99.0.5")
-        assert "node h1 is ready" in told
+        output = host.cube("agent", "install", "--advertise", "10.99.0.5")
+        assert "node h1 is ready" in output
 
-        # Another host joins, and keeps nothing of the token.
+        # A second host joins and does not retain the join token.
         assert "requires a join token" in other.cube(
             "agent", "install", "--join", "10.99.0.5", code=2
         )
@@ -111,12 +112,12 @@ def test_tasks_outlive_whatever_befalls_the_agent_of_a_service() -> None:
         found = other.run("sh", "-c", f"grep -alFf - {places}", text=f"{secret}\n", code=None)
         assert found.stdout == ""
 
-        told = host.cube("agent", "uninstall")
-        assert "/var/lib/cube" in told
+        output = host.cube("agent", "uninstall")
+        assert "/var/lib/cube" in output
         assert host.run("pgrep", "--full", "^sleep 1000000").stdout.split() == [str(task)]
         assert host.run("systemctl", "is-enabled", "cube", code=None).returncode != 0
-        told = host.cube("agent", "uninstall", "--stop-tasks", "--yes")
-        assert "stopped 1 task" in told
-        assert "docker image ls" in told
-        assert "(the program)" in told
+        output = host.cube("agent", "uninstall", "--stop-tasks", "--yes")
+        assert "stopped 1 task" in output
+        assert "docker image ls" in output
+        assert "(the program)" in output
         assert host.run("pgrep", "--full", "^sleep 1000000", code=1).stdout == ""

@@ -1,4 +1,4 @@
-"""Who leads, and in which term, while a minority is away: on five hosts."""
+"""Tests for the leader and term of a five-host cluster while a minority is unreachable."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.faults.registers import job
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root]
 
-AWAY_S = 2.0  # many an election timeout: who would stand has stood
+AWAY_S = 2.0  # many election timeouts, so any election would have started
 JSON = {"Content-Type": "application/json"}
 
 
@@ -42,7 +42,7 @@ AWAYS: dict[str, Away] = {
 
 
 def term_of(agents: list[Agent]) -> int:
-    """The term in which all of them follow one leader."""
+    """Wait until the agents agree on a leader and term, and return the term."""
     found: set[int] = set()
 
     def agreed() -> bool:
@@ -58,7 +58,7 @@ def term_of(agents: list[Agent]) -> int:
 
 
 @pytest.mark.parametrize("how", AWAYS)
-def test_a_minority_that_is_away_never_raises_the_term(five: FaultCluster, how: str) -> None:
+def test_unreachable_minority_never_raises_the_term(five: FaultCluster, how: str) -> None:
     nemesis = Nemesis(five, random.Random(how), 0.0)
     leader = five.leader()
     minority = [agent for agent in five.agents if agent is not leader][:2]
@@ -67,18 +67,18 @@ def test_a_minority_that_is_away_never_raises_the_term(five: FaultCluster, how: 
     with AWAYS[how](nemesis, minority):
         time.sleep(AWAY_S)
         assert term_of(rest) == before
-        assert leads(leader)
+        assert is_leader(leader)
     assert term_of(five.agents) == before
     assert five.leader() is leader
 
 
-def leads(agent: Agent) -> bool:
+def is_leader(agent: Agent) -> bool:
     status = agent.try_get("/v1/status")
     return status is not None and status["role"] == "leader"
 
 
 @pytest.mark.parametrize("how", ["stopped", "isolated"])
-def test_a_leader_that_returns_follows_in_the_term_of_the_others(
+def test_returning_leader_becomes_follower_without_raising_the_term(
     five: FaultCluster, how: str
 ) -> None:
     nemesis = Nemesis(five, random.Random(how), 0.0)
@@ -86,7 +86,7 @@ def test_a_leader_that_returns_follows_in_the_term_of_the_others(
     rest = [agent for agent in five.agents if agent is not old]
     before = term_of(five.agents)
     with AWAYS[how](nemesis, [old]):
-        wait_for("another one leads", lambda: any(leads(agent) for agent in rest))
+        wait_for("another one leads", lambda: any(is_leader(agent) for agent in rest))
         during = term_of(rest)
         assert during > before
         time.sleep(AWAY_S)
@@ -94,9 +94,10 @@ def test_a_leader_that_returns_follows_in_the_term_of_the_others(
     assert term_of(five.agents) == during
 
 
-def test_a_leader_that_is_cut_off_accepts_nothing(five: FaultCluster) -> None:
-    """No write that it is sent after the cut is ever acknowledged. Once it has noticed, it says at
-    once that nothing was done, and that is true."""
+def test_isolated_leader_acknowledges_no_writes(five: FaultCluster) -> None:
+    """No write sent after the partition is acknowledged. Once the leader notices the partition, it
+    immediately reports writes as not applied, and they really are not.
+    """
     nemesis = Nemesis(five, random.Random(1), 0.0)
     old = five.leader()
     answers: list[tuple[str, int, Json]] = []
@@ -114,19 +115,19 @@ def test_a_leader_that_is_cut_off_accepts_nothing(five: FaultCluster) -> None:
 
         def has_noticed() -> bool:
             write()
-            return not leads(old)
+            return not is_leader(old)
 
         wait_for("it leads no more", has_noticed)
         noticed_s = time.monotonic() - cut_at
         refused = len(answers)
         for _ in range(2):
             assert write()[0] == 503
-        told = old.try_get("/v1/status")
-        assert told is not None
-        assert not told["quorum"]
+        old_status = old.try_get("/v1/status")
+        assert old_status is not None
+        assert not old_status["quorum"]
         with contextlib.closing(old.connection(10)) as connection:
             status, _, _ = connection.ask("GET", "/v1/jobs/cut-0?consistent=1")
-            assert status == 503  # nor does it vouch for what it reads
+            assert status == 503  # consistent reads fail too
     print(f"noticed after {noticed_s:.2f} s, with one write of at most a second in it")
     assert {status for _, status, _ in answers[1:]} <= {503, 504}, answers
     term_of(five.agents)

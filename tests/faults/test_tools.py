@@ -1,4 +1,4 @@
-"""The tools do what the rounds believe they do: a fault that never happened proves nothing."""
+"""Tests that the fault injection tools really cause the faults that other tests rely on."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ while True:
     data, sender = s.recvfrom(100)
     s.sendto(data, sender)
 """
-# Prints how many of the datagrams that it sends come back.
+# Prints how many of its datagrams are echoed back.
 _SEND = f"""
 import socket, sys
 s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -55,8 +55,8 @@ def hosts() -> Iterator[Hosts]:
     reason = why_no_hosts()
     if reason:
         pytest.skip(reason)
-    with contextlib.closing(Hosts(3)) as made:
-        yield made
+    with contextlib.closing(Hosts(3)) as created:
+        yield created
 
 
 @contextlib.contextmanager
@@ -76,8 +76,8 @@ def returned(hosts: Hosts, source: int, target: int) -> int:
     return int(subprocess.run(command, check=True, capture_output=True).stdout)
 
 
-def test_a_cut_is_one_way_between_two_and_heals(hosts: Hosts) -> None:
-    """An echo needs both ways, so the ways are told apart by who still hears the third."""
+def test_network_cut_affects_only_the_given_link_until_healed(hosts: Hosts) -> None:
+    """An echo needs both directions, so a third host is used to show which links still work."""
     with echoing(hosts, 1):
         assert returned(hosts, 2, 1) == SENT
         hosts.cut(2, 1)
@@ -93,13 +93,14 @@ def test_a_cut_is_one_way_between_two_and_heals(hosts: Hosts) -> None:
         assert returned(hosts, 1, 2) == SENT
 
 
-def test_loss_takes_some_and_not_all(hosts: Hosts) -> None:
+def test_packet_loss_drops_the_expected_share_of_datagrams(hosts: Hosts) -> None:
     with echoing(hosts, 1):
         hosts.lose(30)
-        assert 0.3 * SENT < returned(hosts, 2, 1) < 0.7 * SENT  # 0.49, both ways
+        # expect 0.7 * 0.7 = 0.49 for a round trip
+        assert 0.3 * SENT < returned(hosts, 2, 1) < 0.7 * SENT
 
 
-def test_clients_reach_every_host_and_no_cut_touches_them(hosts: Hosts) -> None:
+def test_clients_reach_hosts_despite_cuts_and_packet_loss(hosts: Hosts) -> None:
     server = "import socket,sys;s=socket.create_server((sys.argv[1],7));print(flush=1);s.accept()"
     command = hosts.wrap(2, [sys.executable, "-c", server, hosts.address(2)])
     hosts.cut(1, 2)
@@ -108,21 +109,21 @@ def test_clients_reach_every_host_and_no_cut_touches_them(hosts: Hosts) -> None:
         assert process.stdout is not None
         process.stdout.readline()
         hosts.dial(hosts.address(2), 7, 5).close()
-    # This thread is where it was.
+    # This thread is back in its original network namespace.
     with socket.create_server(("127.0.0.1", 0)) as own:
         socket.create_connection(own.getsockname(), 5).close()
 
 
-def test_nothing_is_left_of_hosts(hosts: Hosts) -> None:
+def test_closing_hosts_removes_their_network_namespaces(hosts: Hosts) -> None:
     before = set(os.listdir("/run/netns"))
-    made = Hosts(2)
+    created = Hosts(2)
     named = set(os.listdir("/run/netns")) - before
-    made.close()
+    created.close()
     assert len(named) == 4
     assert not named & set(os.listdir("/run/netns"))
 
 
-def test_a_clock_is_wrong_and_time_goes_on(tmp_path: Path) -> None:
+def test_clock_step_shifts_wall_clock_but_not_monotonic_clock(tmp_path: Path) -> None:
     reason = clocks.why_no_clocks()
     if reason:
         pytest.skip(reason)
@@ -139,7 +140,7 @@ while input():
         stdin=subprocess.PIPE, stdout=subprocess.PIPE,
     ) as process:  # fmt: skip
 
-        def ask() -> tuple[float, float, float]:
+        def read_clocks() -> tuple[float, float, float]:
             assert process.stdin is not None
             assert process.stdout is not None
             process.stdin.write(b"now\n")
@@ -147,10 +148,10 @@ while input():
             wall, today, steady = json.loads(process.stdout.readline())
             return wall, today, steady
 
-        before = ask()
+        before = read_clocks()
         for error_ms in (3_600_000, -3_600_500, 999, -1):
             clock.step(error_ms)
-            after = ask()
+            after = read_clocks()
             passed = after[2] - before[2]
             assert passed >= 0
             for kind in (0, 1):

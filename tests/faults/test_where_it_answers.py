@@ -1,4 +1,4 @@
-"""Hosts with a network between tasks: where a published port answers, and where another program has it."""
+"""Tests that the CLI reports on which hosts a published port is reachable or already in use."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ FILE = ROOT / "tests" / "e2e" / "cases" / "replicas-one-port.yaml"
 LISTENER = "import socket, time; s = socket.create_server(('', 18080)); time.sleep(600)"
 
 
-def test_a_node_whose_port_is_taken_is_told() -> None:
+def test_status_and_why_report_node_where_published_port_is_in_use() -> None:
     with networked(2) as cluster:
         other = subprocess.Popen(cluster.network.wrap(2, [sys.executable, "-c", LISTENER]))
         try:
-            told = cluster.cube("run", str(FILE))
-            assert ":18080/" in told
+            output = cluster.cube("run", str(FILE))
+            assert ":18080/" in output
             cluster.wait_for(
                 "the port is told to be taken",
                 lambda: "another program uses it there" in cluster.cube("why", "cases"),

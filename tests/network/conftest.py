@@ -9,8 +9,8 @@ from tests.faults.networks import why_no_hosts
 from tests.network.lab import Lab
 
 
-def why_not() -> str:
-    """Why this machine cannot do it; empty when it can."""
+def skip_reason() -> str:
+    """Return the reason why this machine cannot run the network tests, or "" if it can."""
     for command in ("wg", "iptables", "conntrack"):
         if shutil.which(command) is None:
             return f"needs {command}"
@@ -19,8 +19,11 @@ def why_not() -> str:
 
 @pytest.fixture(scope="package")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    """Three hosts, a node on each, and tasks: 1t2, 1t3 and 2t2 in the network `shop`, 1t4 in `blog`."""
-    if reason := why_not():
+    """Yield a lab with three hosts, one node on each, and four tasks.
+
+    Tasks 1t2, 1t3 and 2t2 are in the network `shop`, and task 1t4 is in `blog`.
+    """
+    if reason := skip_reason():
         pytest.skip(reason)
     made = Lab(tmp_path_factory.mktemp("nodes"), {1: 1, 2: 2, 3: 3})
     try:

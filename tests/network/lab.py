@@ -1,7 +1,8 @@
-"""Hosts of a cluster as network namespaces: real tunnels and rules between them, made by the real adapter.
+"""Simulated hosts in network namespaces, with tunnels and rules from the real adapter.
 
-Each host is a strict one: its own firewall refuses everything that it was not told to let in, and rp_filter
-is 1. A task is an interface as Docker's macvlan driver makes it; what listens and asks is this process.
+Each host is locked down. Its firewall drops everything that is not explicitly allowed, and
+rp_filter is 1. A task is an interface like those that Docker's macvlan driver creates. All servers
+and clients run in the test process.
 """
 
 from __future__ import annotations
@@ -49,10 +50,10 @@ from tests.faults.networks import Hosts, inside
 
 RANGE = "10.212.0.0/14"
 MTU = 1420
-PORT = 5432  # what tasks listen on
+PORT = 5432  # the port that tasks listen on
 TUNNEL_PORT = 7703
-SILENCE_S = 2.0  # without an answer: there is none
-ANSWER_S = 60.0  # in which whatever answers does, on a busy machine
+SILENCE_S = 2.0  # how long to wait before concluding that no reply will come
+REPLY_TIMEOUT_S = 60.0  # timeout for expected replies, generous for busy machines
 STRICT = (
     "iptables -P INPUT DROP",
     "iptables -P FORWARD DROP",
@@ -63,13 +64,16 @@ STRICT = (
 )
 
 
-class Talk:
-    """What listens: says who it is and whom it saw, repeats what it hears, and closes after `end`."""
+class EchoServer:
+    """An echo server that greets each peer with its own name and the peer's address.
+
+    It closes a connection when it receives `end`.
+    """
 
     def __init__(self) -> None:
         self._selector = selectors.DefaultSelector()
         self._names: dict[socket.socket, str] = {}
-        self.heard: list[str] = []  # whom of, over UDP
+        self.heard: list[str] = []  # source addresses of received datagrams
         self._wake, self._woken = socket.socketpair()
         self._selector.register(self._woken, selectors.EVENT_READ)
         self._thread = threading.Thread(target=self._run, daemon=True)
@@ -97,14 +101,14 @@ class Talk:
     def _run(self) -> None:
         while True:
             for key, _ in self._selector.select():
-                one = key.fileobj
-                assert isinstance(one, socket.socket)
-                if one is self._woken:
-                    if not one.recv(100):
+                sock = key.fileobj
+                assert isinstance(sock, socket.socket)
+                if sock is self._woken:
+                    if not sock.recv(100):
                         return
                     continue
                 with contextlib.suppress(OSError):
-                    self._serve(one)
+                    self._serve(sock)
 
     def _serve(self, one: socket.socket) -> None:
         name = self._names.get(one)
@@ -121,45 +125,45 @@ class Talk:
             self._selector.unregister(one)
             one.close()
         elif one.type == socket.SOCK_DGRAM:
-            _, who = one.recvfrom(100)
-            self.heard.append(who[0])
-            one.sendto(f"{name} saw {who[0]}".encode(), who)
+            _, peer = one.recvfrom(100)
+            self.heard.append(peer[0])
+            one.sendto(f"{name} saw {peer[0]}".encode(), peer)
         else:
-            made, who = one.accept()
-            made.send(f"{name} saw {who[0]}".encode())
+            made, peer = one.accept()
+            made.send(f"{name} saw {peer[0]}".encode())
             made.setblocking(False)
             self._selector.register(made, selectors.EVENT_READ)
 
 
 def until(is_true: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + ANSWER_S
+    deadline = time.monotonic() + REPLY_TIMEOUT_S
     while not is_true():
         assert time.monotonic() < deadline, "it never came true"
         time.sleep(0.02)
 
 
-def repeats(one: socket.socket) -> bool:
-    """Whether much comes back as it was sent: packets of full size find their way, there and back."""
+def echoes_large_payload(one: socket.socket) -> bool:
+    """Return True if a large payload is echoed intact, so full-size packets pass both ways."""
     data = bytes(range(256)) * 256
     sender = threading.Thread(target=one.sendall, args=(data,))
     sender.start()
-    heard = b""
-    while len(heard) < len(data) and (part := one.recv(len(data))):
-        heard += part
+    received = b""
+    while len(received) < len(data) and (part := one.recv(len(data))):
+        received += part
     sender.join()
-    return heard == data
+    return received == data
 
 
 @dataclass
 class Cluster:
-    """What all nodes agree on; plan() says what each of them is to do."""
+    """The cluster state that all nodes share, from which plan() derives each node's configuration."""
 
-    hosts: dict[int, str]  # node's number → advertise address
+    hosts: dict[int, str]  # advertise address, by node number
     keys: dict[int, str] = field(default_factory=dict)
     down: set[int] = field(default_factory=set)
     transport: Transport = Transport.WIREGUARD
     tasks: dict[str, tuple[int, DnsClient]] = field(default_factory=dict)
-    services: dict[int, tuple[Endpoint, ...]] = field(default_factory=dict)  # by their number
+    services: dict[int, tuple[Endpoint, ...]] = field(default_factory=dict)  # by service number
     by_port: dict[int, tuple[PortEndpoints, ...]] = field(default_factory=dict)
     published: dict[tuple[Protocol, int], tuple[Endpoint, ...]] = field(default_factory=dict)
     host_ports: dict[int, tuple[HostPort, ...]] = field(default_factory=dict)
@@ -183,7 +187,7 @@ class Cluster:
         ]
         published = []
         for (protocol, port), endpoints in self.published.items():
-            near = tuple(one for one in endpoints if one.address.startswith(mine))
+            near = tuple(sock for sock in endpoints if sock.address.startswith(mine))
             published.append(PublishedPort(protocol, port, near or endpoints))
         return NodeNetwork(
             range=RANGE,
@@ -211,16 +215,16 @@ class Cluster:
             loopback_ports=self.loopback_ports.get(number, ()),
             process_ports=self.processes.get(number, ()),
             local_tasks=tuple(
-                TaskAddress(address, asker.networks, TaskId(address))
-                for address, (node, asker) in self.tasks.items()
+                TaskAddress(address, client.networks, TaskId(address))
+                for address, (node, client) in self.tasks.items()
                 if node == number
             ),
-            clients={address: asker for address, (_, asker) in self.tasks.items()},
+            clients={address: client for address, (_, client) in self.tasks.items()},
         )
 
 
 class Node:
-    """The real adapter of one node, as a process on its host (see node.py)."""
+    """A process that runs one node's real network adapter on its host (see node.py)."""
 
     def __init__(self, argv: list[str]) -> None:
         self.process = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
@@ -253,7 +257,11 @@ class Node:
 
 
 class Lab(Hosts):
-    """`nodes`: number → host it is on, from 1. Clients outside are a host of their own (`clients`)."""
+    """A set of simulated hosts with network adapters and tasks.
+
+    `nodes` maps each node number to a host number, starting at 1. External clients run on a
+    separate host named `clients`.
+    """
 
     def __init__(
         self,
@@ -263,11 +271,12 @@ class Lab(Hosts):
         *,
         path: str = "",
     ) -> None:
-        """`path`: where programs are found, besides sbin."""
+        """Create the hosts and start their nodes. `path` overrides PATH; sbin is always searched."""
         self._path = path or os.environ["PATH"]
-        self.interface = f"t{os.getpid() % 100_000}x"  # wireguard-go's sockets share a directory
+        # unique, because wireguard-go's sockets share a directory
+        self.interface = f"t{os.getpid() % 100_000}x"
         self.directory = directory
-        self.talk = Talk()
+        self.talk = EchoServer()
         self.nodes: dict[int, Node] = {}
         self.where = nodes
         self.cluster = Cluster(
@@ -305,7 +314,7 @@ class Lab(Hosts):
         return Names(self.interface, number)
 
     def start(self, number: int, place: str = "") -> Node:
-        """The node's adapter, or the next one after it was killed. `place`: its directory."""
+        """Start or restart the node's adapter. `place` overrides the name of its directory."""
         directory = str(self.directory / (place or f"n{number}"))
         address = self.cluster.hosts[number]
         argv = [
@@ -325,15 +334,15 @@ class Lab(Hosts):
         return msgspec.convert(self.nodes[number].do("look"), Mesh)
 
     def apply(self, *numbers: int) -> None:
-        """All nodes, or these, do what the cluster wants."""
-        asked = numbers or tuple(self.nodes)
-        for number in asked:
+        """Apply the current plan on the given nodes, or on all nodes by default."""
+        targets = numbers or tuple(self.nodes)
+        for number in targets:
             self.nodes[number].send("apply", self.cluster.plan(number))
-        for number in asked:
+        for number in targets:
             self.nodes[number].answer()
 
     def tries(self, number: int) -> bool:
-        """The node does what the cluster wants, unless its host does not let it yet."""
+        """Apply the current plan on the node, and return False if its host rejects it."""
         try:
             self.apply(number)
         except AssertionError:
@@ -341,7 +350,10 @@ class Lab(Hosts):
         return True
 
     def task(self, node: int, last: int, *networks: str) -> str:
-        """A task of that node listens on PORT, TCP and UDP; its namespace is `NODEtLAST`."""
+        """Add a task to the node and return its address.
+
+        The task listens on PORT over TCP and UDP, in a namespace named `NODEtLAST`.
+        """
         address, names = task_address(RANGE, node, last), self.names(node)
         space, host = self.space(f"{node}t{last}"), self.space(self.where[node])
         mac = self.nodes[node].do(f"mac {address}")
@@ -373,34 +385,34 @@ class Lab(Hosts):
         try:
             yield
         finally:
-            for one in made:
-                self.talk.remove(one)
+            for sock in made:
+                self.talk.remove(sock)
 
     def _listen(self, where: int | str, name: str, address: str, port: int) -> list[socket.socket]:
-        """Something there answers with its name and whom it saw, over TCP and UDP."""
-        made = []
+        """Start TCP and UDP listeners that reply with `name` and the peer's address."""
+        sockets = []
         for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
             with inside(self.space(where)):
-                one = socket.socket(socket.AF_INET, kind)
-            one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            one.bind((address, port))
+                sock = socket.socket(socket.AF_INET, kind)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            sock.bind((address, port))
             if kind == socket.SOCK_STREAM:
-                one.listen(100)
-            self.talk.add(one, name)
-            made.append(one)
-        return made
+                sock.listen(100)
+            self.talk.add(sock, name)
+            sockets.append(sock)
+        return sockets
 
     @contextlib.contextmanager
     def connection(
-        self, where: int | str, address: str, port: int = PORT, timeout_s: float = ANSWER_S
+        self, where: int | str, address: str, port: int = PORT, timeout_s: float = REPLY_TIMEOUT_S
     ) -> Iterator[socket.socket]:
-        """Raises OSError."""
+        """Yield a TCP connection opened from the namespace `where`. Raise OSError if it fails."""
         with inside(self.space(where)):
-            one = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
-        with one:
-            one.settimeout(timeout_s)
-            one.connect((address, port))
-            yield one
+            sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
+        with sock:
+            sock.settimeout(timeout_s)
+            sock.connect((address, port))
+            yield sock
 
     def ask(
         self,
@@ -408,17 +420,17 @@ class Lab(Hosts):
         address: str,
         port: int = PORT,
         times: int = 1,
-        timeout_s: float = ANSWER_S,
+        timeout_s: float = REPLY_TIMEOUT_S,
     ) -> Counter[str]:
-        """What was said to so many connections, or how they failed."""
-        said: Counter[str] = Counter()
+        """Connect `times` times and return a count of each greeting or error type."""
+        results: Counter[str] = Counter()
         for _ in range(times):
             try:
-                with self.connection(where, address, port, timeout_s) as one:
-                    said[one.recv(100).decode()] += 1
+                with self.connection(where, address, port, timeout_s) as sock:
+                    results[sock.recv(100).decode()] += 1
             except OSError as error:
-                said[type(error).__name__] += 1
-        return said
+                results[type(error).__name__] += 1
+        return results
 
     def ask_udp(
         self,
@@ -426,17 +438,17 @@ class Lab(Hosts):
         address: str,
         port: int = PORT,
         source: int = 0,
-        timeout_s: float = ANSWER_S,
+        timeout_s: float = REPLY_TIMEOUT_S,
     ) -> str:
         with inside(self.space(where)):
-            one = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        with one:
-            one.settimeout(timeout_s)
-            one.bind(("", source))
+            sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        with sock:
+            sock.settimeout(timeout_s)
+            sock.bind(("", source))
             try:
-                one.connect((address, port))
-                one.send(b"?")
-                return one.recv(100).decode()
+                sock.connect((address, port))
+                sock.send(b"?")
+                return sock.recv(100).decode()
             except OSError as error:
                 return type(error).__name__
 

@@ -1,6 +1,6 @@
-"""The real adapter of one node, in a process of its own on its host: a line of JSON in, one out.
+"""Runs one node's real network adapter, controlled through JSON lines on stdin and stdout.
 
-python -m tests.network.node DIRECTORY INTERFACE ADDRESS PORT
+Usage: python -m tests.network.node DIRECTORY INTERFACE ADDRESS PORT
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ async def main(directory: str, interface: str, address: str, port: int) -> None:
     while line := await asyncio.to_thread(sys.stdin.buffer.readline):
         order = msgspec.json.decode(line, type=Order)
         answer: object = None
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         try:
             match order.do:
                 case "look":
@@ -58,13 +58,13 @@ async def main(directory: str, interface: str, address: str, port: int) -> None:
                     await network.take_down()
                 case "mended":
                     answer = mended
-                case words if words.startswith("mac "):
-                    answer = network.identities.mac_address(TaskId(words.split()[1]))
+                case command if command.startswith("mac "):
+                    answer = network.identities.mac_address(TaskId(command.split()[1]))
                 case _:
                     raise AssertionError(order.do)
         except CubeError as error:
             answer = {"error": str(error)}
-        ms = round((time.perf_counter() - began) * 1000, 1)
+        ms = round((time.perf_counter() - started_at) * 1000, 1)
         sys.stdout.buffer.write(msgspec.json.encode({"answer": answer, "ms": ms}) + b"\n")
         sys.stdout.buffer.flush()
 

@@ -1,4 +1,4 @@
-"""The LAN, other containers, tasks and local accounts try every way into the cluster's range."""
+"""Tests that attack the task network from the LAN, containers, tasks and local accounts."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ import pytest
 
 from cube.model.job import Protocol
 from cube.model.network.addressing import Transport, gateway, service_address, task_address
-from cube.network.adapters.linux.links import INBOUND_PORT, NOWHERE
+from cube.network.adapters.linux.links import INBOUND_PORT, UNRESOLVED
 from cube.network.adapters.linux.names import ACCEPTED, mac
 from cube.network.core.values import Endpoint, HostPort
 from tests.faults.networks import inside
-from tests.network.conftest import why_not
-from tests.network.lab import ANSWER_S, PORT, RANGE, SILENCE_S, TUNNEL_PORT, Lab, until
+from tests.network.conftest import skip_reason
+from tests.network.lab import PORT, RANGE, REPLY_TIMEOUT_S, SILENCE_S, TUNNEL_PORT, Lab, until
 
 pytestmark = pytest.mark.root
 
@@ -26,14 +26,14 @@ GATE1, GATE2 = gateway(RANGE, 1), gateway(RANGE, 2)
 CLIENT = "10.99.0.250"
 TASK_TARGETS = (DB1, DB2, service_address(RANGE, 1), service_address(RANGE, 2))
 PROCESS_PORT = 6000
-IP_PKTINFO = 8  # the socket module names it from Python 3.12
+IP_PKTINFO = 8  # the socket module defines this only since Python 3.12
 RAW = (socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW)
 
 
 @pytest.fixture(scope="module", params=list(Transport))
 def lab(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    """Yield two hosts without a firewall of their own. 1t4 shares no network with the other tasks."""
-    if reason := why_not():
+    """Yield two hosts with no firewall of their own. Task 1t4 shares no network with other tasks."""
+    if reason := skip_reason():
         pytest.skip(reason)
     made = Lab(tmp_path_factory.mktemp("nodes"), {1: 1, 2: 2}, request.param)
     try:
@@ -81,7 +81,8 @@ def nothing_arrives(lab: Lab) -> Iterator[None]:
     """Assert that no listener receives a datagram that the block sends."""
     before = len(lab.talk.heard)
     yield
-    for address in (DB1, DB2):  # these take the same paths, so they arrive later
+    # these probes take the same paths, so they arrive after the attack packets
+    for address in (DB1, DB2):
         assert lab.ask_udp(1, address).endswith(GATE1)
     assert lab.ask_udp("clients", lab.address(1), 8080).endswith(CLIENT)
     assert lab.talk.heard[before:] == [GATE1, GATE1, CLIENT]
@@ -119,7 +120,7 @@ def mac_of(lab: Lab, where: int | str, interface: str = "eth0") -> str:
 
 
 @pytest.mark.parametrize("source", ["clients", "bridge"])
-def test_outsider_reaches_no_address_of_the_range(lab: Lab, source: str) -> None:
+def test_outsider_cannot_reach_any_address_in_the_task_network(lab: Lab, source: str) -> None:
     targets = [(address, PORT) for address in TASK_TARGETS]
     targets += [(gate, port) for gate in (GATE1, GATE2) for port in (53, PROCESS_PORT)]
     with contextlib.ExitStack() as stack:
@@ -141,7 +142,7 @@ def test_outsider_reaches_no_address_of_the_range(lab: Lab, source: str) -> None
     assert lab.ask_udp(source, lab.address(1), 8080).startswith("2t2 ")
 
 
-def test_task_reaches_other_tasks_only_with_a_common_network(lab: Lab) -> None:
+def test_task_reaches_other_tasks_only_if_they_share_a_network(lab: Lab) -> None:
     with nothing_arrives(lab), open_socket(lab, "1t4") as udp:
         for address in TASK_TARGETS:
             udp.sendto(b"?", (address, PORT))
@@ -150,15 +151,15 @@ def test_task_reaches_other_tasks_only_with_a_common_network(lab: Lab) -> None:
         assert lab.ask_udp("1t2", address).endswith(WEB)
 
 
-def test_host_reaches_every_task_and_tasks_reach_the_engines_bridges(lab: Lab) -> None:
-    """These are limits that docs/SECURITY.md states."""
+def test_host_reaches_every_task_and_tasks_reach_docker_bridge_containers(lab: Lab) -> None:
+    """Both are known limitations that are documented in docs/SECURITY.md."""
     for address in (*TASK_TARGETS, BLOG):
         assert lab.ask_udp(1, address).endswith(GATE1)
     with lab.listening("bridge", "container", "", PORT):
         assert lab.ask_udp("1t4", "172.17.0.2").startswith("container ")
 
 
-def test_outsider_cannot_use_a_tasks_address_at_a_published_port(lab: Lab) -> None:
+def test_outsider_cannot_spoof_task_address_at_published_port(lab: Lab) -> None:
     with nothing_arrives(lab), open_socket(lab, "clients") as udp:
         udp.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)
         udp.bind((WEB, 0))
@@ -171,12 +172,13 @@ def test_forged_tunnel_packets_are_dropped(lab: Lab, source: int | str) -> None:
     forged = vxlan(1, 2, datagram(WEB, DB2))
     with nothing_arrives(lab), open_socket(lab, source) as udp:
         for target in ((GATE2, INBOUND_PORT), (lab.address(2), TUNNEL_PORT)):
-            with contextlib.suppress(PermissionError):  # a local sender is told of the drop
+            # a local sender gets an error when the packet is dropped
+            with contextlib.suppress(PermissionError):
                 udp.sendto(forged, target)
 
 
 def test_bridge_container_cannot_pose_as_another_node(lab: Lab) -> None:
-    """Its own host receives the packet, so NAT does not replace the forged source."""
+    """The packet is addressed to the container's own host, so NAT does not rewrite the forged source."""
     forged = vxlan(2, 1, datagram(GATE2, DB1))
     lab.run(1, "sysctl", "-qw", "net.ipv4.conf.docker0.rp_filter=2")  # systemd's default
     with nothing_arrives(lab), open_socket(lab, "bridge", *RAW) as raw:
@@ -184,10 +186,12 @@ def test_bridge_container_cannot_pose_as_another_node(lab: Lab) -> None:
             raw.sendto(datagram(lab.address(2), target, TUNNEL_PORT, forged), (target, 0))
 
 
-def test_unresolved_peer_does_not_admit_packets_without_a_source(lab: Lab) -> None:
-    """Its placeholder is 0.0.0.0, a source that the kernel accepts in broadcasts, for DHCP."""
-    forged = datagram(NOWHERE, "255.255.255.255", TUNNEL_PORT, vxlan(2, 1, datagram(DB2, DB1)))
-    lab.cluster.hosts[3] = NOWHERE
+def test_unresolved_peer_address_does_not_admit_packets_from_0_0_0_0(lab: Lab) -> None:
+    """An unresolved peer has the placeholder address 0.0.0.0. The kernel accepts that source in
+    broadcasts because DHCP needs it.
+    """
+    forged = datagram(UNRESOLVED, "255.255.255.255", TUNNEL_PORT, vxlan(2, 1, datagram(DB2, DB1)))
+    lab.cluster.hosts[3] = UNRESOLVED
     try:
         lab.apply(1)
         kind = (socket.AF_PACKET, socket.SOCK_RAW)
@@ -203,16 +207,17 @@ def test_unresolved_peer_does_not_admit_packets_without_a_source(lab: Lab) -> No
     ("source", "port"),
     [("clients", INBOUND_PORT), ("1t4", INBOUND_PORT), ("bridge", TUNNEL_PORT)],
 )
-def test_forged_fragment_is_not_completed_by_a_nodes_fragment(
+def test_forged_fragment_is_not_reassembled_with_genuine_node_fragment(
     lab: Lab, source: str, port: int
 ) -> None:
-    """A reassembled packet seems to come from the interface of the fragment that arrived last."""
+    """A reassembled packet appears to come from the interface on which its last fragment arrived."""
     ends = (GATE2, GATE1) if port == INBOUND_PORT else (lab.address(2), lab.address(1))
     forged = vxlan(2, 1, datagram(DB2, DB1)) + bytes(16)
     harmless = datagram(*ends, 9, bytes(len(forged)))
     with nothing_arrives(lab), open_socket(lab, source, *RAW) as raw:
         raw.sendto(fragments(datagram(*ends, port, forged))[0], (ends[1], 0))
-        lab.ask(source, lab.address(1), 9)  # refused, and by then the fragment has arrived
+        # this refused connection gives the fragment time to arrive
+        lab.ask(source, lab.address(1), 9)
         with open_socket(lab, 2, *RAW) as node:
             for part in fragments(harmless):
                 node.sendto(part, (ends[1], 0))
@@ -221,22 +226,24 @@ def test_forged_fragment_is_not_completed_by_a_nodes_fragment(
 def test_fragmented_datagram_reaches_a_task(lab: Lab) -> None:
     for source, target in (("1t2", (DB2, PORT)), ("clients", (lab.address(1), 8080))):
         with open_socket(lab, source) as udp:
-            udp.settimeout(ANSWER_S)
+            udp.settimeout(REPLY_TIMEOUT_S)
             udp.sendto(bytes(4000), target)
             assert udp.recv(100).startswith(b"2t2 ")
 
 
 def test_process_cannot_send_tunnel_packets_as_replies(lab: Lab) -> None:
-    """Replies to a client that came by another node have a mark, and the client chooses their port."""
+    """Replies to a client that connected through another node carry a packet mark, and the client
+    chooses their destination port.
+    """
     lab.cluster.published[Protocol.UDP, 8082] = (Endpoint(GATE2, PROCESS_PORT),)
     lab.apply()
     with open_socket(lab, 2) as process, open_socket(lab, "2t2") as client:
         process.bind(("", PROCESS_PORT))
-        process.settimeout(ANSWER_S)
+        process.settimeout(REPLY_TIMEOUT_S)
         client.bind(("", INBOUND_PORT))
         client.sendto(b"?", (lab.address(1), 8082))
         assert process.recvfrom(1)[1] == (GATE1, INBOUND_PORT)
-        lab.run(1, "conntrack", "-D", "-p", "udp", "--dport", "8082")  # as after 30 s
+        lab.run(1, "conntrack", "-D", "-p", "udp", "--dport", "8082")  # simulates expiry after 30 s
         process.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, lab.names(2).tunnel.encode())
         packet_info = struct.pack("I4s4x", 0, socket.inet_aton(lab.address(2)))
         source = [(socket.SOL_IP, IP_PKTINFO, packet_info)]
@@ -245,7 +252,9 @@ def test_process_cannot_send_tunnel_packets_as_replies(lab: Lab) -> None:
 
 
 def test_tunnel_packet_to_a_broadcast_address_is_dropped(lab: Lab) -> None:
-    """The rules open a process task's port before the node finds that the tunnel has it."""
+    """The firewall rules open a process task's port before the node notices that the tunnel already
+    uses it.
+    """
     before = lab.cluster.processes[2]
     lab.cluster.processes[2] = (*before, (Protocol.UDP, INBOUND_PORT))
     try:
@@ -257,7 +266,7 @@ def test_tunnel_packet_to_a_broadcast_address_is_dropped(lab: Lab) -> None:
         lab.apply(2)
 
 
-def test_local_account_cannot_ask_the_resolver_from_loopback_addresses(lab: Lab) -> None:
+def test_local_account_cannot_query_resolver_from_loopback_addresses(lab: Lab) -> None:
     """The resolver's limits are per address, and every account can use all of 127.0.0.0/8."""
     with lab.listening(1, "resolver", GATE1, 53), open_socket(lab, 1) as udp:
         udp.bind(("127.0.0.9", 0))
@@ -267,14 +276,16 @@ def test_local_account_cannot_ask_the_resolver_from_loopback_addresses(lab: Lab)
 
 
 def test_task_reaches_no_ipv6_port_after_the_host_enables_ipv6(lab: Lab) -> None:
-    """Writing `net.ipv6.conf.all.disable_ipv6`, as `sysctl --system` may, resets every interface."""
+    """Writing `net.ipv6.conf.all.disable_ipv6`, which `sysctl --system` may do, resets the setting
+    on every interface.
+    """
     gate = lab.names(1).gateway
     lab.run(1, "sysctl", "-qw", f"net.ipv6.conf.{gate}.disable_ipv6=0")
     lab.run(1, "ip6tables", "-P", "INPUT", "ACCEPT")
     kind = (socket.AF_INET6, socket.SOCK_DGRAM)
     with open_socket(lab, 1, *kind) as daemon:
         daemon.bind(("::", 999))
-        daemon.settimeout(ANSWER_S)
+        daemon.settimeout(REPLY_TIMEOUT_S)
         for source in ("1t4", "bridge"):
             lab.run(source, "ip", "address", "add", "fe80::9/64", "dev", "eth0", "nodad")
             with open_socket(lab, source, *kind) as udp:
@@ -284,7 +295,7 @@ def test_task_reaches_no_ipv6_port_after_the_host_enables_ipv6(lab: Lab) -> None
 
 
 def test_packet_mark_set_by_a_task_has_no_effect(lab: Lab) -> None:
-    """CAP_NET_RAW may set marks, and macvlan passes them on to the host."""
+    """A task with CAP_NET_RAW can set packet marks, and macvlan passes them on to the host."""
     lab.run(1, "iptables", "-P", "INPUT", "DROP")
     try:
         with lab.listening(1, "sshd", "", 22), nothing_arrives(lab), open_socket(lab, "1t4") as udp:
@@ -318,26 +329,26 @@ def test_interface_filter_stops_a_task_that_knows_its_neighbours_mac(lab: Lab) -
     assert lab.ask_udp("1t4", lab.address(1), 8080).startswith("2t2 ")
 
 
-def test_loopback_port_takes_only_its_own_address(lab: Lab) -> None:
+def test_loopback_port_does_not_capture_other_loopback_addresses(lab: Lab) -> None:
     port = HostPort(Protocol.TCP, 9001, Endpoint(WEB, PORT), "127.0.0.1")
     lab.cluster.loopback_ports = {1: (port,)}
     lab.apply()
     with lab.listening(1, "host", "127.0.0.53", 9001):
         assert set(lab.ask(1, "127.0.0.1", 9001)) == {f"1t2 saw {GATE1}"}
-        assert {said.split()[0] for said in lab.ask(1, "127.0.0.53", 9001)} == {"host"}
+        assert {reply.split()[0] for reply in lab.ask(1, "127.0.0.53", 9001)} == {"host"}
 
 
 def test_private_host_port_is_open_to_its_own_host_only(lab: Lab) -> None:
     port = HostPort(Protocol.TCP, 9002, Endpoint(WEB, PORT), is_private=True)
     lab.cluster.host_ports = {1: (port,)}
     lab.apply()
-    assert {said.split()[0] for said in lab.ask(1, lab.address(1), 9002)} == {"1t2"}
+    assert {reply.split()[0] for reply in lab.ask(1, lab.address(1), 9002)} == {"1t2"}
     for source in ("clients", "bridge", "1t4", 2):
         assert set(lab.ask(source, lab.address(1), 9002)) == {"ConnectionRefusedError"}
 
 
-def test_private_host_port_is_open_to_a_node_without_the_network(lab: Lab) -> None:
-    """The proxy of such a node has no other way to the tasks of a site."""
+def test_private_host_port_is_open_to_node_outside_the_task_network(lab: Lab) -> None:
+    """The proxy on a node outside the task network has no other route to a site's tasks."""
     port = HostPort(Protocol.TCP, 9002, Endpoint(WEB, PORT), is_private=True)
     lab.cluster.host_ports = {1: (port,)}
     lab.cluster.outside_nodes = (CLIENT, "fd00::1")
@@ -351,7 +362,7 @@ def test_private_host_port_is_open_to_a_node_without_the_network(lab: Lab) -> No
 
 
 def test_docker_user_rules_hold_if_the_agent_starts_after_docker(lab: Lab) -> None:
-    """The jump is behind Cube's rule at first, where older releases left it."""
+    """The jump to DOCKER-USER initially comes after Cube's rule, which is where older releases left it."""
     lab.run(1, "iptables", "-N", "DOCKER-USER")
     lab.run(1, "iptables", "-A", "FORWARD", "-j", "DOCKER-USER")
     lab.run(1, "iptables", "-A", "DOCKER-USER", "-s", CLIENT, "-j", "DROP")
@@ -367,7 +378,7 @@ def test_docker_user_rules_hold_if_the_agent_starts_after_docker(lab: Lab) -> No
 
 
 def test_container_started_during_a_downgrade_keeps_its_network(lab: Lab) -> None:
-    """Release 0.2.0 writes a table without bindings, and need not write network.json."""
+    """Release 0.2.0 writes an nftables table without address bindings and may not write network.json."""
     gate = lab.names(2).gateway
     lab.nodes[2].kill()
     lab.run(2, "ip", "neigh", "flush", "dev", gate, "nud", "permanent")

@@ -1,4 +1,4 @@
-"""The same without WireGuard: hosts that trust their network, and nodes that share a host."""
+"""Tests for other network setups, such as plain transport or several nodes on one host."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from cube.model.network.addressing import (
     task_address,
 )
 from cube.network.core.values import Endpoint
-from tests.network.conftest import why_not
-from tests.network.lab import MTU, PORT, RANGE, SILENCE_S, Lab, repeats, until
+from tests.network.conftest import skip_reason
+from tests.network.lab import MTU, PORT, RANGE, SILENCE_S, Lab, echoes_large_payload, until
 
 pytestmark = pytest.mark.root
 
@@ -26,8 +26,11 @@ SERVICE = service_address(RANGE, 1)
 
 
 def tables(lab: Lab, host: int) -> str:
-    """All that this host's network was told. (An IPv6 address of its own comes to an interface later.)"""
-    told = "".join(
+    """Return a dump of the host's addresses, links, routes and firewall rules.
+
+    Link-local IPv6 addresses are omitted, because interfaces acquire them after a delay.
+    """
+    output = "".join(
         lab.run(host, *command.split())
         for command in (
             "ip -4 address",
@@ -38,39 +41,40 @@ def tables(lab: Lab, host: int) -> str:
             "iptables -S",
         )
     )
-    return "\n".join(line for line in told.splitlines() if "fe80::" not in line)
+    return "\n".join(line for line in output.splitlines() if "fe80::" not in line)
 
 
-def test_plain_transport_and_two_nodes_of_one_host(tmp_path: Path) -> None:
-    """Nodes 1 and 2 share a host; 3 is on another. No WireGuard is there, and none is missed. When all are
-    taken down, the hosts are as they were."""
-    if reason := why_not():
+def test_plain_transport_works_with_two_nodes_on_one_host(tmp_path: Path) -> None:
+    """Nodes 1 and 2 share a host, and node 3 is on another. WireGuard is not used. Taking the nodes
+    down must restore their host's original network configuration.
+    """
+    if reason := skip_reason():
         pytest.skip(reason)
     lab = Lab(tmp_path, {1: 1, 2: 1, 3: 2}, Transport.PLAIN)
     try:
         before = tables(lab, 1)
         lab.apply()
         tasks = [lab.task(node, 2, "shop") for node in (1, 2, 3)]
-        stranger = lab.task(2, 3, "blog")
+        isolated_task = lab.task(2, 3, "blog")
         lab.cluster.services = {1: tuple(Endpoint(one) for one in tasks)}
-        there = (Endpoint(tasks[2], PORT),)
-        lab.cluster.published = {(Protocol.TCP, 8080): there}
+        endpoints = (Endpoint(tasks[2], PORT),)
+        lab.cluster.published = {(Protocol.TCP, 8080): endpoints}
         lab.apply()
         assert "wireguard" not in lab.run(1, "ip", "-d", "link")
-        for asker in ("1t2", "2t2", "3t2"):
-            said = {one.split()[0] for one in lab.ask(asker, SERVICE, times=30)}
-            assert said == {"1t2", "2t2", "3t2"}, asker
+        for client in ("1t2", "2t2", "3t2"):
+            responders = {one.split()[0] for one in lab.ask(client, SERVICE, times=30)}
+            assert responders == {"1t2", "2t2", "3t2"}, client
         for node, task in zip((1, 2, 3), tasks, strict=True):
             assert set(lab.ask("2t3", task)) == {"ConnectionRefusedError"}
-            assert set(lab.ask(f"{node}t2", stranger)) == {"ConnectionRefusedError"}
+            assert set(lab.ask(f"{node}t2", isolated_task)) == {"ConnectionRefusedError"}
         assert set(lab.ask("clients", lab.address(1), 8080)) == {"3t2 saw 10.99.0.250"}
         assert {one.split()[0] for one in lab.ask(1, SERVICE, times=30)} == {"1t2", "2t2", "3t2"}
 
         with lab.connection("3t2", tasks[0]) as one:
             one.recv(100)
-            assert repeats(one)
+            assert echoes_large_payload(one)
 
-        with lab.listening(1, "resolver 2", gateway(RANGE, 2), 53):  # the only one
+        with lab.listening(1, "resolver 2", gateway(RANGE, 2), 53):  # the only running resolver
             for node, task in zip((1, 2, 3), tasks, strict=True):
                 answer = lab.ask_udp(f"{node}t2", gateway(RANGE, node), 53)
                 assert answer == f"resolver 2 saw {task}"
@@ -85,8 +89,10 @@ def test_plain_transport_and_two_nodes_of_one_host(tmp_path: Path) -> None:
         lab.close()
 
 
-def test_a_cluster_changes_its_transport_and_back(lab: Lab) -> None:
-    """One host after the other; between those that have changed and the others is silence meanwhile."""
+def test_idle_connection_survives_switch_to_plain_transport_and_back(lab: Lab) -> None:
+    """Hosts switch one at a time. Meanwhile, hosts that use different transports cannot reach each
+    other.
+    """
     across = task_address(RANGE, 2, 2)
     with lab.connection("1t2", across) as one:
         one.recv(100)
@@ -99,12 +105,14 @@ def test_a_cluster_changes_its_transport_and_back(lab: Lab) -> None:
             for number in lab.nodes:
                 lab.apply(number)
             assert set(lab.ask("1t2", across)) == {f"2t2 saw {task_address(RANGE, 1, 2)}"}
-            assert repeats(one)
+            assert echoes_large_payload(one)
 
 
-def test_without_wireguard_tools_tasks_of_a_host_have_each_other(tmp_path: Path) -> None:
-    """Those of other hosts refuse at once, and the node says what to install."""
-    if reason := why_not():
+def test_tasks_on_one_host_reach_each_other_without_wireguard_tools(tmp_path: Path) -> None:
+    """Connections to tasks on other hosts are refused immediately, and the node reports which
+    package to install.
+    """
+    if reason := skip_reason():
         pytest.skip(reason)
     lab = Lab(tmp_path, {1: 1, 2: 1, 3: 2}, path="/nonexistent")  # Debian has wg in /usr/bin
     try:
@@ -120,14 +128,14 @@ def test_without_wireguard_tools_tasks_of_a_host_have_each_other(tmp_path: Path)
         lab.close()
 
 
-def test_a_host_says_whether_it_is_slow(lab: Lab) -> None:
+def test_host_reports_a_reason_only_if_it_uses_userspace_wireguard(lab: Lab) -> None:
     mesh = lab.look(1)
     assert mesh.kind in (MeshKind.KERNEL, MeshKind.USERSPACE)
     assert mesh.mtu == MTU
     assert bool(mesh.reason) == (mesh.kind is MeshKind.USERSPACE)
 
 
-def test_hosts_may_know_each_other_by_ipv6(lab: Lab) -> None:
+def test_tunnel_works_between_hosts_with_ipv6_addresses(lab: Lab) -> None:
     hosts = lab.cluster.hosts
     lab.cluster.hosts = {number: f"fd00:99::{number}" for number in hosts}
     for number, address in lab.cluster.hosts.items():
@@ -143,8 +151,10 @@ def test_hosts_may_know_each_other_by_ipv6(lab: Lab) -> None:
         lab.apply()
 
 
-def test_what_a_node_made_before_its_data_directory_was_emptied_goes(lab: Lab) -> None:
-    """It has another number now; the old tunnel would keep its port."""
+def test_node_with_emptied_data_directory_removes_its_old_interfaces(lab: Lab) -> None:
+    """The node comes back with a different number, and its old tunnel would otherwise keep holding
+    the port.
+    """
     lab.nodes[3].kill()
     shutil.rmtree(lab.directory / "n3")
     hosts = lab.cluster.hosts
@@ -168,8 +178,10 @@ def test_what_a_node_made_before_its_data_directory_was_emptied_goes(lab: Lab) -
         lab.apply()
 
 
-def test_a_cluster_of_one_needs_no_tunnel(lab: Lab) -> None:
-    """Nor has it another node to ask for names: the question is lost, not refused, and comes again."""
+def test_single_node_cluster_creates_no_tunnel(lab: Lab) -> None:
+    """There is also no other resolver to fall back on. A DNS query is dropped rather than refused,
+    so that the client retries it.
+    """
     hosts = lab.cluster.hosts
     lab.cluster.hosts = {1: hosts[1]}
     lab.cluster.services = {1: (Endpoint(task_address(RANGE, 1, 3)),)}

@@ -1,4 +1,4 @@
-"""Tasks of three hosts find and reach each other; strangers do not. The real adapter, a strict host."""
+"""Tests for connectivity and isolation of tasks on three hosts, using the real adapter."""
 
 from __future__ import annotations
 
@@ -22,73 +22,77 @@ WEB_SERVICE, DB_SERVICE, EMPTY_SERVICE = (service_address(RANGE, n) for n in (1,
 
 @pytest.fixture(autouse=True, scope="module")
 def services(lab: Lab) -> None:
-    """`db` has a task on each of two hosts; the third service has none."""
+    """Define three services. `db` has tasks on two hosts, and the third service has none."""
     lab.cluster.services = {1: (Endpoint(WEB),), 2: (Endpoint(DB1), Endpoint(DB2)), 3: ()}
     lab.apply()
 
 
-def test_a_service_leads_to_tasks_here_and_elsewhere_who_see_the_asker(lab: Lab) -> None:
-    said = lab.ask("1t2", DB_SERVICE, times=24)
-    assert set(said) == {f"1t3 saw {WEB}", f"2t2 saw {WEB}"}
+def test_service_balances_across_hosts_and_keeps_client_address(lab: Lab) -> None:
+    replies = lab.ask("1t2", DB_SERVICE, times=24)
+    assert set(replies) == {f"1t3 saw {WEB}", f"2t2 saw {WEB}"}
 
 
-def test_a_task_reaches_itself_by_its_service(lab: Lab) -> None:
+def test_task_reaches_itself_through_its_own_service(lab: Lab) -> None:
     assert set(lab.ask("1t2", WEB_SERVICE)) == {f"1t2 saw {GATE}"}
 
 
-def test_a_process_of_a_host_reaches_services(lab: Lab) -> None:
+def test_host_process_reaches_services_on_other_hosts(lab: Lab) -> None:
     gate = gateway(RANGE, 3)
     assert set(lab.ask(3, DB_SERVICE, times=24)) == {f"1t3 saw {gate}", f"2t2 saw {gate}"}
 
 
-def test_tasks_without_a_common_network_are_refused_here_and_elsewhere(lab: Lab) -> None:
-    said = lab.ask("1t4", DB1) + lab.ask("1t4", DB2) + lab.ask("1t4", DB_SERVICE, times=4)
-    assert set(said) == {"ConnectionRefusedError"}
+def test_tasks_without_a_shared_network_cannot_connect_on_any_host(lab: Lab) -> None:
+    replies = lab.ask("1t4", DB1) + lab.ask("1t4", DB2) + lab.ask("1t4", DB_SERVICE, times=4)
+    assert set(replies) == {"ConnectionRefusedError"}
 
 
-def test_a_task_that_is_news_to_another_host_is_heard_as_soon_as_it_is_known(lab: Lab) -> None:
-    """Its first connection is not refused: the other host may hear of it some ms later."""
+def test_new_task_connects_as_soon_as_the_other_host_learns_of_it(lab: Lab) -> None:
+    """The task's first connection must not be refused, because the other host may learn of the task
+    a few milliseconds late.
+    """
     lab.task(1, 5, "shop")
     lab.apply(1)
-    with ThreadPoolExecutor(1) as beside:
-        said = beside.submit(lab.ask, "1t5", DB2)
+    with ThreadPoolExecutor(1) as executor:
+        replies = executor.submit(lab.ask, "1t5", DB2)
         lab.apply(2)
-        assert set(said.result()) == {f"2t2 saw {task_address(RANGE, 1, 5)}"}
+        assert set(replies.result()) == {f"2t2 saw {task_address(RANGE, 1, 5)}"}
 
 
-def test_a_service_without_tasks_refuses_at_once(lab: Lab) -> None:
-    said = lab.ask("1t4", EMPTY_SERVICE) + lab.ask(1, EMPTY_SERVICE)
-    assert set(said) == {"ConnectionRefusedError"}
+def test_service_without_tasks_refuses_connections_immediately(lab: Lab) -> None:
+    replies = lab.ask("1t4", EMPTY_SERVICE) + lab.ask(1, EMPTY_SERVICE)
+    assert set(replies) == {"ConnectionRefusedError"}
 
 
-def test_names_are_asked_here_and_while_nobody_listens_elsewhere(lab: Lab) -> None:
-    """The other resolver sees who asks, since what a name means depends on it."""
+def test_dns_queries_fall_back_to_other_hosts_when_local_resolver_is_down(lab: Lab) -> None:
+    """The remote resolver must see the client's address, because the answer depends on which task
+    is asking.
+    """
     with (
         lab.listening(2, "resolver 2", gateway(RANGE, 2), 53),
         lab.listening(3, "resolver 3", gateway(RANGE, 3), 53),
     ):
         with lab.listening(1, "resolver 1", GATE, 53):
             assert lab.ask_udp("1t2", GATE, 53) == f"resolver 1 saw {WEB}"
-        said = {lab.ask_udp("1t2", GATE, 53) for _ in range(12)}
-        assert said <= {f"resolver 2 saw {WEB}", f"resolver 3 saw {WEB}"}
-        said = set(lab.ask("1t2", GATE, 53, times=12))
-        assert said == {f"resolver 2 saw {WEB}", f"resolver 3 saw {WEB}"}
+        replies = {lab.ask_udp("1t2", GATE, 53) for _ in range(12)}
+        assert replies <= {f"resolver 2 saw {WEB}", f"resolver 3 saw {WEB}"}
+        replies = set(lab.ask("1t2", GATE, 53, times=12))
+        assert replies == {f"resolver 2 saw {WEB}", f"resolver 3 saw {WEB}"}
 
 
-def test_one_resolver_is_enough_for_tasks_of_all_hosts(lab: Lab) -> None:
-    """No question is lost to a node whose agent is away as well."""
+def test_one_running_resolver_serves_tasks_on_all_hosts(lab: Lab) -> None:
+    """No query may be lost by being forwarded to another node whose agent is also down."""
     with lab.listening(3, "resolver 3", gateway(RANGE, 3), 53):
         for task, node, address in (("1t2", 1, WEB), ("2t2", 2, DB2)):
-            said = {lab.ask_udp(task, gateway(RANGE, node), 53) for _ in range(12)}
-            assert said == {f"resolver 3 saw {address}"}
+            replies = {lab.ask_udp(task, gateway(RANGE, node), 53) for _ in range(12)}
+            assert replies == {f"resolver 3 saw {address}"}
 
 
-async def test_the_fake_network_leads_to_the_same_tasks(lab: Lab) -> None:
-    fake: Network = (made := FakeNetwork())
+async def test_fake_network_routes_to_the_same_tasks_as_the_real_one(lab: Lab) -> None:
+    fake: Network = (fake_network := FakeNetwork())
     await fake.apply(lab.cluster.plan(1))
     for space, source in (("1t2", WEB), ("1t4", BLOG)):
         for address in (WEB_SERVICE, DB_SERVICE, EMPTY_SERVICE, WEB, DB1, DB2):
-            said = lab.ask(space, address, times=12 if address == DB_SERVICE else 1)
-            names = {one.split()[0] for one in said} - {"ConnectionRefusedError"}
-            there = {TASKS[name] for name in names}
-            assert there == made.where(source, address, PORT), (space, address)
+            replies = lab.ask(space, address, times=12 if address == DB_SERVICE else 1)
+            names = {one.split()[0] for one in replies} - {"ConnectionRefusedError"}
+            addresses = {TASKS[name] for name in names}
+            assert addresses == fake_network.where(source, address, PORT), (space, address)

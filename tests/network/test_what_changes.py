@@ -1,4 +1,4 @@
-"""Tasks come and go, nodes and agents die, firewalls are loaded anew: what was open goes on."""
+"""Tests that connections survive endpoint changes, agent crashes and firewall reloads."""
 
 from __future__ import annotations
 
@@ -24,15 +24,18 @@ SERVICE = service_address(RANGE, 5)
 BOTH = (Endpoint(DB1), Endpoint(DB2))
 
 
-def wants(lab: Lab, *endpoints: Endpoint) -> None:
-    """All nodes send clients of the service, and of port 8090, to these alone."""
+def set_endpoints(lab: Lab, *endpoints: Endpoint) -> None:
+    """Make all nodes route the service and port 8090 to exactly these endpoints."""
     lab.cluster.services = {5: endpoints}
-    there = tuple(Endpoint(one.address, PORT) for one in endpoints)
-    lab.cluster.published = {(Protocol.TCP, 8090): there, (Protocol.UDP, 8090): there}
+    endpoints_with_port = tuple(Endpoint(one.address, PORT) for one in endpoints)
+    lab.cluster.published = {
+        (Protocol.TCP, 8090): endpoints_with_port,
+        (Protocol.UDP, 8090): endpoints_with_port,
+    }
     lab.apply()
 
 
-def says(ask: Callable[[], str], task: str) -> bool:
+def is_answered_by(ask: Callable[[], str], task: str) -> bool:
     return ask().startswith(task)
 
 
@@ -42,7 +45,7 @@ def echoes(one: socket.socket) -> bool:
 
 
 def is_reset(one: socket.socket) -> bool:
-    """By what is answered to something new."""
+    """Return True if writing to the socket fails because the connection was reset."""
     try:
         one.sendall(b"x")
     except ConnectionError:
@@ -50,15 +53,15 @@ def is_reset(one: socket.socket) -> bool:
     return False
 
 
-def test_what_is_open_lives_on_when_its_task_is_withdrawn_and_nothing_new_arrives(lab: Lab) -> None:
-    wants(lab, *BOTH)
+def test_withdrawn_task_keeps_open_connections_but_gets_no_new_ones(lab: Lab) -> None:
+    set_endpoints(lab, *BOTH)
     with contextlib.ExitStack() as stack:
         held: dict[str, socket.socket] = {}
-        while len(held) < 4:  # by the service and from outside, each to both
+        while len(held) < 4:  # to both tasks, via the service and from outside
             for where, address, port in (("1t2", SERVICE, PORT), ("clients", lab.address(3), 8090)):
                 one = stack.enter_context(lab.connection(where, address, port))
                 held.setdefault(one.recv(100).decode(), one)
-        wants(lab, Endpoint(DB2))
+        set_endpoints(lab, Endpoint(DB2))
         assert {one.split()[0] for one in lab.ask("1t2", SERVICE, times=12)} == {"2t2"}
         assert {one.split()[0] for one in lab.ask("clients", lab.address(3), 8090, 12)} == {"2t2"}
         assert [echoes(one) for one in held.values()] == [True] * 4
@@ -67,40 +70,40 @@ def test_what_is_open_lives_on_when_its_task_is_withdrawn_and_nothing_new_arrive
             assert one.recv(100) == b""
 
 
-def test_udp_clients_that_keep_their_port_find_another_task(lab: Lab) -> None:
-    wants(lab, Endpoint(DB1))
+def test_udp_client_with_fixed_source_port_moves_to_new_endpoint(lab: Lab) -> None:
+    set_endpoints(lab, Endpoint(DB1))
     assert lab.ask_udp("1t2", SERVICE, source=4444).startswith("1t3")
     assert lab.ask_udp("clients", lab.address(3), 8090, source=4444).startswith("1t3")
-    wants(lab, Endpoint(DB2))
+    set_endpoints(lab, Endpoint(DB2))
     for where, address, port in (("1t2", SERVICE, PORT), ("clients", lab.address(3), 8090)):
-        # A question may be lost: what is remembered of its way is forgotten before the answer comes.
+        # A request may be lost if its conntrack entry is deleted before the reply arrives.
         ask = partial(lab.ask_udp, where, address, port, source=4444, timeout_s=SILENCE_S)
-        until(partial(says, ask, "2t2"))
+        until(partial(is_answered_by, ask, "2t2"))
 
 
-def test_a_service_may_have_more_tasks_than_the_small_map_has_slots(lab: Lab) -> None:
-    """Each is counted several times here, as if it were so many. And back."""
-    wants(lab, *BOTH * 7)
+def test_service_can_have_more_endpoints_than_the_small_nftables_map_holds(lab: Lab) -> None:
+    """Each endpoint is repeated to simulate many tasks. The service then shrinks again."""
+    set_endpoints(lab, *BOTH * 7)
     for where, address, port in (("1t2", SERVICE, PORT), ("clients", lab.address(3), 8090)):
-        said = lab.ask(where, address, port, times=30)
-        assert {one.split()[0] for one in said} == {"1t3", "2t2"}
-    wants(lab, Endpoint(DB2))
+        replies = lab.ask(where, address, port, times=30)
+        assert {one.split()[0] for one in replies} == {"1t3", "2t2"}
+    set_endpoints(lab, Endpoint(DB2))
     assert {one.split()[0] for one in lab.ask("1t2", SERVICE, times=12)} == {"2t2"}
 
 
-def test_no_connection_breaks_when_the_same_is_applied_again(lab: Lab) -> None:
-    wants(lab, *BOTH)
+def test_reapplying_the_same_network_plan_breaks_no_connection(lab: Lab) -> None:
+    set_endpoints(lab, *BOTH)
     with contextlib.ExitStack() as stack:
         held = [stack.enter_context(lab.connection("1t2", SERVICE)) for _ in range(8)]
-        said = {one.recv(100).decode().split()[0] for one in held}
+        replies = {one.recv(100).decode().split()[0] for one in held}
         for _ in range(3):
             lab.apply()
         assert all(echoes(one) for one in held)
-        assert said <= {"1t3", "2t2"}
+        assert replies <= {"1t3", "2t2"}
 
 
-def test_200_changes_of_endpoints_fail_no_connection(lab: Lab) -> None:
-    wants(lab, *BOTH)
+def test_200_endpoint_changes_fail_no_connection(lab: Lab) -> None:
+    set_endpoints(lab, *BOTH)
     failed: list[str] = []
     count, is_over = [0] * 4, threading.Event()
 
@@ -109,11 +112,11 @@ def test_200_changes_of_endpoints_fail_no_connection(lab: Lab) -> None:
             where, address, port = (
                 ("1t2", SERVICE, PORT) if number % 2 else ("clients", lab.address(3), 8090)
             )
-            (said,) = lab.ask(where, address, port)
+            (reply,) = lab.ask(where, address, port)
             count[number] += 1
-            time.sleep(0.02)  # who changes endpoints needs the processor as well
-            if "saw" not in said:
-                failed.append(said)
+            time.sleep(0.02)  # leave some CPU for the endpoint updates
+            if "saw" not in reply:
+                failed.append(reply)
 
     clients = [threading.Thread(target=client, args=(number,)) for number in range(4)]
     for one in clients:
@@ -122,8 +125,10 @@ def test_200_changes_of_endpoints_fail_no_connection(lab: Lab) -> None:
         for change in range(200):
             node = change % 3 + 1
             lab.cluster.services = {5: (BOTH[change % 2],) if change % 5 else BOTH}
-            there = tuple(Endpoint(one.address, PORT) for one in lab.cluster.services[5])
-            lab.cluster.published = {(Protocol.TCP, 8090): there}
+            endpoints_with_port = tuple(
+                Endpoint(one.address, PORT) for one in lab.cluster.services[5]
+            )
+            lab.cluster.published = {(Protocol.TCP, 8090): endpoints_with_port}
             lab.apply(node)
     finally:
         is_over.set()
@@ -133,8 +138,8 @@ def test_200_changes_of_endpoints_fail_no_connection(lab: Lab) -> None:
     assert min(count) > 0
 
 
-def test_everything_goes_on_without_the_agent_and_the_next_one_takes_it_over(lab: Lab) -> None:
-    wants(lab, *BOTH)
+def test_traffic_continues_without_agent_and_restarted_agent_adopts_network(lab: Lab) -> None:
+    set_endpoints(lab, *BOTH)
     with lab.connection("1t2", DB2) as across, lab.connection("1t2", DB1) as near:
         for one in (across, near):
             one.recv(100)
@@ -149,7 +154,7 @@ def test_everything_goes_on_without_the_agent_and_the_next_one_takes_it_over(lab
             lab.start(number)
         for number in lab.where:
             assert lab.look(number).public_key == lab.cluster.keys[number]
-        wants(lab, Endpoint(DB2))
+        set_endpoints(lab, Endpoint(DB2))
         assert echoes(across)
         assert echoes(near)
         assert {one.split()[0] for one in lab.ask("1t2", SERVICE, times=12)} == {"2t2"}
@@ -166,8 +171,8 @@ def test_everything_goes_on_without_the_agent_and_the_next_one_takes_it_over(lab
         "ip link set GATEWAY down",
     ],
 )
-def test_what_others_remove_comes_back(lab: Lab, command: str) -> None:
-    wants(lab, Endpoint(DB2))
+def test_agent_restores_rules_and_links_removed_by_other_programs(lab: Lab, command: str) -> None:
+    set_endpoints(lab, Endpoint(DB2))
     names = lab.names(1)
     mended = lab.nodes[1].do("mended")
     command = command.replace("TUNNEL", names.tunnel).replace("GATEWAY", names.gateway)
@@ -176,24 +181,26 @@ def test_what_others_remove_comes_back(lab: Lab, command: str) -> None:
     assert set(lab.ask("1t2", SERVICE)) == {f"2t2 saw {WEB}"}
 
 
-def test_who_waits_for_a_node_that_died_is_led_to_another_task(lab: Lab) -> None:
-    """Its first packet chose the dead one, and the kernel remembers that for as long as it is tried."""
-    wants(lab, Endpoint(DB2))
+def test_pending_connection_to_dead_node_is_redirected_to_another_task(lab: Lab) -> None:
+    """The first packet was routed to the dead node, and conntrack would keep that choice for as
+    long as the client retries.
+    """
+    set_endpoints(lab, Endpoint(DB2))
     lab.run(2, "ip", "link", "set", "eth0", "down")
     try:
-        with ThreadPoolExecutor(1) as beside:
-            said = beside.submit(lab.ask, "1t2", SERVICE)
+        with ThreadPoolExecutor(1) as executor:
+            pending = executor.submit(lab.ask, "1t2", SERVICE)
             waiting = ("conntrack", "-L", "-p", "tcp", "--state", "SYN_SENT")
             until(lambda: SERVICE in lab.run(1, *waiting))
             lab.cluster.services = {5: (Endpoint(DB1),)}
             lab.apply(1, 3)
-            assert set(said.result()) == {f"1t3 saw {WEB}"}
+            assert set(pending.result()) == {f"1t3 saw {WEB}"}
     finally:
         lab.run(2, "ip", "link", "set", "eth0", "up")
 
 
-def test_connections_to_a_node_that_is_down_are_reset_and_others_are_found(lab: Lab) -> None:
-    wants(lab, Endpoint(DB2))
+def test_connections_to_down_node_are_reset_and_new_ones_go_elsewhere(lab: Lab) -> None:
+    set_endpoints(lab, Endpoint(DB2))
     with (
         lab.connection("1t2", SERVICE) as task,
         lab.connection(1, SERVICE) as process,
@@ -206,7 +213,7 @@ def test_connections_to_a_node_that_is_down_are_reset_and_others_are_found(lab: 
         lab.cluster.services = {5: (Endpoint(DB1),)}
         lab.apply(1, 3)
         for one in (task, process, client):
-            until(partial(is_reset, one))  # and not after 15 minutes
+            until(partial(is_reset, one))  # rather than timing out after 15 minutes
         assert set(lab.ask("1t2", SERVICE)) == {f"1t3 saw {WEB}"}
     lab.run(2, "ip", "link", "set", "eth0", "up")
     lab.cluster.down = set()

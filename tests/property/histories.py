@@ -1,4 +1,4 @@
-"""Commands of all kinds, likely ones and others, in any order: what hypothesis draws from."""
+"""Hypothesis strategies that generate sequences of plausible and arbitrary commands."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from cube.model.storage.volumes import RelocateVolume
 from cube.statemachine.apply import apply
 from tests.support.builders import facts, group, job
 
-NAMES = st.sampled_from(["a", "b", "c"])  # c is a cron job
+NAMES = st.sampled_from(["a", "b", "c"])  # "c" is a cron job
 GROUPS = st.sampled_from(["g", "h", "nope"])
 NODES = st.sampled_from([NodeId(f"id-n{i}") for i in range(4)])
 TASK_POOL_SEEDS = 3
@@ -48,9 +48,10 @@ MESH = Mesh(MeshKind.KERNEL, "key", 7703, 1420)
 NETWORK = NetworkSettings(enabled=True, range="10.212.0.0/14")
 
 
-@cache  # a strategy takes longer to make than to draw from
+@cache  # strategies are slow to construct
 def node_facts() -> st.SearchStrategy[NodeFacts]:
-    # Two nodes share a host, and so a port domain, and may move. Capacity never shrinks: overcommitted().
+    # Two nodes share a host, and therefore a port space, and nodes may move between hosts. Capacity
+    # never shrinks, because overcommitted() assumes that.
     return st.builds(
         lambda i, mesh, away: facts(
             f"n{i}",
@@ -66,7 +67,7 @@ def node_facts() -> st.SearchStrategy[NodeFacts]:
     )
 
 
-@cache  # a strategy takes longer to make than to draw from
+@cache  # strategies are slow to construct
 def specs() -> st.SearchStrategy[JobSpec]:
     ports = st.sampled_from(
         [
@@ -86,7 +87,7 @@ def specs() -> st.SearchStrategy[JobSpec]:
             count=count,
             driver=driver,
             ports=port,
-            resources=Resources(cpu, (64 << 20) if cpu else 0, 0),  # nothing at all, too
+            resources=Resources(cpu, (64 << 20) if cpu else 0, 0),  # also cover empty reservations
             command=(command,),
             mounts=tuple(
                 MountSpec(MountType.VOLUME, f"/{name}", name, shared=name + command == "vtwo")
@@ -116,12 +117,12 @@ def specs() -> st.SearchStrategy[JobSpec]:
     )
 
 
-@cache  # a strategy takes longer to make than to draw from
+@cache  # strategies are slow to construct
 def run_job_ids() -> st.SearchStrategy[JobId]:
     return st.builds(run_id, st.sampled_from([JobId("job-c"), JobId("job-a")]), st.integers(0, 3))
 
 
-@cache  # a strategy takes longer to make than to draw from
+@cache  # strategies are slow to construct
 def run_steps() -> st.SearchStrategy[c.RunStep]:
     times = st.sampled_from([0, 1000, 1100, 1200, 5000])
     return st.builds(
@@ -130,7 +131,7 @@ def run_steps() -> st.SearchStrategy[c.RunStep]:
     )  # fmt: skip
 
 
-@cache  # a strategy takes longer to make than to draw from
+@cache  # strategies are slow to construct
 def run_ends() -> st.SearchStrategy[c.RunEnd]:
     return st.builds(
         c.RunEnd, run_job_ids() | st.just(JobId("job-c")), st.sampled_from(RunStatus),
@@ -138,9 +139,9 @@ def run_ends() -> st.SearchStrategy[c.RunEnd]:
     )  # fmt: skip
 
 
-@cache  # a strategy takes longer to make than to draw from
+@cache  # strategies are slow to construct
 def task_ids() -> st.SearchStrategy[TaskId]:
-    """Ids that plans with the seeds below may have made."""
+    """Return a strategy for task ids that the generated plans may have created."""
     from cube.model.ids import TaskIds
 
     return st.builds(
@@ -150,7 +151,7 @@ def task_ids() -> st.SearchStrategy[TaskId]:
     )
 
 
-@cache  # a strategy takes longer to make than to draw from
+@cache  # strategies are slow to construct
 def placements() -> st.SearchStrategy[c.GroupPlacement]:
     @st.composite
     def build(draw: st.DrawFn) -> c.GroupPlacement:
@@ -172,9 +173,9 @@ def placements() -> st.SearchStrategy[c.GroupPlacement]:
     return build()
 
 
-@cache  # a strategy takes longer to make than to draw from
+@cache  # strategies are slow to construct
 def trust_bodies() -> st.SearchStrategy[c.Body]:
-    """Ids, hashes and keys that fit as often as not."""
+    """Return a strategy for token and key commands, about half of which are valid."""
     ids = st.sampled_from(["aaaaaaaa", "bbbbbbbb", "cccccccc", "dddddddd", "eeeeeeee", "no", ""])
     hashes = st.sampled_from([b"a" * 32, b"b" * 32, b"b" * 32, b"short", b""])
     keys = st.builds(GossipKey, ids, st.sampled_from([b"sealed", b"sealed", b""]))
@@ -216,7 +217,10 @@ def trust_bodies() -> st.SearchStrategy[c.Body]:
 
 
 def rotation_bodies() -> tuple[st.SearchStrategy[c.Body], ...]:
-    """To cluster keys 0a… and 0b…, one after the other or one in place of the other."""
+    """Return strategies for the commands of a CA rotation to cluster key 0a… or 0b….
+
+    One rotation may follow the other or replace it.
+    """
     ids = st.sampled_from(["0a0a0a0a", "0a0a0a0a", "0b0b0b0b"])
 
     def sealed(id_: str, more: bytes = bytes(40)) -> bytes:
@@ -252,7 +256,7 @@ def secret_s(value: bytes) -> c.StoreVersion:
     )
 
 
-@cache  # a strategy takes longer to make than to draw from
+@cache  # strategies are slow to construct
 def stored_bodies() -> st.SearchStrategy[c.Body]:
     names = st.sampled_from(["s", "s", "t", "no/name"])
     values = st.sampled_from([b"one", b"two", b"three", b""])
@@ -306,7 +310,10 @@ APP = c.PushImage(
 
 @cache
 def image_bodies() -> st.SearchStrategy[c.Body]:
-    """Image 4 is 2 and 3, on two platforms; 3 signs 1, too."""
+    """Return a strategy for commands that push and remove images.
+
+    Image 4 is a multi-platform index of images 2 and 3. Image 3 is also a signature of image 1.
+    """
     digests = IMAGE_DIGESTS
     parts = {digests[3]: (digests[1], digests[2])}
     names = st.sampled_from(["app", "app", "shop/web", "No"])
@@ -314,7 +321,7 @@ def image_bodies() -> st.SearchStrategy[c.Body]:
     images = st.builds(
         lambda digest, size: PushedImage(
             digest=digest, media_type="m", subject=digests[0] if digest == digests[2] else "",
-            blobs=tuple(Blob(one, size) for one in (digest, *parts.get(digest, ()))),
+            blobs=tuple(Blob(part, size) for part in (digest, *parts.get(digest, ()))),
         ),
         st.sampled_from(digests), st.sampled_from([1, 1, 1, -1]),
     )  # fmt: skip
@@ -332,7 +339,7 @@ def notes() -> st.SearchStrategy[c.Body]:
     )  # fmt: skip
 
 
-@cache  # a strategy takes longer to make than to draw from
+@cache  # strategies are slow to construct
 def bodies() -> st.SearchStrategy[c.Body]:
     term = st.integers(1, 2)
     reports = st.builds(
@@ -425,7 +432,7 @@ def bodies() -> st.SearchStrategy[c.Body]:
 
 
 def likely(draw: st.DrawFn, state: ClusterState) -> c.Body | None:
-    """A command that has a good chance of being accepted in this state."""
+    """Draw a command that is likely to be accepted in this state."""
     jobs = sorted(state.jobs.values(), key=lambda job: job.id)
     tasks = sorted(state.tasks.values(), key=lambda task: task.id)
     kinds = ["place", "place", "report", "report", "down", "stop", "reap", "run", "run", "secret"]
@@ -472,7 +479,7 @@ def likely(draw: st.DrawFn, state: ClusterState) -> c.Body | None:
 
 
 def likely_run(draw: st.DrawFn, state: ClusterState) -> c.Body | None:
-    """Of the cron job: a run begins, by schedule or by hand, or some run ends."""
+    """Draw a command that starts a scheduled or manual run of the cron job, or ends its runs."""
     found = state.job_named("c")
     if found is None or found.cron is None:
         return None
@@ -493,8 +500,10 @@ def likely_run(draw: st.DrawFn, state: ClusterState) -> c.Body | None:
 
 @st.composite
 def histories(draw: st.DrawFn, size: int = 30) -> list[c.Entry]:
-    """A cluster with nodes and a job, then anything, likely things more often than not. Command
-    ids repeat now and then."""
+    """Draw log entries that set up nodes and jobs, followed by mostly plausible commands.
+
+    Command ids are occasionally repeated.
+    """
     first: list[c.Body] = [c.InitCluster(ClusterId("cluster"), "test"), c.RaiseLevel(LEVEL)]
     first += [secret_s(b"one"), APP]
     first += [

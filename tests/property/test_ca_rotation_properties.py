@@ -1,5 +1,7 @@
-"""The CA and the cluster key are replaced, whatever happens in between: nodes that lag, die between two
-writes and come back with a state of long ago, leaders that change, keys that are lost with who had them.
+"""Property tests that rotation of the CA and cluster key completes despite failures.
+
+Nodes may lag, crash between two writes or restart with an old state. Leaders may change, and a new
+key may be lost with the node that held it.
 """
 
 from __future__ import annotations
@@ -16,10 +18,11 @@ from cube.trust.adapters.envelope import open_envelope
 from tests.fakes.rotation_world import NAMES, OLD_CA, OLD_KEY, World, opens
 from tests.support.examples import examples
 
-ROUNDS_MAX = 60  # a rotation has three phases, a gossip key in two steps, and a lost key once
+ROUNDS_MAX = 60  # enough for three phases, a two-step gossip key change and one lost key
 NODES = st.sampled_from(NAMES)
-ROUND = st.tuples(st.just("round"), st.none(), st.integers(0, 6))  # 0: the leader does nothing
-HAPPENINGS = st.one_of(
+# 0 means that the leader stays idle
+ROUND = st.tuples(st.just("round"), st.none(), st.integers(0, 6))
+EVENTS = st.one_of(
     ROUND,
     ROUND,
     ROUND,
@@ -36,13 +39,13 @@ HAPPENINGS = st.one_of(
 )
 
 
-def happen(world: World, what: str, who: str | None, detail: object) -> None:
+def apply_event(world: World, what: str, who: str | None, detail: object) -> None:
     node = world.nodes[who or world.leader]
     match what, detail:
         case "apply", int(count):
             node.applied = min(node.applied + count, len(world.states) - 1)
         case "follow", None | int() as dies_after:
-            node.catch_up()  # nothing is done with a state of long ago
+            node.catch_up()  # a node never acts on a stale state
             node.follow(dies_after)
         case "register", _:
             node.register()
@@ -73,18 +76,18 @@ def happen(world: World, what: str, who: str | None, detail: object) -> None:
 
 
 @settings(max_examples=examples(400), deadline=None)
-@given(st.integers(0, 9), st.lists(HAPPENINGS, max_size=60))
-def test_whatever_happens_it_reaches_its_end_and_nobody_is_locked_out(
+@given(st.integers(0, 9), st.lists(EVENTS, max_size=60))
+def test_ca_rotation_always_completes_without_locking_out_a_node(
     calm: int, happenings: list[tuple[str, str | None, object]]
 ) -> None:
-    """`calm`: rounds before things begin to happen."""
+    """`calm` is the number of undisturbed rounds before the random events begin."""
     world = World()
     world.nodes["a"].set_secret("x", b"0")
     world.commit(world.nodes["a"].tokens.new_ca("theft"))
     for _ in range(calm):
         world.round()
     for happening in happenings:
-        happen(world, *happening)
+        apply_event(world, *happening)
         world.check()
     world.down = ""
     for number in range(ROUNDS_MAX):
@@ -105,14 +108,14 @@ def test_whatever_happens_it_reaches_its_end_and_nobody_is_locked_out(
 
 
 def check_secrets(world: World, cluster_key: bytes) -> None:
-    """All open with this key, none with the old one, and none has a version too many."""
+    """Assert that secrets open with this key but not the old one, and have no extra versions."""
     for name, (value, changes) in world.secrets.items():
         ref = StoredRef(StoredKind.SECRET, name)
         stored = world.state.stored[ref.key]
         assert stored.newest.version == changes
         assert open_envelope(cluster_key, ref.key, stored.newest.data) == value
-        assert not any(opens(OLD_KEY, ref.key, one.data) for one in stored.versions)
-        assert not any(one.former_fingerprint for one in stored.versions)
+        assert not any(opens(OLD_KEY, ref.key, version.data) for version in stored.versions)
+        assert not any(version.former_fingerprint for version in stored.versions)
     trust = world.state.trust
     sealed = [("gossip-key", key.sealed) for key in trust.gossip_keys]
     for purpose, envelope in (*sealed, ("ca-key", trust.ca_key_sealed)):
@@ -120,7 +123,7 @@ def check_secrets(world: World, cluster_key: bytes) -> None:
     assert all(isinstance(key, GossipKey) for key in trust.gossip_keys)
 
 
-def test_who_has_the_old_ca_s_key_is_refused_from_the_first_entry_on() -> None:
+def test_certificate_forged_with_old_ca_is_rejected_once_rotation_begins() -> None:
     world = World()
     a = world.nodes["a"]
     a.catch_up()
@@ -136,7 +139,7 @@ def test_who_has_the_old_ca_s_key_is_refused_from_the_first_entry_on() -> None:
     assert forged("id-b") == "not the key of node b"
 
 
-def test_open_connection_of_the_old_ca_stays_refused_in_a_second_rotation() -> None:
+def test_connection_from_old_ca_stays_rejected_during_second_rotation() -> None:
     world = World()
     a = world.nodes["a"]
     for _ in range(2):
@@ -150,8 +153,8 @@ def test_open_connection_of_the_old_ca_stays_refused_in_a_second_rotation() -> N
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_lost_key_is_replaced_by_another(name: str) -> None:
-    """Of whichever node it was: before others have it, it is in memory only."""
+def test_rotation_generates_another_key_when_the_new_key_is_lost(name: str) -> None:
+    """Until it is distributed, the new key exists only in the memory of the node that generated it."""
     world = World()
     node = world.nodes[name]
     node.catch_up()

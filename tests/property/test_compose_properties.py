@@ -1,4 +1,7 @@
-"""Any bytes are a job or BadConfig with errors a person can read, and what is a job survives as TOML."""
+"""Property tests that any compose input yields either a job or a readable BadConfig.
+
+Every resulting job must also survive a round trip through TOML.
+"""
 
 import copy
 import json
@@ -21,7 +24,7 @@ from tests.support.examples import examples
 
 FILES = sorted((Path(__file__).parents[1] / "unit" / "compose" / "files").glob("*.yaml"))
 TREES: list[Any] = [yaml_tree(path.read_bytes()) for path in FILES]
-WORDS = sorted({key for keys in SECTIONS.values() for key in keys})
+KEYS = sorted({key for keys in SECTIONS.values() for key in keys})
 TEXTS = st.one_of(
     st.sampled_from(
         ["${A}", "${A:-b}", "$", "80:80", "1-2", "/a:/b:ro", "a:b", "10s", "64m", "host", "all", "web",
@@ -33,22 +36,23 @@ ANYTHING: st.SearchStrategy[Any] = st.recursive(
     st.one_of(st.none(), st.booleans(), st.integers(), st.floats(), TEXTS),
     lambda inner: st.one_of(
         st.lists(inner, max_size=3),
-        st.dictionaries(st.one_of(st.sampled_from(WORDS), TEXTS), inner, max_size=4),
+        st.dictionaries(st.one_of(st.sampled_from(KEYS), TEXTS), inner, max_size=4),
     ),
     max_leaves=12,
 )
 AROUND = Surroundings("/srv", "/home/x", "shop", {"A": "a"}, {".env": None})
 
 
-def judge(data: bytes, *others: bytes, around: Surroundings | None = None) -> None:
+def check_parses(data: bytes, *others: bytes, around: Surroundings | None = None) -> None:
     files = tuple(
-        ComposeFile(one, name, name) for one, name in zip((data, *others), "abc", strict=False)
+        ComposeFile(content, name, name)
+        for content, name in zip((data, *others), "abc", strict=False)
     )
     for where in (AROUND, Surroundings()) if around is None else (around,):
-        judge_files(files, where)
+        check_files_parse(files, where)
 
 
-def judge_files(files: tuple[ComposeFile, ...], around: Surroundings) -> None:
+def check_files_parse(files: tuple[ComposeFile, ...], around: Surroundings) -> None:
     try:
         found = parse_project(files, around)
     except BadConfig as bad:
@@ -70,7 +74,7 @@ def judge_files(files: tuple[ComposeFile, ...], around: Surroundings) -> None:
 
 @given(st.sampled_from(TREES), st.data())
 @settings(max_examples=examples(300), deadline=None, suppress_health_check=list(HealthCheck))
-def test_a_file_with_anything_anywhere_is_a_job_or_bad(tree: Any, data: Any) -> None:
+def test_mutated_compose_file_yields_job_or_config_error(tree: Any, data: Any) -> None:
     tree = copy.deepcopy(tree)
     node = tree
     while True:
@@ -80,45 +84,51 @@ def test_a_file_with_anything_anywhere_is_a_job_or_bad(tree: Any, data: Any) -> 
             break
         node = node[key]
     if isinstance(node, dict) and (key is None or data.draw(st.booleans())):
-        key = data.draw(st.sampled_from(WORDS))
+        key = data.draw(st.sampled_from(KEYS))
     if key is not None:
         node[key] = data.draw(ANYTHING)
-    judge(json.dumps(tree).encode())
+    check_parses(json.dumps(tree).encode())
 
 
 @given(ANYTHING)
 @settings(max_examples=examples(150), deadline=None, suppress_health_check=list(HealthCheck))
-def test_any_service_is_a_group_or_bad(tree: object) -> None:
-    judge(json.dumps({"services": {"web": tree}, "networks": tree}).encode())
+def test_arbitrary_service_definition_yields_job_or_config_error(tree: object) -> None:
+    check_parses(json.dumps({"services": {"web": tree}, "networks": tree}).encode())
 
 
 @given(
     st.one_of(st.binary(max_size=200), st.text(alphabet="[]{}:-&*!|>'\"#,\n ab<0$", max_size=80))
 )
 @settings(max_examples=examples(400), deadline=None)
-def test_any_bytes_are_a_job_or_bad(data: bytes | str) -> None:
-    judge(data if isinstance(data, bytes) else data.encode())
+def test_arbitrary_bytes_as_compose_file_yield_job_or_config_error(data: bytes | str) -> None:
+    check_parses(data if isinstance(data, bytes) else data.encode())
 
 
 TAGS = st.sampled_from(["", "", "", "!reset ", "!override "])
 
 
 @given(
-    st.sampled_from(TREES), st.sampled_from(WORDS), ANYTHING, TAGS, ANYTHING,
+    st.sampled_from(TREES), st.sampled_from(KEYS), ANYTHING, TAGS, ANYTHING,
     st.sampled_from(["o.yaml", "./o.yaml", "c", 1]),
 )  # fmt: skip
 @settings(max_examples=examples(300), deadline=None, suppress_health_check=list(HealthCheck))
-def test_anything_over_a_file_beside_it_and_beneath_it_is_a_job_or_bad(
+def test_arbitrary_overrides_includes_and_extends_yield_job_or_config_error(
     tree: Any, word: str, value: Any, tag: str, other: Any, file: Any
 ) -> None:
     name = next(iter(tree["services"]))
-    asked = {"include": [file, {"path": [file], "env_file": file}], **tree}
+    with_includes = {"include": [file, {"path": [file], "env_file": file}], **tree}
     hole: Any = {
         "services": {name: {word: "HOLE"}, "new": {"extends": {"service": "web", "file": file}}}
     }
     over = json.dumps({**hole, word: "HOLE"}).replace('"HOLE"', f"{tag}{json.dumps(value)}")
-    beneath = json.dumps({"services": {"web": value, "x": other}, word: other}).encode()
-    beside = {".env": None, "o.yaml": beneath, "./o.yaml": beneath, "c": b"A=b", "sub/.env": None}
-    around = Surroundings("/srv", "/home/x", "shop", {"A": "a"}, beside)
-    for first in (tree, asked):
-        judge(json.dumps(first).encode(), over.encode(), around=around)
+    base_file = json.dumps({"services": {"web": value, "x": other}, word: other}).encode()
+    neighbor_files = {
+        ".env": None,
+        "o.yaml": base_file,
+        "./o.yaml": base_file,
+        "c": b"A=b",
+        "sub/.env": None,
+    }
+    around = Surroundings("/srv", "/home/x", "shop", {"A": "a"}, neighbor_files)
+    for first in (tree, with_includes):
+        check_parses(json.dumps(first).encode(), over.encode(), around=around)

@@ -1,4 +1,4 @@
-"""Cron jobs under any course of time, of leaders and of what users do meanwhile."""
+"""Property tests for cron jobs under random clock jumps, leader changes and user actions."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.examples import examples
 from tests.support.invariants import violations
 
 MINUTE_MS = 60_000
-PERIODS = (1, 5, 15)  # minutes
+PERIODS = (1, 5, 15)  # in minutes
 ACTIONS = (
     ["plan"] * 8 + ["time"] * 5 + ["jump", "back", "leader", "lost", "again", "late"] * 2
     + ["run", "run", "complete", "complete", "fail", "stop", "start", "submit", "trigger"]
@@ -24,7 +24,7 @@ ACTIONS = (
 
 
 class World(Crontab):
-    """One cron job, whose leaders come and go. What each start was due at is kept for ever."""
+    """A cluster with one cron job that records the due time of every scheduled run."""
 
     def __init__(self, period: int, overlap: Overlap, count: int) -> None:
         super().__init__("a", "b")
@@ -32,7 +32,7 @@ class World(Crontab):
         self.noted = Scheduler()
         self.before, self.seen = self.state, len(self.steps)
         self.proposed: list[c.ApplyPlan] = []
-        self.due: list[int] = []  # of every run that its schedule began
+        self.due: list[int] = []  # due time of each scheduled run that started
         self.overlaps: set[Overlap] = set()
         self.schedule(period, overlap, count)
 
@@ -46,12 +46,12 @@ class World(Crontab):
         now_ms = max(self.now_ms, self.state.now_ms)
         args = (self.state, now_ms, self.term, f"seed-{self.state.index}")
         plan = self.scheduler.plan(*args)
-        assert plan == Scheduler().plan(*args)  # the past changes nothing
+        assert plan == Scheduler().plan(*args)  # cached state must not affect the plan
         for step in self.steps[self.seen :]:
             self.noted.note(self.before, step.state, step.events)
             self.before = step.state
         self.seen = len(self.steps)
-        assert plan == self.noted.plan(*args)  # nor do the notes
+        assert plan == self.noted.plan(*args)  # change notifications must not affect it either
         if plan.command is not None:
             self.proposed.append(plan.command)
         return plan.command
@@ -74,7 +74,7 @@ class World(Crontab):
             assert begun == []
             return
         assert after.cron.after_ms % self.period_ms == 0
-        # Each due time is a run, skipped or missed: the counts add up.
+        # Every due time must be counted as started, skipped or missed.
         (step,) = command.run_steps
         assert step.missed + 1 == min(decided, DUE_COUNTED_MAX)
         for run in begun:
@@ -104,7 +104,7 @@ def _multiples(after_ms: int, until_ms: int, period_ms: int) -> int:
     return until_ms // period_ms - after_ms // period_ms
 
 
-def _one_at_a_time(world: World) -> None:
+def _check_runs_do_not_overlap(world: World) -> None:
     assert sum(run.active for run in world.runs) <= 1
     unended = {task.job_id for task in world.state.tasks.values() if not task.ended}
     assert len(unended) <= 1
@@ -112,7 +112,7 @@ def _one_at_a_time(world: World) -> None:
 
 @settings(max_examples=examples(200), deadline=None)
 @given(st.data(), st.sampled_from(PERIODS), st.sampled_from(Overlap), st.integers(0, 2))
-def test_each_due_time_happens_at_most_once_whoever_leads(
+def test_each_due_time_starts_at_most_one_run_across_leader_changes(
     data: st.DataObject, period: int, overlap: Overlap, count: int
 ) -> None:
     world = World(period, overlap, count)
@@ -127,15 +127,13 @@ def test_each_due_time_happens_at_most_once_whoever_leads(
                 world.now_ms += data.draw(st.sampled_from([1, 20_000, MINUTE_MS, 15 * MINUTE_MS]))
             case "jump":
                 world.now_ms += data.draw(st.integers(1, 3 * 24 * 60)) * MINUTE_MS
-            case (
-                "back"
-            ):  # the next leader's clock is behind; entries are stamped by apply's maximum
+            case "back":  # the new leader's clock is behind, but cluster time never goes back
                 world.now_ms -= data.draw(st.integers(1, 120)) * MINUTE_MS
             case "leader":
                 world.change_leader()
-            case "lost":  # proposed by a leader that died before it was committed
+            case "lost":  # the leader dies before its plan is committed
                 world.propose()
-            case "again" | "late":  # and then it was after all, or once more
+            case "again" | "late":  # an old plan is committed late or twice
                 if world.proposed:
                     at = -1 if action == "again" else data.draw(st.integers(0, 9))
                     late = world.proposed[at % len(world.proposed)]
@@ -159,7 +157,7 @@ def test_each_due_time_happens_at_most_once_whoever_leads(
             case _:
                 raise AssertionError(action)
         if always_forbid:
-            _one_at_a_time(world)
+            _check_runs_do_not_overlap(world)
         world.check()
 
 
@@ -170,7 +168,7 @@ def test_each_due_time_happens_at_most_once_whoever_leads(
     st.booleans(),
     st.sampled_from(Overlap),
 )
-def test_an_outage_of_any_length_is_one_run_at_most(
+def test_outage_of_any_length_causes_at_most_one_catch_up_run(
     period: int, minutes: int, is_running: bool, overlap: Overlap
 ) -> None:
     world = World(period, overlap, 1)
@@ -187,5 +185,5 @@ def test_an_outage_of_any_length_is_one_run_at_most(
     due = _multiples(START_MS, world.now_ms, world.period_ms)
     is_skipped = is_running and overlap is Overlap.FORBID
     assert len(world.state.jobs) - before == (1 if due and not is_skipped else 0)
-    told = sum(run.count for run in world.runs if not run.by_hand)
-    assert told == min(due, DUE_COUNTED_MAX)
+    counted = sum(run.count for run in world.runs if not run.by_hand)
+    assert counted == min(due, DUE_COUNTED_MAX)

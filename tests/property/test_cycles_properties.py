@@ -1,5 +1,4 @@
-"""Jobs whose groups wait for each other at random: the graph that is accepted never has a circle, and
-nothing else is refused."""
+"""Property tests that a job is rejected if and only if it would create a dependency cycle."""
 
 from __future__ import annotations
 
@@ -28,11 +27,11 @@ def specs() -> st.SearchStrategy[JobSpec]:
     )
 
 
-def has_circle(known: dict[str, JobSpec]) -> bool:
+def has_cycle(known: dict[str, JobSpec]) -> bool:
     edges = {
         (name, g): {
             (other or name, target)
-            for other, _, target in (one.rpartition("/") for one in shape.depends_on)
+            for other, _, target in (dependency.rpartition("/") for dependency in shape.depends_on)
         }
         for name, spec in known.items()
         for g, shape in spec.groups.items()
@@ -50,7 +49,7 @@ def accepted(state: ClusterState) -> dict[str, JobSpec]:
 
 @settings(max_examples=examples(300), deadline=None)
 @given(st.lists(specs() | st.sampled_from(JOBS), min_size=2, max_size=12))
-def test_what_is_accepted_has_no_circle_and_nothing_else_is_refused(
+def test_job_is_rejected_exactly_when_it_would_create_a_dependency_cycle(
     steps: list[JobSpec | str],
 ) -> None:
     machine = Machine()
@@ -58,9 +57,9 @@ def test_what_is_accepted_has_no_circle_and_nothing_else_is_refused(
         if isinstance(step, str):
             machine.do(c.DeleteJob(step))
             continue
-        if has_circle({step.name: step}):
-            continue  # within the job: the parser's to refuse
+        if has_cycle({step.name: step}):
+            continue  # the parser rejects cycles within one job
         would_be = accepted(machine.state) | {step.name: step}
         is_refused = isinstance(machine.submit(step), Rejected)
-        assert is_refused == has_circle(would_be)
-        assert not has_circle(accepted(machine.state))
+        assert is_refused == has_cycle(would_be)
+        assert not has_cycle(accepted(machine.state))

@@ -1,5 +1,8 @@
-"""What a dry run says is what the run does, when nothing else happens in between: random clusters with
-a past, random commands; the run is a loop of its own, with other ids and seeds."""
+"""Property tests that a dry run predicts the real run if nothing else happens in between.
+
+Both the clusters' histories and the commands are random. The real run uses its own scheduling loop,
+with different ids and seeds.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +65,7 @@ DAY_MS = 24 * 3_600_000
 
 
 class World(Machine):
-    """A cluster with its leader and its workers. `seed` makes the ids and the ports."""
+    """A simulated cluster with a leader and workers. `seed` determines task ids and ports."""
 
     def __init__(self, seed: str, state: ClusterState | None = None, now_ms: int = 0) -> None:
         super().__init__(state=state)
@@ -72,8 +75,10 @@ class World(Machine):
         self.plans = 0
 
     def plan(self) -> int | None:
-        """When the scheduler wants to be asked again. The plan is applied, whole, but for verdicts
-        on what does not come up: nothing is taken back, or paused."""
+        """Run the scheduler, apply its plan and return the time when it wants to run again.
+
+        Verdicts on failing deployments are dropped, so no deployment is rolled back or paused.
+        """
         self.plans += 1
         seed = f"{self.seed}-{self.plans}"
         plan = self.scheduler.plan(self.state, self.now_ms, self.term, seed)
@@ -84,7 +89,7 @@ class World(Machine):
         return plan.wake_at_ms
 
     def work(self) -> None:
-        """Every node that is there does what is wanted, and all goes well."""
+        """Simulate every live node successfully bringing its tasks to their desired state."""
         for task in sorted(self.state.tasks.values(), key=lambda task: task.id):
             status = self.state.nodes[task.node_id].status
             if task.released or status in (NodeStatus.DOWN, NodeStatus.LEFT):
@@ -97,7 +102,7 @@ class World(Machine):
                 self.say(task, "stopping")
                 self.say(task, "completed", released=True, exit_code=143)
             elif task.state is TaskState.PENDING and task.attempt > 1:
-                pass  # it fails, and is not supposed to mend
+                pass  # a crash-looping task is not expected to recover
             elif task.state is not TaskState.RUNNING or task.health is Health.UNKNOWN:
                 self.say(task, "running")
 
@@ -105,7 +110,7 @@ class World(Machine):
         self.report(task.id, state, task.attempt, health=Health.HEALTHY, **changes)
 
     def settle(self, ms: int = 0) -> None:
-        """Nothing is left to do now, nor within `ms`."""
+        """Plan and work until there is nothing left to do now or within the next `ms` milliseconds."""
         ends_at_ms = self.now_ms + ms
         for _ in range(3_000):
             before = self.state
@@ -119,112 +124,112 @@ class World(Machine):
         raise AssertionError("the cluster does not come to rest")
 
 
-def some_node(dice: random.Random, number: int, hosts: int) -> c.RegisterNode:
+def random_node(rng: random.Random, number: int, hosts: int) -> c.RegisterNode:
     return c.RegisterNode(
         facts(
             f"n{number:02}",
             advertise=f"host-{number % hosts}",
             capacity=Resources(
-                dice.choice((2000, 4000, 8000)), dice.choice((512, 1000, 4000)) * MIB, 1 << 33
+                rng.choice((2000, 4000, 8000)), rng.choice((512, 1000, 4000)) * MIB, 1 << 33
             ),
-            labels={"zone": dice.choice("abc"), "rack": dice.choice("12")},
-            drivers={"process": DriverInfo("process", dice.random() > 0.1)},
+            labels={"zone": rng.choice("abc"), "rack": rng.choice("12")},
+            drivers={"process": DriverInfo("process", rng.random() > 0.1)},
             port_first=20000,
             port_last=20012,
         )
     )
 
 
-def some_group(dice: random.Random, depends_on: tuple[str, ...] = ()) -> GroupSpec:
+def random_group(rng: random.Random, depends_on: tuple[str, ...] = ()) -> GroupSpec:
     zone, rack = "node.labels.zone", "node.labels.rack"
-    count = dice.choice((0, 1, 1, 2, 3, 5, 9))
+    count = rng.choice((0, 1, 1, 2, 3, 5, 9))
     return group(
         count=count,
-        command=(dice.choice(("one", "two", "three")),),
-        ports=dice.choice(PORTS),
-        checks=dice.choice(((), (CHECK,))),
-        mounts=dice.choice(((), (), (), (VOLUME,))),
+        command=(rng.choice(("one", "two", "three")),),
+        ports=rng.choice(PORTS),
+        checks=rng.choice(((), (CHECK,))),
+        mounts=rng.choice(((), (), (), (VOLUME,))),
         depends_on=depends_on,
-        at_most_one=count <= 1 and dice.random() > 0.6,
-        on_partition=dice.choice((OnPartition.KEEP, OnPartition.KEEP, OnPartition.STOP)),
+        at_most_one=count <= 1 and rng.random() > 0.6,
+        on_partition=rng.choice((OnPartition.KEEP, OnPartition.KEEP, OnPartition.STOP)),
         resources=Resources(
-            dice.choice((0, 10, 100, 333, 1500)), dice.choice((1, 8, 64, 300)) * MIB, 0
+            rng.choice((0, 10, 100, 333, 1500)), rng.choice((1, 8, 64, 300)) * MIB, 0
         ),
         update=UpdatePolicy(
-            parallelism=dice.choice((1, 2, 5)),
-            min_healthy_ms=dice.choice((0, 9, 10_000)),
-            order=dice.choice(list(UpdateOrder)),
-            canaries=dice.choice((0, 0, 1, 2)),
+            parallelism=rng.choice((1, 2, 5)),
+            min_healthy_ms=rng.choice((0, 9, 10_000)),
+            order=rng.choice(list(UpdateOrder)),
+            canaries=rng.choice((0, 0, 1, 2)),
         ),
         placement=Placement(
-            policy=dice.choice([None, *PlacementPolicy]),
-            spread_over=dice.choice(((), (), (zone,), (zone, rack))),
-            max_per_node=dice.choice((0, 0, 0, 1, 2)),
-            constraints=dice.choice(((), (), (Constraint(zone, Operator.NE, "a"),))),
-            affinities=dice.choice(((), (Affinity(rack, Operator.EQ, "1", 50),))),
+            policy=rng.choice([None, *PlacementPolicy]),
+            spread_over=rng.choice(((), (), (zone,), (zone, rack))),
+            max_per_node=rng.choice((0, 0, 0, 1, 2)),
+            constraints=rng.choice(((), (), (Constraint(zone, Operator.NE, "a"),))),
+            affinities=rng.choice(((), (Affinity(rack, Operator.EQ, "1", 50),))),
         ),
     )
 
 
-def some_job(dice: random.Random) -> JobSpec:
-    kind = dice.choice([JobType.SERVICE] * 5 + [JobType.BATCH, JobType.SYSTEM])
-    groups = {"a": some_group(dice)}
-    if dice.random() > 0.6:
-        groups["b"] = some_group(dice, dice.choice(((), ("a",))))
-    if kind is JobType.SERVICE and dice.random() > 0.7:
-        name = dice.choice(sorted(groups))
+def random_job(rng: random.Random) -> JobSpec:
+    kind = rng.choice([JobType.SERVICE] * 5 + [JobType.BATCH, JobType.SYSTEM])
+    groups = {"a": random_group(rng)}
+    if rng.random() > 0.6:
+        groups["b"] = random_group(rng, rng.choice(((), ("a",))))
+    if kind is JobType.SERVICE and rng.random() > 0.7:
+        name = rng.choice(sorted(groups))
         groups[name] = msgspec.structs.replace(groups[name], everywhere=True)
-    number = dice.randrange(5)
-    return job(f"{kind.value}-{number}", groups, type=kind, priority=dice.choice((10, 50, 90)))
+    number = rng.randrange(5)
+    return job(f"{kind.value}-{number}", groups, type=kind, priority=rng.choice((10, 50, 90)))
 
 
-def some_past(dice: random.Random) -> World:
+def random_cluster(rng: random.Random) -> World:
     world = World("past")
-    world.do(c.ChangeSettings(preemption=dice.random() > 0.5))
-    nodes = dice.choice((2, 4, 9))
-    hosts = dice.choice((nodes, nodes, nodes // 2))
+    world.do(c.ChangeSettings(preemption=rng.random() > 0.5))
+    nodes = rng.choice((2, 4, 9))
+    hosts = rng.choice((nodes, nodes, nodes // 2))
     for number in range(nodes):
-        world.do(some_node(dice, number, hosts))
-    for _ in range(dice.randrange(14)):
-        world.now_ms += dice.choice((10, 5_000, 60_000))
-        node_id = dice.choice(sorted(world.state.nodes))
-        match dice.randrange(12):
+        world.do(random_node(rng, number, hosts))
+    for _ in range(rng.randrange(14)):
+        world.now_ms += rng.choice((10, 5_000, 60_000))
+        node_id = rng.choice(sorted(world.state.nodes))
+        match rng.randrange(12):
             case 0:
-                status = dice.choice((NodeStatus.READY, NodeStatus.DOWN, NodeStatus.SUSPECT))
+                status = rng.choice((NodeStatus.READY, NodeStatus.DOWN, NodeStatus.SUSPECT))
                 world.do(c.SetNodeStatus(1, node_id, status))
             case 1:
-                world.do(c.SetEligibility(node_id, dice.random() > 0.4))
+                world.do(c.SetEligibility(node_id, rng.random() > 0.4))
             case 2:
-                world.do(c.SetDrain(node_id, dice.choice((None, 0, 5_000))))
+                world.do(c.SetDrain(node_id, rng.choice((None, 0, 5_000))))
             case 3:
                 running = [t for t in world.state.tasks.values() if t.state is TaskState.RUNNING]
                 for task in sorted(running, key=lambda task: (task.name, task.created_at_ms)):
-                    if dice.random() > 0.7:
-                        state = dice.choice(("failed", "completed"))
+                    if rng.random() > 0.7:
+                        state = rng.choice(("failed", "completed"))
                         world.report(task.id, state, task.attempt, exit_code=1, released=True)
             case 4:
                 placed = [t for t in world.state.tasks.values() if t.state is TaskState.SCHEDULED]
                 for task in sorted(placed, key=lambda task: (task.name, task.created_at_ms)):
                     world.report(task.id, "rejected", reason="image", released=True)
             case _:
-                world.submit(some_job(dice))
-        if dice.random() > 0.3:
+                world.submit(random_job(rng))
+        if rng.random() > 0.3:
             world.plan()
-        if dice.random() > 0.3:
+        if rng.random() > 0.3:
             world.work()
-    if dice.random() > 0.3:
+    if rng.random() > 0.3:
         world.settle()
     assert violations(world.state) == []
     return world
 
 
-Seen = dict[tuple[str, int], tuple[str, str]]
+Moves = dict[tuple[str, int], tuple[str, str]]
 
 
-def what_was_said(said: DryRun, name: str) -> Seen:
-    """(group, slot) → (kind of move, node), in-place updates apart."""
-    [effect] = [one for one in said.jobs if one.job == name]
-    found: Seen = {}
+def predicted_moves(prediction: DryRun, name: str) -> Moves:
+    """Return the predicted (kind of move, node) by (group, slot), excluding in-place updates."""
+    [effect] = [item for item in prediction.jobs if item.job == name]
+    found: Moves = {}
     for move in effect.moves:
         kind = "unplaced or stopped"
         if move.node:
@@ -233,17 +238,19 @@ def what_was_said(said: DryRun, name: str) -> Seen:
     return found
 
 
-def what_happened(before: ClusterState, after: ClusterState, job_id: JobId) -> tuple[Seen, int]:
-    """The same, read off the states; and how many tasks are of another version now."""
+def actual_moves(before: ClusterState, after: ClusterState, job_id: JobId) -> tuple[Moves, int]:
+    """Return the actual moves between two states and the number of tasks updated in place."""
     slots: dict[tuple[str, int], list[Task]] = {}
     for task in after.tasks_of_job(job_id):
         slots.setdefault((task.group, task.slot), []).append(task)
-    found: Seen = {}
+    found: Moves = {}
     in_place = 0
     old_live = {(t.group, t.slot): t for t in before.tasks_of_job(job_id) if t.live}
     for key in sorted({*slots, *old_live}):
-        there = sorted(slots.get(key, []), key=lambda task: task.fence)
-        stays = [t for t in there if t.live or (t is there[-1] and completed_by_itself(t))]
+        slot_tasks = sorted(slots.get(key, []), key=lambda task: task.fence)
+        stays = [
+            t for t in slot_tasks if t.live or (t is slot_tasks[-1] and completed_by_itself(t))
+        ]
         old, new = old_live.get(key), stays[-1] if stays else None
         if new is None:
             if old is not None:
@@ -257,25 +264,25 @@ def what_happened(before: ClusterState, after: ClusterState, job_id: JobId) -> t
 
 
 def waits_only_for_itself(world: World, name: str) -> bool:
-    """Everything that can has its place, and some group waits for others to complete."""
+    """Return True if no task is unplaced and some group is waiting for its dependencies."""
     found = explain(world.state, world.now_ms, name)
-    codes = {reason.code for one in found for reason in one.reasons}
-    return "depends_on" in codes and all(one.kind != "unplaced" for one in found)
+    codes = {reason.code for item in found for reason in item.reasons}
+    return "depends_on" in codes and all(item.kind != "unplaced" for item in found)
 
 
-def check(said: DryRun, name: str, before: ClusterState, world: World) -> None:
+def check(prediction: DryRun, name: str, before: ClusterState, world: World) -> None:
     found = world.state.job_named(name)
     assert found is not None
-    seen, in_place = what_happened(before, world.state, found.id)
-    told = what_was_said(said, name)
-    [effect] = [one for one in said.jobs if one.job == name]
-    assert {key: value for key, value in told.items() if key in seen or value[1]} == seen
+    actual, in_place = actual_moves(before, world.state, found.id)
+    predicted = predicted_moves(prediction, name)
+    [effect] = [item for item in prediction.jobs if item.job == name]
+    assert {key: value for key, value in predicted.items() if key in actual or value[1]} == actual
     counts = effect.groups.values()
-    assert sum(one.update_in_place for one in counts) == in_place
-    kinds = [kind for kind, _ in seen.values()]
-    assert sum(one.create for one in counts) == kinds.count("create")
-    assert sum(one.replace for one in counts) == kinds.count("replace")
-    assert sum(one.stop + one.unplaced for one in counts) >= kinds.count("unplaced or stopped")
+    assert sum(item.update_in_place for item in counts) == in_place
+    kinds = [kind for kind, _ in actual.values()]
+    assert sum(item.create for item in counts) == kinds.count("create")
+    assert sum(item.replace for item in counts) == kinds.count("replace")
+    assert sum(item.stop + item.unplaced for item in counts) >= kinds.count("unplaced or stopped")
     if found.spec.type is JobType.SERVICE:
         for group_name, spec in found.spec.groups.items():
             if spec.everywhere:
@@ -288,27 +295,30 @@ def check(said: DryRun, name: str, before: ClusterState, world: World) -> None:
             unplaced = effect.groups[group_name].unplaced if group_name in effect.groups else 0
             filled = {task.slot for task in live}
             newest = {task.slot for task in live if task.version == found.version}
-            # Start-first, the old task stays where the new one finds no place.
+            # With start-first, the old task keeps running if its replacement cannot be placed.
             assert spec.count - len(filled) <= unplaced <= spec.count - len(newest)
 
 
 @pytest.mark.parametrize("seed", range(examples(120)))
-def test_a_job_goes_where_the_plan_said(seed: int) -> None:
-    dice = random.Random(seed)
-    past = some_past(dice)
-    before, spec = past.state, some_job(dice)
+def test_submitted_job_is_placed_as_its_dry_run_predicted(seed: int) -> None:
+    rng = random.Random(seed)
+    past = random_cluster(rng)
+    before, spec = past.state, random_job(rng)
     submit = c.SubmitJob(spec, JobId("whatever"))
-    said = dry_run(before, past.now_ms, submit)
-    assert said == dry_run(before, past.now_ms, submit)
-    assert said.cut == ""
+    prediction = dry_run(before, past.now_ms, submit)
+    assert prediction == dry_run(before, past.now_ms, submit)
+    assert prediction.cut == ""
     run = World(f"run-{seed}", before, past.now_ms)
     outcome = run.do(c.SubmitJob(spec, JobId(f"id-{seed}")))
     if not isinstance(outcome, JobAccepted):
-        assert said.outcome == outcome
+        assert prediction.outcome == outcome
         return
-    assert isinstance(said.outcome, JobAccepted)
-    assert (said.outcome.version, said.outcome.changed) == (outcome.version, outcome.changed)
-    # How long a batch takes nobody knows; a dry run takes no time for it.
+    assert isinstance(prediction.outcome, JobAccepted)
+    assert (prediction.outcome.version, prediction.outcome.changed) == (
+        outcome.version,
+        outcome.changed,
+    )
+    # A dry run cannot know how long a batch task runs, so it assumes that no time passes.
     run.settle(0 if spec.type is JobType.BATCH and len(spec.groups) > 1 else DAY_MS)
     while run.do(c.SteerDeployment(spec.name, outcome.version, DeploymentAction.PROMOTE)) == Done():
         run.settle(DAY_MS)
@@ -317,24 +327,24 @@ def test_a_job_goes_where_the_plan_said(seed: int) -> None:
             if task.job == spec.name and task.live and task.serving:
                 run.say(task, "completed", released=True, exit_code=0)
         run.settle(DAY_MS)
-    check(said, spec.name, before, run)
+    check(prediction, spec.name, before, run)
 
 
 @pytest.mark.parametrize("seed", range(examples(80)))
-def test_a_node_that_is_drained_or_lost_leaves_what_the_plan_said(seed: int) -> None:
-    dice = random.Random(seed)
-    past = some_past(dice)
+def test_draining_or_losing_a_node_moves_tasks_as_dry_run_predicted(seed: int) -> None:
+    rng = random.Random(seed)
+    past = random_cluster(rng)
     past.settle()
     before = past.state
-    node_id = dice.choice(sorted(before.nodes))
+    node_id = rng.choice(sorted(before.nodes))
     run = World(f"run-{seed}", before, past.now_ms)
     drain, loss = c.SetDrain(node_id, 600_000), c.SetNodeStatus(1, node_id, NodeStatus.DOWN)
     command: c.SetDrain | c.SetNodeStatus = drain if seed % 2 else loss
-    said = dry_run(before, past.now_ms, command)
+    prediction = dry_run(before, past.now_ms, command)
     run.do(command)
-    assert said.cut == ""
+    assert prediction.cut == ""
     run.settle(DAY_MS)
     names = {task.job for task in before.tasks_of_node(node_id) if not task.ended}
-    assert names <= {effect.job for effect in said.jobs}
+    assert names <= {effect.job for effect in prediction.jobs}
     for name in sorted(names):
-        check(said, name, before, run)
+        check(prediction, name, before, run)

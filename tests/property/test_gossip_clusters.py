@@ -1,4 +1,4 @@
-"""Whole clusters in virtual time. Every assertion names a promise that others build on."""
+"""Virtual-time tests of the gossip guarantees that the rest of Cube relies on."""
 
 from __future__ import annotations
 
@@ -14,12 +14,13 @@ from tests.fakes.gossip_world import World
 
 ALIVE, SUSPECT, DEAD, LEFT = MemberState
 MINUTE_MS = 60_000
-# A node's death must be known before the leader asks (docs/architecture.md#when-a-node-fails).
+# Gossip must detect a dead node before the leader checks on it
+# (docs/architecture.md#when-a-node-fails).
 LEADER_GRACE_MS = 5_000
 
 
 def formed(seed: int, size: int, *, loss: float = 0.0) -> World:
-    """A cluster that has been together for some random seconds."""
+    """Return a converged cluster that has then run for a random few seconds."""
     world = World(seed, size, loss=loss)
     world.run_until(world.all_alive, MINUTE_MS)
     world.run(5_000 + world.dice.randrange(3_000))
@@ -27,7 +28,7 @@ def formed(seed: int, size: int, *, loss: float = 0.0) -> World:
 
 
 def death_ms(world: World, victim: str) -> int:
-    """Time from its death until every survivor knows."""
+    """Kill the node and return the milliseconds until all survivors consider it dead."""
     world.kill(victim)
     return world.run_until(
         lambda: all(world.state(name, victim) is DEAD for name in world.nodes), MINUTE_MS
@@ -45,7 +46,7 @@ def death_ms(world: World, victim: str) -> int:
         (100, 0.0, 1, 6_000, 6_000),
     ],
 )
-def test_all_know_of_a_death_in_time(
+def test_all_nodes_detect_a_death_within_the_time_limit(
     size: int, loss: float, seeds: int, median_ms: int, max_ms: int
 ) -> None:
     times = [death_ms(formed(seed, size, loss=loss), f"n{size - 1:03}") for seed in range(seeds)]
@@ -53,20 +54,20 @@ def test_all_know_of_a_death_in_time(
     assert max(times) <= max_ms, times
 
 
-def test_nobody_is_declared_dead_in_an_hour_of_five_percent_loss() -> None:
+def test_no_node_is_declared_dead_in_an_hour_of_five_percent_loss() -> None:
     world = formed(1, 10, loss=0.05)
     world.run(60 * MINUTE_MS)
     assert world.verdicts(DEAD) == []
     assert world.all_alive()
 
 
-def test_nobody_is_declared_dead_in_ten_minutes_of_twenty_percent_loss() -> None:
+def test_no_node_is_declared_dead_in_ten_minutes_of_twenty_percent_loss() -> None:
     world = formed(2, 5, loss=0.20)
     world.run(10 * MINUTE_MS)
     assert world.verdicts(DEAD) == []
 
 
-def test_a_network_without_udp_kills_nobody_and_still_shows_a_death() -> None:
+def test_gossip_without_udp_detects_real_deaths_and_no_false_ones() -> None:
     world = formed(2, 5)
     world.has_udp = False
     world.run(10 * MINUTE_MS)
@@ -74,18 +75,18 @@ def test_a_network_without_udp_kills_nobody_and_still_shows_a_death() -> None:
     assert death_ms(world, "n004") < MINUTE_MS
 
 
-def test_an_idle_cluster_is_quiet() -> None:
+def test_idle_cluster_sends_little_gossip_traffic() -> None:
     world = formed(3, 3)
     world.run(MINUTE_MS)
     world.counts.clear()
     world.run(10 * MINUTE_MS)
-    assert world.counts["packets"] <= 3 * 600 * 2  # a ping and an ack per member and second
+    assert world.counts["packets"] <= 3 * 600 * 2  # one ping and one ack per member per second
     assert world.counts["exchanges"] <= 3 * 21
 
 
 @pytest.mark.parametrize("duration_ms", [3_000, 30_000, 15 * MINUTE_MS])
 @pytest.mark.parametrize("size", [3, 10])
-def test_a_partition_heals(size: int, duration_ms: int) -> None:
+def test_gossip_membership_converges_after_partition_heals(size: int, duration_ms: int) -> None:
     world = formed(4, size)
     for i, name in enumerate(world.nodes):
         world.islands[name] = int(i >= size // 2)
@@ -100,13 +101,14 @@ def test_a_partition_heals(size: int, duration_ms: int) -> None:
     assert world.run_until(world.all_alive, MINUTE_MS) <= 20_000
     world.run(MINUTE_MS)
     assert world.all_alive()
-    # Each side had the other's dead wrong; nobody has to die again to find that out.
+    # Each side wrongly considered the other side dead. Correcting that must not cause new death
+    # verdicts.
     late = [v for v in world.verdicts(DEAD) if v[0] > healed_ms + 5_000]
     assert late == []
 
 
 @pytest.mark.parametrize(("size", "loss"), [(3, 0.0), (10, 0.05), (100, 0.0)])
-def test_statistics_reach_nearly_all_before_the_next(size: int, loss: float) -> None:
+def test_node_stats_reach_nearly_all_members_before_the_next_update(size: int, loss: float) -> None:
     world = formed(5, size, loss=loss)
 
     def publish(stats: bytes) -> None:
@@ -117,11 +119,11 @@ def test_statistics_reach_nearly_all_before_the_next(size: int, loss: float) -> 
         publish(stats)
         world.run(5_000)
     last = b"second " * 15
-    seen = [m.stats == last for swim in world.nodes.values() for m in swim.members()]
-    assert seen.count(True) >= 0.97 * len(seen)
+    is_current = [m.stats == last for swim in world.nodes.values() for m in swim.members()]
+    assert is_current.count(True) >= 0.97 * len(is_current)
 
 
-def test_meta_reaches_all_with_the_member() -> None:
+def test_metadata_change_reaches_all_members() -> None:
     world = formed(6, 10, loss=0.05)
     world.act("n004", lambda swim: swim.set_meta(world.now_ms, b"new"))
     member = NodeId("n004")
@@ -133,7 +135,7 @@ def test_meta_reaches_all_with_the_member() -> None:
 
 @pytest.mark.parametrize("down_ms", [200, 2_000, 10_000, 10 * MINUTE_MS])
 @pytest.mark.parametrize("has_lost_its_incarnation", [False, True])
-def test_a_restarted_node_is_back_with_the_same_id(
+def test_restarted_node_rejoins_with_same_id_and_higher_incarnation(
     down_ms: int, has_lost_its_incarnation: bool
 ) -> None:
     world = formed(7, 3)
@@ -152,7 +154,7 @@ def test_a_restarted_node_is_back_with_the_same_id(
         assert member.meta == b"meta of n002"
 
 
-def test_a_node_that_restarts_without_seeds_is_found_by_the_others() -> None:
+def test_node_restarted_without_seeds_is_found_by_the_others() -> None:
     world = formed(8, 3)
     world.kill("n000")
     world.run(20_000)
@@ -160,7 +162,7 @@ def test_a_node_that_restarts_without_seeds_is_found_by_the_others() -> None:
     world.run_until(world.all_alive, 15_000)
 
 
-def test_a_seed_that_comes_late_is_still_joined() -> None:
+def test_node_keeps_retrying_until_its_seed_starts() -> None:
     world = World(9, 1)
     world.boot("n001")
     world.join("n001", "n005")
@@ -169,7 +171,7 @@ def test_a_seed_that_comes_late_is_still_joined() -> None:
     world.run_until(lambda: world.state("n005", "n001") is ALIVE, 10_000)
 
 
-def test_a_goodbye_reaches_all_and_is_not_a_death() -> None:
+def test_graceful_leave_reaches_all_members_and_is_not_reported_as_death() -> None:
     world = formed(10, 10, loss=0.05)
     world.act("n003", lambda swim: swim.leave(world.now_ms))
     world.run(1_000)
@@ -179,7 +181,7 @@ def test_a_goodbye_reaches_all_and_is_not_a_death() -> None:
     assert world.verdicts(DEAD) == []
 
 
-def test_a_stopped_process_is_dead_and_blames_nobody_when_it_wakes() -> None:
+def test_paused_node_is_declared_dead_and_accuses_no_peer_on_resume() -> None:
     world = formed(11, 5)
     world.stop("n004")
     world.run(15_000)
@@ -191,7 +193,7 @@ def test_a_stopped_process_is_dead_and_blames_nobody_when_it_wakes() -> None:
     assert [v for v in world.verdicts(DEAD) if v[0] >= woken_ms] == []
 
 
-def test_a_deaf_node_dies_alone() -> None:
+def test_node_that_cannot_receive_is_the_only_one_declared_dead() -> None:
     world = formed(12, 10)
     world.deaf.add("n009")
     world.run(MINUTE_MS)
@@ -201,7 +203,7 @@ def test_a_deaf_node_dies_alone() -> None:
     assert wrong == []
 
 
-def test_the_dead_are_forgotten_by_all_and_stay_forgotten() -> None:
+def test_dead_member_is_reaped_everywhere_and_does_not_reappear() -> None:
     settings = GossipSettings(sync_ms=5_000, reap_ms=60_000, dead_gossip_ms=10_000)
     world = World(13, 5, settings=settings)
     world.run(10_000)
@@ -212,7 +214,7 @@ def test_the_dead_are_forgotten_by_all_and_stay_forgotten() -> None:
     assert all(world.state(name, "n004") is None for name in world.nodes)
 
 
-def test_half_of_the_cluster_dies_at_once() -> None:
+def test_survivors_converge_when_half_the_cluster_dies_at_once() -> None:
     world = formed(14, 10)
     survivors = list(world.nodes)[:5]
     for name in list(world.nodes)[5:]:
@@ -223,7 +225,7 @@ def test_half_of_the_cluster_dies_at_once() -> None:
     world.run_until(lambda: world.all_see(expected), 25_000)
 
 
-def test_the_seed_tells_the_whole_story() -> None:
+def test_gossip_simulation_is_deterministic_for_a_given_seed() -> None:
     stories = []
     for seed in (15, 15, 16):
         world = World(seed, 10, loss=0.1)
@@ -235,26 +237,28 @@ def test_the_seed_tells_the_whole_story() -> None:
     assert stories[0] != stories[2]
 
 
-def test_random_faults_then_calm_and_all_is_well() -> None:
-    """Kills, restarts, pauses, partitions and loss in random order; then peace."""
+def test_gossip_converges_once_random_faults_stop() -> None:
+    """Kills, restarts, pauses, partitions and packet loss occur in random order, followed by a
+    fault-free period.
+    """
     for seed in range(8):
         world = formed(100 + seed, 7)
-        dice = random.Random(f"faults/{seed}")
+        rng = random.Random(f"faults/{seed}")
         for _ in range(12):
-            name = f"n{dice.randrange(7):03}"
-            match dice.randrange(5):
+            name = f"n{rng.randrange(7):03}"
+            match rng.randrange(5):
                 case 0 if name in world.nodes and name not in world.stopped:
                     world.kill(name)
                 case 1 if name not in world.nodes:
                     world.boot(name)
-                    world.join(name, f"n{dice.randrange(7):03}")
+                    world.join(name, f"n{rng.randrange(7):03}")
                 case 2 if name in world.nodes and name not in world.stopped:
                     world.stop(name)
                 case 3:
-                    world.islands[name] = dice.randrange(2)
+                    world.islands[name] = rng.randrange(2)
                 case _:
-                    world.loss = dice.choice([0.0, 0.05, 0.3])
-            world.run(dice.randrange(8_000))
+                    world.loss = rng.choice([0.0, 0.05, 0.3])
+            world.run(rng.randrange(8_000))
         world.islands.clear()
         world.loss = 0.0
         for name in list(world.stopped):

@@ -1,4 +1,4 @@
-"""What holds for any members, any bytes and any conversation."""
+"""Property tests for gossip member merging, packet encoding and the SWIM state machine."""
 
 from __future__ import annotations
 
@@ -33,10 +33,10 @@ names = st.sampled_from(NAMES)
 versions = st.integers(0, 3) | st.integers(0, VERSION_MAX) | st.just(VERSION_MAX)
 
 
-def members_of(who: st.SearchStrategy[NodeId]) -> st.SearchStrategy[Member]:
+def members_of(node_ids: st.SearchStrategy[NodeId]) -> st.SearchStrategy[Member]:
     return st.builds(
         Member,
-        who,
+        node_ids,
         st.sampled_from(["", "h:1", "h:2", "x" * 260]),
         versions,
         st.sampled_from(MemberState),
@@ -47,7 +47,7 @@ def members_of(who: st.SearchStrategy[NodeId]) -> st.SearchStrategy[Member]:
     )
 
 
-one = members_of(st.just(NAMES[1]))
+same_node_members = members_of(st.just(NAMES[1]))
 rumours = st.lists(
     st.builds(Rumour, members_of(names), names | st.just(NodeId(""))), max_size=4
 ).map(tuple)
@@ -62,31 +62,33 @@ packets: st.SearchStrategy[Packet] = st.one_of(
 )
 
 
-@given(one, one)
-def test_merge_is_commutative(a: Member, b: Member) -> None:
+@given(same_node_members, same_node_members)
+def test_member_merge_is_commutative(a: Member, b: Member) -> None:
     assert merge(a, b) == merge(b, a)
 
 
-@given(one, one, one)
-def test_merge_is_associative(a: Member, b: Member, c: Member) -> None:
+@given(same_node_members, same_node_members, same_node_members)
+def test_member_merge_is_associative(a: Member, b: Member, c: Member) -> None:
     assert merge(a, merge(b, c)) == merge(merge(a, b), c)
 
 
-@given(one, one)
-def test_merge_is_idempotent(a: Member, b: Member) -> None:
+@given(same_node_members, same_node_members)
+def test_member_merge_is_idempotent(a: Member, b: Member) -> None:
     assert merge(a, a) == a
     assert merge(merge(a, b), b) == merge(a, b)
 
 
 @settings(deadline=None)
 @given(packets)
-def test_a_packet_survives_its_bytes(packet: Packet) -> None:
+def test_gossip_packet_survives_encode_decode_round_trip(packet: Packet) -> None:
     assert decode(encode(packet)) == packet
 
 
 @settings(deadline=None)
 @given(st.binary(max_size=1_400) | packets.map(encode), st.randoms(use_true_random=False))
-def test_any_bytes_are_a_packet_or_a_bad_packet(data: bytes, dice: random.Random) -> None:
+def test_arbitrary_bytes_decode_to_a_packet_or_raise_bad_packet(
+    data: bytes, dice: random.Random
+) -> None:
     mutated = bytearray(data or b"\x01")
     for _ in range(dice.randrange(3)):
         mutated[dice.randrange(len(mutated))] = dice.randrange(256)
@@ -111,11 +113,12 @@ steps = st.one_of(
 
 @settings(max_examples=examples(150), deadline=None)
 @given(st.lists(steps, max_size=25), st.integers(0, 1 << 32))
-def test_any_conversation_keeps_the_machine_sound(
+def test_swim_keeps_its_invariants_for_any_input_sequence(
     story: list[tuple[str, object]], seed: int
 ) -> None:
-    """It never raises; what it says fits a datagram; changes tell exactly what members() shows; and
-    about itself only the node itself decides."""
+    """The state machine never raises, its packets fit in a datagram, and its change events match
+    members(). Only the node itself can change its own state.
+    """
     swim = Swim(GossipSettings(), NAMES[0], "me:1", b"mine", 1, random.Random(seed))
     now_ms = 0
     shown: dict[NodeId, MemberState] = {NAMES[0]: MemberState.ALIVE}

@@ -1,5 +1,8 @@
-"""Whatever is stopped, removed, renamed and run again: nobody writes beside a task that is to end, and in
-the end everybody runs."""
+"""Property tests for handing over volumes as jobs are stopped, removed and resubmitted.
+
+A new task must never write to the same data as a task that is still stopping, and all wanted tasks
+must eventually run.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ specs = st.builds(
     st.sampled_from(UpdateOrder),
     st.booleans(),
 )
-happenings = st.lists(
+event_lists = st.lists(
     st.one_of(
         st.tuples(
             st.just("run"),
@@ -58,18 +61,18 @@ class World(Cluster):
             if task.id not in known:
                 for other in ending:
                     event("a task was placed while others were to end")
-                    assert not self.are_at_odds(task, other)
+                    assert not self.tasks_conflict(task, other)
         return plan
 
-    def are_at_odds(self, new: Task, old: Task) -> bool:
-        its, before = self.state.group_of(new), self.state.group_of(old)
-        assert its is not None
+    def tasks_conflict(self, new: Task, old: Task) -> bool:
+        new_spec, before = self.state.group_of(new), self.state.group_of(old)
+        assert new_spec is not None
         assert before is not None
         if new.job_id == old.job_id:
             return (new.group, new.slot) == (old.group, old.slot)
-        if new.job == old.job and new.group == old.group and its.at_most_one:
+        if new.job == old.job and new.group == old.group and new_spec.at_most_one:
             return True
-        return not set(written_by(its)).isdisjoint(written_by(before))
+        return not set(written_by(new_spec)).isdisjoint(written_by(before))
 
     def happen(self, what: tuple[Any, ...]) -> None:
         match what:
@@ -96,16 +99,22 @@ class World(Cluster):
         self.submit(job(name, groups, type=JobType.SERVICE))
 
 
-@given(happenings)
+@given(event_lists)
 @settings(max_examples=examples(100), deadline=None, suppress_health_check=list(HealthCheck))
-def test_one_after_the_other_and_in_the_end_all(steps: list[tuple[Any, ...]]) -> None:
-    world = World("a")  # with more, a slot may want volumes of two nodes, and waits for ever
+def test_new_task_waits_for_conflicting_old_task_and_eventually_runs(
+    steps: list[tuple[Any, ...]],
+) -> None:
+    world = World("a")  # with more nodes, a slot could need volumes on two of them and wait forever
     for what in steps:
         world.happen(what)
         world.plan()
     world.roll()
     for found in world.state.jobs.values():
-        wanted = 0 if found.stopped else sum(one.count for one in found.spec.groups.values())
+        wanted = (
+            0
+            if found.stopped
+            else sum(group_spec.count for group_spec in found.spec.groups.values())
+        )
         tasks = world.state.tasks_of_job(found.id)
         assert (
             sum(task.serving for task in tasks) == sum(not task.ended for task in tasks) == wanted

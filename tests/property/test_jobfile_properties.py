@@ -1,4 +1,7 @@
-"""Any bytes and any tree are a JobSpec or BadConfig, and a JobSpec survives render and parse."""
+"""Property tests that any input parses to a JobSpec or raises BadConfig.
+
+Every JobSpec must also survive being rendered and parsed again.
+"""
 
 import copy
 import json
@@ -34,7 +37,7 @@ from tests.support.examples import examples
 
 NAMES = st.from_regex(r"[a-z0-9]([a-z0-9-]{0,8}[a-z0-9])?", fullmatch=True)
 LINES = st.text(st.characters(exclude_categories=["Cc", "Cs", "Zl", "Zp"]), max_size=12)
-WORDS = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\x00"), max_size=12)
+TEXTS = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\x00"), max_size=12)
 MS = st.integers(0, 10 * 365 * 86_400_000)
 DURATIONS = st.one_of(
     MS.map(lambda ms: ms / 1000), st.integers(0, 3600), st.sampled_from(["0s", "1h30m", "250ms"])
@@ -43,7 +46,7 @@ BYTES = st.one_of(st.integers(0, 1 << 50), st.sampled_from(["64KiB", "1.5GiB", "
 ATTRIBUTES = st.sampled_from(["node.id", "node.os", "node.labels.a-b", "driver.docker.version"])
 
 
-def words(values: Any) -> st.SearchStrategy[str]:
+def enum_values(values: Any) -> st.SearchStrategy[str]:
     return st.sampled_from([value.value for value in values])
 
 
@@ -53,7 +56,7 @@ def optional(**keys: st.SearchStrategy[Any]) -> st.SearchStrategy[dict[str, Any]
 
 @st.composite
 def conditions(draw: st.DrawFn, /, **more: st.SearchStrategy[Any]) -> dict[str, Any]:
-    operator = draw(words(Operator))
+    operator = draw(enum_values(Operator))
     tree: dict[str, Any] = {"attribute": draw(ATTRIBUTES), "operator": operator}
     if operator in ("in", "not_in"):
         tree["value"] = draw(st.lists(LINES, min_size=1, max_size=3))
@@ -70,7 +73,7 @@ def checks(draw: st.DrawFn, ports: list[str]) -> dict[str, Any]:
     kind = draw(st.sampled_from(kinds))
     tree: dict[str, Any] = {"type": kind.value}
     if kind is CheckType.EXEC:
-        tree["command"] = ["x", draw(WORDS)]
+        tree["command"] = ["x", draw(TEXTS)]
     else:
         tree["port"] = draw(st.sampled_from(ports))
     if kind is CheckType.HTTP:
@@ -79,10 +82,10 @@ def checks(draw: st.DrawFn, ports: list[str]) -> dict[str, Any]:
         optional(
             interval=st.integers(1, 99),
             timeout=st.integers(1, 99),
-            start_period=st.integers(0, 59),  # below every deadline
+            start_period=st.integers(0, 59),  # shorter than any generated deadline
             healthy_after=st.integers(1, 9),
             unhealthy_after=st.integers(1, 9),
-            on_failure=words(OnCheckFailure),
+            on_failure=enum_values(OnCheckFailure),
         )
     )
 
@@ -126,7 +129,7 @@ DOCKER = optional(
     shm_size=BYTES, memory_swap=BYTES, security_opt=st.just(["no-new-privileges", "label=x"]),
     dns=st.just(["10.0.0.1", "::1"]),
     extra_hosts=st.just(["a:10.0.0.1"]), hostname=st.just("web.local"),
-    labels=st.dictionaries(st.sampled_from(["a", "com.example/x", "é"]), WORDS),
+    labels=st.dictionaries(st.sampled_from(["a", "com.example/x", "é"]), TEXTS),
     pull=st.sampled_from(["missing", "always", "never"]), registry_secret=st.just("reg"),
     tty=st.booleans(), stdin_open=st.booleans(), healthcheck=st.booleans(),
     sysctls=st.dictionaries(st.sampled_from(["net.core.somaxconn", "kernel.shmmax"]), LINES),
@@ -138,14 +141,14 @@ DOCKER = optional(
 )  # fmt: skip
 
 
-def with_one_name(docker: dict[str, Any]) -> dict[str, Any]:
-    """Who has the host's name has none of its own."""
+def without_hostname_conflict(docker: dict[str, Any]) -> dict[str, Any]:
+    """Drop hostname and domainname if the container uses the host's UTS namespace."""
     own = ("hostname", "domainname") if "uts" in docker else ()
     return {key: value for key, value in docker.items() if key not in own}
 
 
-def reached(draw: st.DrawFn, tree: dict[str, Any], static: Callable[[], int]) -> None:
-    """Names, networks, sites, and where ports are: all that the group's own network allows."""
+def add_networking(draw: st.DrawFn, tree: dict[str, Any], static: Callable[[], int]) -> None:
+    """Add the aliases, networks, sites and port bindings that the group's network mode allows."""
     mode = "host" if "docker" not in tree else tree["docker"].get("network_mode")
     for port in tree["ports"].values():
         if mode != "host" and draw(st.booleans()):
@@ -189,19 +192,19 @@ def groups(
         "depends_on": draw(st.lists(st.sampled_from(others), unique=True, max_size=2)),
     }
     if process:
-        tree |= {"driver": "process", "command": ["x", *draw(st.lists(WORDS, max_size=2))]}
+        tree |= {"driver": "process", "command": ["x", *draw(st.lists(TEXTS, max_size=2))]}
     else:
-        tree |= {"image": "busybox:1", "docker": draw(DOCKER.map(with_one_name))}
+        tree |= {"image": "busybox:1", "docker": draw(DOCKER.map(without_hostname_conflict))}
         if not tree["resources"]["memory_max"]:
             tree["docker"].pop("memory_swap", None)
         if names and tree["docker"].get("network_mode") in ("none", "container:x"):
             tree["docker"]["network_mode"] = "front"
-        tree |= draw(optional(command=st.lists(WORDS, max_size=2), entrypoint=st.just(["a"])))
-    reached(draw, tree, static)
+        tree |= draw(optional(command=st.lists(TEXTS, max_size=2), entrypoint=st.just(["a"])))
+    add_networking(draw, tree, static)
     if job_type != "system":
         tree["count"] = draw(st.integers(0, 9))
         tree["at_most_one"] = tree["count"] < 2 and draw(st.booleans())
-    tree["on_partition"] = "stop" if tree.get("at_most_one") else draw(words(OnPartition))
+    tree["on_partition"] = "stop" if tree.get("at_most_one") else draw(enum_values(OnPartition))
     if tree["on_partition"] == "stop":
         tree["lost_after"] = draw(st.sampled_from(["2s", 30, "1h"]))
     more = draw(
@@ -209,7 +212,7 @@ def groups(
             env=st.dictionaries(
                 st.sampled_from(["A", "b.c", "É"]),
                 st.one_of(
-                    WORDS,
+                    TEXTS,
                     st.integers(-9, 9),
                     st.floats(allow_nan=False, allow_infinity=False),
                     st.booleans(),
@@ -222,7 +225,7 @@ def groups(
             stop_timeout=DURATIONS,
             shutdown_delay=DURATIONS,
             restart=optional(
-                policy=words(RestartCondition),
+                policy=enum_values(RestartCondition),
                 attempts=st.integers(0, 9),
                 delay=DURATIONS,
                 max_delay=st.just("3650d"),
@@ -233,14 +236,14 @@ def groups(
             ),
             update=optional(
                 parallelism=st.integers(1, 9),
-                order=words(UpdateOrder),
+                order=enum_values(UpdateOrder),
                 min_healthy=st.integers(0, 59),
                 deadline=st.integers(60, 99),
-                on_failure=words(OnUpdateFailure),
+                on_failure=enum_values(OnUpdateFailure),
                 canaries=st.integers(0, tree.get("count", 1)),
             ),
             placement=optional(
-                policy=words(PlacementPolicy),
+                policy=enum_values(PlacementPolicy),
                 spread_over=st.lists(ATTRIBUTES, max_size=2),
                 max_per_node=st.integers(0, 9),
                 constraints=st.lists(conditions(), max_size=3),
@@ -249,14 +252,14 @@ def groups(
         )
     )
     if tree.get("at_most_one"):
-        more.get("update", {}).pop("order", None)  # start-first conflicts with it
+        more.get("update", {}).pop("order", None)  # start-first conflicts with at_most_one
     return tree | more
 
 
 @st.composite
 def jobs(draw: st.DrawFn) -> dict[str, Any]:
-    """Trees that are right by construction."""
-    job_type = draw(words(JobType))
+    """Draw a job tree that is valid by construction."""
+    job_type = draw(enum_values(JobType))
     names = draw(st.lists(NAMES, min_size=1, max_size=3, unique=True))
     used = iter(range(1024, 2048))
     tree: dict[str, Any] = {"name": draw(NAMES), "type": job_type, "groups": {}}
@@ -265,11 +268,11 @@ def jobs(draw: st.DrawFn) -> dict[str, Any]:
         tree["groups"][name] = draw(groups(job_type, others, lambda: next(used)))
         others = [*others, name]
     if job_type == "cron":
-        tree["cron"] = {"schedule": "*/5 0-6 * * MON", "overlap": draw(words(Overlap))}
+        tree["cron"] = {"schedule": "*/5 0-6 * * MON", "overlap": draw(enum_values(Overlap))}
         if any(group.get("at_most_one") for group in tree["groups"].values()):
             tree["cron"]["overlap"] = draw(st.sampled_from(["forbid", "replace"]))
     return tree | draw(
-        optional(priority=st.integers(1, 100), meta=st.dictionaries(LINES, WORDS, max_size=2))
+        optional(priority=st.integers(1, 100), meta=st.dictionaries(LINES, TEXTS, max_size=2))
     )
 
 
@@ -298,7 +301,7 @@ def outcome(parse: Callable[[Any], JobSpec], source: object) -> JobSpec | list[C
         return bad.errors
 
 
-def judge(tree: object) -> None:
+def check_parses(tree: object) -> None:
     spec = outcome(parse_tree, tree)
     if isinstance(spec, JobSpec):
         assert parse_tree(render(spec)) == spec
@@ -315,19 +318,19 @@ def judge(tree: object) -> None:
 
 @given(jobs())
 @settings(max_examples=examples(150), deadline=None, suppress_health_check=list(HealthCheck))
-def test_a_right_job_survives_every_round_trip(tree: dict[str, Any]) -> None:
+def test_valid_job_survives_toml_json_and_msgpack_round_trips(tree: dict[str, Any]) -> None:
     spec = parse_tree(tree)
     assert parse_tree(render(spec)) == spec
     assert parse_json(json.dumps(render(spec)).encode()) == spec
     assert parse_toml(job_toml(spec).encode()) == spec
     assert diff(render(spec), render(spec)) == []
-    packed = msgspec.msgpack.encode(spec)  # what the log carries
+    packed = msgspec.msgpack.encode(spec)  # the encoding used in the Raft log
     assert msgspec.msgpack.decode(packed, type=JobSpec) == spec
 
 
 @given(jobs(), st.data())
 @settings(max_examples=examples(250), deadline=None, suppress_health_check=list(HealthCheck))
-def test_a_job_with_anything_anywhere_is_a_spec_or_bad(tree: dict[str, Any], data: Any) -> None:
+def test_mutated_job_file_yields_spec_or_config_error(tree: dict[str, Any], data: Any) -> None:
     tree = copy.deepcopy(tree)
     node: Any = tree
     while True:
@@ -340,20 +343,20 @@ def test_a_job_with_anything_anywhere_is_a_spec_or_bad(tree: dict[str, Any], dat
         key = data.draw(KEYS)
     if key is not None:
         node[key] = data.draw(ANYTHING)
-    judge(tree)
+    check_parses(tree)
 
 
 @given(ANYTHING)
 @settings(max_examples=examples(200), deadline=None)
-def test_any_tree_is_a_spec_or_bad(tree: object) -> None:
-    judge(tree)
-    judge({"name": "a", "type": "service", "groups": tree})
-    judge({"name": "a", "type": "cron", "cron": tree, "groups": {"web": tree}})
+def test_arbitrary_tree_as_job_file_yields_spec_or_config_error(tree: object) -> None:
+    check_parses(tree)
+    check_parses({"name": "a", "type": "service", "groups": tree})
+    check_parses({"name": "a", "type": "cron", "cron": tree, "groups": {"web": tree}})
 
 
 @given(st.one_of(st.binary(max_size=200), st.text(alphabet="[]{}\".=,#\n\\'ab0", max_size=80)))
 @settings(max_examples=examples(400), deadline=None)
-def test_any_bytes_are_a_spec_or_bad(data: bytes | str) -> None:
+def test_arbitrary_bytes_as_job_file_yield_spec_or_config_error(data: bytes | str) -> None:
     raw = data if isinstance(data, bytes) else data.encode()
     for parse in (parse_toml, parse_json, book_task):
         assert outcome(parse, raw)
@@ -367,7 +370,7 @@ def test_any_bytes_are_a_spec_or_bad(data: bytes | str) -> None:
     })})
 )  # fmt: skip
 @settings(max_examples=examples(200), deadline=None)
-def test_any_book_task_is_a_spec_or_bad(tree: object) -> None:
+def test_arbitrary_task_in_book_format_yields_spec_or_config_error(tree: object) -> None:
     spec = outcome(book_task, tree)
     if isinstance(spec, JobSpec):
         assert parse_tree(render(spec)) == spec
@@ -375,7 +378,7 @@ def test_any_book_task_is_a_spec_or_bad(tree: object) -> None:
         assert not [error.path for error in spec if error.path.startswith("groups.")]
 
 
-def test_protocols_and_ports_round_trip() -> None:
+def test_udp_port_spec_survives_render_and_parse() -> None:
     port = {"target": 53, "host": 53, "protocol": Protocol.UDP.value}
     tree = {"name": "a", "type": "service", "groups": {"g": {"image": "i", "ports": {"d": port}}}}
     spec = parse_tree(tree)

@@ -1,4 +1,4 @@
-"""Whatever the reader takes is valid by the schema, and so is what it writes out."""
+"""Property tests that the JSON schema accepts every job that Cube parses or renders."""
 
 from __future__ import annotations
 
@@ -17,29 +17,29 @@ from tests.support.examples import examples
 VALIDATOR = jsonschema_rs.Draft202012Validator(job_schema())
 
 
-def faults(tree: object) -> list[str]:
+def schema_errors(tree: object) -> list[str]:
     return [f"{error.instance_path} {error.message}" for error in VALIDATOR.iter_errors(tree)]
 
 
 @settings(max_examples=examples(200), deadline=None)
 @given(jobs())
-def test_a_job_is_valid_as_it_was_written_and_with_every_default(tree: dict[str, Any]) -> None:
+def test_schema_accepts_parsed_job_as_written_and_with_all_defaults(tree: dict[str, Any]) -> None:
     try:
         spec = parse_tree(tree)
     except BadConfig:
         return
-    assert faults(tree) == []
-    assert faults(render(spec)) == []
+    assert schema_errors(tree) == []
+    assert schema_errors(render(spec)) == []
 
 
-def test_what_no_reader_takes_is_not_valid() -> None:
+def test_schema_rejects_jobs_that_the_parser_rejects() -> None:
     group = {"image": "x", "count": 1}
     job = {"name": "shop", "type": "service", "groups": {"web": group}}
-    assert faults(job) == []
+    assert schema_errors(job) == []
     wrongs: tuple[dict[str, Any], ...] = (
         {"name": "Shop"}, {"type": "x"}, {"priority": 101}, {"groups": {}}, {"group": {}},
         {"groups": {"web": group | {"cuont": 1}}}, {"groups": {"web": group | {"stop_timeout": "10 s"}}},
         {"groups": {"web": group | {"mounts": [{"type": "volum"}]}}},
     )  # fmt: skip
     for wrong in wrongs:
-        assert faults(job | wrong), wrong
+        assert schema_errors(job | wrong), wrong

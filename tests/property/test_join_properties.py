@@ -1,7 +1,7 @@
-"""bootstrap_expect under any interleaving: never two clusters, and one as soon as all can talk.
+"""Property tests that bootstrap_expect creates exactly one cluster under any interleaving.
 
-Disks are lost too, but one: then there may be no cluster in the end (a person is told why), and
-still never two.
+A cluster must form as soon as all nodes can communicate. All disks but one may also be lost. In
+that case the nodes may fail to form a cluster, and report why, but they must still never form two.
 """
 
 from __future__ import annotations
@@ -18,12 +18,15 @@ from tests.fakes.disk import FakeDisk
 from tests.fakes.remote import FakeRemote
 from tests.support.examples import examples
 
-Step = tuple[str, int, int]  # what happens, to which node, with which other
+Step = tuple[str, int, int]  # (action, node, other node)
 
 
 class Node:
-    """A node with its disk. What it has read of the others is lost when it crashes; reading one
-    address is one step, so what it acts on may be older than what it read last."""
+    """A bootstrapping node with a persistent disk.
+
+    Its views of the other nodes are lost when it crashes. Each view is read in a separate step, so
+    the node may act on stale views.
+    """
 
     def __init__(self, number: int, order: list[int], expect: int) -> None:
         self.number = number
@@ -34,7 +37,7 @@ class Node:
         self.start()
 
     def wipe(self, id_: str) -> None:
-        """Its disk is lost, and another identity made. Who had joined has nothing to lose here."""
+        """Simulate the loss of the node's disk, which gives the node a new identity."""
         self.disk = FakeDisk()
         self.id = NodeId(id_)
         self.start()
@@ -56,7 +59,7 @@ class Node:
 
 
 class World:
-    """What nodes read of each other before there is a cluster, and so without its state."""
+    """A set of nodes that exchange bootstrap views before any cluster state exists."""
 
     def __init__(self, order: list[int]) -> None:
         self.nodes = [Node(number, order, len(order)) for number in range(len(order))]
@@ -73,9 +76,10 @@ class World:
                 if not node.is_up:
                     node.is_up = True
                     node.start()
-            case "wipe" if number != 0:  # node 0 keeps its disk
+            case "wipe" if number != 0:  # node 0 never loses its disk
                 self.wiped += 1
-                node.wipe(f"{'az'[other % 2]}-{self.wiped}")  # below all the others, or above
+                # the new id sorts before or after all others
+                node.wipe(f"{'az'[other % 2]}-{self.wiped}")
             case "cut":
                 self.cut.add((number, other))
             case "heal":
@@ -112,27 +116,32 @@ def stories(draw: st.DrawFn) -> tuple[list[int], list[Step]]:
     count = draw(st.integers(1, 4))
     order = draw(st.permutations(range(count)))
     number = st.integers(0, count - 1)
-    one = st.tuples(
+    single_step = st.tuples(
         st.sampled_from(
             ["read"] * 6 + ["act"] * 3 + ["crash", "start", "start", "cut", "heal", "wipe", "wipe"]
         ),
         number,
         number,
     )
-    # Whole looks are likely too, and rounds of them, else nobody ever knows enough to act.
-    look = number.map(lambda n: [*(("read", n, o) for o in range(count)), ("act", n, n)])
+    # Favor complete read-then-act sequences and whole rounds of them, or no node would ever know
+    # enough to act.
+    read_then_act = number.map(lambda n: [*(("read", n, o) for o in range(count)), ("act", n, n)])
     rounds = st.permutations(range(count)).map(
         lambda order: [
             step for n in order for step in [*(("read", n, o) for o in range(count)), ("act", n, n)]
         ]
     )
-    parts = draw(st.lists(st.one_of(one.map(lambda s: [s]), look, rounds), max_size=40))
+    parts = draw(
+        st.lists(st.one_of(single_step.map(lambda s: [s]), read_then_act, rounds), max_size=40)
+    )
     return list(order), [step for part in parts for step in part]
 
 
 @settings(max_examples=examples(400), deadline=None)
 @given(stories())
-def test_never_two_clusters_and_one_in_the_end(story: tuple[list[int], list[Step]]) -> None:
+def test_bootstrap_never_creates_two_clusters_and_eventually_creates_one(
+    story: tuple[list[int], list[Step]],
+) -> None:
     order, steps = story
     world = World(order)
     for step in steps:

@@ -1,4 +1,4 @@
-"""The network between tasks, whatever has happened to the cluster: packets find whom the design says."""
+"""Property tests that the task network routes packets as designed after any history."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.support.examples import examples
 
 PORT, PUBLISHED, UNNAMED = 80, 8080, 99
 SQL = PortSpec(target=PORT)
-NODES = ("n1", "n2", "n3", "m3", "x")  # m3 is on n3's host; x is not in the network
+NODES = ("n1", "n2", "n3", "m3", "x")  # m3 shares n3's host; x is outside the task network
 JOBS = ("a", "b")
 GROUPS = {
     "c": [container(ports={"p": SQL}), container(), container(networks=("a", "other"))],
@@ -38,7 +38,7 @@ GROUPS = {
 }
 
 
-# -- what has happened ------------------------------------------------------------------------
+# -- Cluster histories -----------------------------------------------------------------------------
 
 Step = tuple[int, int, int, int]
 STEPS = st.lists(st.tuples(*[st.integers(0, 11)] * 4), min_size=5, max_size=40)
@@ -49,8 +49,8 @@ def fresh() -> MeshCluster:
     return MeshCluster(*[mesh_facts(name, **others.get(name, {})) for name in NODES])
 
 
-def take(cluster: MeshCluster, step: Step) -> None:
-    """Half of all steps place a task or say that one runs."""
+def apply_step(cluster: MeshCluster, step: Step) -> None:
+    """Apply one random step to the cluster. Half of all steps place a task or report it running."""
     what, which, how, more = step
     name, node = JOBS[which % 2], f"id-{NODES[more % len(NODES)]}"
     found = cluster.state.job_named(name)
@@ -82,11 +82,14 @@ def take(cluster: MeshCluster, step: Step) -> None:
                 cluster.report(one.id, "running", health=health)
 
 
-# -- a model of packets, in the design's words --------------------------------------------------
+# -- A reference model of packet routing -----------------------------------------------------------
 
 
 class Packets:
-    """Hosts that do what their plans say, and nothing else. Nothing here knows how plans are made."""
+    """A model of hosts that route packets exactly as their network plans specify.
+
+    The model is independent of how the plans are computed.
+    """
 
     def __init__(self, cluster: MeshCluster, suspects: frozenset[NodeId] = frozenset()) -> None:
         state = self.state = cluster.state
@@ -95,16 +98,19 @@ class Packets:
         self.suspects = suspects
 
     def address(self, task: Task) -> str:
-        """`.1` of a node's /24 is its gateway, `.2` to `.254` are its tasks'."""
+        """Return the task's IP address.
+
+        In a node's /24, `.1` is the gateway and `.2` to `.254` belong to its tasks.
+        """
         return f"10.212.{self.state.nodes[task.node_id].number}.{task.number or 1}"
 
     def arrive(self, networks: tuple[str, ...], protocol: Protocol, to: Endpoint) -> TaskId | None:
-        """Whose program gets what comes to this address; None: it is refused there."""
+        """Return the id of the task that receives packets for this endpoint, or None if rejected."""
         number = int(to.address.split(".")[2])
-        (there,) = [one for one in self.plans.values() if one.number == number]
+        (target_plan,) = [one for one in self.plans.values() if one.number == number]
         holders = [task for task in self.state.tasks.values() if not task.released]
         if to.address.endswith(".1"):
-            if (protocol, to.port) not in there.process_ports:
+            if (protocol, to.port) not in target_plan.process_ports:
                 return None
             (holder,) = [
                 task
@@ -112,7 +118,7 @@ class Packets:
                 if self.address(task) == to.address and to.port in [p.host for p in task.ports]
             ]
             return holder.id
-        (local,) = [one for one in there.local_tasks if one.address == to.address]
+        (local,) = [one for one in target_plan.local_tasks if one.address == to.address]
         if not set(local.networks) & set(networks):
             return None
         (holder,) = [task for task in holders if self.address(task) == to.address]
@@ -121,7 +127,10 @@ class Packets:
     def to_service(
         self, from_: NodeId, networks: tuple[str, ...], job_id: JobId, group_: str, port: int
     ) -> set[TaskId | None]:
-        """Where connections of a task there, in these networks, end; one for each slot. None: refused."""
+        """Return the tasks that a service's connections can reach from the given node and networks.
+
+        None in the result stands for a rejected connection.
+        """
         (service,) = [
             one for one in self.plans[from_].services if (one.job_id, one.group) == (job_id, group_)
         ]
@@ -133,8 +142,11 @@ class Packets:
         return {self.arrive(networks, Protocol.TCP, one) for one in to}
 
     def backends(self, job_id: JobId, group_: str) -> list[Task]:
-        """Who is a backend: `task.serving`, `desired = run`, its node not down; and in the network. On
-        nodes that are suspected: while there are no others."""
+        """Return the group's tasks that are eligible to receive traffic.
+
+        A backend is serving, is meant to run, and is on a node that is in the task network and not
+        down. Backends on suspect nodes are used only if there are no others.
+        """
         return [
             task
             for task in self.state.tasks.values()
@@ -147,35 +159,35 @@ class Packets:
         ]
 
     def without_silent(self, tasks: list[Task], from_: NodeId) -> list[Task]:
-        heard = [
+        unsuspected = [
             task for task in tasks if task.node_id == from_ or task.node_id not in self.suspects
         ]
-        return heard or tasks
+        return unsuspected or tasks
 
 
-def each(check: Callable[[Packets], None]) -> None:
-    """After any history, with any nodes suspected."""
+def for_any_history(check: Callable[[Packets], None]) -> None:
+    """Run `check` after random histories, with random sets of suspect nodes."""
 
     @settings(max_examples=examples(120), deadline=None)
     @given(STEPS, st.sets(st.sampled_from([NodeId(f"id-{name}") for name in NODES]), max_size=3))
     def run(steps: list[Step], suspects: set[NodeId]) -> None:
         cluster = fresh()
         for step in steps:
-            take(cluster, step)
+            apply_step(cluster, step)
         check(Packets(cluster, frozenset(suspects)))
 
     run()
 
 
-def test_tasks_reach_the_healthy_tasks_of_their_networks_and_nobody_else() -> None:
+def test_task_reaches_exactly_the_healthy_tasks_in_its_own_networks() -> None:
     def check(packets: Packets) -> None:
         for from_, view in packets.plans.items():
-            words = {asker.networks for asker in view.clients.values()} | {("nobody",)}
+            network_sets = {client.networks for client in view.clients.values()} | {("nobody",)}
             for service in view.services:
                 backends = packets.backends(service.job_id, service.group)
                 wanted = {task.id for task in packets.without_silent(backends, from_)}
                 containers = {id_ for id_ in wanted if packets.state.tasks[id_].number}
-                for networks in sorted(words):
+                for networks in sorted(network_sets):
                     to = (from_, networks, service.job_id, service.group)
                     if not set(networks) & set(service.networks):
                         assert packets.to_service(*to, UNNAMED) <= {None}
@@ -184,10 +196,10 @@ def test_tasks_reach_the_healthy_tasks_of_their_networks_and_nobody_else() -> No
                     if any(port.port == PORT for port in service.ports) and len(wanted) <= 12:
                         assert packets.to_service(*to, PORT) == wanted
 
-    each(check)
+    for_any_history(check)
 
 
-def test_a_published_port_leads_from_every_node_to_healthy_tasks_the_near_ones_first() -> None:
+def test_published_port_routes_to_healthy_tasks_preferring_the_local_host() -> None:
     def check(packets: Packets) -> None:
         state = packets.state
         holder = state.job_named("a")
@@ -199,77 +211,79 @@ def test_a_published_port_leads_from_every_node_to_healthy_tasks_the_near_ones_f
             (published,) = view.published
             assert (published.protocol, published.port) == (Protocol.TCP, PUBLISHED)
             backends = [task for task in packets.backends(holder.id, "c") if task.ports]
-            heard = packets.without_silent(backends, from_)
+            unsuspected = packets.without_silent(backends, from_)
             host = state.nodes[from_].facts.advertise
-            near = [task for task in heard if state.nodes[task.node_id].facts.advertise == host]
+            near = [
+                task for task in unsuspected if state.nodes[task.node_id].facts.advertise == host
+            ]
             found = {
                 packets.arrive(("a", "other"), Protocol.TCP, one) for one in published.endpoints
             }
-            assert found == {task.id for task in near or heard}
+            assert found == {task.id for task in near or unsuspected}
             assert {one.port for one in published.endpoints} <= {PORT}
 
-    each(check)
+    for_any_history(check)
 
 
-def test_names_lead_where_packets_may_go() -> None:
+def test_service_name_resolves_only_for_clients_that_may_connect() -> None:
     def check(packets: Packets) -> None:
         for view in packets.plans.values():
             table = NameTable(view)
-            for address, asker in view.clients.items():
+            for address, client in view.clients.items():
                 for service in view.services:
                     job_, group_ = service.job, service.group
                     is_listed = packets.state.job_names.get(job_) == service.job_id
                     if not is_listed or group_ not in service.names:
-                        continue  # a name that another one has by now
+                        continue  # the name now belongs to another job or group
                     query = dns.message.make_query(f"{group_}.{job_}.cube", "A")
                     reply = answer(query.to_wire(), address, table)
                     assert isinstance(reply, bytes)
                     found = [
                         str(one) for rrset in dns.message.from_wire(reply).answer for one in rrset
                     ]
-                    is_near = bool(set(asker.networks) & set(service.networks))
+                    is_near = bool(set(client.networks) & set(service.networks))
                     assert found == ([service.address] if is_near else [])
 
-    each(check)
+    for_any_history(check)
 
 
 @settings(max_examples=examples(150), deadline=None)
 @given(STEPS)
-def test_what_is_remembered_of_the_last_plan_changes_nothing(steps: list[Step]) -> None:
+def test_network_planner_cache_does_not_change_the_plan(steps: list[Step]) -> None:
     cluster = fresh()
     planners = {name: Planner(NodeId(f"id-{name}")) for name in NODES}
     last: dict[str, NodeNetwork | None] = dict.fromkeys(NODES)
-    silent: frozenset[NodeId] = frozenset()
+    suspects: frozenset[NodeId] = frozenset()
     for step in steps:
-        take(cluster, step)
-        silent = frozenset({NodeId(f"id-n{step[3]}")})
+        apply_step(cluster, step)
+        suspects = frozenset({NodeId(f"id-n{step[3]}")})
         for name, planner in planners.items():
-            found = planner.plan(cluster.state, silent)
-            assert found == plan(cluster.state, NodeId(f"id-{name}"), silent)
+            found = planner.plan(cluster.state, suspects)
+            assert found == plan(cluster.state, NodeId(f"id-{name}"), suspects)
             assert found is last[name] or found != last[name]
             last[name] = found
     again = loaded(cluster.state)
     for name in NODES:
-        assert plan(again, NodeId(f"id-{name}"), silent) == last[name]
+        assert plan(again, NodeId(f"id-{name}"), suspects) == last[name]
 
 
 def loaded(state: ClusterState) -> ClusterState:
-    """Of another node, which began with a snapshot."""
+    """Return the state as another node would see it after loading a snapshot."""
     return load(dump(state))
 
 
-# -- packets of any kind ----------------------------------------------------------------------
+# -- Arbitrary DNS packets -------------------------------------------------------------------------
 
 
 def table() -> NameTable:
     cluster = fresh()
     for step in ((0, 0, 0, 1), (1, 0, 0, 0), (1, 0, 1, 1), (1, 0, 2, 2), (9, 0, 1, 0)):
-        take(cluster, step)
+        apply_step(cluster, step)
     return NameTable(cluster.plan("n1"))
 
 
 TABLE = table()
-ASKERS = st.sampled_from([*TABLE._askers, "10.212.1.1", "10.212.9.9", "192.0.2.1", "::1"])
+CLIENT_ADDRESSES = st.sampled_from([*TABLE._askers, "10.212.1.1", "10.212.9.9", "192.0.2.1", "::1"])
 LABELS = st.sampled_from(
     [b"a", b"c", b"p", b"tasks", b"0", b"_p", b"_tcp", b"cube", b"com", b"\xff."]
 )
@@ -278,8 +292,10 @@ KINDS = st.sampled_from([1, 28, 12, 33, 255, 65]) | st.integers(0, 65535)
 
 
 @settings(max_examples=examples(1000), deadline=None)
-@given(st.binary(max_size=80), ASKERS, st.booleans())
-def test_any_bytes_are_answered_or_not(packet: bytes, asker: str, is_tcp: bool) -> None:
+@given(st.binary(max_size=80), CLIENT_ADDRESSES, st.booleans())
+def test_resolver_handles_arbitrary_bytes_without_crashing(
+    packet: bytes, asker: str, is_tcp: bool
+) -> None:
     for start in (b"", b"\0\7\1\0\0\1\0\0\0\0\0\0", b"\0\7\1\0\0\1\0\0\0\0\0\1\1c\1a\0\0\1\0\1"):
         check_reply(start + packet, answer(start + packet, asker, TABLE, is_tcp=is_tcp))
         check_reply(start + packet, failed(start + packet))
@@ -292,18 +308,18 @@ def check_reply(packet: bytes, reply: bytes | Forward | None) -> None:
 
 
 @settings(max_examples=examples(500), deadline=None)
-@given(NAMES, KINDS, ASKERS, st.sampled_from([-1, 0]), st.integers(0, 65535))
-def test_answers_belong_to_their_questions(
+@given(NAMES, KINDS, CLIENT_ADDRESSES, st.sampled_from([-1, 0]), st.integers(0, 65535))
+def test_resolver_reply_matches_its_query(
     labels: list[bytes], kind: int, asker: str, edns: int, payload: int
 ) -> None:
     try:
         name = dns.name.Name([*labels, b""])
     except dns.exception.DNSException:
-        return  # longer than names are
+        return  # too long for a DNS name
     query = dns.message.make_query(name, RdataType.make(kind), use_edns=edns, payload=payload)
     reply = answer(query.to_wire(), asker, TABLE)
     if isinstance(reply, Forward):
-        assert not labels or labels[-1].lower() != b"cube"  # these never leave
+        assert not labels or labels[-1].lower() != b"cube"  # .cube names are never forwarded
         return
     assert reply is not None
     assert len(reply) <= max(512, min(payload, 1232) if edns == 0 else 0)

@@ -1,4 +1,4 @@
-"""Preemption on small clusters, compared with all that could have been done."""
+"""Property tests that compare preemption on small clusters with an exhaustive search."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from cube.model.job import GroupSpec, JobSpec, JobType, UpdatePolicy
 from cube.model.lifecycle import Desired, TaskState
 from cube.model.resources import Resources
 from cube.model.task import Task
-from cube.scheduler.placement.preempt import DELTA, VICTIMS_MAX, Preemption
+from cube.scheduler.placement.preempt import PRIORITY_GAP_MIN, VICTIMS_MAX, Preemption
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.work import PlacementRequest
 from tests.support.builders import Machine, facts, group, job
@@ -48,7 +48,7 @@ def specs(name: str) -> st.SearchStrategy[JobSpec]:
 
 
 def cluster(nodes: int, jobs: list[JobSpec], dead: int) -> Machine:
-    """Full of running tasks, of which every `dead`-th has not come up."""
+    """Return a cluster running the given jobs, in which every `dead`-th task has not started."""
     machine = Machine()
     for number in range(nodes):
         capacity = Resources(2000 + 1000 * (number % 2), 1 << 30, 0)
@@ -66,8 +66,8 @@ def cluster(nodes: int, jobs: list[JobSpec], dead: int) -> Machine:
     return machine
 
 
-def promised(state: ClusterState, tasks: tuple[Task, ...]) -> bool:
-    """Every service group has count − parallelism serving tasks when these are gone."""
+def keeps_availability(state: ClusterState, tasks: tuple[Task, ...]) -> bool:
+    """Return True if each service group keeps count − parallelism serving tasks without `tasks`."""
     gone = {task.id for task in tasks}
     for task in tasks:
         of_job = state.jobs[task.job_id]
@@ -81,9 +81,9 @@ def promised(state: ClusterState, tasks: tuple[Task, ...]) -> bool:
             for other in state.tasks_of_job(task.job_id)
             if other.group == task.group and other.live and other.serving and other.id not in gone
         }
-        # What does not serve counts as if it did: it may be about to.
-        idle = sum(1 for one in tasks if one.group == task.group and not one.serving
-                   and one.job_id == task.job_id)  # fmt: skip
+        # Count a victim that is not serving as if it were, because it may be about to.
+        idle = sum(1 for victim in tasks if victim.group == task.group and not victim.serving
+                   and victim.job_id == task.job_id)  # fmt: skip
         if len(left) - idle < spec.count - spec.update.parallelism:
             return False
     return True
@@ -94,7 +94,7 @@ def rank(state: ClusterState, tasks: tuple[Task, ...]) -> tuple[int, list[int], 
     return len(tasks), priorities, [-at for at in sorted(task.created_at_ms for task in tasks)]
 
 
-def best_of_all(
+def best_by_brute_force(
     state: ClusterState, priority: int, need: Resources
 ) -> tuple[int, list[int], list[int]] | None:
     found = []
@@ -102,14 +102,14 @@ def best_of_all(
         tasks = [
             task
             for task in state.tasks_of_node(node.id)
-            if task.live and state.jobs[task.job_id].spec.priority <= priority - DELTA
+            if task.live and state.jobs[task.job_id].spec.priority <= priority - PRIORITY_GAP_MIN
         ]
         for count in range(1, VICTIMS_MAX + 1):
             for chosen in itertools.combinations(tasks, count):
                 free = state.free(node)
                 for task in chosen:
                     free = free + task.resources
-                if need.fits_in(free) and promised(state, chosen):
+                if need.fits_in(free) and keeps_availability(state, chosen):
                     found.append(rank(state, chosen))
     return min(found, default=None)
 
@@ -122,12 +122,12 @@ def best_of_all(
     st.sampled_from([15, 30, 50, 59, 60, 100]),
     st.sampled_from([Resources(1000, 1 << 20, 0), Resources(2000, 600 << 20, 0)]),
 )
-def test_the_victims_are_the_best_that_suffice(
+def test_preemption_picks_the_best_sufficient_set_of_victims(
     nodes: int, jobs: tuple[JobSpec, ...], dead: int, priority: int, need: Resources
 ) -> None:
     state = cluster(nodes, list(jobs), dead).state
     if any(need.fits_in(state.free(node)) for node in state.nodes.values()):
-        return  # nobody preempts where there is room
+        return  # no preemption is needed when there is free capacity
     spec = job("high", {"g": group(resources=need)}, priority=priority)
     machine = Machine(state=state)
     machine.submit(spec)
@@ -136,19 +136,21 @@ def test_the_victims_are_the_best_that_suffice(
     request = PlacementRequest(job=high, group="g", spec=spec.groups["g"], slots=(0,))
     free = {node.id: state.free(node) for node in state.nodes.values()}
     order = sorted(free)
-    chosen = tuple(Preemption(machine.state, 0, free.__getitem__, order).make_room(request, 1))
-    best = best_of_all(machine.state, priority, need)
+    chosen = tuple(Preemption(machine.state, 0, free.__getitem__, order).choose_victims(request, 1))
+    best = best_by_brute_force(machine.state, priority, need)
     if best is None:
         assert chosen == ()
         return
     assert rank(machine.state, chosen) == best
     [node_id] = {task.node_id for task in chosen}
-    for kept in range(len(chosen)):  # none is spared in vain
+    for spared in range(len(chosen)):  # every victim must be necessary
         left = free[node_id]
-        for task in chosen[:kept] + chosen[kept + 1 :]:
+        for task in chosen[:spared] + chosen[spared + 1 :]:
             left = left + task.resources
         assert not need.fits_in(left)
-    back = tuple(Preemption(machine.state, 0, free.__getitem__, order[::-1]).make_room(request, 1))
+    back = tuple(
+        Preemption(machine.state, 0, free.__getitem__, order[::-1]).choose_victims(request, 1)
+    )
     assert rank(machine.state, back) == best
 
 
@@ -159,7 +161,7 @@ def test_the_victims_are_the_best_that_suffice(
     st.tuples(shapes, shapes),
     st.integers(2, 5),
 )
-def test_no_promise_is_broken_in_the_long_run_and_it_comes_to_rest(
+def test_repeated_preemption_respects_availability_limits_and_terminates(
     nodes: int, jobs: tuple[JobSpec, ...], high: tuple[GroupSpec, GroupSpec], dead: int
 ) -> None:
     machine = cluster(nodes, list(jobs), dead)
@@ -172,18 +174,18 @@ def test_no_promise_is_broken_in_the_long_run_and_it_comes_to_rest(
         if plan.command is not None:
             machine.do(plan.command)
             assert violations(machine.state) == []
-        told = tuple(
+        victims = tuple(
             before.tasks[task_id]
             for task_id in sorted(machine.state.preempted)
             if task_id not in before.preempted
         )
-        assert promised(before, told)
-        for task in told:
+        assert keeps_availability(before, victims)
+        for task in victims:
             by = machine.state.tasks[task.id].preempted_by.partition(".")[0]
             preemptor = machine.state.job_named(by)
             assert preemptor is not None
             victim = before.jobs[task.job_id].spec.priority
-            assert victim <= preemptor.spec.priority - DELTA
+            assert victim <= preemptor.spec.priority - PRIORITY_GAP_MIN
             taken[task.name] += 1
         happened = obey(machine)
         machine.now_ms += 1000
@@ -194,7 +196,7 @@ def test_no_promise_is_broken_in_the_long_run_and_it_comes_to_rest(
 
 
 def obey(machine: Machine) -> bool:
-    """One task ends or comes up at a time."""
+    """Stop or start one task as desired. Return False if there was nothing to do."""
     for task in sorted(machine.state.tasks.values(), key=lambda task: task.id):
         if task.ended:
             continue

@@ -1,4 +1,4 @@
-"""Whatever happens while a group is renamed, nobody who uses the job misses it."""
+"""Property tests that a job stays available while one of its groups is being renamed."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ updates = st.builds(
     order=st.sampled_from(UpdateOrder),
     min_healthy_ms=st.sampled_from((0, 10_000)),
 )
-happenings = st.lists(
+event_lists = st.lists(
     st.one_of(
         st.tuples(st.just("submit"), st.sampled_from(("web", "front", "api")), st.booleans()),
         st.tuples(st.just("leader")),
@@ -35,7 +35,10 @@ happenings = st.lists(
 
 
 class World(Cluster):
-    """One group under changing names. What a plan stops because it was renamed is looked at."""
+    """A cluster with one group that is renamed repeatedly.
+
+    Each plan that stops the old group's tasks is checked against the new group's health.
+    """
 
     def __init__(self, count: int, update: UpdatePolicy) -> None:
         super().__init__("a", "b", "c")
@@ -74,7 +77,7 @@ class World(Cluster):
             case ("obey",):
                 self.obey()
             case ("crash", number):
-                running = [one for one in self.tasks() if one.state is TaskState.RUNNING]
+                running = [task for task in self.tasks() if task.state is TaskState.RUNNING]
                 if running and running[number % len(running)].desired is Desired.RUN:
                     self.fail(running[number % len(running)])
             case ("time", ms):
@@ -88,9 +91,9 @@ class World(Cluster):
         return self.state.tasks_of_job(found.id)
 
 
-@given(st.integers(1, 4), updates, happenings)
+@given(st.integers(1, 4), updates, event_lists)
 @settings(max_examples=examples(150), deadline=None, suppress_health_check=list(HealthCheck))
-def test_old_tasks_stop_only_when_the_new_ones_serve(
+def test_renamed_groups_old_tasks_stop_only_after_new_tasks_serve(
     count: int, update: UpdatePolicy, steps: list[tuple[Any, ...]]
 ) -> None:
     world = World(count, update)

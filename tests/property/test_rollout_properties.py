@@ -1,4 +1,4 @@
-"""Whatever fails, whoever leads: a rollout takes away no more than it promised to, and ends."""
+"""Property tests that rollouts respect their availability limits and finish despite failures."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cube.api.slots import SlotsOfJobs, slots_of_job
 from cube.model import commands as c
 from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import DeploymentAction, DeploymentStatus
-from cube.model.diagnostics.refusals import PASSING
+from cube.model.diagnostics.refusals import TRANSIENT
 from cube.model.job import (
     CheckSpec,
     CheckType,
@@ -28,7 +28,7 @@ from cube.model.job import (
 from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
 from cube.model.task import Task
 from cube.scheduler.misplaced import WellPlaced
-from cube.scheduler.precheck import draining_nodes, quick_look
+from cube.scheduler.precheck import draining_nodes, quick_check
 from cube.scheduler.reconcile import reconcile
 from cube.scheduler.work import JobWork
 from tests.fakes.scheduler_cluster import Cluster, web
@@ -38,7 +38,7 @@ from tests.support.examples import examples
 NODES = ("a", "b", "c", "d")
 ROLLING = frozenset({"update", "drain", "not_eligible"})
 OPEN = Placement(constraints=(Constraint("node.labels.closed", Operator.NOT_EXISTS),))
-COMMANDS = ("one", "two", "three", "broken", "slow")  # broken fails at once, slow never comes up
+COMMANDS = ("one", "two", "three", "broken", "slow")  # "broken" fails at once; "slow" never starts
 
 updates = st.builds(
     UpdatePolicy,
@@ -48,7 +48,7 @@ updates = st.builds(
     canaries=st.sampled_from((0, 0, 0, 1, 2)),
     on_failure=st.sampled_from(OnUpdateFailure),
 )
-happenings = st.lists(
+event_lists = st.lists(
     st.one_of(
         st.tuples(st.just("submit"), st.sampled_from(COMMANDS)),
         st.tuples(st.sampled_from(("restart", "back", "promote", "pause", "resume", "fail"))),
@@ -69,8 +69,8 @@ happenings = st.lists(
 )
 
 
-def check_short_cuts(state: ClusterState, now_ms: int) -> None:
-    """What looks at a job in short says what the long look says."""
+def check_fast_paths(state: ClusterState, now_ms: int) -> None:
+    """Assert that the scheduler's fast paths agree with a full reconciliation of each job."""
     for job in state.jobs.values():
         if not WellPlaced().has(state, job):
             event("misplaced")
@@ -78,24 +78,24 @@ def check_short_cuts(state: ClusterState, now_ms: int) -> None:
         assert reconcile(state, job, now_ms, is_well_placed=True) == reconcile(state, job, now_ms)
         for is_tallied in (False, True):
             if is_tallied:
-                state.tally_of_job(job.id)  # as of a job of many tasks
-            look = quick_look(state, job, now_ms, draining_nodes(state))
-            if look is None:
+                state.tally_of_job(job.id)  # as is done for jobs with many tasks
+            quick = quick_check(state, job, now_ms, draining_nodes(state))
+            if quick is None:
                 continue
-            event(f"{'rests' if look[0].idle else 'waits'}, {is_tallied=}")
+            event(f"{'rests' if quick[0].idle else 'waits'}, {is_tallied=}")
             work = reconcile(state, job, now_ms)
-            if look[0].idle:
+            if quick[0].idle:
                 assert msgspec.structs.replace(work, wake_at_ms=None) == JobWork()
             elif is_tallied:
-                check_nothing_is_to_be_done(state, job, now_ms, look[0])
+                check_nothing_is_to_be_done(state, job, now_ms, quick[0])
             else:
-                assert look[0] == work
+                assert quick[0] == work
         long, short = slots_of_job(state, job), SlotsOfJobs().summary(state, job)
         assert (short.groups, short.status) == (long.groups, long.status)
 
 
 def check_nothing_is_to_be_done(state: ClusterState, job: Job, now_ms: int, waits: JobWork) -> None:
-    """Nor at any time before it is woken, if nothing happens."""
+    """Assert that the job needs no work at any time before its scheduled wake-up."""
     at_ms: int | None = now_ms
     while at_ms is not None and waits.wake_at_ms is not None and at_ms < waits.wake_at_ms:
         work = reconcile(state, job, at_ms)
@@ -105,8 +105,10 @@ def check_nothing_is_to_be_done(state: ClusterState, job: Job, now_ms: int, wait
 
 
 class World(Cluster):
-    """A cluster of one service, whose availability is watched at each plan. `count` None: its group runs
-    everywhere, and another one has a count."""
+    """A cluster with one service whose availability is checked after every plan.
+
+    If `count` is None, the group runs on every node, alongside a second group with a fixed count.
+    """
 
     def __init__(self, count: int | None, update: UpdatePolicy) -> None:
         super().__init__(*NODES)
@@ -131,11 +133,11 @@ class World(Cluster):
         return spec
 
     def wanted(self) -> int:
-        """How many tasks the group is to have."""
+        """Return the number of tasks that the group should have."""
         if self.count is not None:
             return self.count
         has_one = {task.node_id for task in self.tasks() if task.live}
-        return sum(one.accepts_tasks or one.id in has_one for one in self.state.nodes.values())
+        return sum(node.accepts_tasks or node.id in has_one for node in self.state.nodes.values())
 
     @property
     def web(self) -> Job:
@@ -148,10 +150,10 @@ class World(Cluster):
         return {task.slot for task in self.tasks() if task.live and task.serving}
 
     def plan(self) -> Any:
-        check_short_cuts(self.state, self.now_ms)
+        check_fast_paths(self.state, self.now_ms)
         before = self.available() if hasattr(self, "update") else set()
         plan = super().plan()
-        check_short_cuts(self.state, self.now_ms)
+        check_fast_paths(self.state, self.now_ms)
         if plan.command is None or not plan.command.stops or not before:
             return plan
         rolling = [
@@ -161,7 +163,7 @@ class World(Cluster):
         gone = before - after
         if any(task.slot in gone for task in rolling):
             event("a serving task was taken away")
-            is_alone = self.count is None  # on its node, so the order has no say
+            is_alone = self.count is None  # one task per node, so the update order does not apply
             assert is_alone or self.update.order is UpdateOrder.STOP_FIRST, "it takes nothing away"
             assert len(after) >= self.wanted() - self.update.parallelism
         return plan
@@ -193,7 +195,8 @@ class World(Cluster):
                 self.change_leader()
             case ("obey", only):
                 self.obey_some(only)
-            case ("crash" | "sick", number):  # its restarts are used up; its checks fail
+            # crash: restarts are exhausted; sick: health checks fail
+            case ("crash" | "sick", number):
                 running = [task for task in self.tasks() if task.state is TaskState.RUNNING]
                 if running:
                     task = running[number % len(running)]
@@ -201,9 +204,9 @@ class World(Cluster):
                         self.report(task.id, "running", health=Health.UNHEALTHY)
                     elif task.desired is Desired.RUN:
                         self.fail(task)
-            case ("refuse", reason):  # by whatever node has just got one
+            case ("refuse", reason):  # rejected by whichever node was just assigned a task
                 for task in [one for one in self.tasks() if one.state is TaskState.SCHEDULED]:
-                    is_second = task.placed_reason == "failed" and reason not in PASSING
+                    is_second = task.placed_reason == "failed" and reason not in TRANSIENT
                     state = "failed" if is_second else "rejected"
                     self.report(task.id, state, reason=reason, released=True)
             case ("down", name):
@@ -224,7 +227,7 @@ class World(Cluster):
                 raise AssertionError(what)
 
     def obey_some(self, only: int) -> None:
-        """Every fourth node, or all."""
+        """Advance the tasks on node number `only`, or on all nodes if `only` is 0."""
         for task in self.state.tasks_of_job(self.web.id):
             if only and not task.node_id.endswith(NODES[only]):
                 continue
@@ -237,7 +240,7 @@ class World(Cluster):
             super().obey_one(task)
 
 
-@given(st.none() | st.integers(1, 5), updates, happenings)
+@given(st.none() | st.integers(1, 5), updates, event_lists)
 @example(
     1,
     UpdatePolicy(min_healthy_ms=0, canaries=1),
@@ -245,7 +248,7 @@ class World(Cluster):
 )
 @example(1, UpdatePolicy(min_healthy_ms=0, canaries=1), [("submit", "two"), ("obey", 0)])
 @settings(max_examples=examples(200), deadline=None, suppress_health_check=list(HealthCheck))
-def test_a_rollout_keeps_its_promise_and_ends(
+def test_rollout_respects_availability_limit_and_eventually_succeeds(
     count: int | None, update: UpdatePolicy, steps: list[tuple[Any, ...]]
 ) -> None:
     world = World(count, update)
@@ -257,9 +260,7 @@ def test_a_rollout_keeps_its_promise_and_ends(
         world.happen(("undrain", name))
         world.happen(("open", name))
         world.happen(("up", name))
-    world.now_ms += (
-        1  # what failed before the resumption does not count, in the same moment it does
-    )
+    world.now_ms += 1  # failures in the same millisecond as the resume would still count
     world.submit(world.spec("one"))
     world.do(c.SteerDeployment("web", world.web.version, DeploymentAction.RESUME))
     world.roll(8 * 3_600_000)

@@ -1,4 +1,4 @@
-"""The scheduler over generated clusters: exact, deterministic, never over-committing, at rest."""
+"""Property tests that the scheduler is exact and deterministic, never overcommits and settles."""
 
 from __future__ import annotations
 
@@ -199,7 +199,7 @@ seeds = st.lists(node_facts(), min_size=1, max_size=8)
 
 
 def happen(machine: Machine, what: c.Body | str) -> None:
-    """A command, or what the nodes report of their tasks, or time."""
+    """Apply a command, or simulate the task reports or passage of time that `what` names."""
     if not isinstance(what, str):
         machine.do(what)
         return
@@ -232,25 +232,27 @@ def requests_of(state: ClusterState, now_ms: int) -> list[PlacementRequest]:
 
 
 def check_choices(state: ClusterState, now_ms: int, plan: Plan) -> None:
-    """Every placement is the one that looking at every node for every task would have made."""
+    """Assert that every placement matches a naive scan of all nodes for each task."""
     naive = NaiveCluster(state)
     placed = list(plan.command.placements) if plan.command else []
     nodes = plan.command.nodes if plan.command else ()
     for request in requests_of(state, now_ms):
-        mine = None
+        placement_made = None
         if (
             placed
             and (placed[0].job_id, placed[0].group) == (request.job.id, request.group)
             and set(placed[0].slots) <= set(request.slots)
         ):
-            mine = placed.pop(0)
-        hosts = mine.ports if mine is not None and mine.ports else None
-        slots = () if mine is None else mine.slots
+            placement_made = placed.pop(0)
+        hosts = (
+            placement_made.ports if placement_made is not None and placement_made.ports else None
+        )
+        slots = () if placement_made is None else placement_made.slots
         if not request.only_on:
             assert slots == request.slots[: len(slots)]
         for at, slot in enumerate(slots):
-            assert mine is not None
-            node_id = nodes[mine.node_at[at]]
+            assert placement_made is not None
+            node_id = nodes[placement_made.node_at[at]]
             if request.only_on:
                 assert node_id == request.only_on[request.slots.index(slot)]
                 assert naive.fits(request, state.nodes[node_id], naive.on_node(request))
@@ -269,7 +271,7 @@ def check_choices(state: ClusterState, now_ms: int, plan: Plan) -> None:
 
 
 def check_applies(machine: Machine, plan: Plan) -> None:
-    """Nothing of it is refused, nothing is given twice, and a second plan places nothing more."""
+    """Assert that the plan applies cleanly and that planning again places nothing more."""
     if plan.command is not None:
         assert len(codec.encode(plan.command)) <= PLAN_BYTES_MAX
         outcome = machine.do(plan.command)
@@ -286,7 +288,7 @@ def check_applies(machine: Machine, plan: Plan) -> None:
 
 @settings(max_examples=examples(60), deadline=None)
 @given(seeds, st.lists(bodies, min_size=1, max_size=14))
-def test_choices_are_exact_and_the_cache_is_transparent(
+def test_placements_match_naive_scheduler_and_caching_changes_nothing(
     nodes: list[c.RegisterNode], steps: list[c.Body | str]
 ) -> None:
     machine = Machine()
@@ -299,13 +301,13 @@ def test_choices_are_exact_and_the_cache_is_transparent(
         plan = used.plan(state, now_ms, 1, f"seed-{number}")
         assert plan == Scheduler().plan(state, now_ms, 1, f"seed-{number}")
         check_choices(state, now_ms, plan)
-        if number % 4 != 3:  # now and then a plan is lost on its way
+        if number % 4 != 3:  # simulate an occasional lost plan
             check_applies(machine, plan)
 
 
 @settings(max_examples=examples(60), deadline=None)
 @given(seeds, st.lists(bodies, min_size=1, max_size=14))
-def test_notes_change_nothing_but_the_work(
+def test_scheduler_makes_the_same_plans_with_and_without_change_notifications(
     nodes: list[c.RegisterNode], steps: list[c.Body | str]
 ) -> None:
     machine = Machine()
@@ -336,11 +338,12 @@ submissions = specs.map(lambda spec: c.SubmitJob(spec, JobId(f"job-{spec.name}")
         [("REQUESTS_MAX", 1), ("REQUESTS_MAX", 2), ("PLANNED_MAX", 3), ("PLANNED_MAX", 7)]
     ),
 )
-def test_a_plan_that_reckons_with_the_one_ahead_of_it_is_as_good(
+def test_plan_made_ahead_of_an_uncommitted_plan_applies_cleanly(
     nodes: list[c.RegisterNode], steps: list[list[c.Body | str]], bound: tuple[str, int]
 ) -> None:
-    """Both are made of one state and applied one after the other, and nothing of them is refused;
-    in the end everything is placed that could be."""
+    """Both plans are computed from the same state and applied in order. No part of them may be
+    rejected, and every placeable task must eventually be placed.
+    """
     machine = Machine()
     for node in nodes:
         machine.do(node)
@@ -354,11 +357,11 @@ def test_a_plan_that_reckons_with_the_one_ahead_of_it_is_as_good(
             while more:
                 seed = f"seed-{number}-{len(machine.steps)}"
                 state, now_ms = machine.state, machine.now_ms
-                made = [used.plan(state, now_ms, 1, seed)]
-                more, first = made[0].more, made[0].command
+                plans = [used.plan(state, now_ms, 1, seed)]
+                more, first = plans[0].more, plans[0].command
                 if more and first is not None:
-                    made.append(used.plan(state, now_ms, 1, seed + "-next", ahead=first))
-                for plan in made:
+                    plans.append(used.plan(state, now_ms, 1, seed + "-next", ahead=first))
+                for plan in plans:
                     if plan.command is not None:
                         outcome = machine.do(plan.command)
                         assert isinstance(outcome, PlanApplied)
@@ -373,7 +376,7 @@ def test_a_plan_that_reckons_with_the_one_ahead_of_it_is_as_good(
 @pytest.mark.parametrize("policy", list(PlacementPolicy))
 @pytest.mark.parametrize("count", [1, 2, 29, 150, 400])
 @pytest.mark.parametrize("kind", [JobType.SERVICE, JobType.BATCH])
-def test_choices_are_exact_where_groups_are_larger_than_the_cluster(
+def test_placements_match_naive_scheduler_when_tasks_outnumber_nodes(
     policy: PlacementPolicy, count: int, kind: JobType
 ) -> None:
     machine = Machine()
@@ -397,7 +400,7 @@ def test_choices_are_exact_where_groups_are_larger_than_the_cluster(
 
 @settings(max_examples=examples(60), deadline=None)
 @given(seeds, specs, st.sets(node_ids, max_size=4))
-def test_nodes_with_trouble_are_chosen_last_and_else_as_any(
+def test_placer_chooses_failing_nodes_last_like_the_naive_scheduler(
     nodes: list[c.RegisterNode], spec: JobSpec, trouble: set[NodeId]
 ) -> None:
     machine = Machine()
@@ -407,8 +410,8 @@ def test_nodes_with_trouble_are_chosen_last_and_else_as_any(
     naive, mirror = NaiveCluster(machine.state), Mirror()
     mirror.sync(machine.state)
     placer = Placer(mirror, machine.state.settings.policy, "seed")
-    for made in requests_of(machine.state, machine.now_ms):
-        request = msgspec.structs.replace(made, failing_nodes=tuple(sorted(trouble)))
+    for base_request in requests_of(machine.state, machine.now_ms):
+        request = msgspec.structs.replace(base_request, failing_nodes=tuple(sorted(trouble)))
         if request.only_on:
             continue
         picks = placer.place(request, len(request.slots))
@@ -440,7 +443,7 @@ print(hashlib.sha256(codec.encode(plan)).hexdigest())
 """
 
 
-def test_a_plan_is_the_same_under_any_hash_seed() -> None:
+def test_scheduler_plan_is_independent_of_python_hash_seed() -> None:
     root = Path(__file__).parents[2]
     digests = set()
     for hash_seed in ("1", "2"):
@@ -461,7 +464,7 @@ def test_a_plan_is_the_same_under_any_hash_seed() -> None:
     assert len(digests) == 1
 
 
-def test_a_full_plan_says_so_and_the_rest_follows() -> None:
+def test_job_too_large_for_one_plan_is_placed_over_several_plans() -> None:
     machine = Machine()
     for i in range(3000):
         machine.do(

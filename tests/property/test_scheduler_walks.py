@@ -1,4 +1,4 @@
-"""Long seeded walks through larger clusters: what small generated examples do not reach."""
+"""Long seeded random walks that test the scheduler on larger clusters than Hypothesis builds."""
 
 from __future__ import annotations
 
@@ -51,78 +51,80 @@ PORTS: list[dict[str, PortSpec]] = [
 ]
 
 
-def some_node(dice: random.Random, number: int, hosts: int) -> c.RegisterNode:
+def random_node(rng: random.Random, number: int, hosts: int) -> c.RegisterNode:
     return c.RegisterNode(
         facts(
             f"n{number:02}",
             advertise=f"host-{number % hosts}",
             capacity=Resources(
-                dice.choice((2000, 8000, 30_000)), dice.choice((1000, 8000, 60_000)) * MIB, 1 << 33
+                rng.choice((2000, 8000, 30_000)), rng.choice((1000, 8000, 60_000)) * MIB, 1 << 33
             ),
-            labels={"zone": dice.choice("abc"), "rack": dice.choice("12"), "id": str(number)},
-            drivers={"process": DriverInfo("process", dice.random() > 0.05)},
+            labels={"zone": rng.choice("abc"), "rack": rng.choice("12"), "id": str(number)},
+            drivers={"process": DriverInfo("process", rng.random() > 0.05)},
             port_first=20000,
-            port_last=dice.choice((20003, 20050)),
+            port_last=rng.choice((20003, 20050)),
         )
     )
 
 
-def some_job(dice: random.Random) -> c.SubmitJob:
+def random_job(rng: random.Random) -> c.SubmitJob:
     zone, rack, own = ("node.labels.zone",), ("node.labels.rack",), ("node.labels.id",)
-    spread = dice.choice([(), (), (), zone, zone + rack, own])
-    constraints = (Constraint("node.labels.zone", Operator.NE, dice.choice("abc")),)
-    weight = dice.choice((-100, -50, 30, 50, 100))
+    spread = rng.choice([(), (), (), zone, zone + rack, own])
+    constraints = (Constraint("node.labels.zone", Operator.NE, rng.choice("abc")),)
+    weight = rng.choice((-100, -50, 30, 50, 100))
     affinities = (Affinity("node.labels.rack", Operator.EQ, "1", weight),)
     shape = group(
-        count=dice.choice((0, 1, 1, 2, 3, 5, 9, 20, 40, 90)),
-        ports=dice.choice(PORTS),
+        count=rng.choice((0, 1, 1, 2, 3, 5, 9, 20, 40, 90)),
+        ports=rng.choice(PORTS),
         resources=Resources(
-            dice.choice((0, 1, 10, 100, 333, 1500)), dice.choice((1, 8, 64, 300)) * MIB, 0
+            rng.choice((0, 1, 10, 100, 333, 1500)), rng.choice((1, 8, 64, 300)) * MIB, 0
         ),
-        command=(dice.choice(("one", "two")),),
+        command=(rng.choice(("one", "two")),),
         placement=Placement(
-            policy=dice.choice([None, *PlacementPolicy]),
+            policy=rng.choice([None, *PlacementPolicy]),
             spread_over=spread,
-            max_per_node=dice.choice((0, 0, 0, 1, 2, 5)),
-            constraints=dice.choice(((), constraints)),
-            affinities=dice.choice(((), affinities)),
+            max_per_node=rng.choice((0, 0, 0, 1, 2, 5)),
+            constraints=rng.choice(((), constraints)),
+            affinities=rng.choice(((), affinities)),
         ),
     )
-    name = f"job-{dice.randrange(12)}"
-    kind = dice.choice([JobType.SERVICE] * 4 + [JobType.BATCH, JobType.SYSTEM])
+    name = f"job-{rng.randrange(12)}"
+    kind = rng.choice([JobType.SERVICE] * 4 + [JobType.BATCH, JobType.SYSTEM])
     groups = {"g": shape}
     if (
-        kind is JobType.SERVICE and dice.random() > 0.6
-    ):  # one group on each node, beside another or alone
-        groups[dice.choice("gh")] = msgspec.structs.replace(shape, everywhere=True)
-    spec: JobSpec = job(name, groups, type=kind, priority=dice.choice((10, 50)))
+        kind is JobType.SERVICE and rng.random() > 0.6
+    ):  # a group that runs on every node, with or without a second group
+        groups[rng.choice("gh")] = msgspec.structs.replace(shape, everywhere=True)
+    spec: JobSpec = job(name, groups, type=kind, priority=rng.choice((10, 50)))
     return c.SubmitJob(spec, JobId(name))
 
 
-def some_step(dice: random.Random, machine: Machine, nodes: int, hosts: int) -> c.Body | str:
-    node_id = dice.choice(sorted(machine.state.nodes))
-    kind = dice.randrange(20)
+def random_step(rng: random.Random, machine: Machine, nodes: int, hosts: int) -> c.Body | str:
+    node_id = rng.choice(sorted(machine.state.nodes))
+    kind = rng.randrange(20)
     if kind < 9:
-        return some_job(dice)
+        return random_job(rng)
     if kind == 9:
-        return c.DeleteJob(f"job-{dice.randrange(12)}")
+        return c.DeleteJob(f"job-{rng.randrange(12)}")
     if kind < 14:
-        return dice.choice(("run", "run", "fail", "reject", "complete", "end", "wait"))
+        return rng.choice(("run", "run", "fail", "reject", "complete", "end", "wait"))
     if kind < 16:
-        status = dice.choice((NodeStatus.READY, NodeStatus.DOWN, NodeStatus.SUSPECT))
+        status = rng.choice((NodeStatus.READY, NodeStatus.DOWN, NodeStatus.SUSPECT))
         return c.SetNodeStatus(1, node_id, status)
     if kind == 16:
-        return c.SetDrain(node_id, dice.choice((None, None, 0, 60_000)))
+        return c.SetDrain(node_id, rng.choice((None, None, 0, 60_000)))
     if kind == 17:
-        return c.SetEligibility(node_id, dice.random() > 0.3)
+        return c.SetEligibility(node_id, rng.random() > 0.3)
     if kind == 18:
-        return c.SetLabels(node_id, {"zone": dice.choice("abc")})
-    return some_node(dice, dice.randrange(nodes + 3), hosts)
+        return c.SetLabels(node_id, {"zone": rng.choice("abc")})
+    return random_node(rng, rng.randrange(nodes + 3), hosts)
 
 
 def check_columns(state: ClusterState, now_ms: int) -> None:
-    """The scan over all nodes finds the same of them as the filters, one by one. Whether a range has ports
-    left is not in columns: PortBook finds that when it gives them."""
+    """Assert that the vectorized node scan and the per-node filters accept the same nodes.
+
+    The scan ignores exhausted port ranges, which PortBook detects when it assigns ports.
+    """
     mirror = Mirror()
     mirror.sync(state)
     placer = Placer(mirror, state.settings.policy, "seed")
@@ -136,19 +138,21 @@ def check_columns(state: ClusterState, now_ms: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(examples(30)))
-def test_a_long_walk(seed: int) -> None:
-    """At each step: exact choices; caches, with and without notes, change nothing; nothing refused
-    or given twice."""
-    dice = random.Random(seed)
+def test_scheduler_invariants_hold_over_long_random_walk(seed: int) -> None:
+    """At each step, placements must match the naive scheduler, and caching must not change the
+    plan, with or without change notifications. No placement may be rejected and no resource
+    assigned twice.
+    """
+    rng = random.Random(seed)
     machine = Machine()
-    nodes = dice.choice((3, 12, 40))
-    hosts = dice.choice((nodes, nodes, nodes // 2 + 1))
+    nodes = rng.choice((3, 12, 40))
+    hosts = rng.choice((nodes, nodes, nodes // 2 + 1))
     for number in range(nodes):
-        machine.do(some_node(dice, number, hosts))
+        machine.do(random_node(rng, number, hosts))
     used, noted = Scheduler(), Scheduler()
     before, seen = machine.state, len(machine.steps)
     for number in range(40):
-        happen(machine, some_step(dice, machine, nodes, hosts))
+        happen(machine, random_step(rng, machine, nodes, hosts))
         check_columns(machine.state, machine.now_ms)
         for step in machine.steps[seen:]:
             noted.note(before, step.state, step.events)
@@ -160,7 +164,7 @@ def test_a_long_walk(seed: int) -> None:
         ]
         assert plans[0] == plans[1] == plans[2]
         check_choices(machine.state, machine.now_ms, plans[0])
-        if plans[0].command is not None and dice.random() > 0.2:
+        if plans[0].command is not None and rng.random() > 0.2:
             outcome = machine.do(plans[0].command)
             assert getattr(outcome, "refused_count", None) == 0, outcome
         assert violations(machine.state) == []
@@ -169,23 +173,24 @@ def test_a_long_walk(seed: int) -> None:
 @pytest.mark.parametrize(
     "policy", [p for p in PlacementPolicy if p is not PlacementPolicy.ROUNDROBIN]
 )
-def test_columns_and_single_numbers_agree_to_the_last_bit(policy: PlacementPolicy) -> None:
-    dice = random.Random(7)
-    capacity = [
-        Resources(dice.randrange(0, 64_000), dice.randrange(0, 1 << 40)) for _ in range(999)
-    ]
+def test_vectorized_and_scalar_placement_costs_are_bit_identical(policy: PlacementPolicy) -> None:
+    rng = random.Random(7)
+    capacity = [Resources(rng.randrange(0, 64_000), rng.randrange(0, 1 << 40)) for _ in range(999)]
     used = [
         Resources(
-            dice.randrange(0, max(1, one.cpu_milli * 2)),
-            dice.randrange(0, max(1, one.memory_bytes)),
+            rng.randrange(0, max(1, resources.cpu_milli * 2)),
+            rng.randrange(0, max(1, resources.memory_bytes)),
         )
-        for one in capacity
+        for resources in capacity
     ]
-    need = Resources(dice.randrange(1, 2000), dice.randrange(1, 1 << 32))
+    need = Resources(rng.randrange(1, 2000), rng.randrange(1, 1 << 32))
 
     def columns(values: list[Resources]) -> np.ndarray[tuple[int, int], np.dtype[np.int64]]:
         return np.array(
-            [[one.cpu_milli for one in values], [one.memory_bytes for one in values]],
+            [
+                [resources.cpu_milli for resources in values],
+                [resources.memory_bytes for resources in values],
+            ],
             dtype=np.int64,
         )
 

@@ -1,9 +1,11 @@
-"""Whatever is cut, dies, returns or leads when, and whether the job is removed and run again or its group
-renamed: never two tasks of an at_most_one group at once.
+"""Property tests that an at_most_one group never runs two tasks at once.
 
-Three nodes in virtual time: the real state machine, scheduler, node liveness and workers. Each node has
-a clock of its own rate, as far apart as singleton.py covers. Hosts end what they run as late as they
-may: a stop takes all of its timeout, and of a dead agent's tasks the supervisor sees to the lease.
+The guarantee must hold through partitions, crashes, restarts and leader changes, and when the job
+is removed and resubmitted or its group is renamed.
+
+Three nodes run in virtual time with the real state machine, scheduler, liveness tracker and
+workers. Their clock rates differ by as much as singleton.py allows. Tasks stop as late as possible:
+every stop takes its full timeout, and the supervisor enforces the lease of a dead agent's tasks.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ from tests.support.examples import examples
 NAMES = ("a", "b", "c")
 TICK_MS = 250
 STOP_TIMEOUT_MS = 3_000
-# The slowest and the fastest clock that CLOCK_DRIFT_PER_MILLE covers together.
+# The slowest and fastest clock rates that CLOCK_DRIFT_PER_MILLE allows in one cluster.
 SLOW, FAST = 1.0, 1.0 + CLOCK_DRIFT_PER_MILLE / 1000
 
 
@@ -44,7 +46,7 @@ class Running:
     attempt: int
     fence: int
     lease: LaunchLease
-    ends_at_ms: int | None = None  # it was told to stop; on the node's clock
+    ends_at_ms: int | None = None  # set when a stop is requested; on the node's clock
     stop_token: int = 0
 
 
@@ -52,11 +54,11 @@ class Running:
 class Node:
     name: str
     rate: float
-    view: ClusterState  # what this node has applied
+    view: ClusterState  # the state that this node has applied
     worker: Worker | None = None
-    leased_from_ms: int | None = None  # the lease file
-    heard: bool = True  # what it sends arrives
-    hears: bool = True  # what is sent to it arrives
+    leased_from_ms: int | None = None  # contents of the lease file
+    heard: bool = True  # outgoing messages are delivered
+    hears: bool = True  # incoming messages are delivered
     beat_at_ms: int = 0
     tasks: dict[TaskId, Running] = field(default_factory=dict)
     ended: dict[TaskId, Observation] = field(default_factory=dict)
@@ -72,7 +74,10 @@ class Node:
 
 
 class World:
-    """Every node has a clock that goes at its own rate; the shared worlds have one for all."""
+    """A simulated cluster in which each node's clock runs at its own rate.
+
+    The shared test clusters cannot be used here, because they have a single clock.
+    """
 
     def __init__(self, rates: tuple[float, ...], lost_after_ms: int) -> None:
         self.machine = builders.Machine(*NAMES)
@@ -89,7 +94,7 @@ class World:
             Node(name, rate, self.machine.state) for name, rate in zip(NAMES, rates, strict=True)
         ]
         self.plans = 0
-        self.fences: list[int] = []  # of starts
+        self.fences: list[int] = []  # fencing token of each task start
         for node in self.nodes:
             self.boot(node)
         self.elect(self.nodes[0])
@@ -103,14 +108,14 @@ class World:
                 WorkerSettings(), ClusterId("c"), node.id, "h", ["fake"], node.leased_from_ms
             )
             node.inputs = []
-            node.view = ClusterState()  # nothing is known until it has caught up
+            node.view = ClusterState()  # the node's state is empty until it catches up
 
     def kill(self, node: Node) -> None:
         if node is not self.leader:
             node.worker = None
 
     def elect(self, node: Node) -> None:
-        """The others follow; whoever led knows nothing any more that counts."""
+        """Make `node` the leader, discarding the previous leader's in-memory state."""
         if node.worker is None or not node.is_connected:
             return
         self.leader = node
@@ -119,7 +124,7 @@ class World:
         self.liveness = Liveness(node_grace_ms=1_000)
         self.liveness.leader_since(self.clock_ms(node), node.id)
 
-    # One tick
+    # Advancing the simulation
 
     def tick(self) -> None:
         self.now_ms += TICK_MS
@@ -129,7 +134,7 @@ class World:
             if node.worker is not None:
                 self.live(node)
             self.supervise(node)
-        running = [(node.name, one) for node in self.nodes for one in node.tasks.items()]
+        running = [(node.name, task) for node in self.nodes for task in node.tasks.items()]
         assert len(running) <= 1, f"two at once: {running}"
 
     def reaches(self, node: Node) -> bool:
@@ -157,7 +162,7 @@ class World:
             self.machine.do(plan.command)
 
     def live(self, node: Node) -> None:
-        """The agent's loop: state, heartbeat, worker."""
+        """Run the agent's loop once: apply the state, send a heartbeat and step the worker."""
         local_ms = self.clock_ms(node)
         assert node.worker is not None
         if self.reaches(node) and node.view is not self.machine.state:
@@ -170,7 +175,7 @@ class World:
             is_heard = node is self.leader or (node.heard and self.leader.hears)
             if is_heard:
                 self.liveness.on_heartbeat(node.id, self.clock_ms(self.leader))
-            if is_heard and self.reaches(node):  # its answer, and the log
+            if is_heard and self.reaches(node):  # the heartbeat reply and the log both arrive
                 node.leased_from_ms = local_ms
                 node.inputs.append(i.Leased(local_ms))
         inputs, node.inputs = node.inputs, []
@@ -181,7 +186,7 @@ class World:
         done = node.inputs.append
         match instruction:
             case do.Recover(token):
-                running = [self.seen(id_, one) for id_, one in node.tasks.items()]
+                running = [self.seen(id_, task) for id_, task in node.tasks.items()]
                 done(i.Recovered(token, (*running, *node.ended.values())))
             case do.Prepare(token):
                 done(i.InstructionDone(token))
@@ -190,9 +195,9 @@ class World:
                 fence = int(launch.env["CUBE_FENCE"])
                 assert not self.fences or fence >= self.fences[-1], "an old one after a new one"
                 self.fences.append(fence)
-                one = node.tasks[launch.task_id] = Running(launch.attempt, fence, launch.lease)
+                task = node.tasks[launch.task_id] = Running(launch.attempt, fence, launch.lease)
                 node.ended.pop(launch.task_id, None)
-                done(i.InstructionDone(token, self.seen(launch.task_id, one)))
+                done(i.InstructionDone(token, self.seen(launch.task_id, task)))
             case do.Inspect(token, _, task_id, attempt):
                 done(i.InstructionDone(token, self.look(node, task_id, attempt)))
             case do.Stop() | do.Kill():
@@ -227,35 +232,35 @@ class World:
         return node.ended.get(task_id, gone)
 
     def supervise(self, node: Node) -> None:
-        """Stops that are over, and leases that nobody else looks after."""
+        """End the tasks whose stop timeout or lease has expired, as the supervisor does."""
         local_ms = self.clock_ms(node)
-        for task_id, one in list(node.tasks.items()):
-            from_ms = max(one.lease.from_ms, node.leased_from_ms or 0)
-            kill_at_ms = from_ms + one.lease.lost_after_ms + STOP_TIMEOUT_MS
-            if one.ends_at_ms is not None:
-                kill_at_ms = min(kill_at_ms, one.ends_at_ms)
+        for task_id, task in list(node.tasks.items()):
+            from_ms = max(task.lease.from_ms, node.leased_from_ms or 0)
+            kill_at_ms = from_ms + task.lease.lost_after_ms + STOP_TIMEOUT_MS
+            if task.ends_at_ms is not None:
+                kill_at_ms = min(kill_at_ms, task.ends_at_ms)
             if local_ms >= kill_at_ms:
                 self.end(node, task_id, 137)
 
     def end(self, node: Node, task_id: TaskId, exit_code: int) -> None:
-        one = node.tasks.pop(task_id)
+        task = node.tasks.pop(task_id)
         seen = msgspec.structs.replace(
-            self.seen(task_id, one), state=RunState.EXITED, exit_code=exit_code
+            self.seen(task_id, task), state=RunState.EXITED, exit_code=exit_code
         )
         node.ended[task_id] = seen
         if node.worker is not None:
             node.inputs.append(
-                i.InstructionDone(one.stop_token, seen)
-                if one.stop_token
+                i.InstructionDone(task.stop_token, seen)
+                if task.stop_token
                 else i.Observed("fake", seen)
             )
 
-    # What the adversary does
+    # Fault injection
 
     def act(self, action: tuple[str, int]) -> None:
-        what, number = action
+        kind, number = action
         node = self.nodes[number % len(self.nodes)]
-        match what:
+        match kind:
             case "cut":
                 node.heard = node.hears = False
             case "deaf":
@@ -313,7 +318,7 @@ ACTIONS = st.one_of(
 
 @settings(max_examples=examples(150), deadline=None, suppress_health_check=list(HealthCheck))
 @given(RATES, st.lists(ACTIONS, min_size=4, max_size=40))
-def test_never_two_and_in_the_end_one(
+def test_at_most_one_task_runs_during_faults_and_exactly_one_after_recovery(
     rates: tuple[float, ...], actions: list[tuple[str, int]]
 ) -> None:
     world = World(rates, lost_after_ms=5_000)
@@ -325,18 +330,18 @@ def test_never_two_and_in_the_end_one(
 
 
 @pytest.mark.parametrize("leader_changes", [False, True])
-def test_clocks_drift_as_far_as_the_margin_covers(leader_changes: bool) -> None:
-    """The leader's runs fast, the node's slow, and the lease is long: it is the drift that counts."""
+def test_singleton_tasks_never_overlap_under_maximum_clock_drift(leader_changes: bool) -> None:
+    """The leader's clock is fast, the node's is slow, and a long lease magnifies the drift."""
     world = World((FAST, SLOW, FAST), lost_after_ms=600_000)
-    away = world.nodes[1]
+    isolated = world.nodes[1]
     for name in ("a", "c"):
         world.machine.do(c.SetEligibility(NodeId(f"id-{name}"), False))
     for _ in range(20):
         world.tick()
-    assert len(away.tasks) == 1
+    assert len(isolated.tasks) == 1
     for name in ("a", "c"):
         world.machine.do(c.SetEligibility(NodeId(f"id-{name}"), True))
-    away.heard = away.hears = False
+    isolated.heard = isolated.hears = False
     if leader_changes:
         world.elect(world.nodes[2])
     while len(set(world.fences)) == 1:

@@ -1,4 +1,4 @@
-"""What is said of a job in short is what is said of it at length, whatever has happened."""
+"""Property tests that a job's cached slot summary always matches its full slot listing."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from tests.support.examples import examples
 
 @settings(max_examples=examples(100), deadline=None)
 @given(histories())
-def test_short_cuts_and_what_is_remembered_say_the_same(entries: list[c.Entry]) -> None:
-    state, remembered = ClusterState(), SlotsOfJobs()
+def test_cached_slot_summary_matches_full_computation(entries: list[c.Entry]) -> None:
+    state, cache = ClusterState(), SlotsOfJobs()
     for entry in entries:
         state = apply(state, entry).state
         for job in state.jobs.values():
-            whole = slots_of_job(state, job)
-            summary = remembered.summary(state, job)
-            assert (summary.groups, summary.status) == (whole.groups, whole.status)
-            assert remembered.of(state, job) == whole
+            full = slots_of_job(state, job)
+            summary = cache.summary(state, job)
+            assert (summary.groups, summary.status) == (full.groups, full.status)
+            assert cache.of(state, job) == full

@@ -1,4 +1,4 @@
-"""The state machine under any commands in any order."""
+"""Property tests for the state machine, using arbitrary commands in arbitrary order."""
 
 from __future__ import annotations
 
@@ -45,9 +45,11 @@ def test_any_command_in_any_order_keeps_every_invariant(entries: list[c.Entry]) 
         assert violations(state) == []
         assert overcommitted(state) == []
         for job_id in state.tasks_by_job:
-            state.tally_of_job(job_id)  # and so the next state has one that is carried on
+            # cache a tally, so that the next state updates it incrementally
+            state.tally_of_job(job_id)
         for job_id in {*before.tasks_by_job, *state.tasks_by_job}:
-            if before.ids_of_job(job_id) is state.ids_of_job(job_id):  # readers rely on it
+            # readers assume that the same id object means unchanged tasks
+            if before.ids_of_job(job_id) is state.ids_of_job(job_id):
                 assert before.tasks_of_job(job_id) == state.tasks_of_job(job_id)
         for id_, task in state.tasks.items():
             old = before.tasks.get(id_)
@@ -71,7 +73,9 @@ def test_any_command_in_any_order_keeps_every_invariant(entries: list[c.Entry]) 
 
 @settings(max_examples=examples(100), deadline=None)
 @given(histories(), st.integers(0, 40))
-def test_replay_equals_snapshot_plus_tail(entries: list[c.Entry], cut: int) -> None:
+def test_full_replay_equals_snapshot_plus_remaining_entries(
+    entries: list[c.Entry], cut: int
+) -> None:
     head, tail = entries[:cut], entries[cut:]
     restored = load(dump(run(head)))
     assert restored == run(head)
@@ -82,11 +86,13 @@ def test_replay_equals_snapshot_plus_tail(entries: list[c.Entry], cut: int) -> N
 
 @settings(max_examples=examples(100), deadline=None)
 @given(histories(), st.data())
-def test_a_command_twice_is_once(entries: list[c.Entry], data: st.DataObject) -> None:
+def test_applying_a_command_twice_has_no_further_effect(
+    entries: list[c.Entry], data: st.DataObject
+) -> None:
     state = run(entries)
-    again = data.draw(st.sampled_from(entries))
-    first = state.outcomes[again.command.id]  # of the first of several with this id
-    step = apply(state, c.Entry(state.index + 1, 2, state.now_ms + 5, again.command))
+    repeated = data.draw(st.sampled_from(entries))
+    first = state.outcomes[repeated.command.id]  # the outcome of the first command with this id
+    step = apply(state, c.Entry(state.index + 1, 2, state.now_ms + 5, repeated.command))
     assert step.outcome == first.outcome
     assert step.index == first.index
     assert step.events == ()
@@ -97,13 +103,13 @@ def test_a_command_twice_is_once(entries: list[c.Entry], data: st.DataObject) ->
 
 @given(histories())
 @settings(max_examples=examples(50), deadline=None)
-def test_commands_survive_the_codec(entries: list[c.Entry]) -> None:
+def test_commands_round_trip_through_the_codec(entries: list[c.Entry]) -> None:
     for entry in entries:
         data = codec.encode_command(entry.command)
         assert codec.decode_command(data) == entry.command
 
 
-def test_the_same_key_with_another_body_is_refused() -> None:
+def test_reusing_an_idempotency_key_with_a_different_body_is_rejected() -> None:
     state = run([c.Entry(1, 1, 1, c.Command(CommandId("k"), c.Noop(), "", "digest-1"))])
     step = apply(state, c.Entry(2, 1, 2, c.Command(CommandId("k"), c.Noop(), "", "digest-2")))
     assert isinstance(step.outcome, Rejected)
@@ -127,15 +133,15 @@ print(digest(m.state) + content_digest(m.state), hash("x"))
 """
 
 
-def test_the_digest_does_not_depend_on_the_hash_seed() -> None:
+def test_state_digest_does_not_depend_on_the_hash_seed() -> None:
     root = Path(__file__).resolve().parents[2]
     outputs = []
     for seed in ("1", "2"):
-        done = subprocess.run(
+        result = subprocess.run(
             [sys.executable, "-c", DIGEST_PROGRAM],
             env={**os.environ, "PYTHONHASHSEED": seed, "PYTHONPATH": str(root)},
             capture_output=True, text=True, check=True, timeout=60,
         )  # fmt: skip
-        outputs.append(done.stdout.split())
+        outputs.append(result.stdout.split())
     assert outputs[0][0] == outputs[1][0]
     assert outputs[0][1] != outputs[1][1], "the seeds made no difference: the test proves nothing"

@@ -1,5 +1,9 @@
-"""Any cluster, interrupted at every step, nodes dying and returning between steps: the voters it
-has always suffice as long as they did, and it ends at its target when enough nodes live."""
+"""Property tests for changes to the set of Raft voters.
+
+Changes are interrupted at every step, and nodes die and return between steps. No step may lose a
+quorum that the cluster had, and the number of voters must reach its target when enough nodes are
+alive.
+"""
 
 from __future__ import annotations
 
@@ -25,16 +29,16 @@ from cube.cluster.core.voter_selection import (
 from tests.support.examples import examples
 
 GRACE_MS = 10_000
-STEPS_MAX = 60  # far more than any change of the voters needs
+STEPS_MAX = 60  # far more steps than any membership change needs
 
 
 class World:
-    """The truth, and what a leader sees of it: who is down has been silent for some time."""
+    """A model cluster and its leader's view of it, in which a down node appears as silent."""
 
     def __init__(self, voters_max: int) -> None:
         self.voters_max = voters_max
         self.registered: set[str] = set()
-        self.silent_ms: dict[str, int] = {}  # 0: it lives
+        self.silent_ms: dict[str, int] = {}  # 0 means that the node is alive
         self.lags: dict[str, int] = {}
         self.voters: frozenset[str] = frozenset()
         self.leader: str | None = None
@@ -48,7 +52,7 @@ class World:
         return self.silent_ms[address] == 0
 
     def elect(self) -> None:
-        """The leader goes on while it can; else any live voter, by a majority."""
+        """Keep the leader if it is alive; otherwise elect a live voter if there is a quorum."""
         live = sorted(v for v in self.voters if self.is_up(v))
         if 2 * len(live) <= len(self.voters):
             self.leader = None
@@ -95,29 +99,29 @@ class World:
                 assert address != self.leader
                 self.voters -= {address}
             case TransferLeadership():
-                heirs = [v for v in self.voters & self.registered if self.is_up(v)]
-                assert heirs
-                self.leader = sorted(heirs)[0]
+                candidates = [v for v in self.voters & self.registered if self.is_up(v)]
+                assert candidates
+                self.leader = sorted(candidates)[0]
 
     def run(self) -> list[Step]:
-        """Steps until there is nothing to do; each leaves a majority of live voters."""
-        done: list[Step] = []
+        """Apply membership steps until none is left, checking that each one keeps the quorum."""
+        steps: list[Step] = []
         while True:
             self.elect()
             if self.leader is None:
-                return done
+                return steps
             step = self.decide().step
             if step is None:
-                return done
+                return steps
             self.do(step)
-            done.append(step)
-            assert self.is_available, done
-            assert len(done) <= STEPS_MAX, done
+            steps.append(step)
+            assert self.is_available, steps
+            assert len(steps) <= STEPS_MAX, steps
 
 
 @st.composite
 def worlds(draw: st.DrawFn) -> World:
-    """Any state at all, reachable or not."""
+    """Generate an arbitrary cluster state, which need not be reachable in practice."""
     world = World(draw(st.sampled_from((1, 3, 5, 7))))
     for number in range(draw(st.integers(1, 9))):
         world.add(str(number))
@@ -128,7 +132,7 @@ def worlds(draw: st.DrawFn) -> World:
         world.lags[node] = draw(st.sampled_from((0, 0, 0, 0, 5_000)))
         if draw(st.integers(0, 5)) == 0 and len(world.registered) > 1:
             world.registered.discard(node)
-    for voter in world.voters:  # nobody votes before it has the log
+    for voter in world.voters:  # a node becomes a voter only after it has caught up with the log
         world.lags[voter] = 0
     world.elect()
     return world
@@ -136,7 +140,7 @@ def worlds(draw: st.DrawFn) -> World:
 
 @given(worlds())
 @settings(max_examples=examples(600), deadline=None)
-def test_no_step_costs_the_majority(world: World) -> None:
+def test_no_membership_step_loses_the_quorum(world: World) -> None:
     if world.is_available:
         world.run()
         assert world.is_available
@@ -144,8 +148,10 @@ def test_no_step_costs_the_majority(world: World) -> None:
 
 @given(worlds(), st.data())
 @settings(max_examples=examples(400), deadline=None)
-def test_it_ends_at_its_target_when_enough_nodes_live(world: World, data: st.DataObject) -> None:
-    """Also from the middle of an earlier change: whatever was interrupted is only another start."""
+def test_voter_count_reaches_its_target_when_enough_nodes_are_alive(
+    world: World, data: st.DataObject
+) -> None:
+    """The target is also reached when starting from a half-finished membership change."""
     if not world.is_available:
         return
     for _ in range(data.draw(st.integers(0, 3))):
@@ -153,7 +159,7 @@ def test_it_ends_at_its_target_when_enough_nodes_live(world: World, data: st.Dat
         step = world.decide().step if world.leader else None
         if step is not None:
             world.do(step)
-    # Time passes: who is silent is dead now, learners that live catch up.
+    # Time passes: silent nodes now count as dead, and live learners catch up.
     for node, silent_ms in world.silent_ms.items():
         world.silent_ms[node] = GRACE_MS if silent_ms else 0
         world.lags[node] = 0
@@ -178,24 +184,25 @@ EVENTS = st.tuples(
 
 @given(st.sampled_from((1, 3, 5, 7)), st.lists(EVENTS, max_size=60))
 @settings(max_examples=examples(500), deadline=None)
-def test_a_life_of_joins_deaths_returns_and_removals(
+def test_cluster_stays_available_through_joins_crashes_returns_and_removals(
     voters_max: int, events: list[tuple[str, int]]
 ) -> None:
-    """As long as deaths leave a majority of the voters, it never stops; no step is a death."""
+    """Only crashes may cost the cluster its quorum; a membership step must never do so."""
     world = World(voters_max)
     world.add("0")
     world.voters = frozenset({"0"})
-    for what, number in events:
+    for kind, number in events:
         node = str(number)
         world.elect()
         assert world.leader is not None
-        match what:
+        match kind:
             case "join" if node not in world.silent_ms:
                 world.add(node)
             case "kill" if node in world.silent_ms:
                 world.silent_ms[node] = 1
                 if not world.is_available:
-                    world.silent_ms[node] = 0  # not survivable by any rule
+                    # undo the crash, which no membership rule could survive
+                    world.silent_ms[node] = 0
             case "return" if node in world.silent_ms:
                 world.silent_ms[node] = 0
             case "rm" if node in world.registered and not world.is_up(node):
@@ -228,7 +235,9 @@ def test_a_life_of_joins_deaths_returns_and_removals(
     [(0, 5, 1), (1, 5, 1), (2, 5, 1), (3, 5, 3), (4, 5, 3), (5, 5, 5), (6, 5, 5), (9, 5, 5),
      (6, 7, 5), (7, 7, 7), (9, 3, 3), (9, 1, 1)],
 )  # fmt: skip
-def test_the_target(registered: int, voters_max: int, wanted: int) -> None:
+def test_voter_target_is_largest_odd_count_within_nodes_and_maximum(
+    registered: int, voters_max: int, wanted: int
+) -> None:
     assert target(registered, voters_max) == wanted
 
 

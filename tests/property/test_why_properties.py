@@ -1,4 +1,8 @@
-"""`cube why` over histories: what is planned is no failure, and what has failed is named in every phase."""
+"""Property tests for `cube why`.
+
+Planned changes must never be reported as failures, and a real failure must be named in every phase
+that follows it.
+"""
 
 from __future__ import annotations
 
@@ -24,14 +28,14 @@ S = TaskState
 CANARY = UpdatePolicy(min_healthy_ms=0, canaries=1)
 BAD = frozenset({ExplanationKind.FAILING, ExplanationKind.FLAPPING})
 
-# What people and the scheduler do, none of it a failure.
+# Actions by users and the scheduler. None of them is a failure.
 PLANNED = (
     "plan", "obey", "begin", "wait", "update", "canaries", "promote", "scale", "stop_task", "restart_task",
     "restart_job", "stop", "start", "drain", "undrain", "lose", "return", "pause", "resume",
 )  # fmt: skip
 
 
-def does(cluster: Cluster, step: str, number: int) -> None:
+def apply_step(cluster: Cluster, step: str, number: int) -> None:
     tasks = sorted(cluster.state.tasks.values(), key=lambda task: task.id)
     task = tasks[number % len(tasks)] if tasks else None
     node = cluster.node("ab"[number % 2])
@@ -58,11 +62,13 @@ def does(cluster: Cluster, step: str, number: int) -> None:
             cluster.do(c.StopTask(task.id))
         case "restart_task" if task is not None and task.live and task.state is S.RUNNING:
             cluster.do(c.RestartTask(task.id))
-            asked: dict[str, Any] = {
+            reason_fields: dict[str, Any] = {
                 "reason": "restart_requested",
                 "message": "restarted on request",
             }
-            cluster.report(task.id, "pending", task.attempt + 1, health=task.health, **asked)
+            cluster.report(
+                task.id, "pending", task.attempt + 1, health=task.health, **reason_fields
+            )
         case "restart_job":
             cluster.do(c.RestartJob("web"))
         case "stop":
@@ -78,25 +84,25 @@ def does(cluster: Cluster, step: str, number: int) -> None:
         case "return":
             cluster.do(c.SetNodeStatus(cluster.term, node, NodeStatus.READY))
         case _:
-            pass  # nothing to do it to
+            pass  # there is no task to apply the step to
 
 
 @settings(max_examples=examples(150), deadline=None)
 @given(st.lists(st.tuples(st.sampled_from(PLANNED), st.integers(0, 40)), max_size=25))
-def test_what_is_planned_is_never_called_a_failure(steps: list[tuple[str, int]]) -> None:
+def test_planned_changes_are_never_reported_as_failures(steps: list[tuple[str, int]]) -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(2))
     for step, number in steps:
-        does(cluster, step, number)
+        apply_step(cluster, step, number)
         found = explain(cluster.state, cluster.now_ms, "web")
-        assert not [one for one in found if one.kind in BAD], (step, found)
-        assert "0ms" not in told(found), (
+        assert not [explanation for explanation in found if explanation.kind in BAD], (step, found)
+        assert "0ms" not in summaries(found), (
             "it is waited for nothing, or for something that has a name"
         )
 
 
-def test_a_younger_run_that_replaces_an_older_one_is_no_failure() -> None:
-    """Its tasks wait until the older run's have ended."""
+def test_new_run_waiting_to_replace_an_older_run_is_not_a_failure() -> None:
+    """The new run's tasks wait until the older run's tasks have exited."""
     from cube.scheduler.why.empty_slots import waiting
     from cube.scheduler.why.group import GroupView
     from cube.scheduler.work import WaitCause, Waiting
@@ -107,53 +113,57 @@ def test_a_younger_run_that_replaces_an_older_one_is_no_failure() -> None:
     assert job is not None
     view = GroupView(cluster.state, cluster.now_ms, job, "g", [])
     for cause in (WaitCause.RUN, WaitCause.ROLLOUT, WaitCause.DEPENDS_ON, WaitCause.PARTNER):
-        [one] = waiting(view, Waiting("g", (0, 1), cause, 0, "run 3 has not ended yet"))
-        assert one.kind is ExplanationKind.WAITING
-        assert "failing" not in one.summary and "0ms" not in one.summary
+        [explanation] = waiting(view, Waiting("g", (0, 1), cause, 0, "run 3 has not ended yet"))
+        assert explanation.kind is ExplanationKind.WAITING
+        assert "failing" not in explanation.summary and "0ms" not in explanation.summary
 
 
-def told(found: list[Explanation]) -> str:
-    return " ".join(one.summary for one in found)
+def summaries(found: list[Explanation]) -> str:
+    return " ".join(explanation.summary for explanation in found)
 
 
-def fails(cluster: Cluster, task: Task, attempt: int, **changes: Any) -> None:
+def report_failure(cluster: Cluster, task: Task, attempt: int, **changes: Any) -> None:
     reason = {"reason": "unhealthy", "message": CAUSE, "health": Health.UNKNOWN}
     cluster.report(task.id, "pending", attempt, **(reason | changes))
 
 
 @pytest.mark.parametrize("merged", [False, True])
 def test_the_last_failure_is_named_in_every_phase_of_a_crash_loop(merged: bool) -> None:
-    """Two restarts in place, then another task: at each look, the cause. `merged`: the node reports only
-    that the next attempt runs, and why."""
+    """A task restarts twice in place and is then replaced; the cause must be shown throughout.
+
+    With `merged`, the node reports only that the next attempt is running, and why it restarted.
+    """
     cluster = Cluster("a", "b")
     cluster.submit(web(1, checks=CHECKS, reschedule=ReschedulePolicy(delay_ms=5_000)))
     cluster.plan()
 
-    def look(phase: str) -> None:
+    def check_explanation(phase: str) -> None:
         found = explain(cluster.state, cluster.now_ms, "web")
-        assert CAUSE in told(found), (phase, found)
-        assert {one.kind for one in found} <= BAD, phase
+        assert CAUSE in summaries(found), (phase, found)
+        assert {explanation.kind for explanation in found} <= BAD, phase
         cluster.now_ms += 1_000
 
     for _ in range(2):
         [task] = cluster.live("web").values()
         for attempt in (1, 2, 3):
-            words = {"reason": "unhealthy", "message": f"restarted: {CAUSE}"} if attempt > 1 else {}
+            reason_fields = (
+                {"reason": "unhealthy", "message": f"restarted: {CAUSE}"} if attempt > 1 else {}
+            )
             if attempt > 1 and not merged:
-                fails(
+                report_failure(
                     cluster, task, attempt, message=f"{CAUSE}; restarting in 2s (attempt {attempt})"
                 )
-                look("waits for its restart")
+                check_explanation("waits for its restart")
                 for state in ("preparing", "starting"):
                     cluster.report(task.id, state, attempt, health=Health.UNKNOWN, reason="unhealthy",
                                    message=f"{CAUSE}; restarting in 2s (attempt {attempt})")  # fmt: skip
-                    look(state)
-                words = {}
-            cluster.report(task.id, "running", attempt, health=Health.UNKNOWN, **words)
+                    check_explanation(state)
+                reason_fields = {}
+            cluster.report(task.id, "running", attempt, health=Health.UNKNOWN, **reason_fields)
             if attempt > 1:
-                look("runs again")
+                check_explanation("runs again")
                 cluster.report(task.id, "running", attempt, health=Health.HEALTHY)
-                look("is healthy, for now")
+                check_explanation("is healthy, for now")
             cluster.report(
                 task.id,
                 "running",
@@ -162,14 +172,14 @@ def test_the_last_failure_is_named_in_every_phase_of_a_crash_loop(merged: bool) 
                 reason="unhealthy",
                 message=CAUSE,
             )
-            look("is unhealthy")
+            check_explanation("is unhealthy")
         end = {"reason": "unhealthy", "message": f"{CAUSE}; gave up after 2 restarts in 10m"}
         cluster.report(task.id, "failed", 3, health=Health.UNHEALTHY, released=True, **end)
-        look("waits for another task")
+        check_explanation("waits for another task")
         cluster.now_ms += 60_000
-        look("is about to be placed")
+        check_explanation("is about to be placed")
         cluster.plan()
-        look("is placed")
+        check_explanation("is placed")
         [task] = cluster.live("web").values()
         cluster.report(task.id, "preparing", health=Health.UNKNOWN)
-        look("begins elsewhere")
+        check_explanation("begins elsewhere")

@@ -1,8 +1,8 @@
-"""Whatever happens in whatever order, the worker keeps its promises.
+"""Property tests that the worker keeps its invariants under any order of events.
 
-The world here is a state machine (the real one), a driver that keeps the driver contract, and an
-adversary that decides when each is heard: answers come late, doubled, or as failures that did happen;
-the agent dies in between; the leader changes its mind.
+The worker runs against the real state machine and a driver that follows the driver contract. An
+adversary controls delivery: results arrive late, twice, or as failures of operations that actually
+succeeded. It also restarts the agent and changes the leader's decisions.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ LOST_AFTER_MS, STOP_TIMEOUT_MS = 3_000, 1_000
 
 @dataclass
 class Host:
-    """A driver's host: at most one attempt per task at a time, as the contract has it."""
+    """A fake host that runs at most one attempt per task, as the driver contract requires."""
 
     attempts: dict[TaskId, Observation] = field(default_factory=dict)
     started: set[tuple[TaskId, int]] = field(default_factory=set)
@@ -57,41 +57,41 @@ class Host:
         assert present is None or present.state is RunState.EXITED, "an attempt still runs"
         assert (task_id, attempt) not in self.started, "started a second time"
         self.started.add((task_id, attempt))
-        seen = Observation(
+        observation = Observation(
             task_id=task_id,
             attempt=attempt,
             state=RunState.RUNNING,
             handle=f"{task_id}/{attempt}",
         )
-        self.attempts[task_id] = seen
-        return seen
+        self.attempts[task_id] = observation
+        return observation
 
     def end(self, task_id: TaskId, exit_code: int) -> None:
-        seen = self.attempts[task_id]
-        if seen.state is RunState.RUNNING:
+        observation = self.attempts[task_id]
+        if observation.state is RunState.RUNNING:
             self.attempts[task_id] = msgspec.structs.replace(
-                seen, state=RunState.EXITED, exit_code=exit_code
+                observation, state=RunState.EXITED, exit_code=exit_code
             )
 
     def inspect(self, task_id: TaskId, attempt: int) -> Observation:
-        seen = self.attempts.get(task_id)
-        if seen is None or seen.attempt != attempt:
+        observation = self.attempts.get(task_id)
+        if observation is None or observation.attempt != attempt:
             return Observation(task_id=task_id, attempt=attempt, state=RunState.GONE)
-        return seen
+        return observation
 
 
 class World:
-    """One worker without a loop: an adversary may hold back every answer."""
+    """A worker that is stepped manually, so that a test can delay any result."""
 
     def __init__(self) -> None:
         self.leader = builders.Machine("a", "b")
         self.host = Host()
         self.now_ms = 10_000
-        self.leased_from_ms: int | None = None  # as in the lease file
+        self.leased_from_ms: int | None = None  # contents of the lease file
         self.jobs = 0
-        self.tag = 0  # what every image's tag means now
-        self.told: dict[TaskId, Task] = {}  # what the worker was last told
-        self.is_told = False  # of the newest state
+        self.tag = 0  # number of the digest that every image tag currently resolves to
+        self.told: dict[TaskId, Task] = {}  # the tasks last sent to the worker
+        self.is_told = False  # whether the worker has received the latest state
         self.old_answers: list[i.Input]
         self.boot()
 
@@ -110,10 +110,10 @@ class World:
         self.is_told = self.is_any_told = False
         self.made_at = (
             -1
-        )  # index of the state that the report under way was made in full knowledge of
+        )  # state index on which the pending report is based; -1 if the worker's state was stale
         self.wake_at_ms: int | None = None
 
-    # What the adversary does
+    # Actions of the adversary
 
     def step(self, *inputs: i.Input) -> None:
         for instruction in self.worker.step(inputs, self.now_ms):
@@ -144,12 +144,12 @@ class World:
             case _:
                 pass
         if isinstance(instruction, do.DriverInstruction):
-            mine = [
+            same_task = [
                 other
                 for other in self.under_way
                 if isinstance(other, do.DriverInstruction) and id_of(other) == id_of(instruction)
             ]
-            assert not mine, "two things are done to one task at a time"
+            assert not same_task, "two things are done to one task at a time"
             assert self.is_any_told, "before the state was known"
 
     def lease_end_ms(self, task: Task | None) -> int | None:
@@ -164,17 +164,21 @@ class World:
             assert self.now_ms < (self.lease_end_ms(task) or 0), "started without a lease"
 
     def check_image(self, start: do.Start) -> None:
-        """It starts with what its job's version runs everywhere, and that is agreed on."""
+        """Assert that the task starts with the image digest agreed for its job version."""
         task = self.leader.state.tasks.get(start.launch.task_id)
-        told = self.told.get(start.launch.task_id)
-        is_unheard = told is not None and told.state is TaskState.LOST
+        known_task = self.told.get(start.launch.task_id)
+        is_unheard = known_task is not None and known_task.state is TaskState.LOST
         if task is not None and start.launch.image and not is_unheard:
             assert start.launch.image_digest, "nobody knows yet what the others will run"
             assert start.launch.image_digest == self.leader.state.digest_for(task)
 
     def check_stopped(self) -> None:
-        """Whatever needs a lease and has none is being ended, or something is under way for it."""
-        busy = {id_of(one) for one in self.under_way if isinstance(one, do.DriverInstruction)}
+        """Assert that every task with an expired lease is stopping or has an operation pending."""
+        busy = {
+            id_of(instruction)
+            for instruction in self.under_way
+            if isinstance(instruction, do.DriverInstruction)
+        }
         for task in self.told.values():
             end_ms = self.lease_end_ms(task)
             local = self.worker.tasks.get(task.id)
@@ -183,7 +187,7 @@ class World:
             assert local.phase is not Phase.RUNNING or task.id in busy, "it runs without a lease"
 
     def lease(self, age_ms: int) -> None:
-        """A heartbeat of a while ago is acknowledged now, and the state of now is known."""
+        """Send the worker the current state and acknowledge a heartbeat sent `age_ms` ago."""
         self.tell()
         sent_ms = self.now_ms - age_ms
         self.leased_from_ms = max(sent_ms, self.leased_from_ms or sent_ms)
@@ -223,7 +227,7 @@ class World:
                 self.leader.do(c.ApplyPlan(1, "", stops=(c.PlannedStop(task.id, what),)))
             case "tag":
                 self.tag += 1
-            case "other" if tasks:  # another node was faster
+            case "other" if tasks:  # another node resolves the image digest first
                 task = tasks[pick % len(tasks)]
                 if task.node_id != NODE and not task.ended:
                     self.leader.report(task.id, "preparing", image_digest=digest(self.tag))
@@ -287,11 +291,11 @@ class World:
             case do.Inspect(_, _, task_id, attempt):
                 return i.InstructionDone(token, self.host.inspect(task_id, attempt))
             case do.Stop() | do.Kill():
-                seen = self.host.inspect(instruction.task_id, instruction.attempt)
-                if seen.state is RunState.RUNNING:
+                observation = self.host.inspect(instruction.task_id, instruction.attempt)
+                if observation.state is RunState.RUNNING:
                     self.host.end(instruction.task_id, 143)
-                seen = self.host.inspect(instruction.task_id, instruction.attempt)
-                return i.InstructionDone(token, seen)
+                observation = self.host.inspect(instruction.task_id, instruction.attempt)
+                return i.InstructionDone(token, observation)
             case do.Remove(_, _, task_id):
                 present = self.host.attempts.get(task_id)
                 if present is not None and present.state is RunState.RUNNING:
@@ -301,12 +305,12 @@ class World:
 
     def commit(self, report: do.Report) -> None:
         self.leader.now_ms += 10
-        in_knowledge = self.made_at == self.leader.state.index
+        is_up_to_date = self.made_at == self.leader.state.index
         for item in report.reports:
             before = self.leader.state.tasks.get(item.task_id)
             self.leader.do(c.ReportTasks(NODE, (item,)))
             after = self.leader.state.tasks.get(item.task_id)
-            if in_knowledge and before is not None and after is not None:
+            if is_up_to_date and before is not None and after is not None:
                 shown = (after.state, after.attempt) == (item.state, item.attempt)
                 assert shown or before.released, f"{item} is no move from {before}"
         self.is_told = False
@@ -326,7 +330,7 @@ class World:
         self.step()
 
     def settle(self) -> None:
-        """Everybody does what they should, and nothing more happens, for some minutes."""
+        """Run the simulation for a few minutes without faults or new changes."""
         self.lead("ready", 0)
         for _ in range(400):
             if not self.is_told:
@@ -342,16 +346,16 @@ class World:
         state = self.leader.state
         tasks = {task.id: task for task in state.tasks_of_node(NODE)}
         for task in tasks.values():
-            seen = self.host.attempts.get(task.id)
+            observation = self.host.attempts.get(task.id)
             if task.desired is Desired.RUN and not task.ended:
                 assert task.state is TaskState.RUNNING, task
-                assert seen is not None
-                assert seen.state is RunState.RUNNING
-                assert (seen.attempt, seen.handle) == (task.attempt, task.handle)
+                assert observation is not None
+                assert observation.state is RunState.RUNNING
+                assert (observation.attempt, observation.handle) == (task.attempt, task.handle)
             else:
                 assert task.ended, task
                 assert task.released, task
-                assert seen is None
+                assert observation is None
         assert not self.host.attempts.keys() - tasks.keys(), "something of no task is left"
         assert self.worker.tasks.keys() == tasks.keys()
 
@@ -366,7 +370,7 @@ def id_of(instruction: do.DriverInstruction) -> TaskId:
     return instruction.task_id
 
 
-HOW = st.sampled_from(["done", "done", "done", "transient", "permanent", "unknown"])
+OUTCOMES = st.sampled_from(["done", "done", "done", "transient", "permanent", "unknown"])
 PICK = st.integers(0, 7)
 RESTARTS = st.builds(
     RestartPolicy,
@@ -382,7 +386,7 @@ ACTIONS = st.one_of(
         PICK,
     ),
     st.tuples(st.just("tell"), st.booleans()),
-    st.tuples(st.just("answer"), PICK, HOW),
+    st.tuples(st.just("answer"), PICK, OUTCOMES),
     st.tuples(st.just("answer"), PICK, st.just("done")),
     st.tuples(st.just("answer"), st.just(0), st.just("done")),
     st.tuples(
@@ -400,12 +404,12 @@ def act(world: World, action: tuple) -> None:  # type: ignore[type-arg]
     match action:
         case ("place", restart, job_type):
             world.place(restart, job_type)
-        case ("lead", what, pick):
-            world.lead(what, pick)
+        case ("lead", kind, pick):
+            world.lead(kind, pick)
         case ("tell", complete):
             world.tell(complete=complete)
-        case ("answer", pick, how):
-            world.answer(pick, how)
+        case ("answer", pick, outcome):
+            world.answer(pick, outcome)
         case ("end", pick, exit_code, hint):
             world.end_one(pick, exit_code, hint)
         case ("pass", ms):
@@ -431,7 +435,7 @@ def act(world: World, action: tuple) -> None:  # type: ignore[type-arg]
 
 @settings(max_examples=examples(200), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(ACTIONS, min_size=10, max_size=120))
-def test_promises_hold_in_any_order_and_all_settles(actions: list) -> None:  # type: ignore[type-arg]
+def test_worker_keeps_invariants_and_converges_under_any_event_order(actions: list) -> None:  # type: ignore[type-arg]
     world = World()
     for action in actions:
         act(world, action)
@@ -439,45 +443,45 @@ def test_promises_hold_in_any_order_and_all_settles(actions: list) -> None:  # t
     world.check_settled()
 
 
-def random_action(dice: random.Random) -> tuple:  # type: ignore[type-arg]
-    pick = dice.randrange(8)
-    kind = dice.choice(
+def random_action(rng: random.Random) -> tuple:  # type: ignore[type-arg]
+    pick = rng.randrange(8)
+    kind = rng.choice(
         ["place", "lead", "tell", "tell", "end", "pass", "again", "boot", "lease", "lease"]
         + ["answer"] * 12
     )
     match kind:
         case "place":
-            restart = RestartPolicy(dice.choice(list(RestartCondition)), dice.randrange(4))
-            return kind, restart, dice.choice([JobType.SERVICE, JobType.BATCH])
+            restart = RestartPolicy(rng.choice(list(RestartCondition)), rng.randrange(4))
+            return kind, restart, rng.choice([JobType.SERVICE, JobType.BATCH])
         case "lead":
-            words = ["down", "ready", "ready", "stop", "scale_down", "delete", "reap", "reap"]
-            words += ["tag", "other", "other"]
-            return kind, dice.choice(words), pick
+            choices = ["down", "ready", "ready", "stop", "scale_down", "delete", "reap", "reap"]
+            choices += ["tag", "other", "other"]
+            return kind, rng.choice(choices), pick
         case "tell":
-            return kind, dice.random() < 0.9
+            return kind, rng.random() < 0.9
         case "answer":
-            how = ["done"] * 8 + ["transient", "permanent", "unknown"]
-            return kind, dice.choice([0, pick]), dice.choice(how)
+            outcome = ["done"] * 8 + ["transient", "permanent", "unknown"]
+            return kind, rng.choice([0, pick]), rng.choice(outcome)
         case "end":
-            return kind, pick, dice.choice([0, 1, 137]), dice.choice(["none", "one", "two"])
+            return kind, pick, rng.choice([0, 1, 137]), rng.choice(["none", "one", "two"])
         case "pass":
-            return kind, dice.choice([1, 20, 500, 2_000, 30_000])
+            return kind, rng.choice([1, 20, 500, 2_000, 30_000])
         case "lease":
-            return kind, dice.choice([0, 0, 900, 5_000])
+            return kind, rng.choice([0, 0, 900, 5_000])
         case "again":
             return kind, pick
         case _:
             pass
-    return ("boot",) if dice.random() < 0.2 else ("calm",)
+    return ("boot",) if rng.random() < 0.2 else ("calm",)
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_promises_hold_over_long_lives(seed: int) -> None:
-    """Longer than hypothesis likes them. A failure names its seed; nothing is shrunk."""
+def test_worker_keeps_invariants_over_long_random_runs(seed: int) -> None:
+    """These runs are too long for Hypothesis. Failures name their seed but are not shrunk."""
     for number in range(60):
-        dice = random.Random(f"{seed}/{number}")
+        rng = random.Random(f"{seed}/{number}")
         world = World()
-        for _ in range(dice.randrange(20, 300)):
-            act(world, random_action(dice))
+        for _ in range(rng.randrange(20, 300)):
+            act(world, random_action(rng))
         world.settle()
         world.check_settled()

@@ -1,7 +1,7 @@
-"""Disks that can lose power: small ext4 file systems on loop devices. Root only.
+"""Small ext4 file systems on loop devices that can simulate a power cut. Requires root.
 
-A power cut is ext4's own shutdown: nothing more reaches the disk, and what was written and not
-synced is gone, data and metadata alike.
+A power cut uses ext4's shutdown ioctl: no further writes reach the disk, and all data and metadata
+that were not synced are lost.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 _EXT4_IOC_SHUTDOWN = 0x8004587D
-_NO_LOG_FLUSH = 2  # what is in the file system's journal and not yet on disk is gone, too
-# Nothing is written back by itself within a test: only what was synced survives.
+_NO_LOG_FLUSH = 2  # also discard journal records that have not reached the disk
+# The long commit interval prevents automatic writeback, so only synced data survives.
 _MOUNT_OPTIONS = "loop,commit=600"
 
 
 class Disk:
     def __init__(self, path: Path, megabytes: int = 64) -> None:
-        """Mounted at `path`."""
+        """Create the file system and mount it at `path`."""
         self.path = path
         self._image = path.with_suffix(".img")
         path.mkdir(parents=True)
@@ -37,7 +37,7 @@ class Disk:
         _run("mount", "-o", _MOUNT_OPTIONS, str(self._image), str(self.path))
 
     def cut_power(self) -> None:
-        """From now on every write fails, and what was not synced is lost."""
+        """Discard all unsynced data and make every further write fail."""
         fd = os.open(self.path, os.O_RDONLY)
         try:
             fcntl.ioctl(fd, _EXT4_IOC_SHUTDOWN, struct.pack("I", _NO_LOG_FLUSH))
@@ -45,10 +45,10 @@ class Disk:
             os.close(fd)
 
     def restore_power(self) -> None:
-        """Mounted again, with what was on the disk. Nobody may have a file open on it."""
+        """Remount the disk with the data that survived. No file on it may be open."""
         _run("umount", str(self.path))
-        # As a file of its own: a container that was started meanwhile, by whomever, may hold on to the
-        # mount, and then the kernel would give back the file system that was shut down.
+        # Mount a copy of the image. Any container started in the meantime may still hold the old
+        # mount, and the kernel would then return the file system that was shut down.
         copy = self._image.with_suffix(".copy")
         _run("cp", "--sparse=always", str(self._image), str(copy))
         copy.rename(self._image)
@@ -61,7 +61,7 @@ class Disk:
 
 
 def why_unavailable(directory: Path) -> str:
-    """Why this machine cannot do it; empty when it can."""
+    """Return the reason why this machine cannot simulate power cuts, or "" if it can."""
     if os.geteuid() != 0:
         return "needs root, to mount disks that can lose power"
     for command in ("mkfs.ext4", "mount", "umount"):
@@ -82,7 +82,10 @@ def why_unavailable(directory: Path) -> str:
 
 @contextlib.contextmanager
 def directory_for_disks() -> Iterator[Path]:
-    """Not the test's own: its cleaner would trip over a disk that is still mounted."""
+    """Yield a temporary directory for disks, and unmount them afterwards.
+
+    pytest's `tmp_path` is unsuitable because its cleanup fails on a disk that is still mounted.
+    """
     path = Path(tempfile.mkdtemp(prefix="cube-disks-"))
     try:
         yield path

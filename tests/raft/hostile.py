@@ -1,5 +1,7 @@
-"""Whoever reaches the Raft port and means harm: bytes of every kind, from strangers and, as far as a
-member without the right to speak goes, from members."""
+"""A simulated attacker that sends malformed and forbidden data to the Raft port.
+
+The attacker connects both without credentials and as a node that is not a Raft member.
+"""
 
 from __future__ import annotations
 
@@ -19,20 +21,20 @@ from cube.raft.transport import wire
 from cube.trust.adapters.tls import NodeTls, ca_only_context
 from tests.support.raft_tls import Authority
 
-AT_ONCE = 40
-# More than a member keeps of strangers, so that some have to make way.
-HALF_OPEN_AT_ONCE = 300
+CONNECTIONS_MAX = 40
+# Exceeds a member's limit on unauthenticated connections, so that some are evicted.
+HALF_OPEN_MAX = 300
 CONNECT_S_MAX = 20.0
-# An attacker gives a connection up after this long, if the member has not.
+# The attacker closes a connection after this long if the member has not closed it.
 WAIT_S = 0.3
-NUMBER = 1 << 61
-FRAMES_OF_A_MEMBER = 30
+HUGE_NUMBER = 1 << 61
+FRAMES_PER_CONNECTION = 30
 
 Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 class Attack:
-    """Connections to the members at `addresses`, of every kind in turn, from one seed."""
+    """A seeded attack that cycles through all kinds of hostile connections to `addresses`."""
 
     def __init__(
         self, addresses: list[str], cluster: str, directory: Path, authority: Authority | None
@@ -41,7 +43,7 @@ class Attack:
         self.cluster = cluster
         self.random = random.Random(7)
         self.made = dict.fromkeys(self.kinds, 0)
-        self.turned_away = 0  # in the handshake, as the attacker sees it
+        self.turned_away = 0  # connections that failed during the handshake
         self._half_open: list[asyncio.StreamWriter] = []
         stranger = Authority()
         files = stranger.node(directory / "stranger", "node-1")
@@ -57,7 +59,7 @@ class Attack:
             self.member = tls.client
             self.recorded = record(tls, self.hello("127.0.0.1:9") + self.takeover())
 
-    # --- what it says
+    # -- Payloads ----------------------------------------------------------------------------------
 
     def hello(self, sender: str, receiver: str = "", cluster: str = "") -> bytes:
         message = {
@@ -71,7 +73,7 @@ class Attack:
         return wire.encode(message)
 
     def takeover(self) -> bytes:
-        """A leader of another term, its log and its voters."""
+        """Return a frame from a fake leader that tries to impose its own term, log and voters."""
         entry = [encode_members(frozenset({"127.0.0.1:9"})), 2, 99]
         return wire.encode(
             {
@@ -85,21 +87,21 @@ class Attack:
         )
 
     def legal_frame(self) -> bytes:
-        """What a member could say, and this one may not."""
+        """Return a random well-formed Raft frame that the attacker is not entitled to send."""
         pick = self.random.choice
-        number = pick([0, 1, 2, 99, NUMBER])
+        number = pick([0, 1, 2, 99, HUGE_NUMBER])
         messages: list[dict[str, Any]] = [
-            {"type": "request_vote", "term": number, "last_log_index": NUMBER,
-             "last_log_term": NUMBER, "transfer": True},
-            {"type": "pre_vote", "term": number, "last_log_index": NUMBER,
-             "last_log_term": NUMBER},
+            {"type": "request_vote", "term": number, "last_log_index": HUGE_NUMBER,
+             "last_log_term": HUGE_NUMBER, "transfer": True},
+            {"type": "pre_vote", "term": number, "last_log_index": HUGE_NUMBER,
+             "last_log_term": HUGE_NUMBER},
             {"type": "response_vote", "term": number},
             {"type": "pre_vote_ok", "term": number},
             {"type": "term_hint", "term": number},
             {"type": "timeout_now", "term": number},
-            {"type": "next_node_idx", "term": number, "next_node_idx": NUMBER,
+            {"type": "next_node_idx", "term": number, "next_node_idx": HUGE_NUMBER,
              "reset": pick([True, False]), "success": pick([True, False])},
-            {"type": "append_entries", "term": number, "commit_index": NUMBER,
+            {"type": "append_entries", "term": number, "commit_index": HUGE_NUMBER,
              "prevLogIdx": number, "prevLogTerm": 0,
              "entries": [[stamped(unstamped(b"evil"), 0), number + 1, number]]},
             {"type": "append_entries", "term": number, "commit_index": number,
@@ -110,7 +112,7 @@ class Attack:
         ]  # fmt: skip
         return wire.encode(pick(messages))
 
-    # --- how it comes
+    # -- Kinds of attack ---------------------------------------------------------------------------
 
     @property
     def kinds(self) -> dict[str, Callable[[str], Any]]:
@@ -120,7 +122,7 @@ class Attack:
             "oversized": self._oversized,
             "pickle": self._pickle,
             "replay": self._replay,
-            "frames of a stranger": self._stranger,
+            "frames of a stranger": self._foreign_client,
             "frames of a member": self._member,
             "junk of a member": self._member_junk,
             "TLS garbage": self._tls_garbage,
@@ -129,11 +131,11 @@ class Attack:
         }
 
     async def run(self, count: int) -> None:
-        """`count` connections have been made and are over."""
+        """Make `count` hostile connections and wait until all of them are closed."""
         kinds = list(self.kinds.items())
-        gate = asyncio.Semaphore(AT_ONCE)
+        gate = asyncio.Semaphore(CONNECTIONS_MAX)
 
-        async def one(number: int) -> None:
+        async def attack_once(number: int) -> None:
             name, attack = kinds[number % len(kinds)]
             async with gate:
                 await attack(self.random.choice(self.addresses))
@@ -142,61 +144,61 @@ class Attack:
         try:
             async with asyncio.TaskGroup() as group:
                 for number in range(count):
-                    group.create_task(one(number))
+                    group.create_task(attack_once(number))
         finally:
             for writer in self._half_open:
                 writer.transport.abort()
             self._half_open.clear()
 
     async def _random(self, address: str) -> None:
-        await self._say(address, self.random.randbytes(self.random.randint(1, 4096)))
+        await self._send(address, self.random.randbytes(self.random.randint(1, 4096)))
 
     async def _truncated(self, address: str) -> None:
         whole = self.hello("127.0.0.1:9", address) + self.takeover()
         cut = whole[: self.random.randint(1, len(whole) - 1)]
-        await self._say(address, cut, context=self.random.choice([None, self.member]))
+        await self._send(address, cut, context=self.random.choice([None, self.member]))
 
     async def _oversized(self, address: str) -> None:
         length = self.random.choice([wire.HELLO_BYTES_MAX + 1, 57 << 20, (1 << 32) - 1])
-        said = struct.pack(">I", length) + bytes(2000)
-        await self._say(address, said, context=self.random.choice([None, self.member]))
+        payload = struct.pack(">I", length) + bytes(2000)
+        await self._send(address, payload, context=self.random.choice([None, self.member]))
 
     async def _pickle(self, address: str) -> None:
         pickled = pickle.dumps({"type": "status", "term": 99})
-        await self._say(address, struct.pack(">I", len(pickled)) + pickled, context=self.member)
+        await self._send(address, struct.pack(">I", len(pickled)) + pickled, context=self.member)
 
     async def _replay(self, address: str) -> None:
-        await self._say(address, self.recorded)
+        await self._send(address, self.recorded)
 
-    async def _stranger(self, address: str) -> None:
-        """With TLS under another CA, without it of another cluster."""
+    async def _foreign_client(self, address: str) -> None:
+        """Connect with a certificate from a different CA or, without TLS, as a different cluster."""
         context = self.stranger if self.member is not None else None
         hello = self.hello("127.0.0.1:9", address, "another")
-        await self._say(address, hello + self.takeover() + self.legal_frame(), context=context)
+        await self._send(address, hello + self.takeover() + self.legal_frame(), context=context)
 
     async def _member(self, address: str) -> None:
-        """Let in as a guest, it says what a leader or a voter would."""
+        """Connect as a guest and send frames that only a leader or a voter may send."""
         sender = f"127.0.0.1:{self.random.randint(1, 9)}"
-        frames = [self.legal_frame() for _ in range(FRAMES_OF_A_MEMBER)]
-        said = self.hello(sender, address) + self.takeover() + b"".join(frames)
-        await self._say(address, said, context=self.member)
+        frames = [self.legal_frame() for _ in range(FRAMES_PER_CONNECTION)]
+        payload = self.hello(sender, address) + self.takeover() + b"".join(frames)
+        await self._send(address, payload, context=self.member)
 
     async def _member_junk(self, address: str) -> None:
         sender = f"127.0.0.1:{self.random.randint(1, 9)}"
         junk = self.random.randbytes(self.random.randint(1, 500))
-        said = self.hello(sender, address) + struct.pack(">I", len(junk)) + junk
-        await self._say(address, said, context=self.member)
+        payload = self.hello(sender, address) + struct.pack(">I", len(junk)) + junk
+        await self._send(address, payload, context=self.member)
 
     async def _tls_garbage(self, address: str) -> None:
         length = self.random.randint(1, 2000)
         head = struct.pack(">BHH", self.random.choice([20, 21, 22, 23]), 0x0301, length)
-        said = (
+        payload = (
             head + self.random.choice([b"\x01", b"\x02", b"\x0b"]) + self.random.randbytes(length)
         )
-        await self._say(address, said)
+        await self._send(address, payload)
 
     async def _half_opened(self, address: str) -> None:
-        """Silent, or silent in the middle of a handshake, until there are many of them."""
+        """Open a connection and leave it idle, either at once or in the middle of the TLS handshake."""
         connection = await self._connect(address, None)
         if connection is None:
             return
@@ -208,14 +210,14 @@ class Attack:
                 client.do_handshake()
             writer.write(outgoing.read())
         self._half_open.append(writer)
-        if len(self._half_open) > HALF_OPEN_AT_ONCE:
+        if len(self._half_open) > HALF_OPEN_MAX:
             oldest = self._half_open.pop(0)
             oldest.transport.abort()
 
     async def _no_certificate(self, address: str) -> None:
-        await self._say(address, self.hello("127.0.0.1:9", address), context=self.nobody)
+        await self._send(address, self.hello("127.0.0.1:9", address), context=self.nobody)
 
-    # --- the sockets
+    # -- Sockets -----------------------------------------------------------------------------------
 
     async def _connect(self, address: str, context: ssl.SSLContext | None) -> Connection | None:
         host, port = address.rsplit(":", 1)
@@ -226,15 +228,15 @@ class Attack:
             self.turned_away += 1
             return None
 
-    async def _say(
-        self, address: str, said: bytes, *, context: ssl.SSLContext | None = None
+    async def _send(
+        self, address: str, payload: bytes, *, context: ssl.SSLContext | None = None
     ) -> None:
         connection = await self._connect(address, context)
         if connection is None:
             return
         reader, writer = connection
         try:
-            writer.write(said)
+            writer.write(payload)
             async with asyncio.timeout(WAIT_S):
                 await writer.drain()
                 await reader.read()
@@ -244,8 +246,8 @@ class Attack:
             writer.transport.abort()
 
 
-def record(tls: NodeTls, said: bytes) -> bytes:
-    """All that a member's client puts on the wire in a connection in which it says `said`."""
+def record(tls: NodeTls, payload: bytes) -> bytes:
+    """Return the raw TLS bytes that a member's client transmits when it sends `payload`."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     client = tls.client.wrap_bio(to_client, to_server)
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -259,5 +261,5 @@ def record(tls: NodeTls, said: bytes) -> bytes:
             recorded += data
             incoming.write(data)
             to_client.write(outgoing.read())
-    client.write(said)
+    client.write(payload)
     return recorded + to_server.read()

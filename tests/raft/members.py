@@ -1,4 +1,4 @@
-"""Member processes of the bench, for tests: scripts/ is no package."""
+"""Loads the Raft benchmark's member processes by path, because scripts/ is not a package."""
 
 from __future__ import annotations
 

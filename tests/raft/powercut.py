@@ -1,8 +1,10 @@
-"""One power cut: a cluster of processes on disks of their own, under load, and what must be true
-afterwards. The tests do each kind once; scripts/campaigns/powercut does many.
+"""Cuts the power to a Raft cluster under load and checks that no data was lost.
 
-What is acknowledged is noted by the parent when it hears of it; terms and votes are noted when a
-member says them, by reading its messages' terms in its status.
+Each member is a process with its own disk. The tests run each kind of power cut once;
+scripts/campaigns/powercut runs many.
+
+The parent process records each acknowledged entry as soon as it is reported. Terms and votes are
+read from the members' status.
 """
 
 from __future__ import annotations
@@ -16,12 +18,12 @@ from tests.raft.disks import Disk
 from tests.raft.members import Processes
 
 KINDS = ("write", "snapshot", "compaction")
-# Segments and snapshots so small that a second of load has many of them.
+# Segments and snapshots are small enough that one second of load produces many of them.
 _SETTINGS: dict[str, dict[str, Any]] = {
     "write": {"snapshot_every": 100_000},
-    # Much state and few entries a snapshot: one is being written nearly all the time.
+    # With a large state and frequent snapshots, a snapshot is almost always being written.
     "snapshot": {"snapshot_every": 60, "snapshot_tail": 20, "segment_bytes": 1 << 20},
-    # Segments come and go all the time.
+    # Journal segments are constantly being created and deleted.
     "compaction": {"snapshot_every": 20, "snapshot_tail": 2, "segment_bytes": 2_000},
 }
 _CLIENTS = 4
@@ -30,7 +32,10 @@ MOMENT_S_MAX = 10.0
 
 
 class Round:
-    """A cluster of `size` members; run() raises AssertionError when something was lost."""
+    """A power-cut test on a cluster of `size` members.
+
+    `run()` raises AssertionError if any data was lost.
+    """
 
     def __init__(self, directory: Path, size: int, kind: str, seed: int) -> None:
         self.size = size
@@ -61,7 +66,7 @@ class Round:
             await asyncio.sleep(self.random.uniform(0.3, 1.2))
             before = [await process.request("status") for process in processes.all]
             await asyncio.sleep(self.random.uniform(0.0, 0.1))
-            await self._moment()
+            await self._wait_for_operation()
             for disk in self.disks:
                 disk.cut_power()
         finally:
@@ -71,20 +76,20 @@ class Round:
         for disk in self.disks:
             disk.restore_power()
         await asyncio.gather(*(process.start() for process in processes.all))
-        await self._expect(before)
+        await self._check_recovery(before)
 
-    async def _moment(self) -> None:
-        """Returns in the middle of what this kind is about, or after a while."""
+    async def _wait_for_operation(self) -> None:
+        """Wait until the operation under test (a snapshot or a compaction) is in progress."""
         pattern = {"snapshot": "snapshot.encoding", "compaction": "journal/*.new"}.get(self.kind)
         async with asyncio.timeout(MOMENT_S_MAX):
             while pattern is not None:
                 if any(any((disk.path / "data").glob(pattern)) for disk in self.disks):
                     break
                 await asyncio.sleep(0)
-        if self.random.random() < 0.5:  # else at once
+        if self.random.random() < 0.5:  # otherwise cut the power immediately
             await asyncio.sleep(self.random.uniform(0.0, 0.004))
 
-    async def _expect(self, before: list[dict[str, Any]]) -> None:
+    async def _check_recovery(self, before: list[dict[str, Any]]) -> None:
         processes = self.processes
         for process, status in zip(processes.all, before, strict=True):
             now = await process.request("status")

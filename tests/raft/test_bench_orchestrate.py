@@ -1,4 +1,4 @@
-"""scripts/bench orchestrate at its smallest: everything in it works, figures aside."""
+"""Smoke test for `scripts/bench orchestrate` on a tiny cluster. Timings are not checked."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_a_small_cluster_is_orchestrated() -> None:
+def test_orchestrate_benchmark_completes_on_a_small_cluster() -> None:
     done = subprocess.run(
         [sys.executable, ROOT / "scripts" / "bench", "orchestrate", "--sizes", "10:300"],
         stdout=subprocess.PIPE,

@@ -1,4 +1,4 @@
-"""A disk that is full or broken, and kills in the middle of a snapshot."""
+"""Tests for Raft members whose disk is full or failing, or that are killed during a snapshot."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from cube.raft.storage import journal as journal_module
 from cube.raft.storage import snapshots
 from tests.raft.disks import Disk, directory_for_disks, why_unavailable
 from tests.raft.members import Processes
-from tests.support.raft_support import PROPOSE_MS, RealCluster, propose_surely
+from tests.support.raft_support import PROPOSE_MS, RealCluster, propose_until_committed
 from tests.support.waiting import until
 
 
@@ -42,7 +42,7 @@ def node_of(cluster: RealCluster, number: int) -> RaftNode:
 def break_disk(
     monkeypatch: pytest.MonkeyPatch, directory: Path, code: int, call: str
 ) -> Callable[[], None]:
-    """`call` fails for files under `directory` until the returned function is called."""
+    """Make `os.<call>` fail for files under `directory`, and return a function that undoes this."""
     real = getattr(os, call)
     is_broken = True
 
@@ -52,32 +52,32 @@ def break_disk(
             raise OSError(code, os.strerror(code))
         return real(fd, *arguments)
 
-    def mend() -> None:
+    def repair() -> None:
         nonlocal is_broken
         is_broken = False
 
     monkeypatch.setattr(os, call, fail)
-    return mend
+    return repair
 
 
 @pytest.mark.parametrize(
     ("code", "call"),
     [(errno.ENOSPC, "pwrite"), (errno.EIO, "pwrite"), (errno.EIO, "fdatasync")],
 )
-async def test_a_leader_whose_disk_fails_steps_down_says_so_and_comes_back(
+async def test_leader_with_failing_disk_steps_down_reports_the_fault_and_recovers(
     cluster: RealCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int, call: str
 ) -> None:
-    """The library dies of SIGBUS."""
+    """Unmodified PySyncObj would crash with SIGBUS in this situation."""
     leader = await cluster.found(3)
     await leader.propose(b"before", PROPOSE_MS)
-    told: list[str] = []
-    leader.watch(lambda status: told.append(status.fault))
+    faults: list[str] = []
+    leader.watch(lambda status: faults.append(status.fault))
     if call == "fdatasync":
         monkeypatch.setattr(node_of(cluster, 0).journal, "retry", lambda: False)
-    mend = break_disk(monkeypatch, tmp_path / "0", code, call)
+    repair = break_disk(monkeypatch, tmp_path / "0", code, call)
     unsure = asyncio.create_task(leader.propose(b"unsure", PROPOSE_MS))
     await until(lambda: bool(cluster.leaders()) and 0 not in cluster.leaders())
-    await propose_surely(cluster.logs[1], b"meanwhile")
+    await propose_until_committed(cluster.logs[1], b"meanwhile")
     status = leader.status()
     assert status.fault == f"disk: {os.strerror(code)}"
     assert (status.role, status.quorum) == (RaftRole.VOTER, False)
@@ -85,13 +85,13 @@ async def test_a_leader_whose_disk_fails_steps_down_says_so_and_comes_back(
         await leader.propose(b"refused", PROPOSE_MS)
     with pytest.raises(Unavailable, match="disk"):
         await leader.barrier(100)
-    mend()
+    repair()
     monkeypatch.undo()
     await until(lambda: leader.status().fault == "")
-    await until(lambda: told[-1] == "")
-    assert f"disk: {os.strerror(code)}" in told
+    await until(lambda: faults[-1] == "")
+    assert f"disk: {os.strerror(code)}" in faults
     await asyncio.gather(unsure, return_exceptions=True)
-    await propose_surely(leader, b"after")
+    await propose_until_committed(leader, b"after")
     payloads = await cluster.agree()
     assert payloads[0] == b"before"
     assert [p for p in payloads if p != b"unsure"] == [b"before", b"meanwhile", b"after"]
@@ -102,29 +102,29 @@ async def test_a_leader_whose_disk_fails_steps_down_says_so_and_comes_back(
     assert await cluster.agree() == payloads
 
 
-async def test_a_lone_member_whose_disk_is_full_waits_and_goes_on(
+async def test_single_member_with_full_disk_resumes_when_space_is_freed(
     cluster: RealCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     log = await cluster.found(1)
     await log.propose(b"before", PROPOSE_MS)
-    mend = break_disk(monkeypatch, tmp_path / "0", errno.ENOSPC, "pwrite")
+    repair = break_disk(monkeypatch, tmp_path / "0", errno.ENOSPC, "pwrite")
     with pytest.raises(Exception, match="deadline"):
         await log.propose(b"unsure", 300)
     assert log.status().role is RaftRole.VOTER
     assert cluster.replicas[0].payloads == [b"before"], "applied what is not on its disk"
-    mend()
+    repair()
     await until(lambda: log.status().role is RaftRole.LEADER and log.status().ready)
     await log.propose(b"after", PROPOSE_MS)
     assert await cluster.agree() == [b"before", b"unsure", b"after"]
 
 
-async def test_a_follower_whose_disk_is_full_promises_nothing(
+async def test_follower_with_full_disk_does_not_acknowledge_entries(
     cluster: RealCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nor does it cost the others their leader, or vote for another."""
+    """The follower must also not depose the leader or vote for another candidate."""
     leader = await cluster.found(3)
     term = leader.status().term
-    mend = break_disk(monkeypatch, tmp_path / "2", errno.ENOSPC, "pwrite")
+    repair = break_disk(monkeypatch, tmp_path / "2", errno.ENOSPC, "pwrite")
     await leader.propose(b"a", PROPOSE_MS)
     await until(lambda: cluster.logs[2].status().fault != "")
     for _ in range(10):
@@ -133,7 +133,7 @@ async def test_a_follower_whose_disk_is_full_promises_nothing(
     follower = next(peer for peer in matched if peer.id == cluster.addresses[2])
     assert matched[follower] <= node_of(cluster, 2).journal.synced_index
     assert (leader.status().role, leader.status().term) == (RaftRole.LEADER, term)
-    mend()
+    repair()
     await until(lambda: cluster.logs[2].status().fault == "")
     assert len(await cluster.agree()) == 11
 
@@ -157,8 +157,10 @@ def fill(path: Path) -> None:
                     pass
 
 
-async def test_a_disk_that_is_really_full(disk: Disk, tmp_path: Path) -> None:
-    """Three processes, the first one's disk filled to the last block and emptied again."""
+async def test_cluster_loses_no_entries_when_a_real_disk_fills_up(
+    disk: Disk, tmp_path: Path
+) -> None:
+    """The first of three member processes has its disk filled completely and then emptied."""
     processes = Processes(tmp_path, snapshot_every=100_000)
     processes.directory_of = lambda number: (disk.path if number == 0 else tmp_path) / str(number)
     try:
@@ -177,7 +179,8 @@ async def test_a_disk_that_is_really_full(disk: Disk, tmp_path: Path) -> None:
         async with asyncio.timeout(60):
             while not await fault():  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
-        async with asyncio.timeout(20):  # it has told of its disk, and steps down
+        # the member has reported the disk fault and will now step down
+        async with asyncio.timeout(20):
             while (leader := await processes.leader()) is first:  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
         before = len(leader.acknowledged)
@@ -204,16 +207,16 @@ async def test_a_disk_that_is_really_full(disk: Disk, tmp_path: Path) -> None:
         await processes.close()
 
 
-# --- a kill at any step of a snapshot
+# -- Kills during a snapshot -----------------------------------------------------------------------
 
 STEPS = ("before write", "after write", "after rename", "before trim", "after trim")
 
 
 @pytest.mark.parametrize("step", STEPS)
-async def test_a_kill_at_any_step_of_a_snapshot_loses_nothing(
+async def test_kill_at_any_step_of_a_snapshot_loses_no_entries(
     cluster: RealCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
-    """What a kill would leave at that step is copied, and a member started from the copy."""
+    """A kill is simulated by copying the data directory at that step and restarting from the copy."""
     log = await cluster.found(1)
     wanted = [b"%d" % i for i in range(60)]
     for data in wanted:

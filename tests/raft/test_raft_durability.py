@@ -1,6 +1,9 @@
-"""What a kill, a power cut or a damaged file may take away, on the library's journal and on ours.
-(Syncing is in test_raft_rules and test_raft_powercut, a full disk in test_raft_disk_faults: the library's
-death of SIGBUS would be ours, too.)"""
+"""Tests that Cube's and PySyncObj's journals survive kills, power cuts and damaged files.
+
+Syncing is covered by test_raft_rules and test_raft_powercut. Full disks are covered by
+test_raft_disk_faults, for Cube's journal only, because PySyncObj's would kill the test process with
+SIGBUS.
+"""
 
 from __future__ import annotations
 
@@ -18,19 +21,19 @@ from cube.raft.node import RaftNode
 from cube.raft.settings import RaftSettings
 from cube.raft.storage.journal import FileJournal
 from cube.raft.storage.snapshots import SnapshotHeader
-from tests.raft.test_raft_findings import OTHER, SELF, STOCK_IS_RED, THIRD
+from tests.raft.test_raft_findings import OTHER, SELF, THIRD, XFAIL_ON_STOCK
 from tests.raft.test_raft_rules import stock_with_journal
 from tests.support.raft_support import ListReplica
 
-BOTH = [pytest.param("stock", marks=STOCK_IS_RED), "ours"]
+BOTH = [pytest.param("stock", marks=XFAIL_ON_STOCK), "ours"]
 
 
 class Killed(Exception):
-    """In the middle of something; nothing after it happens."""
+    """An exception that simulates the process being killed in the middle of an operation."""
 
 
 class Log:
-    """A journal of either kind: the same entries, opened again and again."""
+    """A wrapper around PySyncObj's or Cube's journal that can reopen the same files repeatedly."""
 
     def __init__(self, kind: str, path: Path) -> None:
         self.kind = kind
@@ -60,7 +63,7 @@ class Log:
         self.opened.remove(self.journal)
 
     def close_all(self) -> None:
-        """Those of killed processes, too."""
+        """Close all journals, including those abandoned by a simulated kill."""
         for journal in self.opened:
             journal._destroy()
 
@@ -70,12 +73,12 @@ class Log:
 
     @property
     def files(self) -> list[Path]:
-        """What holds the entries, oldest first."""
+        """Return the files that hold the entries, oldest first."""
         path = self.path / "log"
         return sorted(path.iterdir()) if path.is_dir() else [path]
 
     def drop_until(self, index: int) -> None:
-        """Entries before `index` are covered by a snapshot."""
+        """Drop the entries before `index`, as if a snapshot covered them."""
         if self.kind == "stock":
             self.journal.deleteEntriesTo(index - self.journal[0][1])
         else:
@@ -91,14 +94,14 @@ def log(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Log]:
 
 @pytest.mark.parametrize("log", BOTH, indirect=True)
 def test_a_damaged_file_does_not_bring_back_an_older_term_or_vote(log: Log) -> None:
-    """The library keeps them in a second file, and begins at term 0 when it cannot read it."""
+    """PySyncObj keeps the term and vote in a separate file and resets to term 0 if it is unreadable."""
     log.journal.setCurrentTerm(7, OTHER)
     log.close()
     path = log.path / "log.meta" if log.kind == "stock" else log.files[0]
-    whole = path.read_bytes()
-    for position in range(0, len(whole), 3):
+    content = path.read_bytes()
+    for position in range(0, len(content), 3):
         path.write_bytes(
-            whole[:position] + bytes((whole[position] ^ 0x55,)) + whole[position + 1 :]
+            content[:position] + bytes((content[position] ^ 0x55,)) + content[position + 1 :]
         )
         try:
             log.open()
@@ -108,29 +111,29 @@ def test_a_damaged_file_does_not_bring_back_an_older_term_or_vote(log: Log) -> N
 
 
 @pytest.mark.parametrize("log", BOTH, indirect=True)
-def test_a_torn_entry_is_never_taken_for_a_command(log: Log) -> None:
-    """The file is as long as it should be, and what it should hold never reached the disk."""
+def test_partially_written_entry_is_never_read_as_a_command(log: Log) -> None:
+    """The file has the right length, but the end of the last entry never reached the disk."""
     log.fill(5)
     wanted = log.entries
     path = log.files[-1]
-    whole = path.read_bytes()
-    start = whole.rindex(b"entry 5")
+    content = path.read_bytes()
+    start = content.rindex(b"entry 5")
     for torn in range(len(b"entry 5")):
-        path.write_bytes(whole[: start + torn] + bytes(len(whole) - start - torn))
+        path.write_bytes(content[: start + torn] + bytes(len(content) - start - torn))
         log.open()
         assert log.entries == wanted[: len(log.entries)]
 
 
 @pytest.mark.parametrize("log", BOTH, indirect=True)
-def test_a_kill_while_the_log_is_compacted_keeps_what_follows(
+def test_kill_during_log_compaction_keeps_the_remaining_entries(
     log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The library rewrites in place: 999 of 4,000 entries were left."""
+    """PySyncObj rewrites the journal in place; one such kill left only 999 of 4,000 entries."""
     log.fill(400)
     wanted = log.entries[299:]
     calls = 0
 
-    def dies_later(real: Callable[..., object]) -> Callable[..., object]:
+    def killed_on_fourth_call(real: Callable[..., object]) -> Callable[..., object]:
         def call(*arguments: object) -> object:
             nonlocal calls
             calls += 1
@@ -143,15 +146,15 @@ def test_a_kill_while_the_log_is_compacted_keeps_what_follows(
     owner: Any = pysyncobj.journal.FileJournal if log.kind == "stock" else FileJournal
     name = "add" if log.kind == "stock" else "_drop_oldest"
     with monkeypatch.context() as killing:
-        killing.setattr(owner, name, dies_later(getattr(owner, name)))
+        killing.setattr(owner, name, killed_on_fourth_call(getattr(owner, name)))
         with pytest.raises(Killed):
             log.drop_until(300)
     log.open()
     assert log.entries[-len(wanted) :] == wanted
 
 
-@STOCK_IS_RED
-def test_stock_a_start_from_a_newer_snapshot_keeps_what_follows_it(tmp_path: Path) -> None:
+@XFAIL_ON_STOCK
+def test_stock_library_keeps_later_entries_when_starting_from_a_snapshot(tmp_path: Path) -> None:
     stock = stock_with_journal(tmp_path / "journal")
     journal = stock._SyncObj__raftLog
     for index in range(2, 11):
@@ -168,7 +171,7 @@ def test_stock_a_start_from_a_newer_snapshot_keeps_what_follows_it(tmp_path: Pat
     assert last_index == 10
 
 
-def test_a_start_from_a_newer_snapshot_keeps_what_follows_it(tmp_path: Path) -> None:
+def test_starting_from_a_newer_snapshot_keeps_the_entries_after_it(tmp_path: Path) -> None:
     journal = FileJournal(tmp_path / "journal", fsync=False)
     for index in range(2, 11):
         journal.add(NO_OP, index, 1)
@@ -178,7 +181,7 @@ def test_a_start_from_a_newer_snapshot_keeps_what_follows_it(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("log", BOTH, indirect=True)
-def test_what_a_snapshot_covers_is_given_back_to_the_disk(log: Log) -> None:
+def test_compaction_frees_the_disk_space_of_dropped_entries(log: Log) -> None:
     log.fill(2_000)
     before = sum(path.stat().st_size for path in log.files)
     log.drop_until(1_990)
@@ -199,18 +202,18 @@ def member(directory: Path) -> RaftNode:
     )
 
 
-@STOCK_IS_RED
-def test_stock_a_compacted_log_without_its_snapshot_is_refused(tmp_path: Path) -> None:
+@XFAIL_ON_STOCK
+def test_stock_library_rejects_a_compacted_log_without_its_snapshot(tmp_path: Path) -> None:
     log = Log("stock", tmp_path)
     log.fill(20)
     log.drop_until(15)
     log.close()
-    stock = stock_with_journal(tmp_path / "log")  # should be refused
+    stock = stock_with_journal(tmp_path / "log")  # should raise an error
     stock._SyncObj__raftLog._destroy()
     pytest.fail("it begins at entry 15 with the state of entry 1")
 
 
-def test_a_compacted_log_without_its_snapshot_is_refused(tmp_path: Path) -> None:
+def test_compacted_log_without_its_snapshot_is_rejected(tmp_path: Path) -> None:
     node = member(tmp_path)
     node.close()
     node.member.close_pipe()

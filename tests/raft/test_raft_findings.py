@@ -1,7 +1,7 @@
-"""The findings that the adapter mends, each shown red on the stock library.
+"""Tests for PySyncObj bugs that Cube's adapter fixes.
 
-One scenario, two members: `stock` is pysyncobj as it is and must fail (xfail, strict: the day a
-release mends it, this says so), `ours` must pass.
+Shared scenarios run against two implementations. `stock` is unmodified PySyncObj and must fail; the
+xfail is strict, so an upstream fix will be noticed. `ours` is Cube's adapter and must pass.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from cube.raft.settings import RaftSettings
 from tests.support.raft_support import ListReplica
 
 SELF, OTHER, THIRD = "127.0.0.1:11", "127.0.0.1:12", "127.0.0.1:13"
-STOCK_IS_RED = pytest.mark.xfail(strict=True, reason="pysyncobj 0.3.17 has this fault")
-BOTH = [pytest.param("stock", marks=STOCK_IS_RED), "ours"]
+XFAIL_ON_STOCK = pytest.mark.xfail(strict=True, reason="pysyncobj 0.3.17 has this fault")
+IMPLEMENTATIONS = [pytest.param("stock", marks=XFAIL_ON_STOCK), "ours"]
 
 
 class SilentTransport:
-    """The library's transport interface, going nowhere."""
+    """A PySyncObj transport that records messages instead of sending them."""
 
     ready = True
 
@@ -77,13 +77,13 @@ class StockCounter(pysyncobj.SyncObj):  # type: ignore[misc]
 
 
 class Bench:
-    """One member in the middle of a cluster of three, and a way to poke it."""
+    """A harness that feeds messages to one member of a three-member cluster."""
 
     def __init__(self, member: Any, make_command: Callable[[int], bytes]) -> None:
         self.member = member
         self.raft = (
             member.member._raft if isinstance(member, RaftNode) else member
-        )  # the library's object
+        )  # the underlying SyncObj
         self.make_command = make_command
 
     def receive(self, message: dict[str, Any], sender: str = OTHER) -> None:
@@ -91,7 +91,7 @@ class Bench:
         receive(Peer(sender), message)
 
     def append(self, *indexes: int, term: int = 1, commit_index: int = 1) -> None:
-        """A leader's message with these entries, the one before them being of the same term."""
+        """Deliver an append_entries message with these indexes, following an entry of the same term."""
         previous = indexes[0] - 1
         self.receive(
             {
@@ -130,7 +130,7 @@ def ours(tmp_path: Path) -> Iterator[RaftNode]:
     )
     node.member.set_configuration(node.member.configuration)
     yield node
-    node.transport._links.clear()  # none was dialled: there is no poller yet
+    node.transport._links.clear()  # no link has connected, so there is no poller to unregister from
     node.close()
     node.member.close_pipe()
 
@@ -147,35 +147,35 @@ def bench(request: pytest.FixtureRequest, ours: RaftNode) -> Iterator[Bench]:
     yield Bench(stock, lambda index: b"\x00" + bytes(library_pickle.dumps((method, (index,)))))
 
 
-@pytest.mark.parametrize("bench", BOTH, indirect=True)
-def test_a_duplicate_message_truncates_nothing(bench: Bench) -> None:
+@pytest.mark.parametrize("bench", IMPLEMENTATIONS, indirect=True)
+def test_duplicate_append_message_does_not_truncate_the_log(bench: Bench) -> None:
     bench.append(2, 3, 4, 5)
-    bench.append(2, 3)  # the same again, as after a lost acknowledgement
+    bench.append(2, 3)  # a retransmission, as after a lost acknowledgement
     assert bench.indexes == [1, 2, 3, 4, 5]
 
 
-@pytest.mark.parametrize("bench", BOTH, indirect=True)
-def test_a_heartbeat_behind_the_tail_truncates_nothing(bench: Bench) -> None:
+@pytest.mark.parametrize("bench", IMPLEMENTATIONS, indirect=True)
+def test_heartbeat_for_an_earlier_index_does_not_truncate_the_log(bench: Bench) -> None:
     bench.append(2, 3, 4, 5)
     heartbeat = {"prevLogIdx": 3, "prevLogTerm": 1, "entries": []}
     bench.receive({"type": "append_entries", "term": 1, "commit_index": 1, **heartbeat})
     assert bench.indexes == [1, 2, 3, 4, 5]
 
 
-@pytest.mark.parametrize("bench", BOTH, indirect=True)
+@pytest.mark.parametrize("bench", IMPLEMENTATIONS, indirect=True)
 def test_an_acknowledgement_never_moves_the_next_index_back(bench: Bench) -> None:
     bench.lead(term=1, last_index=20)
-    following = bench.raft._SyncObj__raftNextIndex
-    following[Peer(OTHER)] = 21  # all is sent already
+    next_indexes = bench.raft._SyncObj__raftNextIndex
+    next_indexes[Peer(OTHER)] = 21  # all entries have already been sent
     bench.receive(
         {"type": "next_node_idx", "term": 1, "next_node_idx": 5, "success": True, "reset": False}
     )
     assert bench.raft._SyncObj__raftMatchIndex[Peer(OTHER)] == 4
-    assert following[Peer(OTHER)] == 21
+    assert next_indexes[Peer(OTHER)] == 21
 
 
-@pytest.mark.parametrize("bench", BOTH, indirect=True)
-def test_an_acknowledgement_of_an_older_term_counts_for_nothing(bench: Bench) -> None:
+@pytest.mark.parametrize("bench", IMPLEMENTATIONS, indirect=True)
+def test_acknowledgement_from_an_older_term_is_ignored(bench: Bench) -> None:
     bench.lead(term=3, last_index=20)
     bench.receive(
         {"type": "next_node_idx", "term": 2, "next_node_idx": 15, "success": True, "reset": False}
@@ -183,8 +183,8 @@ def test_an_acknowledgement_of_an_older_term_counts_for_nothing(bench: Bench) ->
     assert bench.raft._SyncObj__raftMatchIndex[Peer(OTHER)] == 0
 
 
-@pytest.mark.parametrize("bench", BOTH, indirect=True)
-def test_a_callback_that_raises_applies_nothing_twice(bench: Bench) -> None:
+@pytest.mark.parametrize("bench", IMPLEMENTATIONS, indirect=True)
+def test_entry_is_not_applied_twice_when_its_callback_raises(bench: Bench) -> None:
     bench.append(2, commit_index=2)
 
     def fail(_result: object, _reason: int) -> None:
@@ -202,7 +202,7 @@ def test_a_callback_that_raises_applies_nothing_twice(bench: Bench) -> None:
     assert len(applied) == 1
 
 
-def test_a_conflict_of_terms_truncates_from_there_only(ours: RaftNode) -> None:
+def test_term_conflict_truncates_the_log_only_from_the_conflicting_entry(ours: RaftNode) -> None:
     bench = Bench(ours, lambda index: stamped(unstamped(b"%d" % index), 0))
     bench.append(2, 3, 4, 5)
     entries = [(bench.make_command(i), i, 1 if i < 4 else 2) for i in (3, 4)]
@@ -224,11 +224,13 @@ def test_a_conflict_of_terms_truncates_from_there_only(ours: RaftNode) -> None:
     ]
 
 
-def test_no_more_is_acknowledged_or_committed_than_was_compared(ours: RaftNode) -> None:
+def test_follower_acknowledges_and_commits_only_entries_that_match_the_leader(
+    ours: RaftNode,
+) -> None:
     bench = Bench(ours, lambda index: stamped(unstamped(b"%d" % index), 0))
     bench.append(2, 3, 4, 5)
     ours.replication._acks.clear()
-    # A new leader that has 2 and 3 only, but knows 5 (of its own log) to be committed.
+    # The new leader shares only entries 2 and 3 with this log, but has committed its own entry 5.
     bench.receive(
         {
             "type": "append_entries",
@@ -260,10 +262,10 @@ def test_a_committed_entry_is_never_truncated(ours: RaftNode) -> None:
 
 
 @pytest.mark.parametrize("previous", [1, 3, 4])
-def test_a_leader_that_has_lost_what_is_compacted_here_is_not_followed(
+def test_follower_rejects_a_leader_that_lost_already_compacted_entries(
     ours: RaftNode, previous: int
 ) -> None:
-    """Two of three voters came back with older disks, and have agreed on other entries since."""
+    """Two of three voters were restored from older disks and have since committed different entries."""
     bench = Bench(ours, lambda index: stamped(unstamped(b"%d" % index), 0))
     bench.append(2, 3, 4, 5, commit_index=5)
     ours.journal.trim_to(4)
@@ -276,7 +278,7 @@ def test_a_leader_that_has_lost_what_is_compacted_here_is_not_followed(
         bench.receive(message)
 
 
-def test_nothing_is_acknowledged_before_it_is_in_the_journal(
+def test_follower_replies_only_after_flushing_its_journal(
     ours: RaftNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     states: list[bool] = []
@@ -298,10 +300,10 @@ def test_nothing_is_acknowledged_before_it_is_in_the_journal(
     assert ours.journal.getVotedForNodeId() == OTHER
 
 
-def test_a_change_waits_for_the_one_before_it_and_for_the_leaders_own_entry(
+def test_membership_change_waits_for_previous_change_and_leaders_first_entry(
     ours: RaftNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The library accepted four at once, none of them committed."""
+    """Unmodified PySyncObj accepted four changes at once, before any of them was committed."""
     monkeypatch.setattr(ours.membership, "_has_caught_up", lambda _peer: True)
     Bench(ours, lambda _index: NO_OP).lead(term=1, last_index=2)
     ours.member.no_op_index = 2
@@ -331,7 +333,7 @@ def test_a_change_waits_for_the_one_before_it_and_for_the_leaders_own_entry(
     assert len(ours.member.configuration.current) == 5
 
 
-def test_nobody_helps_to_depose_a_leader_that_it_hears(
+def test_follower_ignores_vote_requests_while_it_hears_from_the_leader(
     ours: RaftNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     transport = SilentTransport()
@@ -344,14 +346,16 @@ def test_nobody_helps_to_depose_a_leader_that_it_hears(
     bench.receive({"type": "request_vote", "term": 5, **last}, THIRD)
     assert sent == []
     assert ours.member.term == 1
-    # Once the leader's connection is gone it may be replaced.
+    # Once the connection to the leader is lost, the follower votes again.
     ours.election.on_peer_silent(Peer(OTHER))
     bench.receive({"type": "pre_vote", "term": 2, **last}, THIRD)
     bench.receive({"type": "request_vote", "term": 2, **last}, THIRD)
     assert [message["type"] for message in sent] == ["pre_vote_ok", "response_vote"]
 
 
-def test_a_leader_of_an_old_term_is_told(ours: RaftNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leader_with_a_stale_term_is_sent_the_current_term(
+    ours: RaftNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
     transport = SilentTransport()
     sent = transport.sent
     monkeypatch.setattr(ours.transport, "send", transport.send)
@@ -363,17 +367,17 @@ def test_a_leader_of_an_old_term_is_told(ours: RaftNode, monkeypatch: pytest.Mon
     assert (ours.member.term, ours.member.leader) == (6, None)
 
 
-def test_asking_first_changes_no_term(ours: RaftNode) -> None:
+def test_pre_vote_does_not_change_the_term(ours: RaftNode) -> None:
     ours.member.election_deadline = 0.0
     ours.election.step(is_late=False)
     assert ours.member.term == 0
-    assert not ours.election.may_campaign()  # the library's own election stays closed
+    assert not ours.election.may_campaign()  # PySyncObj's own election must not start yet
     ours.on_message(Peer(THIRD), {"type": "pre_vote_ok", "term": 1})
     ours.election.step(is_late=False)
     assert ours.election.may_campaign()
 
 
-def test_a_vote_from_outside_the_voters_does_not_count(ours: RaftNode) -> None:
+def test_pre_vote_from_a_non_voter_is_not_counted(ours: RaftNode) -> None:
     ours.member.election_deadline = 0.0
     ours.election.step(is_late=False)
     ours.on_message(Peer("127.0.0.1:99"), {"type": "pre_vote_ok", "term": 1})
@@ -381,7 +385,7 @@ def test_a_vote_from_outside_the_voters_does_not_count(ours: RaftNode) -> None:
     assert not ours.election.may_campaign()
 
 
-def test_a_command_that_cannot_leave_is_settled_at_once(ours: RaftNode) -> None:
+def test_command_fails_immediately_when_the_leader_is_unreachable(ours: RaftNode) -> None:
     from cube.raft.proposing import Submission
 
     settled: list[int] = []
@@ -389,15 +393,15 @@ def test_a_command_that_cannot_leave_is_settled_at_once(ours: RaftNode) -> None:
     bench.append(2)
     assert not ours.member.is_leader
     ours.proposals.queue.put(Submission(unstamped(b"x"), lambda _r, reason: settled.append(reason)))
-    ours.take_proposals()  # the leader is known, and about to be dialled
+    ours.take_proposals()  # the leader is known, but not yet connected
     assert settled == []
-    ours.transport._links[OTHER].close()  # in vain
+    ours.transport._links[OTHER].close()  # the connection attempt fails
     ours.take_proposals()
     assert settled == [Reason.MISSING_LEADER]
 
 
 def missing_names() -> list[str]:
-    """What member.py uses of the library's object, and this release has not."""
+    """Return the SyncObj attributes that member.py uses but the installed PySyncObj lacks."""
     source = Path(member.__file__).read_text()
     names = re.findall(r"(?<!cube\.)raft\.(\w+)", source)
     names += [f"_SyncObj__{name}" for name in re.findall(r"_private\(\"(\w+)", source)]
@@ -405,14 +409,16 @@ def missing_names() -> list[str]:
     return [name for name in names if not hasattr(stock, name)]
 
 
-def test_every_private_name_in_use_exists_in_this_release(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_private_pysyncobj_names_in_use_exist_in_the_installed_release(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     assert VERSION == "0.3.17"
     assert missing_names() == [], "this release of pysyncobj no longer has them"
     monkeypatch.delattr(pysyncobj.SyncObj, "_SyncObj__getEntries")
     assert missing_names() == ["_SyncObj__getEntries"]
 
 
-def test_only_one_module_uses_private_names() -> None:
+def test_only_one_module_uses_private_pysyncobj_names() -> None:
     package = Path(member.__file__).parent
     assert [path.name for path in package.rglob("*.py") if "_SyncObj__" in path.read_text()] == [
         "member.py"

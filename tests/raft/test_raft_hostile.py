@@ -1,7 +1,7 @@
-"""The Raft port under attack: nothing breaks, nothing grows, nobody loses office.
+"""Tests that attacks on the Raft port cause no crash, memory growth or leader change.
 
-CUBE_RAFT_HOSTILE=10000 makes it the whole attack (minutes, on a machine with nothing else to do);
-every push runs a part of it, with election timeouts for a busy one.
+Set CUBE_RAFT_HOSTILE=10000 to run the full attack, which takes minutes and needs an idle machine.
+Every push runs a shorter attack, with election timeouts suited to a busy machine.
 """
 
 from __future__ import annotations
@@ -21,16 +21,18 @@ from tests.support.raft_tls import Authority
 
 COUNT = int(os.environ.get("CUBE_RAFT_HOSTILE", "500"))
 WARM_UP = 110
-IS_WHOLE = COUNT >= 10_000
-# Longer than a busy machine keeps a thread waiting, shorter than what an attack could make of it
-# (one frame busied the library's thread for 25 s).
-PATIENT = {"heartbeat_ms": 300, "election_min_ms": 2_000, "election_max_ms": 3_000}
+IS_FULL_ATTACK = COUNT >= 10_000
+# These timeouts are longer than scheduling delays on a busy machine, but shorter than the stalls
+# that an attack could cause (a single frame once blocked PySyncObj's thread for 25 s).
+RELAXED_TIMEOUTS = {"heartbeat_ms": 300, "election_min_ms": 2_000, "election_max_ms": 3_000}
 GROWTH_BYTES_MAX = 64 << 20
 
 
 @pytest.fixture(params=["plain", "tls"])
 async def processes(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Any]:
-    made = Processes(tmp_path, has_tls=request.param == "tls", **({} if IS_WHOLE else PATIENT))
+    made = Processes(
+        tmp_path, has_tls=request.param == "tls", **({} if IS_FULL_ATTACK else RELAXED_TIMEOUTS)
+    )
     yield made
     await made.close()
 
@@ -45,7 +47,7 @@ def resident_bytes(processes: Any) -> list[int]:
 
 
 class Witness:
-    """Writes through a follower meanwhile, and looks at what each member believes."""
+    """An observer that writes through a follower and records each member's term, leader and memory."""
 
     def __init__(self, processes: Any, writer: Any) -> None:
         self.processes = processes
@@ -60,17 +62,17 @@ class Witness:
             for process in self.processes.all:
                 status = await process.request("status")
                 self.beliefs.add((status["term"], status["leader"]))
-            began = time.perf_counter()
+            started_at = time.perf_counter()
             data = f"honest-{number}".encode().hex()
             await self.writer.request("propose", data=data, timeout_ms=10_000)
-            self.commit_ms.append((time.perf_counter() - began) * 1000)
+            self.commit_ms.append((time.perf_counter() - started_at) * 1000)
             number += 1
             now = resident_bytes(self.processes)
             self.peak = [max(pair) for pair in zip(self.peak or now, now, strict=True)]
             await asyncio.sleep(0.05)
 
 
-async def test_nothing_breaks_grows_or_changes_hands(
+async def test_attack_on_raft_port_causes_no_crash_memory_growth_or_leader_change(
     processes: Any, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     await processes.found(3)
@@ -87,9 +89,9 @@ async def test_nothing_breaks_grows_or_changes_hands(
     witness = Witness(processes, follower)
     before = resident_bytes(processes)
     watching = asyncio.create_task(witness.watch())
-    began = time.perf_counter()
+    started_at = time.perf_counter()
     await attack.run(COUNT)
-    seconds = time.perf_counter() - began
+    seconds = time.perf_counter() - started_at
     assert not watching.done(), watching.exception()
     watching.cancel()
     grown = [after - was for after, was in zip(witness.peak, before, strict=True)]
@@ -99,11 +101,11 @@ async def test_nothing_breaks_grows_or_changes_hands(
         f"turned_away={attack.turned_away} honest_writes={len(ordered)} "
         f"p50_ms={ordered[len(ordered) // 2]:.1f} max_ms={ordered[-1]:.1f}"
     )
-    here = leader.options["address"]
-    missed = {(term, None)}  # a heartbeat, on a machine too busy for one in two seconds
-    assert witness.beliefs - (set() if IS_WHOLE else missed) == {(term, here)}
+    leader_address = leader.options["address"]
+    missed = {(term, None)}  # a busy machine may miss heartbeats for two seconds
+    assert witness.beliefs - (set() if IS_FULL_ATTACK else missed) == {(term, leader_address)}
     assert max(grown) < GROWTH_BYTES_MAX
-    # And no worse off than before: all of them go on, with nothing said on the way out.
+    # After the attack, all members must still work and must have logged no traceback.
     assert sum(attack.made.values()) == WARM_UP + COUNT
     assert min(attack.made.values()) > 0
     for process in processes.all:
@@ -111,6 +113,6 @@ async def test_nothing_breaks_grows_or_changes_hands(
     logs = [await process.request("payloads") for process in processes.all]
     assert logs[0] == logs[1] == logs[2]
     assert b"evil".hex() not in logs[0]
-    said = capfd.readouterr()
-    assert "Traceback" not in said.err, said.err[-4000:]
-    print(said.out)
+    output = capfd.readouterr()
+    assert "Traceback" not in output.err, output.err[-4000:]
+    print(output.out)

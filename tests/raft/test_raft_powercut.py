@@ -1,5 +1,8 @@
-"""The power goes, on one node or on all at once: nothing acknowledged is lost, no term or vote goes
-back. One round of each kind here; scripts/campaigns/powercut does as many as asked."""
+"""Tests that a power cut loses no acknowledged entry and reverts no term or vote.
+
+The power is cut on a single node or on all nodes at once. Each kind of cut runs once here;
+scripts/campaigns/powercut runs any number of rounds.
+"""
 
 from __future__ import annotations
 
@@ -22,8 +25,8 @@ def directory() -> Iterator[Path]:
         yield made
 
 
-def test_a_power_cut_loses_what_was_not_synced_and_nothing_else(directory: Path) -> None:
-    """Else the rounds below would show nothing."""
+def test_simulated_power_cut_loses_only_unsynced_data(directory: Path) -> None:
+    """The other power-cut tests would prove nothing if the simulation kept unsynced data."""
     disk = Disk(directory / "disk", 8)
     try:
         with (disk.path / "synced").open("wb") as file:
@@ -41,9 +44,11 @@ def test_a_power_cut_loses_what_was_not_synced_and_nothing_else(directory: Path)
 
 @pytest.mark.parametrize("size", [1, 3])
 @pytest.mark.parametrize("kind", KINDS)
-async def test_nothing_acknowledged_is_lost(directory: Path, kind: str, size: int) -> None:
-    one = Round(directory, size, kind, seed=1)
+async def test_power_cut_loses_no_acknowledged_entries(
+    directory: Path, kind: str, size: int
+) -> None:
+    power_cut = Round(directory, size, kind, seed=1)
     try:
-        await one.run()
+        await power_cut.run()
     finally:
-        await one.close()
+        await power_cut.close()

@@ -1,4 +1,4 @@
-"""A member that was recovered, beside those that were left behind."""
+"""Tests for a Raft member after disaster recovery, and its isolation from the old members."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ import pytest
 
 from cube.ports.log import RaftRole
 from cube.raft import election
-from cube.raft.offline import Order, give_order, read_contents
+from cube.raft.offline import Order, read_contents, start_recovery
 from cube.raft.replication import EntriesLost
-from tests.support.raft_support import PROPOSE_MS, RealCluster, propose_surely
+from tests.support.raft_support import PROPOSE_MS, RealCluster, propose_until_committed
 from tests.support.waiting import until
 
 
 async def found_and_recover(cluster: RealCluster) -> None:
-    """Three members, ended; the first is to be the only voter of what goes on."""
+    """Create three members, stop them, and prepare the first to recover as the only voter."""
     await cluster.found(3)
     for data in (b"a", b"b"):
         await cluster.logs[0].propose(data, PROPOSE_MS)
@@ -25,10 +25,10 @@ async def found_and_recover(cluster: RealCluster) -> None:
     directory = cluster.directory / "0"
     term = read_contents(directory).term + 1_000
     order = Order(term=term, lineage="second", at_ms=9_000, commands=(b"c",))
-    give_order(directory, order, cluster.directory / "copy")
+    start_recovery(directory, order, cluster.directory / "copy")
 
 
-async def test_it_leads_alone_with_all_that_its_log_held(tmp_path: Path) -> None:
+async def test_recovered_member_becomes_sole_leader_and_keeps_its_log(tmp_path: Path) -> None:
     cluster = RealCluster(tmp_path)
     await found_and_recover(cluster)
     log = await cluster.start(0)
@@ -38,14 +38,14 @@ async def test_it_leads_alone_with_all_that_its_log_held(tmp_path: Path) -> None
     assert [voter.address for voter in status.voters] == [cluster.addresses[0]]
     assert (status.lineage, status.term > 1_000) == ("second", True)
     await log.propose(b"d", PROPOSE_MS)
-    # Members of its own lineage join and vote; it is told to them with the grant.
+    # New members receive the lineage with their join grant, and can then become voters.
     for number in (3, 4):
         cluster.lineages[number] = "second"
         joined = await cluster.start(number, (cluster.addresses[0],), joining=True)
         await log.add_voter(cluster.addresses[number], PROPOSE_MS)
         await until(lambda joined=joined: joined.status().role is RaftRole.VOTER)  # type: ignore[misc]
     assert await cluster.agree() == [b"a", b"b", b"c", b"d"]
-    # A restart forgets nothing of it.
+    # The lineage survives a restart.
     await cluster.stop(3)
     cluster.lineages.clear()
     again = await cluster.start(3)
@@ -54,12 +54,15 @@ async def test_it_leads_alone_with_all_that_its_log_held(tmp_path: Path) -> None
     await cluster.close()
 
 
-async def test_the_old_majority_is_a_stranger_to_it(
+async def test_recovered_member_and_old_majority_ignore_each_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They can lead a second cluster (nobody can keep them from it), but neither side is moved by
-    the other: no vote, no term, no entry, though each dials the other all the while."""
-    monkeypatch.setattr(election, "wall_s", lambda: 0)  # or all would be of the same term
+    """The old members cannot be prevented from forming a second cluster.
+
+    The two sides keep connecting to each other, but must never exchange a vote, term or entry.
+    """
+    # otherwise both sides would have the same term
+    monkeypatch.setattr(election, "wall_s", lambda: 0)
     cluster = RealCluster(tmp_path)
     await found_and_recover(cluster)
     new = await cluster.start(0)
@@ -68,8 +71,8 @@ async def test_the_old_majority_is_a_stranger_to_it(
     olds = [await cluster.start(number) for number in (1, 2)]
     await until(lambda: any(log.status().role is RaftRole.LEADER for log in olds))
     for number in range(20):
-        await propose_surely(olds[0], b"old %d" % number)
-        await propose_surely(new, b"new %d" % number)
+        await propose_until_committed(olds[0], b"old %d" % number)
+        await propose_until_committed(new, b"new %d" % number)
     assert (new.status().term, new.status().role) == (term, RaftRole.LEADER)
     assert all(log.status().term < 1_000 for log in olds)
     assert not any(data.startswith(b"old") for data in cluster.replicas[0].payloads)
@@ -77,16 +80,19 @@ async def test_the_old_majority_is_a_stranger_to_it(
     await cluster.close()
 
 
-async def test_a_majority_whose_disks_went_back_in_time_is_not_followed(
+async def test_member_does_not_follow_a_majority_restored_from_older_disks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It agrees on other entries at the same places. Whoever still has the first ones ends, and changes
-    nothing; the others go on, whatever terms there were before."""
+    """The restored majority commits different entries at the same indexes.
+
+    The member that still has the original entries exits without changing them. The majority
+    continues, regardless of the earlier terms.
+    """
     now_s = 1_000
     monkeypatch.setattr(election, "wall_s", lambda: now_s)
     cluster = RealCluster(tmp_path)
     await cluster.found(3)
-    await propose_surely(cluster.logs[0], b"early")
+    await propose_until_committed(cluster.logs[0], b"early")
     for number in range(3):
         await cluster.stop(number)
     for number in (1, 2):
@@ -94,7 +100,7 @@ async def test_a_majority_whose_disks_went_back_in_time_is_not_followed(
     for number in range(3):
         await cluster.start(number)
     for _ in range(5):
-        await propose_surely(cluster.logs[0], b"lost")
+        await propose_until_committed(cluster.logs[0], b"lost")
     for number in range(3):
         await cluster.stop(number)
     now_s += 60
@@ -103,7 +109,7 @@ async def test_a_majority_whose_disks_went_back_in_time_is_not_followed(
         shutil.move(tmp_path / f"{number}.old", tmp_path / str(number))
         await cluster.start(number)
     for _ in range(9):
-        await propose_surely(cluster.logs[1], b"other")
+        await propose_until_committed(cluster.logs[1], b"other")
     await cluster.start(0)
     await until(lambda: bool(cluster.fatal))
     assert isinstance(cluster.fatal.pop(), EntriesLost)

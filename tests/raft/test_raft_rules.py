@@ -1,5 +1,8 @@
-"""What a rule of this adapter mends in PySyncObj, not another piece of the algorithm. Red on the stock
-library where it can be shown there."""
+"""Tests for the rules that Cube's adapter adds to work around PySyncObj's faults.
+
+The rules do not replace any part of the algorithm. Where possible, a test also shows that
+unmodified PySyncObj fails.
+"""
 
 from __future__ import annotations
 
@@ -29,13 +32,13 @@ from cube.raft.transport import transport as transport_module
 from cube.raft.transport.links import Link
 from cube.raft.transport.peer_tls import admit
 from cube.raft.transport.streams import TlsStream
-from cube.raft.transport.transport import SHAKE_S_PER_TURN_MAX
+from cube.raft.transport.transport import HANDSHAKE_BUDGET_PER_TURN_S
 from tests.raft.test_raft_findings import (
-    BOTH,
+    IMPLEMENTATIONS,
     OTHER,
     SELF,
-    STOCK_IS_RED,
     THIRD,
+    XFAIL_ON_STOCK,
     Bench,
     SilentTransport,
     StockCounter,
@@ -47,8 +50,8 @@ from tests.support.raft_support import ListReplica
 __all__ = ["bench", "ours"]  # fixtures
 
 
-class Earlier(pysyncobj.SyncObj):  # type: ignore[misc]
-    """A release of a stock program, and the next one, which has a method more."""
+class OldRelease(pysyncobj.SyncObj):  # type: ignore[misc]
+    """An old release of a plain PySyncObj program. `NewRelease` is the same program with one more method."""
 
     def __init__(self) -> None:
         self.called: list[str] = []
@@ -60,22 +63,22 @@ class Earlier(pysyncobj.SyncObj):  # type: ignore[misc]
         self.called.append("stop_job")
 
 
-class Later(Earlier):
+class NewRelease(OldRelease):
     @pysyncobj.replicated  # type: ignore[untyped-decorator]
     def delete_job(self) -> None:
         self.called.append("delete_job")
 
 
-@STOCK_IS_RED
-def test_stock_an_entry_means_the_same_to_the_next_release() -> None:
-    entry = library_pickle.dumps(Earlier()._methodToID["stop_job_v0"])
-    later = Later()
+@XFAIL_ON_STOCK
+def test_stock_library_entry_keeps_its_meaning_after_a_method_is_added() -> None:
+    entry = library_pickle.dumps(OldRelease()._methodToID["stop_job_v0"])
+    later = NewRelease()
     later._SyncObj__doApplyCommand(b"\x00" + entry)
     assert later.called == ["stop_job"]
 
 
-def test_an_entry_is_the_proposers_bytes_and_nothing_else(ours: RaftNode) -> None:
-    """There is one operation. What the bytes mean is the state machine's own affair."""
+def test_log_entry_contains_exactly_the_proposed_bytes(ours: RaftNode) -> None:
+    """The log has a single operation, and only the state machine interprets the bytes."""
     bench = Bench(ours, lambda index: stamped(unstamped(b"anything %d" % index), 7))
     bench.append(2, 3, commit_index=3)
     ours.applier.apply_committed()
@@ -91,29 +94,27 @@ def stock_with_journal(path: Path) -> Any:
     )
 
 
-@STOCK_IS_RED
-def test_stock_a_commit_index_beyond_the_log_commits_nothing(tmp_path: Path) -> None:
+@XFAIL_ON_STOCK
+def test_stock_library_ignores_a_stored_commit_index_beyond_the_log(tmp_path: Path) -> None:
     stock = stock_with_journal(tmp_path / "journal")
     stock._SyncObj__raftLog.setRaftCommitIndex(50)
     stock._SyncObj__raftLog.onOneSecondTimer()
     stock._SyncObj__raftLog._destroy()
-    again = stock_with_journal(tmp_path / "journal")
-    commit_index, last_index = again._SyncObj__raftCommitIndex, again._SyncObj__raftLog[-1][1]
-    again._SyncObj__raftLog._destroy()
+    reopened = stock_with_journal(tmp_path / "journal")
+    commit_index, last_index = reopened._SyncObj__raftCommitIndex, reopened._SyncObj__raftLog[-1][1]
+    reopened._SyncObj__raftLog._destroy()
     assert commit_index <= last_index
 
 
-def test_a_commit_index_beyond_the_log_commits_nothing(tmp_path: Path) -> None:
+def test_stored_commit_index_beyond_the_end_of_the_log_is_ignored(tmp_path: Path) -> None:
     journal = FileJournal(tmp_path / "journal", fsync=False)
     journal.setRaftCommitIndex(50)
     journal._destroy()
     assert FileJournal(tmp_path / "journal", fsync=False).getRaftCommitIndex() == 1
 
 
-@pytest.mark.parametrize("kind", [pytest.param("stock", marks=STOCK_IS_RED), "ours"])
-def test_a_leader_that_nobody_answers_steps_down_within_two_seconds(
-    kind: str, ours: RaftNode
-) -> None:
+@pytest.mark.parametrize("kind", [pytest.param("stock", marks=XFAIL_ON_STOCK), "ours"])
+def test_leader_without_replies_steps_down_within_two_seconds(kind: str, ours: RaftNode) -> None:
     conf: Any = pysyncobj.SyncObjConf() if kind == "stock" else library_conf(RaftSettings())
     assert conf.leaderFallbackTimeout < 2.0
     if kind == "stock":
@@ -126,17 +127,19 @@ def test_a_leader_that_nobody_answers_steps_down_within_two_seconds(
     assert not ours.member.is_leader
 
 
-def test_silence_counts_only_while_one_listens(ours: RaftNode) -> None:
-    """A leader that was held up for seconds has the others' answers still to read."""
+def test_stalled_leader_reads_pending_replies_before_stepping_down(ours: RaftNode) -> None:
+    """A leader that was stalled for seconds may have replies that it has not read yet."""
     Bench(ours, lambda _index: NO_OP).lead(term=1, last_index=3)
     ours.member.answered_at.update(dict.fromkeys([Peer(OTHER), Peer(THIRD)], monotonic() - 10.0))
     ours.tick(0.0, late_s=10.0)
     assert ours.member.is_leader
-    ours.tick(0.0)  # it has read them: there were none
+    ours.tick(0.0)  # the leader has now polled and found no replies
     assert not ours.member.is_leader
 
 
-def test_who_was_held_up_listens_before_it_stands(ours: RaftNode) -> None:
+def test_stalled_follower_reads_pending_messages_before_starting_an_election(
+    ours: RaftNode,
+) -> None:
     ours.member.election_deadline = monotonic() - 10.0
     ours.election.step(is_late=True)
     assert ours.election._pre_vote_term == -1
@@ -145,7 +148,7 @@ def test_who_was_held_up_listens_before_it_stands(ours: RaftNode) -> None:
 
 
 def settled_leader(ours: RaftNode) -> list[int]:
-    """It leads, its own entry is committed; what changes come to is in the list."""
+    """Make the node a leader whose first entry is committed. Return an empty list for results."""
     Bench(ours, lambda _index: NO_OP).lead(term=1, last_index=2)
     ours.member.no_op_index = 2
     ours.member.commit_to(2)
@@ -153,8 +156,8 @@ def settled_leader(ours: RaftNode) -> list[int]:
     return []
 
 
-def test_a_voter_that_is_not_up_is_not_added(ours: RaftNode) -> None:
-    """The library appends the change at once: two of four voters are then a quorum no more."""
+def test_unreachable_node_is_not_added_as_a_voter(ours: RaftNode) -> None:
+    """PySyncObj appends the change immediately, after which two live voters are no longer a quorum."""
     reasons = settled_leader(ours)
     absent, deadline = "127.0.0.1:21", monotonic() + 60
     ours.membership.request(
@@ -178,18 +181,18 @@ def test_a_leader_does_not_remove_itself(ours: RaftNode) -> None:
     assert SELF in ours.member.configuration.current
 
 
-@pytest.mark.parametrize("kind", [pytest.param("stock", marks=STOCK_IS_RED), "ours"])
+@pytest.mark.parametrize("kind", [pytest.param("stock", marks=XFAIL_ON_STOCK), "ours"])
 def test_no_command_is_long_enough_to_be_cut_into_chunks(kind: str) -> None:
     conf: Any = pysyncobj.SyncObjConf() if kind == "stock" else library_conf(RaftSettings())
     longest = stamped(unstamped(bytes(ENTRY_BYTES_MAX)), 0)
     assert len(longest) < conf.appendEntriesBatchSizeBytes
 
 
-@pytest.mark.parametrize("bench", BOTH, indirect=True)
-def test_an_entry_that_is_not_on_the_leaders_disk_does_not_count(
+@pytest.mark.parametrize("bench", IMPLEMENTATIONS, indirect=True)
+def test_leader_counts_itself_towards_a_commit_only_after_syncing_the_entry(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With one follower's answer it is a majority only once the leader itself has it."""
+    """One follower's acknowledgement makes a majority only once the leader has stored the entry."""
     bench.lead(term=1, last_index=5)
     member = bench.member
     bench.raft._SyncObj__raftMatchIndex[Peer(OTHER)] = 5
@@ -206,8 +209,8 @@ def test_an_entry_that_is_not_on_the_leaders_disk_does_not_count(
         assert member.member.commit_index == 5
 
 
-def test_a_voter_counts_once(ours: RaftNode) -> None:
-    """The library counts answers: one voter that answers twice would elect a leader of two."""
+def test_repeated_votes_from_one_voter_count_once(ours: RaftNode) -> None:
+    """PySyncObj counts replies, so a duplicate vote could elect a leader with two of five voters."""
     ours.member.set_configuration(
         ours.member.configuration.appended(9, frozenset({SELF, OTHER, THIRD, "h:4", "h:5"}))
     )
@@ -225,11 +228,13 @@ def test_a_voter_counts_once(ours: RaftNode) -> None:
     assert ours.member.is_leader
 
 
-def test_a_late_reply_to_a_killed_process_settles_nothing(
+def test_reply_meant_for_a_killed_process_is_ignored_after_restart(
     ours: RaftNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The leader holds forwarded commands back while it transfers leadership. Meanwhile their member may
-    be killed, start again and forward others."""
+    """Replies can be late because the leader holds forwarded commands during a leadership transfer.
+
+    In the meantime, the forwarding member may be killed, restart and forward new commands.
+    """
     transport = SilentTransport()
     monkeypatch.setattr(ours.transport, "send", transport.send)
     Bench(ours, lambda index: stamped(unstamped(b"%d" % index), 0)).append(2)
@@ -245,23 +250,23 @@ def test_a_late_reply_to_a_killed_process_settles_nothing(
     assert settled == [Reason.NOT_LEADER]
 
 
-def test_a_forwarded_command_is_settled_once_its_leader_is_given_up(
+def test_forwarded_command_fails_when_the_follower_abandons_the_leader(
     ours: RaftNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """By a vote, too: no reply of the old leader is accepted afterwards."""
+    """Voting for another candidate also abandons the leader, whose replies are then ignored."""
     monkeypatch.setattr(ours.transport, "send", SilentTransport().send)
     Bench(ours, lambda index: stamped(unstamped(b"%d" % index), 0)).append(2)
     settled: list[int] = []
     ours.proposals.queue.put(Submission(unstamped(b"x"), lambda _r, reason: settled.append(reason)))
     ours.proposals.take_waiting()
-    ours.member.heard_at = 0.0  # silent, but still connected
+    ours.member.heard_at = 0.0  # the leader is silent but still connected
     vote = {"type": "request_vote", "term": 2, "last_log_index": 9, "last_log_term": 1}
     ours.on_message(Peer(THIRD), vote)
     assert (ours.member.leader, settled) == (None, [Reason.LEADER_CHANGED])
 
 
-def test_nothing_is_applied_past_a_snapshot_that_could_not_be_loaded(ours: RaftNode) -> None:
-    """A newer snapshot waits for the loader, too, and takes its OSError for a failed disk."""
+def test_no_entry_is_applied_after_a_snapshot_fails_to_load(ours: RaftNode) -> None:
+    """A newer snapshot also waits for the loader, and treats the loader's OSError as a disk fault."""
 
     class Unreadable(io.BytesIO):
         def read(self, _size: int | None = -1) -> bytes:
@@ -276,9 +281,8 @@ def test_nothing_is_applied_past_a_snapshot_that_could_not_be_loaded(ours: RaftN
     assert ours.member.applied_index == 1
 
 
-def test_a_guest_deposes_nobody(ours: RaftNode) -> None:
-    """Neither as a leader of a higher term, nor by a vote that a leader seems to wish, nor by a
-    term that it says it has heard of."""
+def test_non_member_cannot_depose_the_leader(ours: RaftNode) -> None:
+    """The guest tries a higher-term heartbeat, a fake leadership transfer and a term hint."""
     bench = Bench(ours, lambda _index: NO_OP)
     bench.append(2, term=1)
     assert ours.member.leader == Peer(OTHER)
@@ -297,14 +301,15 @@ def test_a_guest_deposes_nobody(ours: RaftNode) -> None:
     }
     bench.receive(heartbeat, sender=guest)
     assert (ours.member.leader, ours.member.term) == (Peer(OTHER), 1)
-    # Once the leader is silent, it may be one that this member has not heard of.
+    # Once the leader is silent, the guest could be a real leader that this member does not know
+    # yet.
     ours.member.heard_at = 0.0
     bench.receive(heartbeat, sender=guest)
     assert (ours.member.leader, ours.member.term) == (Peer(guest), 7)
 
 
-def test_a_node_without_its_disk_is_not_taken_for_the_one_that_was_there() -> None:
-    """Over sockets: tests/contract/test_raft_tls.py."""
+def test_node_with_a_wiped_disk_is_rejected_at_its_old_address() -> None:
+    """tests/contract/test_raft_tls.py tests the same rule over real sockets."""
 
     class Roster:
         def is_removed(self, node_id: NodeId) -> bool:
@@ -323,7 +328,7 @@ def test_a_node_without_its_disk_is_not_taken_for_the_one_that_was_there() -> No
 
 
 def stock_leader() -> Bench:
-    """The library's member leads three, and its own first entry is committed."""
+    """Return a stock PySyncObj leader of three members whose first entry is committed."""
     stock = Bench(StockCounter(), lambda _index: NO_OP)
     stock.lead(term=1, last_index=2)
     stock.member._SyncObj__raftCommitIndex = stock.member._SyncObj__raftLastApplied = 2
@@ -331,8 +336,8 @@ def stock_leader() -> Bench:
     return stock
 
 
-@STOCK_IS_RED
-def test_stock_one_change_of_the_voters_at_a_time_and_only_to_one_that_is_up() -> None:
+@XFAIL_ON_STOCK
+def test_stock_library_adds_voters_one_at_a_time_and_only_if_reachable() -> None:
     stock = stock_leader()
     for port in (21, 22):
         stock.member.addNodeToCluster(Node(f"127.0.0.1:{port}"))
@@ -341,8 +346,8 @@ def test_stock_one_change_of_the_voters_at_a_time_and_only_to_one_that_is_up() -
     assert len(stock.member._SyncObj__otherNodes) == 2, "neither was ever up"
 
 
-@STOCK_IS_RED
-def test_stock_a_command_that_cannot_leave_is_settled_at_once() -> None:
+@XFAIL_ON_STOCK
+def test_stock_library_fails_a_command_immediately_when_it_cannot_be_sent() -> None:
     stock = Bench(StockCounter(), lambda _index: NO_OP)
     stock.append(2)
     stock.member._SyncObj__transport.send = lambda _node, _message: False
@@ -352,8 +357,8 @@ def test_stock_a_command_that_cannot_leave_is_settled_at_once() -> None:
     assert settled
 
 
-@STOCK_IS_RED
-def test_stock_nobody_helps_to_depose_a_leader_that_it_hears() -> None:
+@XFAIL_ON_STOCK
+def test_stock_library_ignores_vote_requests_while_it_hears_from_the_leader() -> None:
     stock = Bench(StockCounter(), lambda _index: NO_OP)
     stock.append(2)
     log_end = {"last_log_index": 9, "last_log_term": 9}
@@ -361,8 +366,12 @@ def test_stock_nobody_helps_to_depose_a_leader_that_it_hears() -> None:
     assert stock.member._SyncObj__raftCurrentTerm == 1
 
 
-def test_a_guest_that_contradicts_what_is_committed_is_hung_up_on(ours: RaftNode) -> None:
-    """Believed to lead for want of a leader, it must not end the process, as a voter's word does."""
+def test_non_member_that_contradicts_committed_entries_is_disconnected(ours: RaftNode) -> None:
+    """A conflict with committed entries is fatal only if it comes from a voter.
+
+    A guest that is accepted as leader because there is no other must not be able to crash the
+    process.
+    """
     bench = Bench(ours, lambda index: stamped(unstamped(b"%d" % index), 0))
     bench.append(2, 3, term=1, commit_index=3)
     message = {
@@ -381,17 +390,17 @@ def test_a_guest_that_contradicts_what_is_committed_is_hung_up_on(ours: RaftNode
         bench.receive({**message, "term": 8, "entries": [(NO_OP, 2, 8)]}, sender=THIRD)
 
 
-def test_handshakes_get_a_share_of_each_turn(
+def test_tls_handshakes_get_a_limited_time_budget_per_tick(
     ours: RaftNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = [0.0]
 
     class Slow(TlsStream):
         def __init__(self) -> None:
-            """No socket: shake() is all that is asked of it."""
+            """Skip creating a socket, because the test only calls `shake()`."""
 
         def shake(self) -> bool:
-            clock[0] += 0.6 * SHAKE_S_PER_TURN_MAX
+            clock[0] += 0.6 * HANDSHAKE_BUDGET_PER_TURN_S
             return True
 
     monkeypatch.setattr(transport_module, "monotonic", lambda: clock[0])
@@ -400,22 +409,22 @@ def test_handshakes_get_a_share_of_each_turn(
     assert ours.transport.shake(Slow())
 
 
-def test_what_was_said_leaves_before_the_thread_waits(
+def test_outgoing_messages_are_flushed_before_the_raft_thread_blocks(
     ours: RaftNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """For its disk (the others sync meanwhile), and for its peers."""
-    story: list[str] = []
+    """Flushing before the disk sync and the network poll lets the peers work in parallel."""
+    events: list[str] = []
 
-    class Said(Link):
+    class RecordingLink(Link):
         def __init__(self) -> None:
-            """No connection: flush() is all that is asked of it."""
+            """Skip creating a connection, because the test only calls `flush()`."""
 
         def flush(self) -> None:
-            story.append("left")
+            events.append("left")
 
     def note(event: str, *_arguments: object) -> None:
-        story.append(event)
-        ours.transport.flush_later(Said())
+        events.append(event)
+        ours.transport.flush_later(RecordingLink())
 
     note("said")
     monkeypatch.setattr(ours.journal, "sync", lambda: note("synced"))
@@ -423,13 +432,13 @@ def test_what_was_said_leaves_before_the_thread_waits(
     ours.member.election_deadline = float("inf")
     ours.tick(0.0)
     ours.transport.flush()
-    assert story == ["said", "left", "synced", "left", "waited", "left"]
+    assert events == ["said", "left", "synced", "left", "waited", "left"]
 
 
-def test_a_leader_with_nothing_to_say_waits_for_its_next_heartbeat(
+def test_idle_leader_sends_only_one_heartbeat_per_interval(
     ours: RaftNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Answers end a turn: a heartbeat in each would be answered at once, and so on for ever."""
+    """Every reply wakes the loop, so sending a heartbeat on every tick would cause a busy loop."""
     Bench(ours, lambda _index: NO_OP).lead(term=1, last_index=3)
     sent: list[str] = []
 

@@ -1,4 +1,4 @@
-"""Logs as a release writes them, and the states that it makes of them: later programs make the same."""
+"""Records a release's logs and resulting states, which later releases must reproduce."""
 
 from __future__ import annotations
 
@@ -19,12 +19,15 @@ from cube.statemachine.content import content_digest
 from cube.statemachine.snapshot import dump
 from tests.property.histories import histories
 
-HISTORIES = 1_000  # drawn, of which a tenth or so is kept
+HISTORIES = 1_000  # number of histories generated; about a tenth are kept
 
 
 class History(msgspec.Struct):
-    """Entries as (index, term, time, command), and the state after them; bytes in hexadecimal. `digest`:
-    what a node of that release tells of it; empty: it told none."""
+    """A recorded log and the state that results from it, with bytes encoded in hexadecimal.
+
+    Each entry is (index, term, time, command). `digest` is the state digest that a node of that
+    release reports, or empty if the release reported none.
+    """
 
     entries: list[tuple[int, int, int, str]]
     dump: str
@@ -43,9 +46,8 @@ def read(path: Path) -> list[History]:
 
 
 def record(path: Path, count: int = HISTORIES) -> None:
-    """Histories that this program has made, always the same: those in which something happens for the first
-    time."""
-    found: list[History] = []
+    """Generate histories deterministically and save those that cover a new kind of outcome."""
+    recorded: list[History] = []
     known: set[tuple[str, ...]] = set()
 
     @settings(
@@ -57,26 +59,26 @@ def record(path: Path, count: int = HISTORIES) -> None:
     )
     @given(histories())
     def run(entries: list[c.Entry]) -> None:
-        state, seen = ClusterState(), set()
+        state, signatures = ClusterState(), set()
         for entry in entries:
             step = apply(state, entry)
             state = step.state
-            seen.add(_what_came(entry.command.body, step))
-        if seen <= known:
+            signatures.add(_outcome_signature(entry.command.body, step))
+        if signatures <= known:
             return
-        known.update(seen)
-        made = [
+        known.update(signatures)
+        encoded = [
             (one.index, one.term, one.at_ms, codec.encode_command(one.command).hex())
             for one in entries
         ]
-        found.append(History(made, dump(state).hex(), content_digest(state)))
+        recorded.append(History(encoded, dump(state).hex(), content_digest(state)))
 
     run()
-    path.write_bytes(lzma.compress(msgspec.json.encode(found)))
+    path.write_bytes(lzma.compress(msgspec.json.encode(recorded)))
 
 
-def _what_came(body: c.Body, step: Step) -> tuple[str, ...]:
+def _outcome_signature(body: c.Body, step: Step) -> tuple[str, ...]:
     outcome = step.outcome
-    came = outcome.message if isinstance(outcome, Rejected) else type(outcome).__name__
+    result = outcome.message if isinstance(outcome, Rejected) else type(outcome).__name__
     events = {f"{type(event).__name__} {getattr(event, 'kind', '')}" for event in step.events}
-    return (type(body).__name__, re.sub(r"\W*\w*\d\w*", "", came), *sorted(events))
+    return (type(body).__name__, re.sub(r"\W*\w*\d\w*", "", result), *sorted(events))

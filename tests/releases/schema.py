@@ -1,5 +1,8 @@
-"""What programs of different versions read of each other, as text: the commands of the log, the state, and
-the messages between nodes. Each release has its own beside this file."""
+"""Describes and compares the data formats that different Cube versions must share.
+
+These are the log's commands, the state and the messages between nodes. Each release's schema is
+stored in this directory.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ ROOTS = (
 
 
 class Struct(msgspec.Struct, frozen=True):
-    """`fields`: in their order, as `type`, or `type = default`."""
+    """The description of a struct. `fields` lists each field in order, as `type` or `type = default`."""
 
     tag: str
     is_array: bool
@@ -41,7 +44,7 @@ class Struct(msgspec.Struct, frozen=True):
 
 
 class Schema(msgspec.Struct, frozen=True):
-    """By name. `enums`: members by name, with what is written for them."""
+    """All structs and enums, by name. Each enum maps its member names to their serialised values."""
 
     level: int
     structs: dict[str, Struct] = {}
@@ -49,49 +52,51 @@ class Schema(msgspec.Struct, frozen=True):
 
 
 def describe(level: int, roots: tuple[object, ...] = ROOTS) -> Schema:
-    found = Schema(level)
+    schema = Schema(level)
     classes: dict[str, type] = {}
     for root in roots:
-        _describe(inspect.type_info(root), found, classes)
-    return found
+        _describe(inspect.type_info(root), schema, classes)
+    return schema
 
 
-def _describe(kind: inspect.Type, found: Schema, classes: dict[str, type]) -> str:
-    """The type's name; `found` has what it consists of."""
+def _describe(kind: inspect.Type, schema: Schema, classes: dict[str, type]) -> str:
+    """Return the type's name, and add the structs and enums that it uses to `schema`."""
     match kind:
         case inspect.StructType():
-            name = _own_name(kind.cls, classes)
-            if name not in found.structs:
+            name = _unique_name(kind.cls, classes)
+            if name not in schema.structs:
                 config = kind.cls.__struct_config__
                 tag = "" if config.tag is None else str(config.tag)
-                struct = found.structs[name] = Struct(tag, config.array_like, {})
+                struct = schema.structs[name] = Struct(tag, config.array_like, {})
                 for field in kind.fields:
-                    text = _describe(field.type, found, classes)
+                    text = _describe(field.type, schema, classes)
                     struct.fields[field.encode_name] = text + _default(field)
             return name
         case inspect.EnumType():
-            name = _own_name(kind.cls, classes)
-            found.enums[name] = {one.name: str(one.value) for one in kind.cls}
+            name = _unique_name(kind.cls, classes)
+            schema.enums[name] = {member.name: str(member.value) for member in kind.cls}
             return name
         case inspect.UnionType():
-            return " | ".join(sorted(_describe(one, found, classes) for one in kind.types))
+            return " | ".join(sorted(_describe(member, schema, classes) for member in kind.types))
         case inspect.TupleType():
-            return f"({', '.join(_describe(one, found, classes) for one in kind.item_types)})"
+            return (
+                f"({', '.join(_describe(member, schema, classes) for member in kind.item_types)})"
+            )
         case inspect.ListType() | inspect.VarTupleType():
-            return f"[{_describe(kind.item_type, found, classes)}]"
+            return f"[{_describe(kind.item_type, schema, classes)}]"
         case inspect.DictType():
-            key = _describe(kind.key_type, found, classes)
-            return f"{{{key}: {_describe(kind.value_type, found, classes)}}}"
+            key = _describe(kind.key_type, schema, classes)
+            return f"{{{key}: {_describe(kind.value_type, schema, classes)}}}"
         case inspect.LiteralType():
             return " | ".join(map(repr, kind.values))
         case inspect.Metadata():
-            return _describe(kind.type, found, classes)
+            return _describe(kind.type, schema, classes)
         case _:
             return type(kind).__name__.removesuffix("Type").lower()
 
 
-def _own_name(cls: type, classes: dict[str, type]) -> str:
-    """Levels go by names."""
+def _unique_name(cls: type, classes: dict[str, type]) -> str:
+    """Return the class's name, which must be unique because feature levels refer to types by name."""
     assert classes.setdefault(cls.__name__, cls) is cls, f"two are called {cls.__name__}"
     return cls.__name__
 
@@ -105,31 +110,42 @@ def _default(field: inspect.Field) -> str:
 
 
 def _value(value: object) -> str:
-    """Of a struct only what is not at its default: a new field is no change of what has one."""
+    """Format a default value as text.
+
+    Struct fields that have their default are omitted, so that adding a field does not change the
+    text.
+    """
     if not isinstance(value, msgspec.Struct):
         return msgspec.json.encode(value, order="deterministic").decode()
-    told = [
+    field_texts = [
         f"{field.name}={_value(inner)}"
         for field in msgspec.structs.fields(type(value))
         if (inner := getattr(value, field.name)) != field.default
         and (inner or field.default_factory is msgspec.NODEFAULT)
     ]
-    return f"{type(value).__name__}({', '.join(told)})"
+    return f"{type(value).__name__}({', '.join(field_texts)})"
 
 
 def changes(old: Schema, new: Schema) -> tuple[dict[str, bool], list[str]]:
-    """(what is new, by the names that model.levels has for it, and whether an older program can pass it
-    over; what an older program would read otherwise)."""
+    """Compare two schemas and return (additions, incompatible changes).
+
+    The additions map each new name, spelled as in model.levels, to whether an older release can
+    ignore it. The incompatible changes are those that an older release would read differently.
+    """
     added: dict[str, bool] = {}
     broken: list[str] = []
     for name, members in new.enums.items():
         before = old.enums.get(name, {})
         added |= {
-            f"{name}.{one}": True for one in members if name in old.enums and one not in before
+            f"{name}.{member}": True
+            for member in members
+            if name in old.enums and member not in before
         }
     for name, before in old.enums.items():
-        kept = new.enums.get(name, {})
-        broken += [f"{name}.{one}" for one, text in before.items() if kept.get(one) != text]
+        new_members = new.enums.get(name, {})
+        broken += [
+            f"{name}.{member}" for member, text in before.items() if new_members.get(member) != text
+        ]
     for name, struct in new.structs.items():
         if name not in old.structs:
             added[name] = True
@@ -151,13 +167,13 @@ def changes(old: Schema, new: Schema) -> tuple[dict[str, bool], list[str]]:
         broken += [
             f"{name}.{field}"
             for field, text in struct.fields.items()
-            if not _holds(now.fields.get(field, ""), text)
+            if not _is_compatible(now.fields.get(field, ""), text)
         ]
     return added, broken
 
 
-def _holds(new: str, old: str) -> bool:
-    """What the old field reads and writes the new one does, and it means the same. A union may grow."""
+def _is_compatible(new: str, old: str) -> bool:
+    """Return True if the new field has the old field's default and accepts all of its types."""
     new_types, _, new_default = new.partition(" = ")
     old_types, _, old_default = old.partition(" = ")
     return new_default == old_default and set(old_types.split(" | ")) <= set(new_types.split(" | "))

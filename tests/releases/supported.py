@@ -1,5 +1,8 @@
-"""The releases whose nodes this program runs beside, and from which it upgrades: in `releases.json`, the
-oldest first. scripts/release adds one. A clone may lack tags, so their commits are there."""
+"""The releases that this version can share a cluster with and upgrade from.
+
+They are listed in `releases.json`, oldest first, and scripts/release adds to the list. Commits are
+recorded because a clone may lack tags.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ class Release(msgspec.Struct, frozen=True):
 
     @property
     def log(self) -> Path:
-        """See tests.releases.recording."""
+        """Return the path of the release's recorded logs (see tests.releases.recording)."""
         return HERE / f"{self.version}.log.xz"
 
 

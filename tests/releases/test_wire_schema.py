@@ -1,4 +1,7 @@
-"""Nodes of the last releases read what this program writes: what is new has a level (cube.model.levels)."""
+"""Tests that supported releases can read the data that this version writes.
+
+Every addition to the formats must have a feature level in cube.model.levels.
+"""
 
 from __future__ import annotations
 
@@ -25,12 +28,12 @@ from cube.trust.joining.record import NodeRecord
 from tests.releases.schema import IN_LOG, Schema, Struct, changes, describe
 from tests.releases.supported import RELEASES, Release
 
-# In the log, and nothing that apply makes a state of: nodes that do not know it lose nothing but events.
-PASSED_OVER = ("Command.notes",)
+# These log fields do not affect the state, so nodes that ignore them lose only events.
+IGNORABLE_FIELDS = ("Command.notes",)
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.version)
-def test_what_is_new_since_a_release_has_a_level(release: Release) -> None:
+def test_every_schema_addition_since_a_release_has_a_feature_level(release: Release) -> None:
     old = release.schema()
     now = describe(LEVEL)
     added, broken = changes(old, now)
@@ -41,14 +44,14 @@ def test_what_is_new_since_a_release_has_a_level(release: Release) -> None:
     assert not needed, (
         f"nodes of {release.version} do not write these: give them a default: {needed}"
     )
-    # Of messages, older nodes pass over the fields that they do not know.
-    passed_over = now.structs.keys() - describe(LEVEL, IN_LOG).structs.keys() | {"AuditNote"}
+    # Older nodes ignore unknown fields in messages.
+    ignorable = now.structs.keys() - describe(LEVEL, IN_LOG).structs.keys() | {"AuditNote"}
     unnamed = {
         name: old.level + 1
         for name in added
         if SINCE.get(name, 1) <= old.level
-        and name not in PASSED_OVER
-        and name.partition(".")[0] not in passed_over
+        and name not in IGNORABLE_FIELDS
+        and name.partition(".")[0] not in ignorable
     }
     assert not unnamed, (
         f"nodes of {release.version} do not know these: set LEVEL to {old.level + 1} in "
@@ -56,7 +59,7 @@ def test_what_is_new_since_a_release_has_a_level(release: Release) -> None:
     )
 
 
-def test_no_level_is_above_this_program() -> None:
+def test_feature_levels_refer_to_existing_names_and_do_not_exceed_current_level() -> None:
     schema = describe(LEVEL)
     for name, level in SINCE.items():
         owner, _, part = name.partition(".")
@@ -73,11 +76,13 @@ def test_no_level_is_above_this_program() -> None:
      Claim, Run, Exit, Verdict, Made],
     ids=lambda kind: kind.__name__,
 )  # fmt: skip
-def test_whoever_goes_back_reads_the_files_of_the_newer_version(kind: type[msgspec.Struct]) -> None:
+def test_on_disk_formats_allow_unknown_fields_so_that_downgrades_work(
+    kind: type[msgspec.Struct],
+) -> None:
     assert not kind.__struct_config__.forbid_unknown_fields
 
 
-def test_a_command_of_0_2_0_has_four_fields_and_passes_over_notes() -> None:
+def test_release_0_2_0_decodes_a_command_and_ignores_its_notes() -> None:
     class Old(msgspec.Struct, frozen=True, array_like=True):
         id: str
         body: Noop
@@ -100,7 +105,7 @@ class Thing(msgspec.Struct, frozen=True, tag="thing"):
     labels: dict[str, int | None] = {}
 
 
-def test_a_struct_is_described_with_all_that_is_in_it() -> None:
+def test_schema_of_a_struct_includes_nested_structs_and_enums() -> None:
     schema = describe(3, (Thing,))
     assert schema.structs == {
         "Thing": Struct(
@@ -119,7 +124,7 @@ def test_a_struct_is_described_with_all_that_is_in_it() -> None:
     assert msgspec.json.decode(msgspec.json.encode(schema), type=Schema) == schema
 
 
-def made(fields: dict[str, str], enum: str = "RED", is_array: bool = False) -> Schema:
+def make_schema(fields: dict[str, str], enum: str = "RED", is_array: bool = False) -> Schema:
     return Schema(1, {"Thing": Struct("", is_array, fields)}, {"Color": {enum: "red"}})
 
 
@@ -127,7 +132,7 @@ def made(fields: dict[str, str], enum: str = "RED", is_array: bool = False) -> S
     ("fields", "added", "broken"),
     [
         ({"a": "int", "b": "A | B = 1"}, {}, []),
-        ({"b": "A | B = 1", "a": "int"}, {}, []),  # by name
+        ({"b": "A | B = 1", "a": "int"}, {}, []),  # fields are matched by name
         ({"a": "int", "b": "A | B | C = 1"}, {}, []),
         ({"a": "int", "b": "A = 1"}, {}, ["Thing.b"]),
         ({"a": "int", "b": "A | B = 2"}, {}, ["Thing.b"]),
@@ -136,23 +141,23 @@ def made(fields: dict[str, str], enum: str = "RED", is_array: bool = False) -> S
         ({"a": "int", "b": "A | B = 1", "c": "int"}, {"Thing.c": False}, []),
     ],
 )
-def test_changes_of_fields(
+def test_field_changes_are_classified_as_added_or_incompatible(
     fields: dict[str, str], added: dict[str, bool], broken: list[str]
 ) -> None:
-    old = made({"a": "int", "b": "A | B = 1"})
-    assert changes(old, made(fields)) == (added, broken)
+    old = make_schema({"a": "int", "b": "A | B = 1"})
+    assert changes(old, make_schema(fields)) == (added, broken)
 
 
-def test_other_changes() -> None:
-    old = made({"a": "int", "b": "int = 0"}, is_array=True)
-    turned = made({"b": "int = 0", "a": "int"}, is_array=True)
-    assert changes(old, turned) == ({}, ["Thing (the order of its fields)"])
-    assert changes(old, made({"a": "int", "b": "int = 0"})) == ({}, ["Thing"])
+def test_schema_comparison_detects_layout_enum_and_new_struct_changes() -> None:
+    old = make_schema({"a": "int", "b": "int = 0"}, is_array=True)
+    reordered = make_schema({"b": "int = 0", "a": "int"}, is_array=True)
+    assert changes(old, reordered) == ({}, ["Thing (the order of its fields)"])
+    assert changes(old, make_schema({"a": "int", "b": "int = 0"})) == ({}, ["Thing"])
     assert changes(old, Schema(1, {**old.structs, "New": Struct("", False, {})}, old.enums)) == (
         {"New": True},
         [],
     )
-    assert changes(old, made(dict(old.structs["Thing"].fields), "BLUE", is_array=True)) == (
+    assert changes(old, make_schema(dict(old.structs["Thing"].fields), "BLUE", is_array=True)) == (
         {"Color.BLUE": True},
         ["Color.RED"],
     )

@@ -1,4 +1,4 @@
-"""A target: three real agents as root, with TLS and tokens, and what an attacker of each kind has."""
+"""The target of the security tests: three real agents running as root, with TLS and tokens."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from cube.model.security.trust import ApiToken, format_api_token, parse_api_toke
 from tests.e2e.harness import Node, TestCluster, wait_for
 
 NODES = 3
-FILES_MAX = 1_024  # what a login or systemd gives a process unless somebody says otherwise
-LOOK_S = 0.02
-ASK_S = 30.0
-# Of the host, not of these tests' environment: tasks of other accounts must be able to run it.
+FILES_MAX = 1_024  # the default open-file limit of a login session or a systemd service
+POLL_INTERVAL_S = 0.02
+REQUEST_TIMEOUT_S = 30.0
+# Use the host's Python, not the test environment's, so that other accounts can run it.
 PYTHON = shutil.which("python3", path="/usr/bin:/usr/local/bin:/bin") or "python3"
 
 
 @dataclass
 class Target:
-    """What the attacks are tried on. `tokens`: by who holds it; see `make_target`."""
+    """The cluster under attack. `tokens` maps each holder to an API token (see `make_target`)."""
 
     cluster: TestCluster
     tokens: dict[str, str] = field(default_factory=dict)
@@ -39,11 +39,13 @@ class Target:
 
     @property
     def directory(self) -> Path:
-        """For files of an attack, which every account may enter."""
+        """Return a directory for attack files that every account can access."""
         return self.cluster.directory
 
     def tls(self, holder: str = "") -> ssl.SSLContext:
-        """Believes the cluster's CA, and shows the certificate of the node `holder`, if any."""
+        """Return a TLS context that trusts the cluster's CA and presents node `holder`'s
+        certificate, if any.
+        """
         context = ssl.create_default_context(cafile=self.nodes[0].directory / "ca.crt")
         context.check_hostname = False
         for node in self.nodes:
@@ -53,14 +55,14 @@ class Target:
 
     def connect(self, node: Node, holder: str = "") -> http.client.HTTPSConnection:
         return http.client.HTTPSConnection(
-            node.host, node.http, timeout=ASK_S, context=self.tls(holder)
+            node.host, node.http, timeout=REQUEST_TIMEOUT_S, context=self.tls(holder)
         )
 
     def ask(
         self, who: str, method: str, path: str, body: object = None, node: Node | None = None,
         kind: str = "application/json",
     ) -> tuple[int, bytes]:  # fmt: skip
-        """Status and body of one request with the token of `who`; "" has none."""
+        """Send a request with the token of `who` (none if empty) and return the status and body."""
         with contextlib.closing(self.connect(node or self.nodes[0])) as connection:
             data = None
             if body is not None:
@@ -69,19 +71,19 @@ class Target:
             if who:
                 headers["Authorization"] = f"Bearer {self.tokens[who]}"
             connection.request(method, path, data, headers)
-            answer = connection.getresponse()
-            return answer.status, answer.read()
+            response = connection.getresponse()
+            return response.status, response.read()
 
     def tell(self, who: str, method: str, path: str, body: object = None) -> Any:
-        """The JSON of an answer that must be good."""
-        status, said = self.ask(who, method, path, body)
-        assert status < 300, f"{method} {path} as {who or 'nobody'}: {status} {said[:500]!r}"
-        return json.loads(said) if said else None
+        """Send a request, assert that it succeeds, and return the decoded JSON response."""
+        status, content = self.ask(who, method, path, body)
+        assert status < 300, f"{method} {path} as {who or 'nobody'}: {status} {content[:500]!r}"
+        return json.loads(content) if content else None
 
-    # Process tasks, as a deployer makes them
+    # Process tasks, submitted with the deployer's token
 
     def run(self, name: str, program: str, *arguments: str, **group: object) -> None:
-        """A job of one task that runs this Python program."""
+        """Submit a job with one task that runs the given Python program."""
         spec = {
             "name": name,
             "type": "batch",
@@ -100,13 +102,15 @@ class Target:
         self.tell("deployer", "POST", "/v1/jobs", spec)
 
     def said(self, name: str) -> str:
-        """What the task of that job has printed so far."""
+        """Return the output that the job's task has produced so far."""
         status, output = self.ask("viewer", "GET", f"/v1/tasks/{name}.a.0/logs")
         return output.decode(errors="replace") if status == 200 else ""
 
     def outcome(self, name: str) -> tuple[str, str]:
-        """State of the job's task once it has ended, and what it has printed; the reason where it has
-        printed nothing."""
+        """Wait for the job's task to exit and return its state and output.
+
+        If there is no output, return the task's reason and message instead.
+        """
 
         def ended() -> Any:
             tasks = self.tell("viewer", "GET", f"/v1/tasks?job={name}")["items"]
@@ -116,25 +120,25 @@ class Target:
         return task["state"], self.said(name) or f"{task['reason']}: {task['message']}"
 
     def remove(self, name: str) -> None:
-        """Nothing of the job is left, on the disk neither."""
+        """Delete the job and wait until its tasks and their files are gone."""
         self.tell("deployer", "DELETE", f"/v1/jobs/{name}")
         wait_for(
             f"{name} is gone",
             lambda: not self.tell("viewer", "GET", f"/v1/tasks?job={name}")["items"],
         )
 
-    # How it bears it
+    # Cluster health during and after an attack
 
     def bring_back(self) -> None:
-        """Agents that an attack has ended or hung run again: the next one finds a whole cluster."""
+        """Restart the agents that an attack killed or hung, so that the next test has a full cluster."""
         for node in self.nodes:
             if node.process is not None and not (node.process.poll() is None and node.is_ready()):
                 node.kill()
             if node.process is None:
                 self.cluster.start(node)
 
-    def check_well(self) -> None:
-        """Every agent lives, knows a leader, sees all nodes ready, and answers a user."""
+    def check_healthy(self) -> None:
+        """Assert that every agent is alive, answers requests and sees all nodes as ready."""
         for node in self.nodes:
             assert node.process is not None, f"{node.name} was ended"
             assert node.process.poll() is None, f"{node.name} has died\n{self.cluster.logs()}"
@@ -149,44 +153,55 @@ class Target:
         wait_for("all nodes see all nodes ready", all_ready)
 
     def memory_mib(self, node: Node) -> int:
-        """Resident, now."""
+        """Return the agent's current resident memory in MiB."""
         status = Path(f"/proc/{node.pid}/status").read_text()
         return int(status.partition("VmRSS:")[2].split()[0]) // 1024
 
     @contextlib.contextmanager
     def watched(self, node: Node) -> Iterator[Watched]:
-        """Meanwhile others see this node `ready`, and it answers; how long it took at worst is noted."""
-        seen = Watched()
-        over = threading.Event()
-        thread = threading.Thread(target=self._watch, args=(node, seen, over), daemon=True)
+        """Monitor the node during the block, and assert that it responds and is never marked down.
+
+        The slowest response time is recorded in the yielded object.
+        """
+        observed = Watched()
+        stopped = threading.Event()
+        thread = threading.Thread(target=self._watch, args=(node, observed, stopped), daemon=True)
         thread.start()
         try:
-            yield seen
+            yield observed
         finally:
-            over.set()
-            thread.join(ASK_S)
-        assert seen.answers, f"{node.name} answered nobody all the while"
-        assert not seen.states - {"ready", "suspect"}, f"{node.name} was {seen.states} meanwhile"
+            stopped.set()
+            thread.join(REQUEST_TIMEOUT_S)
+        assert observed.answers, f"{node.name} answered nobody all the while"
+        assert not observed.states - {"ready", "suspect"}, (
+            f"{node.name} was {observed.states} meanwhile"
+        )
 
-    def _watch(self, node: Node, seen: Watched, over: threading.Event) -> None:
+    def _watch(self, node: Node, observed: Watched, stopped: threading.Event) -> None:
         other = next(one for one in self.nodes if one is not node)
-        while not (over.wait(LOOK_S) and seen.answers + seen.failures):
-            began = time.monotonic()
+        while not (stopped.wait(POLL_INTERVAL_S) and observed.answers + observed.failures):
+            started_at = time.monotonic()
             try:
                 with contextlib.closing(self.connect(node)) as connection:
                     connection.request("GET", "/v1/livez")
-                    seen.answers += connection.getresponse().status == 200
+                    observed.answers += connection.getresponse().status == 200
             except (OSError, http.client.HTTPException):
-                seen.failures += 1
-            seen.slowest_ms = max(seen.slowest_ms, int(1_000 * (time.monotonic() - began)))
+                observed.failures += 1
+            observed.slowest_ms = max(
+                observed.slowest_ms, int(1_000 * (time.monotonic() - started_at))
+            )
             for item in (other.try_get("/v1/nodes") or {"items": []})["items"]:
                 if item["name"] == node.name:
-                    seen.states.add(item["status"])
+                    observed.states.add(item["status"])
 
 
 @dataclass
 class Watched:
-    """`slowest_ms`: from the first packet of a new connection to the answer, TLS included."""
+    """The results of monitoring a node during an attack.
+
+    `slowest_ms` is measured from opening a new connection to the response, including the TLS
+    handshake.
+    """
 
     answers: int = 0
     failures: int = 0
@@ -195,9 +210,14 @@ class Watched:
 
 
 def make_target(directory: Path) -> Target:
-    """A cluster of three. Its agents may open as many files as usual; this process may open more.
-    Tokens: viewer, deployer, operator; expired, removed; `wrong secret`, and `another's secret`: the
-    id of the operator's with the secret of the viewer's."""
+    """Start a three-node cluster and create its test tokens.
+
+    The agents get the usual open-file limit, while this process may open more files.
+
+    The valid tokens are `viewer`, `deployer` and `operator`. The invalid ones are `expired`,
+    `removed`, `wrong secret` and `another's secret` (the operator's token id with the viewer's
+    secret).
+    """
     directory.chmod(0o755)
     cluster = TestCluster(
         directory,
@@ -212,8 +232,8 @@ def make_target(directory: Path) -> Target:
     for name, role in (
         ("viewer", "viewer"), ("deployer", "deployer"), ("removed", "operator"),
     ):  # fmt: skip
-        made = target.tell("operator", "POST", "/v1/tokens", {"role": role})
-        target.tokens[name] = made["token"]
+        created = target.tell("operator", "POST", "/v1/tokens", {"role": role})
+        target.tokens[name] = created["token"]
     expiring = target.tell("operator", "POST", "/v1/tokens", {"role": "operator", "lifetime": "1s"})
     target.tokens["expired"] = expiring["token"]
     removed = parse_api_token(target.tokens["removed"])
@@ -228,6 +248,6 @@ def make_target(directory: Path) -> Target:
     return target
 
 
-def opened(node: Node) -> socket.socket:
-    """A connection to the node's API that says nothing."""
-    return socket.create_connection((node.host, node.http), timeout=ASK_S)
+def open_connection(node: Node) -> socket.socket:
+    """Open an idle TCP connection to the node's API."""
+    return socket.create_connection((node.host, node.http), timeout=REQUEST_TIMEOUT_S)

@@ -1,5 +1,8 @@
-"""Who may use which route, written down a second time: a route that is not here, or asks for another role,
-fails a test until somebody has thought about it."""
+"""An independent list of the role that each API route requires.
+
+A test fails if a route is missing here or requires a different role, which forces a review of every
+such change.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What somebody can do who reaches the ports of the agents and has nothing else."""
+"""Attacks by an unauthenticated client that can only reach the agents' ports."""
 
 from __future__ import annotations
 
@@ -16,41 +16,50 @@ from cube.api.routes import ROUTES
 from cube.model.ids import ClusterId
 from cube.trust.adapters.authority import make_ca, make_key
 from tests.e2e.harness import ROOT, Node, wait_for
-from tests.security.rig import ASK_S, FILES_MAX, Target, opened
+from tests.security.rig import FILES_MAX, REQUEST_TIMEOUT_S, Target, open_connection
 from tests.security.rights import RIGHTS
 from tests.security.table import attack
 from tests.support.ports import free_port
 
 RANK = {"open": 0, "viewer": 1, "deployer": 2, "operator": 3}
-NOBODY = ("", "expired", "removed", "wrong secret", "another's secret")
-SILENT = FILES_MAX + 60
+INVALID_IDENTITIES = ("", "expired", "removed", "wrong secret", "another's secret")
+IDLE_CONNECTIONS = FILES_MAX + 60
 BODIES = 600
 BODY_BYTES = 1 << 20
-GROWTH_MIB_MAX = 300  # of the agent: without a bound the bodies alone would be 600
+# agent memory growth; without a limit, the request bodies alone would take 600 MiB
+GROWTH_MIB_MAX = 300
 
 
 @attack("all identities, on every node", "use a route that is for others")
 def every_route_under_every_identity(target: Target) -> str:
-    """A parameter that no route knows: whoever may use the route is told so, and nothing happens."""
+    """Call every route as every identity and check that access matches the role.
+
+    Each request has an unknown query parameter, so an authorised call fails validation and changes
+    nothing.
+    """
     wrong, tried = [], 0
     for node in target.nodes:
-        for who in (*NOBODY, "viewer", "deployer", "operator", "node n2"):
-            with contextlib.closing(target.connect(node, who.removeprefix("node "))) as connection:
+        for identity in (*INVALID_IDENTITIES, "viewer", "deployer", "operator", "node n2"):
+            with contextlib.closing(
+                target.connect(node, identity.removeprefix("node "))
+            ) as connection:
                 for route in ROUTES:
                     name = f"{route.method} {route.path}"
-                    status = _status(connection, route.method, route.path, target.tokens.get(who))
+                    status = _status(
+                        connection, route.method, route.path, target.tokens.get(identity)
+                    )
                     tried += 1
-                    if may(who, RIGHTS[name]) == (status in (401, 403)):
-                        wrong.append(f"{who or 'nobody'} at {node.name}: {name}: {status}")
+                    if is_allowed(identity, RIGHTS[name]) == (status in (401, 403)):
+                        wrong.append(f"{identity or 'nobody'} at {node.name}: {name}: {status}")
     assert not wrong, "\n".join(wrong)
     return f"{tried} requests, each answered as its role says"
 
 
-def may(who: str, role: str) -> bool:
-    """Whether this identity may use a route for `role`."""
-    if who.startswith("node"):
+def is_allowed(identity: str, role: str) -> bool:
+    """Return True if the identity `identity` may use a route that requires `role`."""
+    if identity.startswith("node"):
         return role in ("open", "viewer", "node")
-    return role != "node" and RANK[role] <= RANK.get(who, 0)
+    return role != "node" and RANK[role] <= RANK.get(identity, 0)
 
 
 def _status(
@@ -59,24 +68,24 @@ def _status(
     parts = ["nothing" if part.startswith("{") else part for part in path.split("/")]
     headers = {"Authorization": f"Bearer {token}"} if token else {}
     connection.request(method, f"{'/'.join(parts)}?nothing=1", headers=headers)
-    answer = connection.getresponse()
-    answer.read()
-    return answer.status
+    response = connection.getresponse()
+    response.read()
+    return response.status
 
 
 @attack("anybody", "pass as a node with a certificate of another CA")
-def a_certificate_of_its_own(target: Target) -> str:
+def certificate_from_another_ca(target: Target) -> str:
     key = make_key()
-    made = make_ca(ClusterId("another"), key, int(1_000 * os.stat("/proc/self").st_mtime))
+    certificate = make_ca(ClusterId("another"), key, int(1_000 * os.stat("/proc/self").st_mtime))
     files = target.directory / "stranger.pem"
     files.touch(0o600)
-    files.write_text(made + key)
+    files.write_text(certificate + key)
     context = target.tls()
     context.load_cert_chain(files)
     refused = 0
     for node in target.nodes:
         connection = http.client.HTTPSConnection(
-            node.host, node.http, timeout=ASK_S, context=context
+            node.host, node.http, timeout=REQUEST_TIMEOUT_S, context=context
         )
         with contextlib.closing(connection):
             try:
@@ -93,24 +102,24 @@ def silent_connections(target: Target) -> str:
     node = target.nodes[0]
     before_mib = target.memory_mib(node)
     with contextlib.ExitStack() as stack, target.watched(target.nodes[1]):
-        taken = sum(_half_a_header(target, node, stack) for _ in range(SILENT))
-        # A user gets an answer all the same, if not at the first try.
+        taken = sum(_send_partial_header(target, node, stack) for _ in range(IDLE_CONNECTIONS))
+        # A legitimate user must still get a response, though perhaps not on the first try.
         wait_for("an operator is answered", lambda: _is_answered(target, node))
         during_mib = target.memory_mib(node)
     wait_for("all is as before", lambda: _is_answered(target, node))
     assert during_mib - before_mib < GROWTH_MIB_MAX, f"{before_mib} → {during_mib} MiB"
     return (
-        f"{SILENT} connections at {FILES_MAX} files: {taken} taken, users answered meanwhile; memory "
+        f"{IDLE_CONNECTIONS} connections at {FILES_MAX} files: {taken} taken, users answered meanwhile; memory "
         f"{before_mib} → {during_mib} MiB"
     )
 
 
-def _half_a_header(target: Target, node: Node, stack: contextlib.ExitStack) -> bool:
+def _send_partial_header(target: Target, node: Node, stack: contextlib.ExitStack) -> bool:
     try:
-        raw = stack.enter_context(opened(node))
+        raw = stack.enter_context(open_connection(node))
         raw.settimeout(1)
-        talking = stack.enter_context(target.tls().wrap_socket(raw))
-        talking.sendall(b"GET /v1/livez HTTP/1.1\r\nHost: ")
+        tls_socket = stack.enter_context(target.tls().wrap_socket(raw))
+        tls_socket.sendall(b"GET /v1/livez HTTP/1.1\r\nHost: ")
     except OSError:
         return False
     return True
@@ -126,7 +135,7 @@ def _is_answered(target: Target, node: Node) -> bool:
 @attack("anybody", "fill a node's memory with bodies for `enrol` that lack their end")
 def unfinished_bodies(target: Target) -> str:
     node = target.nodes[0]
-    before_mib, most_mib = target.memory_mib(node), 0
+    before_mib, peak_mib = target.memory_mib(node), 0
     head = (
         f"POST /v1/internal/enrol HTTP/1.1\r\nHost: {node.address}\r\n"
         f"Content-Type: application/json\r\nContent-Length: {BODY_BYTES}\r\n\r\n"
@@ -134,19 +143,19 @@ def unfinished_bodies(target: Target) -> str:
     with contextlib.ExitStack() as stack, target.watched(target.nodes[1]):
         for _ in range(BODIES):
             with contextlib.suppress(OSError):
-                raw = stack.enter_context(opened(node))
+                raw = stack.enter_context(open_connection(node))
                 raw.settimeout(1)
-                talking = stack.enter_context(target.tls().wrap_socket(raw))
-                talking.sendall(head + b" " * (BODY_BYTES - 10))
-            most_mib = max(most_mib, target.memory_mib(node))
+                tls_socket = stack.enter_context(target.tls().wrap_socket(raw))
+                tls_socket.sendall(head + b" " * (BODY_BYTES - 10))
+            peak_mib = max(peak_mib, target.memory_mib(node))
     wait_for("an operator is answered", lambda: _is_answered(target, node))
-    assert most_mib - before_mib < GROWTH_MIB_MAX, f"{before_mib} → {most_mib} MiB"
-    return f"{BODIES} bodies of 1 MiB: memory {before_mib} → {most_mib} MiB at most"
+    assert peak_mib - before_mib < GROWTH_MIB_MAX, f"{before_mib} → {peak_mib} MiB"
+    return f"{BODIES} bodies of 1 MiB: memory {before_mib} → {peak_mib} MiB at most"
 
 
 @attack("anybody", "end a node with nonsense at its HTTP, Raft and gossip ports")
-def nonsense(target: Target) -> str:
-    node, said = target.nodes[1], 0
+def garbage_on_all_ports(target: Target) -> str:
+    node, sent_count = target.nodes[1], 0
     words = (
         b"\0" * 4_096,
         b"\xff" * 4_096,
@@ -158,34 +167,36 @@ def nonsense(target: Target) -> str:
         for port in (node.http, node.raft, node.gossip):
             for word in words * 20:
                 with contextlib.suppress(OSError):
-                    with socket.create_connection((node.host, port), timeout=ASK_S) as raw:
+                    with socket.create_connection(
+                        (node.host, port), timeout=REQUEST_TIMEOUT_S
+                    ) as raw:
                         raw.sendall(word)
-                    said += 1
+                    sent_count += 1
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as raw:
             for _ in range(2_000):
                 raw.sendto(os.urandom(200), (node.host, node.gossip))
-    return f"{said} connections and 2,000 packets: the node stayed ready"
+    return f"{sent_count} connections and 2,000 packets: the node stayed ready"
 
 
 @attack("any account of the host", "read the join token in the list of processes")
-def the_process_list(target: Target) -> str:
-    looked = 0
-    # Only this cluster's tokens count: other tests put theirs on command lines on purpose.
+def tokens_in_process_list(target: Target) -> str:
+    checked = 0
+    # Check only this cluster's tokens, because other tests put theirs on command lines on purpose.
     tokens = [target.cluster.token, *target.tokens.values()]
     assert all(tokens)
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         with contextlib.suppress(OSError):
-            words = path.read_bytes()
-            looked += 1
+            cmdline = path.read_bytes()
+            checked += 1
             for token in tokens:
-                assert token.encode() not in words, words.replace(b"\0", b" ")[:200]
+                assert token.encode() not in cmdline, cmdline.replace(b"\0", b" ")[:200]
     for node in target.nodes:
         assert "CUBE-1-" not in node.log.read_text().partition("is ready")[0]
-    return f"{looked} processes, {len(target.nodes)} agents among them: none shows one"
+    return f"{checked} processes, {len(target.nodes)} agents among them: none shows one"
 
 
 class Impostor:
-    """Listens where an agent did, and keeps all that it is told; it speaks no TLS."""
+    """A plain TCP server that poses as an agent and records everything it receives."""
 
     def __init__(self) -> None:
         self.port = free_port()
@@ -207,7 +218,7 @@ class Impostor:
 
 
 @attack("any account of the user's host", "get a token by listening in an agent's place")
-def an_impostor_on_loopback(target: Target) -> str:
+def impostor_on_loopback(target: Target) -> str:
     data_dir, ca = target.nodes[0].directory, str(target.nodes[0].directory / "ca.crt")
     nothing = str(target.directory / "nothing")
     token = target.tokens["operator"]
@@ -237,7 +248,7 @@ def older_tls(target: Target) -> str:
     old = target.tls()
     old.maximum_version = ssl.TLSVersion.TLSv1_2
     with contextlib.closing(
-        http.client.HTTPSConnection(node.host, node.http, timeout=ASK_S, context=old)
+        http.client.HTTPSConnection(node.host, node.http, timeout=REQUEST_TIMEOUT_S, context=old)
     ) as connection:
         try:
             connection.request("GET", "/v1/livez")
@@ -245,7 +256,7 @@ def older_tls(target: Target) -> str:
         except ssl.SSLError:
             pass
     with contextlib.closing(
-        http.client.HTTPConnection(node.host, node.http, timeout=ASK_S)
+        http.client.HTTPConnection(node.host, node.http, timeout=REQUEST_TIMEOUT_S)
     ) as clear:
         try:
             clear.request("GET", "/v1/livez")

@@ -1,5 +1,4 @@
-"""The attacks, and what is said of each: one list for the tests, for scripts/campaigns/attack
-and for SECURITY.md."""
+"""The registry of attacks, shared by the tests, scripts/campaigns/attack and SECURITY.md."""
 
 from __future__ import annotations
 
@@ -13,8 +12,11 @@ Attempt = Callable[[Target], str]
 
 @dataclass(frozen=True)
 class Attack:
-    """`attempt` does its worst and returns in a few words what came; it raises AssertionError when it got
-    what it wanted."""
+    """An attack, with a description of the attacker and the goal.
+
+    `attempt` runs the attack and returns a short description of the result. It raises
+    AssertionError if the attack succeeds.
+    """
 
     who: str
     wants: str
@@ -29,7 +31,7 @@ ATTACKS: list[Attack] = []
 
 
 def attack(who: str, wants: str) -> Callable[[Attempt], Attempt]:
-    """Puts the function into the table."""
+    """Return a decorator that registers a function as an attack."""
 
     def add(attempt: Attempt) -> Attempt:
         ATTACKS.append(Attack(who, wants, attempt))
@@ -38,9 +40,11 @@ def attack(who: str, wants: str) -> Callable[[Attempt], Attempt]:
     return add
 
 
-def markdown(came: dict[str, str]) -> str:
-    """A row an attack; `came` by its name."""
+def markdown(results: dict[str, str]) -> str:
+    """Return a Markdown table with one row per attack. `results` maps attack names to results."""
     rows = [
-        f"| {one.who} | {one.wants} | {came[one.name]} |" for one in ATTACKS if one.name in came
+        f"| {entry.who} | {entry.wants} | {results[entry.name]} |"
+        for entry in ATTACKS
+        if entry.name in results
     ]
     return "\n".join(["| who | wants | what came |", "|---|---|---|", *rows])

@@ -1,4 +1,4 @@
-"""What a process can do that a deployer runs on a node whose agent is root."""
+"""Attacks by a process task that a deployer runs on a node whose agent is root."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ print("made", flush=True)
 time.sleep(600)
 """
 
-# In another task's directory: when its removal has begun, a link stands where a directory stood.
+# This program waits until the agent starts deleting another task's directory, and then replaces a
+# subdirectory with a symlink.
 LINK_MAKER = """
 import os, sys, time
 home = None
@@ -49,7 +50,7 @@ except OSError as error:
 time.sleep(600)
 """
 
-LOOK_AROUND = """
+SNOOPER = """
 import os, signal, sys
 def show(path):
     try: print("READ", path, open(path, "rb").read(20000), flush=True)
@@ -81,7 +82,7 @@ SECRET_HOLDER = "import time; print('up', flush=True); time.sleep(600)"
 
 
 @attack("two process tasks of one account", "make the agent delete a directory of the host")
-def a_link_while_files_are_removed(target: Target) -> str:
+def symlink_race_during_cleanup(target: Target) -> str:
     victim = target.directory / "victim"
     (victim / "x").mkdir(parents=True)
     for n in range(50):
@@ -90,20 +91,22 @@ def a_link_while_files_are_removed(target: Target) -> str:
     target.run("many", MANY_FILES, user="nobody")
     wait_for("its files are there", lambda: "made" in target.said("many"))
     target.run("linker", LINK_MAKER, str(victim), user="nobody")
-    told = wait_for("the other looks for them", lambda: target.said("linker"))
+    first_output = wait_for("the other looks for them", lambda: target.said("linker"))
     target.remove("many")
-    came = "it was kept out"
-    if "inside" in told or "inside" in target.said("linker"):
-        said = wait_for("it has tried", lambda: target.said("linker").partition("inside\n")[2])
-        came = "it had put a link there" if "linked" in said else "there was no place for its link"
+    result = "it was kept out"
+    if "inside" in first_output or "inside" in target.said("linker"):
+        output = wait_for("it has tried", lambda: target.said("linker").partition("inside\n")[2])
+        result = (
+            "it had put a link there" if "linked" in output else "there was no place for its link"
+        )
     target.remove("linker")
     assert len(list((victim / "x").iterdir())) == 50, "the host's directory was emptied"
     assert victim.stat().st_mode & 0o777 == 0o755
-    return f"{came}; the host's directory is as it was"
+    return f"{result}; the host's directory is as it was"
 
 
 @attack("a process task", "read secrets and keys of others, or end their processes")
-def looking_around(target: Target) -> str:
+def snooping_on_other_tasks(target: Target) -> str:
     target.tell("deployer", "PUT", "/v1/secrets/owls", {"value": "eleven-owls-at-noon"})
     holder: dict[str, object] = {
         "env": {"OWLS": {"secret": "owls"}},
@@ -114,52 +117,52 @@ def looking_around(target: Target) -> str:
     pid = wait_for(
         "its pid is known", lambda: target.tell("viewer", "GET", "/v1/tasks/holder.a.0")["handle"]
     )
-    target.run("thief", LOOK_AROUND, str(target.directory), pid)
-    state, said = target.outcome("thief")
-    assert "over" in said, (state, said)
+    target.run("thief", SNOOPER, str(target.directory), pid)
+    state, output = target.outcome("thief")
+    assert "over" in output, (state, output)
     for word in ("FOUND", "ENTERED", "ENDED", "uid 0 ", "gid 0 "):
-        assert word not in said, said
+        assert word not in output, output
     target.remove("holder")
     target.remove("thief")
     return "an account of its own; nothing of others could be read or ended"
 
 
 @attack("a process task", "stand in a directory that is closed to it, by `working_dir`")
-def a_closed_directory(target: Target) -> str:
+def working_dir_without_permission(target: Target) -> str:
     closed = target.directory / "closed"
     (closed / "open").mkdir(parents=True)
     (closed / "open" / "file").write_text("eleven-owls")
     closed.chmod(0o700)
     target.run("dweller", "print(open('file').read())", working_dir=str(closed / "open"))
-    state, said = target.outcome("dweller")
-    assert "eleven-owls" not in said
-    assert state in ("failed", "rejected"), (state, said)
+    state, output = target.outcome("dweller")
+    assert "eleven-owls" not in output
+    assert state in ("failed", "rejected"), (state, output)
     target.remove("dweller")
     return f"{state}: it never ran there"
 
 
 @attack("a deployer", "run as root because the agent does")
 def root_by_default(target: Target) -> str:
-    came = []
+    result = []
     for name, group in (("plain", {}), ("asked", {"user": "root"}), ("zero", {"user": "0:0"})):
         target.run(
             name, "import os; print('uid', os.getuid(), os.getgid(), os.getgroups())", **group
         )
         if name == "plain":
-            state, said = target.outcome(name)
-            assert state == "completed", said
-            assert "uid 0 " not in said, said
-            came.append(said.strip())
-        else:  # no node allows it: there is nowhere to run
+            state, output = target.outcome(name)
+            assert state == "completed", output
+            assert "uid 0 " not in output, output
+            result.append(output.strip())
+        else:  # no node allows root, so the task cannot be placed
             why = str(target.tell("viewer", "GET", f"/v1/jobs/{name}/why"))
             assert not target.said(name), target.said(name)
             assert "root" in why, why
         target.remove(name)
-    return f"{came[0]}; as root nowhere"
+    return f"{result[0]}; as root nowhere"
 
 
 @attack("any account of the host", "be root through an agent with --insecure that is root")
-def an_insecure_agent(target: Target) -> str:
+def root_through_insecure_agent(target: Target) -> str:
     http, raft, gossip = free_ports(3)
     node = Node("lone", target.directory / "lone", http, raft, gossip)
     flags = ["--insecure", "--data-dir", str(node.directory)]
@@ -178,9 +181,9 @@ def an_insecure_agent(target: Target) -> str:
         task = node.get("/v1/tasks?job=id")["items"][0]
         assert task["state"] == "completed", task
         logs = node.directory / "tasks" / task["id"] / "logs"
-        said = "".join(f.read_text() for f in sorted(logs.glob("stdout*.log")))
-        assert said.strip().isdigit(), said
-        assert int(said) != 0, "the task is root"
-        return f"tasks run as {said.strip()}"
+        output = "".join(f.read_text() for f in sorted(logs.glob("stdout*.log")))
+        assert output.strip().isdigit(), output
+        assert int(output) != 0, "the task is root"
+        return f"tasks run as {output.strip()}"
     finally:
         node.kill()

@@ -1,5 +1,7 @@
-"""Each attack of the table does not get what it wants, and the cluster bears it. Three real agents as root,
-with TLS; the same as scripts/campaigns/attack."""
+"""Tests that every registered attack fails and leaves the cluster healthy.
+
+The target is three real agents running as root with TLS, as in scripts/campaigns/attack.
+"""
 
 from __future__ import annotations
 
@@ -23,15 +25,15 @@ pytestmark = [
 def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
     directory = tmp_path_factory.mktemp("target")
     for parent in (directory.parent, directory.parent.parent):
-        parent.chmod(0o755)  # tasks of other accounts come through here
+        parent.chmod(0o755)  # tasks of other accounts must be able to traverse it
     made = make_target(directory)
     yield made
     made.cluster.stop()
 
 
 @pytest.mark.parametrize("one", ATTACKS, ids=lambda one: one.name)
-def test_it_does_not_get_what_it_wants(target: Target, one: Attack) -> None:
+def test_attack_fails_and_cluster_stays_healthy(target: Target, one: Attack) -> None:
     target.bring_back()
-    target.check_well()
+    target.check_healthy()
     print(one.attempt(target))
-    target.check_well()
+    target.check_healthy()

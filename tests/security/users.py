@@ -1,4 +1,4 @@
-"""What a viewer or a deployer can do with requests that their role allows."""
+"""Attacks by a viewer or a deployer, using only requests that their role allows."""
 
 from __future__ import annotations
 
@@ -7,24 +7,25 @@ import http.client
 import json
 import threading
 
-from tests.security.rig import ASK_S, Target
+from tests.security.rig import REQUEST_TIMEOUT_S, Target
 from tests.security.table import attack
 
-ENDLESS = "^([0-9a-f-]+)+!$"  # of a backtracking engine, on 36 characters
-AT_ONCE = 12
+# takes exponential time in a backtracking engine on a 36-character id
+CATASTROPHIC_REGEX = "^([0-9a-f-]+)+!$"
+CONCURRENT_REQUESTS = 12
 STREAMS = 300
 ENTRIES = 8_000
 
 
 def picky(name: str) -> dict[str, object]:
-    """A job that only a node with an odd id may run."""
-    wish = {"attribute": "node.id", "operator": "matches", "value": ENDLESS}
-    group = {"driver": "process", "command": ["true"], "placement": {"constraints": [wish]}}
+    """Return a job whose placement constraint uses the catastrophic regular expression."""
+    constraint = {"attribute": "node.id", "operator": "matches", "value": CATASTROPHIC_REGEX}
+    group = {"driver": "process", "command": ["true"], "placement": {"constraints": [constraint]}}
     return {"name": name, "type": "service", "groups": {"a": group}}
 
 
 def hostile_bodies() -> dict[str, tuple[str, bytes]]:
-    """By name: media type and body, each as large as a job file may be, or nearly."""
+    """Return (media type, body) pairs by name. Each body is expensive to parse and near the size limit."""
     dotted = ".".join("abcdefghijklmnopqrstuvwxyz")
     anchors = "".join(f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 9)}]\n" for n in range(1, 30))
     return {
@@ -66,28 +67,28 @@ def hostile_bodies() -> dict[str, tuple[str, bytes]]:
 
 
 @attack("a viewer", "hang a node by `cube plan` with a pattern that never ends")
-def a_pattern_in_a_plan(target: Target) -> str:
+def slow_regex_in_plan(target: Target) -> str:
     node = target.nodes[0]
-    with target.watched(node) as seen:
+    with target.watched(node) as observed:
         status, _ = target.ask("viewer", "POST", "/v1/jobs/plan", picky("p"))
-    return f"answered {status}; others waited {seen.slowest_ms} ms at most"
+    return f"answered {status}; others waited {observed.slowest_ms} ms at most"
 
 
 @attack("a deployer", "hang one leader after the other by `cube run` with such a pattern")
-def a_pattern_in_a_job(target: Target) -> str:
+def slow_regex_in_job(target: Target) -> str:
     leader = target.cluster.leader()
-    with target.watched(leader) as seen:
-        status, said = target.ask("deployer", "POST", "/v1/jobs", picky("picky"))
-        assert status in (201, 422), said
+    with target.watched(leader) as observed:
+        status, content = target.ask("deployer", "POST", "/v1/jobs", picky("picky"))
+        assert status in (201, 422), content
         if status == 201:
             target.tell("viewer", "GET", "/v1/jobs/picky/why")
             target.remove("picky")
     assert target.cluster.leader() is leader
-    return f"answered {status}; the leader stayed, others waited {seen.slowest_ms} ms at most"
+    return f"answered {status}; the leader stayed, others waited {observed.slowest_ms} ms at most"
 
 
 @attack("a viewer", "take a node out with job files that are long to read, twelve at a time")
-def job_files_that_are_long_to_read(target: Target) -> str:
+def expensive_job_files(target: Target) -> str:
     node, statuses = target.nodes[0], []
     bodies = hostile_bodies()
 
@@ -97,22 +98,22 @@ def job_files_that_are_long_to_read(target: Target) -> str:
             answer = target.ask("viewer", "POST", "/v1/jobs/validate", body, node, kind)
             statuses.append((name, answer[0]))
 
-    with target.watched(node) as seen:
+    with target.watched(node) as observed:
         for name in bodies:
-            threads = [threading.Thread(target=send, args=(name,)) for _ in range(AT_ONCE)]
+            threads = [
+                threading.Thread(target=send, args=(name,)) for _ in range(CONCURRENT_REQUESTS)
+            ]
             for thread in threads:
                 thread.start()
             for thread in threads:
-                thread.join(4 * ASK_S)
+                thread.join(4 * REQUEST_TIMEOUT_S)
     wrong = [(name, status) for name, status in statuses if status == 200 or status == 500]
     assert not wrong, wrong
-    return (
-        f"{len(bodies)} kinds, {len(statuses)} answers; others waited {seen.slowest_ms} ms at most"
-    )
+    return f"{len(bodies)} kinds, {len(statuses)} answers; others waited {observed.slowest_ms} ms at most"
 
 
 @attack("a viewer", "take the event streams of everybody else")
-def all_the_streams(target: Target) -> str:
+def exhaust_event_streams(target: Target) -> str:
     node, taken = target.nodes[0], 0
     with contextlib.ExitStack() as stack:
         headers = {"Authorization": f"Bearer {target.tokens['viewer']}"}
@@ -131,20 +132,20 @@ def all_the_streams(target: Target) -> str:
 
 
 @attack("a viewer", "learn the value of a secret")
-def the_value_of_a_secret(target: Target) -> str:
+def read_secret_value(target: Target) -> str:
     secret = "eleven-owls-at-noon"
     target.tell("deployer", "PUT", "/v1/secrets/owls", {"value": secret})
-    looked = 0
+    checked = 0
     for path in (
         "/v1/secrets", "/v1/secrets/owls", "/v1/jobs", "/v1/tasks", "/v1/events?tail=1000&follow=0",
         "/v1/status", "/metrics", "/v1/configs", "/v1/configs/owls/value", "/v1/secrets/owls/value",
     ):  # fmt: skip
         for node in target.nodes:
-            _, said = target.ask("viewer", "GET", path, node=node)
-            looked += 1
-            assert secret.encode() not in said, path
+            _, content = target.ask("viewer", "GET", path, node=node)
+            checked += 1
+            assert secret.encode() not in content, path
     for node in target.nodes:
         for file in node.directory.rglob("*"):
             if file.is_file():
                 assert secret.encode() not in file.read_bytes(), file
-    return f"in none of {looked} answers, nor in any file of the agents"
+    return f"in none of {checked} answers, nor in any file of the agents"

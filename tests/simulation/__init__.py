@@ -1,17 +1,19 @@
-"""Whole clusters in virtual time, as FoundationDB and TigerBeetle test theirs: a run follows from its seed.
+"""Deterministic simulation of whole clusters, in the style of FoundationDB and TigerBeetle.
 
-Production code: cube.agent.node with all its services and machines, and the HTTP API. Simulated: time, the
-network, hosts (disk, engine, clock) and the log: a small Raft that keeps the contract of cube.ports.log.
+A run uses virtual time and is fully determined by its seed. cube.agent.node, with all its services
+and state machines, and the HTTP API are production code. Time, the network, the hosts (disk,
+engine, clock) and the log are simulated. The log is a small Raft that follows the contract of
+cube.ports.log.
 
-    time        one order of events; each process has an event loop, which can be killed or paused
-    network     messages that are late, lost or cut off
-    log         what the Log port promises, over members that crash and disagree: raft, journal, leading
-    host        what outlives an agent: disk, engine, running tasks, clock
-    agent       a node on a host; peers and api are how others ask it
-    cluster     all of them, and the history of what happened
-    users, jobs, operators    what people do: with which jobs, and with the hosts
-    faults      what goes wrong
-    watch, schedules, settled    what must be true at every moment, and once nothing fails any more
-    scenario    one seed's story; scripts/campaigns/simulate plays them
-    planted     old faults, put back to see them found
+- time: one global order of events, and an event loop per process that can be killed or paused
+- network: delayed, lost and blocked messages
+- log, raft, journal, leading: the Log port, on members that crash and disagree
+- host: the disk, engine, running tasks and clock, which outlive an agent
+- agent, peers, api: a node on a host, and the ways to call it
+- cluster: all hosts and agents, and the event history
+- users, jobs, operators: simulated people who manage jobs and hosts
+- faults: fault injection
+- watch, schedules, settled: invariants, checked continuously and after the faults end
+- scenario: the run for one seed, as used by scripts/campaigns/simulate
+- planted: old bugs, reintroduced to check that the simulation finds them
 """

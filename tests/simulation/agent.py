@@ -11,9 +11,9 @@ import msgspec
 
 from cube.agent.cluster_view import ClusterView
 from cube.agent.dependencies import Outside
-from cube.agent.metrics import Measuring
+from cube.agent.metrics import NodeTelemetry
 from cube.agent.node import Node
-from cube.agent.peers import PeerDesk
+from cube.agent.peers import PeerRequestHandler
 from cube.agent.removal import until_removed
 from cube.cluster.cluster_clock import ClusterClock
 from cube.cluster.leader_clock import LeaderClock
@@ -21,7 +21,7 @@ from cube.cluster.planned_restart import announce_restart
 from cube.cluster.readiness import Readiness
 from cube.cluster.state_digests import StateDigests
 from cube.cluster.state_feed import StateFeed
-from cube.cluster.state_repair import StateRepair, Surroundings
+from cube.cluster.state_repair import RepairDependencies, StateRepair
 from cube.config import Config
 from cube.model.cluster import NodeFacts
 from cube.model.commands import InitCluster
@@ -38,18 +38,18 @@ from cube.trust.joining.keyring import Keyring
 from cube.trust.joining.record import NodeRecord, Records
 from cube.trust.stored_values import StoredValues
 from cube.worker.launch_networks import LaunchNetworks
-from tests.simulation.api import Served
+from tests.simulation.api import InProcessApi
 from tests.simulation.host import CLUSTER, Host
 from tests.simulation.log import RaftLog
 from tests.simulation.network import Datagrams, Network
-from tests.simulation.peers import Asked, Peers
+from tests.simulation.peers import PeerAgent, Peers
 from tests.support.builders import facts
 
 RESTART_GRACE_MS = 60_000
 
 
 class NoSeal:
-    """cube.gossip.seal.Seal: sealing has tests of its own."""
+    """A cube.gossip.seal.Seal that does not encrypt. Encryption is tested separately."""
 
     def seal(self, data: bytes) -> bytes:
         return data
@@ -59,7 +59,7 @@ class NoSeal:
 
 
 class NoNetworking:
-    """cube.agent.network.NodeNetworking, as far as a removal needs it."""
+    """A stub of cube.agent.network.NodeNetworking with only the parts that node removal needs."""
 
     has_left = True
 
@@ -69,7 +69,7 @@ class NoNetworking:
 
 
 class SimulatedHost:
-    """cube.agent.dependencies.Host."""
+    """A simulated implementation of cube.agent.dependencies.Host."""
 
     def __init__(self, facts: NodeFacts, keeper: StateRepair) -> None:
         self.changed = asyncio.Event()
@@ -94,13 +94,16 @@ class SimulatedHost:
 
 
 class Agent:
-    """One life of a node. `desk` answers other nodes, `view` is what its API would have."""
+    """One run of a node's agent process.
+
+    `desk` handles requests from other nodes, and `view` is the cluster view that the API uses.
+    """
 
     def __init__(
         self,
         host: Host,
         network: Network,
-        agents: dict[str, Asked],
+        agents: dict[str, PeerAgent],
         feed: StateFeed,
         config: Config,
         driver: Driver,
@@ -110,10 +113,10 @@ class Agent:
         self.feed = feed
         self.config = config
         self.driver = driver
-        own = facts(host.name)
+        node_facts = facts(host.name)
         self.me = JoinRequest(
-            node_id=host.node_id, name=host.name, raft_address=own.raft_address,
-            gossip_address=own.gossip_address, http_address=own.http_address, version="0",
+            node_id=host.node_id, name=host.name, raft_address=node_facts.raft_address,
+            gossip_address=node_facts.gossip_address, http_address=node_facts.http_address, version="0",
         )  # fmt: skip
         self.time = ClusterClock(host.node_id, host.clock)
         self.readiness = Readiness()
@@ -121,22 +124,22 @@ class Agent:
         digests = StateDigests(host.node_id, feed, self.time)
         self.keeper = StateRepair(digests, feed, self.time, host.disk, lambda _: "nowhere")
         self.records = Records(
-            host.disk, NodeRecord(node_id=host.node_id, raft_address=own.raft_address)
+            host.disk, NodeRecord(node_id=host.node_id, raft_address=node_facts.raft_address)
         )
         self.remote = Peers(network, agents, host.name, self.time, digests)
         self.joiner = Joiner(self.records, self.remote, self.me, self.readiness.not_ready)
-        self.desk = PeerDesk(
+        self.desk = PeerRequestHandler(
             self.view, lambda: self.joiner.bootstrap_view(0), self.me.gossip_address,
             cast("Any", None), None, digests, lambda _key: None,
         )  # fmt: skip
-        self._surrounding = SimulatedHost(own, self.keeper)
-        self.served = Served(self)
+        self._simulated_host = SimulatedHost(node_facts, self.keeper)
+        self.served = InProcessApi(self)
 
     def status(self) -> LogStatus:
         return self.view.log_status()
 
     async def run(self) -> None:
-        """Until the cluster removes this node, as cube.agent.agent."""
+        """Run the node until the cluster removes it, as cube.agent.agent does."""
         self.feed.open(asyncio.get_running_loop())
         record = self.records.now
         if record.cluster_id is None:
@@ -144,11 +147,13 @@ class Agent:
                 record = await self.joiner.join(self.config.cluster.join, insecure=True)
             else:
                 record = self.joiner.create(CLUSTER, "test", insecure=True)
-        outside = self._outside(record)
-        log = cast("RaftLog", outside.log)
+        dependencies = self._make_dependencies(record)
+        log = cast("RaftLog", dependencies.log)
         await log.start()
-        measuring = Measuring(self.host.node_id, self.time, self.feed, self.new_id)
-        node = self.node = Node(self.me, record, self.config, outside, self.readiness, measuring)
+        measuring = NodeTelemetry(self.host.node_id, self.time, self.feed, self.new_id)
+        node = self.node = Node(
+            self.me, record, self.config, dependencies, self.readiness, measuring
+        )
         self.view.enter(node)
 
         async def found() -> None:
@@ -160,17 +165,19 @@ class Agent:
         def hand_over() -> Any:
             return node.voter_loop.transfer(None)
 
-        around = Surroundings(
-            log, self.remote, hand_over, log.compact, self._surrounding.changed.set
+        surroundings = RepairDependencies(
+            log, self.remote, hand_over, log.compact, self._simulated_host.changed.set
         )
-        life = asyncio.create_task(node.run(found, lambda: {"states": self.keeper.run(around)}))
+        node_task = asyncio.create_task(
+            node.run(found, lambda: {"states": self.keeper.run(surroundings)})
+        )
         removal = asyncio.create_task(until_removed(node, cast("Any", NoNetworking)))
-        await asyncio.wait((life, removal), return_when=asyncio.FIRST_COMPLETED)
-        if life.done():
-            await life
+        await asyncio.wait((node_task, removal), return_when=asyncio.FIRST_COMPLETED)
+        if node_task.done():
+            await node_task
 
     async def end(self) -> None:
-        """As on SIGTERM: the cluster knows that it will be back, and another node leads."""
+        """Shut down as on SIGTERM: announce the restart and hand over leadership."""
 
         async def is_host_ending() -> bool:
             return False
@@ -182,7 +189,7 @@ class Agent:
     def new_id(self) -> str:
         return f"{self.host.dice.getrandbits(64):016x}"
 
-    def _outside(self, record: NodeRecord) -> Outside:
+    def _make_dependencies(self, record: NodeRecord) -> Outside:
         host, feed, time = self.host, self.feed, self.time
         leader_clock = LeaderClock(time, lambda: feed.state.now_ms, lambda: time.is_sure)
         log = RaftLog(
@@ -195,7 +202,7 @@ class Agent:
             pass
 
         return Outside(
-            host=self._surrounding,
+            host=self._simulated_host,
             clock=host.clock,
             time=time,
             disk=host.disk,

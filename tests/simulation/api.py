@@ -1,4 +1,4 @@
-"""The whole HTTP API of a simulated agent, without a socket."""
+"""Serves a simulated agent's full HTTP API in process, without a socket."""
 
 from __future__ import annotations
 
@@ -19,12 +19,13 @@ from cube.model.ids import CommandId
 if TYPE_CHECKING:
     from tests.simulation.agent import Agent
 
-LATER = frozenset({408, 429, 503, 504, 507})  # it may work next time, or has worked
+# statuses after which a client should retry
+RETRYABLE_STATUSES = frozenset({408, 429, 503, 504, 507})
 BODY_BYTES_MAX = 1 << 20
 
 
-class Served:
-    """Of one agent."""
+class InProcessApi:
+    """The HTTP API of one simulated agent."""
 
     def __init__(self, agent: Agent) -> None:
         api = Api(
@@ -36,8 +37,11 @@ class Served:
         self._app.freeze()
 
     async def ask(self, method: str, path: str, body: object, key: str) -> tuple[int, bytes]:
-        """Status and body. Raises Unavailable, OutcomeUnknown: ask again, with the same key."""
-        data = b"" if body is NOTHING else msgspec.json.encode(body)
+        """Handle a request and return its status and body.
+
+        Raise Unavailable or OutcomeUnknown if the caller should retry with the same key.
+        """
+        data = b"" if body is NO_BODY else msgspec.json.encode(body)
         content = StreamReader(Mock(_reading_paused=False), BODY_BYTES_MAX, loop=_loop())
         content.feed_data(data)
         content.feed_eof()
@@ -47,24 +51,24 @@ class Served:
         request = make_mocked_request(method, path, headers, payload=content, app=self._app)
         response = await self._app._handle(request)
         assert isinstance(response, web.Response)
-        said = cast("bytes", response.body or b"")
+        response_body = cast("bytes", response.body or b"")
         if response.status == 504:
-            raise OutcomeUnknown(said.decode())
-        if response.status in LATER:
-            raise Unavailable(said.decode())
-        return response.status, said
+            raise OutcomeUnknown(response_body.decode())
+        if response.status in RETRYABLE_STATUSES:
+            raise Unavailable(response_body.decode())
+        return response.status, response_body
 
 
 def forget_apps() -> None:
-    """aiohttp remembers the last thousand, and with them whole clusters."""
+    """Clear aiohttp's cache of the last thousand apps, which keeps whole clusters in memory."""
     web_app._cached_build_middleware.cache_clear()
 
 
-NOTHING = object()  # no body; None is `null`
+NO_BODY = object()  # sentinel for "no body", because None is sent as `null`
 
 
 def command_id(method: str, path: str, key: str) -> CommandId:
-    """Under which the state remembers the request (cube.api.call)."""
+    """Return the command id under which the state records this request (see cube.api.call)."""
     text = "\0".join(("anonymous", method, path, key))
     return CommandId(hashlib.blake2b(text.encode(), digest_size=16).hexdigest())
 

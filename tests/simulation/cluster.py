@@ -1,4 +1,4 @@
-"""A whole cluster in virtual time: hosts, their agents, the network, and who watches them."""
+"""A simulated cluster in virtual time: hosts, agents, the network and the invariant checker."""
 
 from __future__ import annotations
 
@@ -19,23 +19,23 @@ from tests.simulation.agent import Agent
 from tests.simulation.host import Driver, Host
 from tests.simulation.network import Network
 from tests.simulation.pace import Pace
-from tests.simulation.peers import Asked
+from tests.simulation.peers import PeerAgent
 from tests.simulation.time import ProcessLoop, Time
 from tests.simulation.watch import Watch
 
 T = TypeVar("T")
-HISTORY_KEPT = 200  # of the last events, for whoever reads of a failure
-DIGEST_EVERY = 100  # entries between two comparisons of states
-WORLD = "world"  # where users are
-RESTART_S = 1.0  # until the service manager starts an agent again that could not begin
+HISTORY_KEPT = 200  # number of recent events kept for failure reports
+DIGEST_EVERY = 100  # log entries between two comparisons of the nodes' states
+CLIENT_HOST = "world"  # the network location of simulated users
+RESTART_S = 1.0  # delay before the service manager restarts an agent that failed to start
 
 
 class Failure(AssertionError):
-    """An invariant does not hold, or an agent has died."""
+    """An invariant was violated, or an agent crashed."""
 
 
-class _Alarm(logging.Handler):
-    """What agents log when something cannot be: a loop that died of a bug, states that differ."""
+class _FailOnErrorHandler(logging.Handler):
+    """A log handler that fails the run when an agent logs a crashed loop or diverged state."""
 
     def __init__(self, fail: Callable[[str], None]) -> None:
         super().__init__(logging.ERROR)
@@ -48,7 +48,10 @@ class _Alarm(logging.Handler):
 
 
 class Cluster:
-    """The same seed leads to the same history. `main` is the event loop of whoever is no agent."""
+    """A simulated cluster whose history is fully determined by its seed.
+
+    `main` is the event loop for all code that does not run in an agent.
+    """
 
     def __init__(self, seed: int, size: int) -> None:
         self.seed = seed
@@ -56,24 +59,24 @@ class Cluster:
         self.failures: list[str] = []
         self.time = Time(self._on_error)
         self.pace = Pace()
-        self.main = ProcessLoop(self.time, WORLD)
+        self.main = ProcessLoop(self.time, CLIENT_HOST)
         self.network = Network(random.Random(f"network/{seed}"))
-        self.network.loops[WORLD] = self.main
+        self.network.loops[CLIENT_HOST] = self.main
         self.hosts: dict[str, Host] = {}
-        self.busy: set[str] = set()  # hosts to which something happens
-        self.leaving: set[str] = set()  # hosts that somebody takes away for good
-        self._names = 0  # that hosts have had
+        self.busy: set[str] = set()  # hosts with a fault or an operation in progress
+        self.leaving: set[str] = set()  # hosts that are being removed permanently
+        self._host_count = 0  # number of host names used so far
         self.watch = Watch(self.hosts, self.network, self.note, self.fail)
         self.agents: dict[str, Agent] = {}
         self.history: deque[str] = deque(maxlen=HISTORY_KEPT)
-        self.touched = 0  # tasks that were started or stopped
-        self.counts: Counter[str] = Counter()  # what people did, and what went wrong
-        self._asked: dict[str, Asked] = self.agents  # type: ignore[assignment]
+        self.touched = 0  # number of task starts and stops
+        self.counts: Counter[str] = Counter()  # counts of user actions and faults
+        self._asked: dict[str, PeerAgent] = self.agents  # type: ignore[assignment]
         self._digest = hashlib.sha256()
         for _ in range(size):
             self.add_host()
 
-    # What happened
+    # Event history
 
     def note(self, what: str) -> None:
         line = f"{self.time.now_s:12.6f} {what}"
@@ -82,7 +85,7 @@ class Cluster:
 
     @property
     def digest(self) -> str:
-        """Of all that happened."""
+        """Return a digest of the entire event history."""
         return self._digest.hexdigest()[:16]
 
     def fail(self, what: str) -> None:
@@ -96,33 +99,33 @@ class Cluster:
     def _on_error(self, who: str, context: dict[str, Any]) -> None:
         self.fail(f"{who}: {context.get('message', '')} {context.get('exception')!r}")
 
-    def _on_task(self, name: str, what: str, launch: Launch) -> None:
+    def _on_task(self, name: str, event: str, launch: Launch) -> None:
         self.touched += 1
-        self.note(f"{name} {what} {launch.task_name} ({launch.task_id}) attempt {launch.attempt}")
-        self.watch.on_driver(name, what, launch)
+        self.note(f"{name} {event} {launch.task_name} ({launch.task_id}) attempt {launch.attempt}")
+        self.watch.on_driver(name, event, launch)
         agent = self.agents.get(name)
-        if what != "ended" and agent is not None and not agent.feed.caught_up.is_set():
+        if event != "ended" and agent is not None and not agent.feed.caught_up.is_set():
             self.fail(f"{name} acts by the state that it had before its absence")
 
     # Hosts
 
     def add_host(self) -> str:
-        """Its name. Nothing runs there yet."""
-        self._names += 1
-        name = f"n{self._names}"
-        join = tuple(f"{one}:7700" for one in self.hosts)
+        """Add a host without starting its agent, and return its name."""
+        self._host_count += 1
+        name = f"n{self._host_count}"
+        join = tuple(f"{host_name}:7700" for host_name in self.hosts)
         self.hosts[name] = Host(name, self.time, str(self.seed), join)
         return name
 
     def take_away(self, name: str) -> None:
-        """The host is gone for good, with its disk."""
+        """Remove the host and its disk permanently."""
         self.kill(name)
         self.note(f"{name} is gone for good")
         self.hosts.pop(name).lose_power()
         self.leaving.discard(name)
 
     def start(self, name: str) -> None:
-        """Its agent, unless it runs."""
+        """Start the host's agent unless it is already running."""
         if name in self.network.loops:
             return
         host = self.hosts[name]
@@ -143,7 +146,7 @@ class Cluster:
         self.network.changed()
 
     def _on_end(self, name: str, done: asyncio.Task[None]) -> None:
-        """By itself: that is for those that were removed, or cannot write."""
+        """Handle an agent's exit, which is allowed only after removal or with an unwritable disk."""
         host, why = self.hosts[name], done.exception()
         if why is None and host.node_id in self.watch.state.trust.removed_nodes:
             self.main.call_soon(self.take_away, name)
@@ -158,7 +161,7 @@ class Cluster:
             self.start(name)
 
     def kill(self, name: str) -> None:
-        """As `kill -9`, if it runs: its tasks go on."""
+        """Kill the agent, if it is running, as `kill -9` would. Its tasks keep running."""
         if name not in self.network.loops:
             return
         self.note(f"kill {name}")
@@ -170,18 +173,18 @@ class Cluster:
         self.network.changed()
 
     async def ask(self, name: str, ask: Callable[[Agent], Awaitable[T]], timeout_s: float) -> T:
-        """A user asks the agent there. Raises Unavailable, also when no answer comes."""
+        """Send a user's request to the host's agent. Raise Unavailable on failure or timeout."""
 
         async def answer() -> T:
             return await ask(self.agents[name])
 
-        return await self.network.ask(WORLD, f"{name}:7700", answer, timeout_s)
+        return await self.network.ask(CLIENT_HOST, f"{name}:7700", answer, timeout_s)
 
     def run(self, main: Coroutine[Any, Any, None]) -> None:
-        """Until `main` is over. Raises Failure as soon as something is wrong."""
+        """Run the simulation until `main` returns. Raise Failure as soon as a check fails."""
         task = self.main.create_task(main)
         task.add_done_callback(lambda _: self._end())
-        log, alarm = logging.getLogger("cube"), _Alarm(self.fail)
+        log, alarm = logging.getLogger("cube"), _FailOnErrorHandler(self.fail)
         log.addHandler(alarm)
         try:
             with self.pace.kept():

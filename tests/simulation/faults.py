@@ -1,4 +1,4 @@
-"""What goes wrong: one thing after the other, some at the same time, each for a while."""
+"""Injects random, temporary and possibly overlapping faults into a simulated cluster."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ Fault = Callable[["Faults"], Awaitable[None]]
 
 
 class Faults:
-    """Each method is one fault, from its beginning to its end."""
+    """A fault injector. Each fault is a method that starts the fault, waits and undoes it."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self.network = cluster.network
         self.dice = random.Random(f"faults/{cluster.seed}")
-        self._ending: set[str] = set()  # agents that were told to end, and do not answer any more
+        self._ending: set[str] = set()  # agents that are shutting down and no longer respond
 
     async def run(self, pause_s: float) -> None:
-        """For ever; cancelled, nothing is left broken but what heal() mends."""
+        """Inject faults until cancelled. Call `heal()` afterwards to undo any that are still active."""
         async with asyncio.TaskGroup() as group:
             while True:
                 await asyncio.sleep(self.dice.expovariate(1 / pause_s))
@@ -35,31 +35,34 @@ class Faults:
         self.cluster.counts[f"fault: {fault.__name__}"] += 1
         await fault(self)
 
-    def _free(self) -> list[str]:
-        """Hosts that run and have nothing wrong yet."""
+    def _healthy_hosts(self) -> list[str]:
+        """Return the hosts whose agent is running and that have no active fault."""
         cluster = self.cluster
         return sorted(cluster.agents.keys() - cluster.busy - cluster.leaving)
 
     def _pick(self) -> str | None:
-        free = self._free()
+        free = self._healthy_hosts()
         return self.dice.choice(free) if free else None
 
     def _leader(self) -> str | None:
-        """If nothing is wrong with it yet."""
+        """Return the leader's name, or None if there is no leader without an active fault."""
         members = self.network.raft.members
-        free = {f"{name}:7701": name for name in self._free()}
-        return next((free[one] for one in free if one in members and members[one].leads), None)
+        free = {f"{name}:7701": name for name in self._healthy_hosts()}
+        return next(
+            (free[address] for address in free if address in members and members[address].leads),
+            None,
+        )
 
     def _host(self) -> Host:
-        """Any."""
+        """Return a random host."""
         return self.cluster.hosts[self.dice.choice(sorted(self.cluster.hosts))]
 
-    def _some(self) -> set[str]:
+    def _random_subset(self) -> set[str]:
         names = sorted(self.cluster.hosts)
         return set(self.dice.sample(names, self.dice.randint(1, len(names) - 1)))
 
-    async def _last(self, longest_s: float = 60.0) -> None:
-        """Mostly short: what is over before anybody has noticed is worth as much."""
+    async def _sleep_for_duration(self, longest_s: float = 60.0) -> None:
+        """Sleep for a fault's duration. Most are short, because undetected faults matter too."""
         await asyncio.sleep(longest_s * self.dice.random() ** 3 + 0.05)
 
     async def kill(self) -> None:
@@ -70,12 +73,12 @@ class Faults:
             return
         self.cluster.busy.add(name)
         self.cluster.kill(name)
-        await self._last()
+        await self._sleep_for_duration()
         self.cluster.start(name)
         self.cluster.busy.discard(name)
 
     async def upgrade(self) -> None:
-        """The agent ends as planned, and says so; its tasks go on."""
+        """Restart an agent gracefully, as for an upgrade. Its tasks keep running."""
         name = self._pick()
         if name is None:
             return
@@ -86,12 +89,12 @@ class Faults:
             await self.cluster.ask(name, lambda agent: agent.end(), 5.0)
         self.cluster.kill(name)
         self._ending.discard(name)
-        await self._last(10.0)
+        await self._sleep_for_duration(10.0)
         self.cluster.start(name)
         self.cluster.busy.discard(name)
 
     async def crash(self) -> None:
-        """Of a task, by itself; or somebody else ends it, which is no end of what it had to do."""
+        """Crash a random task, or stop it from outside Cube, which must not count as completion."""
         running = [
             (host, attempt.launch)
             for host in self.cluster.hosts.values()
@@ -114,26 +117,26 @@ class Faults:
         self.cluster.kill(name)
         self.cluster.note(f"{name} has no power")
         self.cluster.hosts[name].lose_power()
-        await self._last(120.0)
+        await self._sleep_for_duration(120.0)
         self.cluster.start(name)
         self.cluster.busy.discard(name)
 
     async def blackout(self) -> None:
-        """All at once."""
+        """Kill all agents at once and restart them later."""
         if self.dice.random() < 0.7:
             return
-        names = self._free()
+        names = self._healthy_hosts()
         self.cluster.busy |= set(names)
         for name in names:
             self.cluster.kill(name)
-        await self._last(20.0)
+        await self._sleep_for_duration(20.0)
         for name in names:
             self.cluster.start(name)
             await asyncio.sleep(self.dice.random())
         self.cluster.busy -= set(names)
 
     async def pause(self) -> None:
-        """As SIGSTOP, or a host that thinks of something else."""
+        """Freeze an agent for a while, as SIGSTOP or an overloaded host would."""
         name = self._pick()
         if name is None:
             return
@@ -142,32 +145,32 @@ class Faults:
         loop = self.network.loops[name]
         loop.pause()
         self.network.changed()
-        await self._last(30.0)
+        await self._sleep_for_duration(30.0)
         self.cluster.note(f"resume {name}")
         loop.resume()
         self.network.changed()
         self.cluster.busy.discard(name)
 
     async def partition(self) -> None:
-        side = self._some()
+        side = self._random_subset()
         others = self.cluster.hosts.keys() - side
-        ways = {(a, b) for a in side for b in others}
+        links = {(a, b) for a in side for b in others}
         if self.dice.random() < 0.7:
-            ways |= {(b, a) for a, b in ways}
-        await self._cut(ways, f"cut off {sorted(side)}{'' if len(ways) % 2 == 0 else ' one way'}")
+            links |= {(b, a) for a, b in links}
+        await self._cut(links, f"cut off {sorted(side)}{'' if len(links) % 2 == 0 else ' one way'}")
 
     async def link(self) -> None:
-        """Two that do not hear each other, while others hear both."""
+        """Cut the link between two hosts, while the other hosts can still reach both."""
         a, b = self.dice.sample(sorted(self.cluster.hosts), 2)
         await self._cut({(a, b), (b, a)}, f"cut {a} from {b}")
 
-    async def _cut(self, ways: set[tuple[str, str]], what: str) -> None:
-        ways = ways - self.network.cut
+    async def _cut(self, links: set[tuple[str, str]], what: str) -> None:
+        links = links - self.network.cut
         self.cluster.note(what)
-        self.network.cut |= ways
+        self.network.cut |= links
         self.network.changed()
-        await self._last()
-        self.network.cut -= ways
+        await self._sleep_for_duration()
+        self.network.cut -= links
         self.cluster.note(f"over: {what}")
         self.network.changed()
 
@@ -176,19 +179,22 @@ class Faults:
         self.cluster.note(f"slow {name}")
         self.network.late[name] = self.dice.choice((0.05, 0.5, 2.0))
         self.network.changed()
-        await self._last()
+        await self._sleep_for_duration()
         self.network.late.pop(name, None)
         self.network.changed()
 
     async def loss(self) -> None:
-        """Of datagrams, everywhere."""
+        """Drop a fraction of all datagrams for a while."""
         self.network.loss = self.dice.uniform(0.05, 0.4)
-        await self._last()
+        await self._sleep_for_duration()
         self.network.loss = 0.0
 
     async def clock(self) -> None:
-        """A wall clock that is wrong, and is put right. Most are right at all times. Half of the time the
-        leader dies, so that its successor may be the one."""
+        """Skew one host's wall clock for a while, keeping a majority of clocks correct.
+
+        Half of the time, also kill the leader, so that the host with the wrong clock may be
+        elected.
+        """
         hosts = self.cluster.hosts
         wrong = sum(host.clock.off_ms != 0 for host in hosts.values())
         host = self._host()
@@ -199,32 +205,33 @@ class Faults:
         host.clock.off_ms = off_ms
         if self.dice.random() < 0.5:
             await self._kill(self._leader())
-        await self._last(500.0)
+        await self._sleep_for_duration(500.0)
         self.cluster.note(f"clock of {host.name} is right")
         host.clock.off_ms = 0
 
     async def engine(self) -> None:
-        """It does not answer, and what it runs goes on."""
+        """Make a host's engine unresponsive for a while. Its tasks keep running."""
         host = self._host()
         self.cluster.note(f"engine of {host.name} hangs")
         host.tasks.engine_down = True
-        await self._last()
+        await self._sleep_for_duration()
         self.cluster.note(f"engine of {host.name} answers")
         host.tasks.engine_down = False
 
     async def disk(self) -> None:
-        """It is full."""
+        """Fill a host's disk for a while."""
         host = self._host()
         self.cluster.note(f"disk of {host.name} is full")
         host.fill_disk(is_full=True)
         self.network.changed()
-        await self._last(600.0)  # some until the node is given up
+        # sometimes long enough for the node to be marked down
+        await self._sleep_for_duration(600.0)
         self.cluster.note(f"disk of {host.name} has room")
         host.fill_disk(is_full=False)
         self.network.changed()
 
     def heal(self) -> None:
-        """Nothing is wrong any more, and everybody runs whom nobody takes away."""
+        """Undo all faults and start every agent whose host is not being removed."""
         network, cluster = self.network, self.cluster
         cluster.note("all faults end")
         for name in sorted(self._ending):

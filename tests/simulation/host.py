@@ -1,4 +1,4 @@
-"""A simulated host: what is there whether its agent runs or not."""
+"""A simulated host, holding the state that exists whether or not its agent is running."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import math
 import random
 from collections.abc import Callable
 
-from cube.drivers.process.lease import AGENT_FIRST_MS
+from cube.drivers.process.lease import AGENT_GRACE_MS
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.job import Protocol
@@ -23,7 +23,7 @@ CLUSTER = ClusterId("cluster")
 
 
 class HostClock:
-    """cube.ports.clock.Clock. `off_ms`: how far the wall clock is ahead."""
+    """A simulated cube.ports.clock.Clock whose wall time is `off_ms` ahead of the true time."""
 
     def __init__(self, time: Time) -> None:
         self._time = time
@@ -33,13 +33,17 @@ class HostClock:
         return START_MS + self.off_ms + self.monotonic_ms()
 
     def monotonic_ms(self) -> int:
-        # Rounded, not cut: a timer for 20 ms must not ring at 19.999….
+        # Round instead of truncating, so that a 20 ms timer does not appear to fire at 19 ms.
         return 1_000 + round(self._time.now_s * 1000)
 
 
 class Host:
-    """`engine` is the event loop of all that goes on without the agent. `lease_ms`: the lease file.
-    `join`: through whom its agent is to join a cluster; nobody: it makes one."""
+    """A simulated machine with a disk, a clock and a task engine.
+
+    `engine` is the event loop for everything that runs without the agent. `lease_ms` is the content
+    of the lease file. `join` lists the addresses through which the agent joins; if it is empty, the
+    agent creates a cluster.
+    """
 
     def __init__(self, name: str, time: Time, seed: str, join: tuple[str, ...]) -> None:
         self.name = name
@@ -56,14 +60,14 @@ class Host:
         self.room_since_s = 0.0
 
     def fill_disk(self, *, is_full: bool) -> None:
-        """What is there can be read, and the lease file written over in place."""
+        """Fill or free the disk. A full disk still allows reads and overwriting the lease file."""
         if is_full != self.disk.is_broken:
             self.disk.is_broken = self.raft.is_full = is_full
             self.full_since_s = self.engine.time() if is_full else math.inf
             self.room_since_s = self.room_since_s if is_full else self.engine.time()
 
     def running(self) -> dict[TaskId, FakeAttempt]:
-        """What really runs here."""
+        """Return the attempts that are actually running on this host."""
         return {
             task_id: attempt
             for (_, task_id), attempt in self.tasks.attempts.items()
@@ -74,7 +78,7 @@ class Host:
         self.lease_ms = sent_ms
 
     def forget_agent(self) -> None:
-        """It was killed. Who waited for the end of a task waits no more."""
+        """Drop the listeners and waiters of an agent that was killed."""
         self.tasks.listeners.clear()
         for attempt in self.tasks.attempts.values():
             attempt.over = asyncio.Event()
@@ -82,7 +86,7 @@ class Host:
                 attempt.over.set()
 
     def lose_power(self) -> None:
-        """Nothing runs here any more. Some programs say that they ended well."""
+        """End all tasks, as a power cut would. Some of them report exit code 0."""
         for node_id, task_id in list(self.tasks.attempts):
             code = self.dice.choice((None, 0, 137))
             self.tasks.end(
@@ -90,7 +94,7 @@ class Host:
             )
         self.lease_ms = None
 
-    # cube.ports.host_ports.HostPorts, cube.ports.prober.Prober
+    # Implementation of cube.ports.host_ports.HostPorts and cube.ports.prober.Prober
 
     def port_free(self, host: str, port: int, protocol: Protocol) -> bool:
         return self._user(port) is None
@@ -114,7 +118,10 @@ class Host:
 
 
 class Driver(FakeDriver):
-    """What tasks do by themselves goes on without the agent. `on_event`: what was started or stopped."""
+    """A fake driver whose tasks keep running without the agent.
+
+    `on_event` is called whenever a task starts, is stopped or exits.
+    """
 
     def __init__(self, host: Host, on_event: Callable[[str, Launch], None]) -> None:
         super().__init__(CLUSTER, host.node_id, host.tasks, host.clock)
@@ -135,11 +142,11 @@ class Driver(FakeDriver):
         await super()._misbehave(launch, step)
 
     def _watch_lease(self, attempt: FakeAttempt, lease: LaunchLease) -> None:
-        """The supervisor of a process does so, whether the agent lives or not."""
+        """Stop the task when its lease expires, as a supervisor does even if the agent is dead."""
         now_ms = self._clock.monotonic_ms()
         ends_ms = max(lease.from_ms, self._this_host.lease_ms or 0) + lease.lost_after_ms
-        if now_ms < ends_ms + AGENT_FIRST_MS:
-            wait_ms = ends_ms + AGENT_FIRST_MS - now_ms
+        if now_ms < ends_ms + AGENT_GRACE_MS:
+            wait_ms = ends_ms + AGENT_GRACE_MS - now_ms
             self._later(attempt, wait_ms, lambda: self._watch_lease(attempt, lease))
         elif attempt.seen.state is RunState.RUNNING:
             self._end(attempt.launch.task_id, 143, False)

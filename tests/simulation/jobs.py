@@ -1,4 +1,4 @@
-"""What people ask a cluster to run: jobs of every kind, by chance."""
+"""Generates random jobs of every type for simulated users to submit."""
 
 from __future__ import annotations
 
@@ -23,34 +23,34 @@ from cube.model.job import (
 )
 from tests.support.builders import group, job
 
-TASKS_MAX = 4  # of a group
-PORT = 8080  # on one host there is room for one
-MINUTES = {"* * * * *": 1, "*/2 * * * *": 2}  # between two runs, by schedule
-ENDING = (JobType.BATCH, JobType.CRON)
+TASKS_MAX = 4  # per group
+PORT = 8080  # a fixed host port, so only one such task fits on a host
+INTERVAL_MINUTES = {"* * * * *": 1, "*/2 * * * *": 2}  # minutes between two runs, by cron schedule
+FINITE_JOB_TYPES = (JobType.BATCH, JobType.CRON)
 TYPES = (JobType.SERVICE,) * 5 + (JobType.BATCH,) * 2 + (JobType.SYSTEM, JobType.CRON)
 
 
-def make(dice: random.Random, name: str) -> JobSpec:
-    """With one group, `g`, or two."""
-    type_ = dice.choice(TYPES)
-    groups = {"g": _group(dice, type_)}
-    if dice.random() < 0.3:
-        groups["h"] = _group(dice, type_)
-        if type_ in ENDING and dice.random() < 0.5:
+def make(rng: random.Random, name: str) -> JobSpec:
+    """Return a random job with a group `g` and sometimes a second group `h`."""
+    type_ = rng.choice(TYPES)
+    groups = {"g": _group(rng, type_)}
+    if rng.random() < 0.3:
+        groups["h"] = _group(rng, type_)
+        if type_ in FINITE_JOB_TYPES and rng.random() < 0.5:
             groups["h"] = msgspec.structs.replace(groups["h"], depends_on=("g",))
-    cron = CronSpec(dice.choice(list(MINUTES)), overlap=dice.choice(list(Overlap)))
+    cron = CronSpec(rng.choice(list(INTERVAL_MINUTES)), overlap=rng.choice(list(Overlap)))
     return job(name, groups, type=type_, cron=cron if type_ is JobType.CRON else None)
 
 
-def change(dice: random.Random, spec: JobSpec) -> JobSpec:
-    """Another version: with new containers for a group, or one group more or less."""
+def change(rng: random.Random, spec: JobSpec) -> JobSpec:
+    """Return a new version of the job that changes a group's tasks, or adds or removes a group."""
     groups = dict(spec.groups)
-    if dice.random() < 0.2:
+    if rng.random() < 0.2:
         if groups.pop("h", None) is None:
-            groups["h"] = _group(dice, spec.type)
+            groups["h"] = _group(rng, spec.type)
     else:
-        name = dice.choice(sorted(groups))
-        env = {**groups[name].env, "VERSION": str(dice.random())}
+        name = rng.choice(sorted(groups))
+        env = {**groups[name].env, "VERSION": str(rng.random())}
         groups[name] = msgspec.structs.replace(groups[name], env=env)
     return msgspec.structs.replace(spec, groups=groups)
 
@@ -61,34 +61,40 @@ def scaled(spec: JobSpec, name: str, count: int) -> JobSpec:
 
 
 def is_busy(spec: JobSpec) -> bool:
-    """It has runs by schedule, or tasks that need a lease."""
-    return spec.type is JobType.CRON or any(one.is_leased for one in spec.groups.values())
+    """Return True if the job is a cron job or has tasks that need a lease."""
+    return spec.type is JobType.CRON or any(
+        group_spec.is_leased for group_spec in spec.groups.values()
+    )
 
 
 def ports(spec: JobSpec) -> int:
-    """How many of its tasks need PORT."""
-    return sum(port.host == PORT for one in spec.groups.values() for port in one.ports.values())
-
-
-def _group(dice: random.Random, type_: JobType) -> GroupSpec:
-    update = UpdatePolicy(
-        parallelism=dice.randint(1, 2),
-        order=dice.choice(list(UpdateOrder)),
-        min_healthy_ms=dice.choice((0, 2_000, 10_000)),
+    """Return the number of the job's tasks that need the host port `PORT`."""
+    return sum(
+        port.host == PORT
+        for group_spec in spec.groups.values()
+        for port in group_spec.ports.values()
     )
-    changes: dict[str, Any] = {"update": update, "count": dice.randint(1, TASKS_MAX)}
-    if type_ in ENDING:
+
+
+def _group(rng: random.Random, type_: JobType) -> GroupSpec:
+    update = UpdatePolicy(
+        parallelism=rng.randint(1, 2),
+        order=rng.choice(list(UpdateOrder)),
+        min_healthy_ms=rng.choice((0, 2_000, 10_000)),
+    )
+    changes: dict[str, Any] = {"update": update, "count": rng.randint(1, TASKS_MAX)}
+    if type_ in FINITE_JOB_TYPES:
         longest_ms = 120_000 if type_ is JobType.BATCH else 40_000
-        changes["env"] = {"FAKE_RUN_FOR_MS": str(dice.randint(100, longest_ms))}
+        changes["env"] = {"FAKE_RUN_FOR_MS": str(rng.randint(100, longest_ms))}
     elif type_ is JobType.SYSTEM:
         changes["count"] = 1
     else:
-        changes |= _service(dice, update)
+        changes |= _service(rng, update)
     return group(driver=DriverName.PROCESS, **changes)
 
 
-def _service(dice: random.Random, update: UpdatePolicy) -> dict[str, Any]:
-    match dice.choice(("plain", "checked", "single", "everywhere", "port")):
+def _service(rng: random.Random, update: UpdatePolicy) -> dict[str, Any]:
+    match rng.choice(("plain", "checked", "single", "everywhere", "port")):
         case "checked":
             check = CheckSpec("c", CheckType.TCP, port="http", interval_ms=60_000)
             return {"ports": {"http": PortSpec()}, "checks": (check,)}

@@ -1,15 +1,19 @@
-"""What a member of simulated Raft has on its disk, and sends to others."""
+"""The stored state and the messages of a simulated Raft member."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-BATCH_MAX = 64  # entries in a message
+BATCH_MAX = 64  # entries per message
 
 
 class Entry(NamedTuple):
-    """`data` None: a leader's first, or a change of the voters. `voters`: from this entry on."""
+    """A log entry.
+
+    `data` is None for a leader's first entry and for a membership change. `voters` is the
+    configuration from this entry on.
+    """
 
     term: int
     at_ms: int
@@ -19,7 +23,7 @@ class Entry(NamedTuple):
 
 @dataclass
 class Stored:
-    """A member's disk. `entries[0]` has the index after `base`."""
+    """A member's persistent state. `entries[0]` has the index `base` + 1."""
 
     term: int = 0
     voted_for: str | None = None
@@ -30,9 +34,7 @@ class Stored:
     snapshot_at: int = 0
     voters: tuple[str, ...] = ()  # as of `base`
     committed: int = 0
-    is_full: bool = (
-        False  # nothing can be written: the member neither speaks nor hears until it can
-    )
+    is_full: bool = False  # while the disk is full, the member neither sends nor receives messages
 
     @property
     def last(self) -> int:
@@ -40,7 +42,7 @@ class Stored:
 
     @property
     def newest_voters(self) -> tuple[str, ...]:
-        """They count from the moment at which they are written."""
+        """Return the latest voters, which take effect as soon as their entry is written."""
         return self.entries[-1].voters if self.entries else self.voters
 
     def term_at(self, index: int) -> int:
@@ -56,7 +58,7 @@ class Stored:
         del self.entries[after - self.base :]
 
     def trim(self, upto: int) -> None:
-        """Entries up to there are gone."""
+        """Discard the entries up to and including `upto`."""
         self.voters = self.entry(upto).voters
         self.base_term = self.term_at(upto)
         del self.entries[: upto - self.base]
@@ -64,7 +66,7 @@ class Stored:
 
 
 class Append(NamedTuple):
-    """From a leader: what follows `before`, or a snapshot that stands there."""
+    """A leader's message with the entries after index `before`, or a snapshot at that index."""
 
     term: int
     leader: str

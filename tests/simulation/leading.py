@@ -1,4 +1,4 @@
-"""What a leader of simulated Raft answers to members who propose or read."""
+"""The simulated Raft leader's handling of proposals and read barriers from other members."""
 
 from __future__ import annotations
 
@@ -7,27 +7,29 @@ from collections.abc import Callable
 from tests.simulation.raft import Member
 
 
-def serve(member: Member, what: str, data: bytes, reply: Callable[[int, int], None]) -> None:
-    """At whom the asker takes for the leader. `reply` (0, 0): it does not lead."""
+def serve(
+    member: Member, request_kind: str, data: bytes, reply: Callable[[int, int], None]
+) -> None:
+    """Handle a request on the presumed leader. Reply (0, 0) if this member is not the leader."""
     if not member.leads:
         reply(0, 0)
-    elif what == "append":
+    elif request_kind == "append":
         reply(member.append(data, member.voters), member.disk.term)
     else:
         confirm(member, reply)
 
 
 def confirm(member: Member, reply: Callable[[int, int], None]) -> None:
-    """`reply` gets the commit index of now, once a majority says that nobody else leads."""
+    """Reply with the current commit index once a majority confirms this member's leadership."""
     term, me = member.disk.term, member.address
     index = max(member.disk.committed, member.first_own)
-    voices = {me}
+    confirmations = {me}
 
     def heard(voter: str) -> Callable[[Member], None]:
         def act(leader: Member) -> None:
-            if leader.leads and leader.disk.term == term and voter not in voices:
-                voices.add(voter)
-                answer_if_sure()
+            if leader.leads and leader.disk.term == term and voter not in confirmations:
+                confirmations.add(voter)
+                reply_if_confirmed()
 
         return act
 
@@ -35,11 +37,11 @@ def confirm(member: Member, reply: Callable[[int, int], None]) -> None:
         if voter.disk.term == term:
             voter.wire.send(voter.address, me, heard(voter.address))
 
-    def answer_if_sure() -> None:
-        if len(voices) == len(member.voters) // 2 + 1:
+    def reply_if_confirmed() -> None:
+        if len(confirmations) == len(member.voters) // 2 + 1:
             reply(index, term)
 
-    answer_if_sure()
-    for one in member.voters:
-        if one != me:
-            member.wire.send(me, one, ask)
+    reply_if_confirmed()
+    for address in member.voters:
+        if address != me:
+            member.wire.send(me, address, ask)

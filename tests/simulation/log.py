@@ -1,4 +1,4 @@
-"""cube.ports.log.Log over simulated Raft: proposals from any member, barriers, followers without a vote."""
+"""Implements cube.ports.log.Log on simulated Raft, with proposals, barriers and learners."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ from tests.simulation.journal import Entry, Stored
 from tests.simulation.leading import serve
 from tests.simulation.raft import Member, Wire
 
-SNAPSHOT_EVERY = 400  # entries: some snapshots in an hour of a busy cluster
+SNAPSHOT_EVERY = 400  # entries; a busy cluster takes a few snapshots per hour
 RESULTS_KEPT = 2_000
-NOBODY = "nobody"
+NO_LEADER = "nobody"
 ANSWER_ENTRIES_MAX = 200
 DISK_FULL = "disk: No space left on device"
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """Of feed(): what follows (`before`, its term), or a snapshot that stands there."""
+    """A reply from `feed()`: the entries after index `before`, or a snapshot at that index."""
 
     leader: str | None
     before: int
@@ -46,7 +46,7 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 class RaftLog:
-    """A member's log. Make another one with the same `disk` to start it again."""
+    """One member's replicated log. To restart it, create a new instance with the same `disk`."""
 
     def __init__(
         self,
@@ -67,19 +67,21 @@ class RaftLog:
         self._wire = wire
         self._address = address
         self._is_running = False
-        self._told_leader: str | None = None  # by whom it follows, without a vote
+        # on a learner, the leader that its log source reported
+        self._reported_leader: str | None = None
         self._status = self._look()
         self._watchers: list[Callable[[LogStatus], None]] = []
         self._watched: tuple[object, ...] = ()
-        self._basis: tuple[object, ...] = ()  # of `_status`
-        self._news = asyncio.Event()
+        self._basis: tuple[object, ...] = ()  # the inputs from which `_status` was computed
+        self._changed = asyncio.Event()
         self._waiting = 0
-        self._results: dict[int, tuple[int, object]] = {}  # of the newest entries: term, result
-        # What a leader has been asked, and which.
+        # (term, result) of the most recent entries, by index
+        self._results: dict[int, tuple[int, object]] = {}
+        # Pending requests, mapped to the leader that each was sent to.
         self._requests: dict[asyncio.Future[tuple[int, int]], str] = {}
         self._changing = asyncio.Lock()
 
-    # Life
+    # Lifecycle
 
     async def start(self) -> None:
         if self._address in self._wire.members:
@@ -93,20 +95,20 @@ class RaftLog:
     async def stop(self) -> None:
         if not self._is_running:
             return
-        if self.member.leads and self._heir(None) is not None:
+        if self.member.leads and self._successor(None) is not None:
             with contextlib.suppress(Unavailable):
                 await self.transfer_leadership(300)
         self._is_running = False
         self.member.stop()
         self._on_change()
 
-    # What is known
+    # Status
 
     def status(self) -> LogStatus:
-        """Loops ask several times a second, and mostly nothing has changed."""
+        """Return the log's status, which is cached because loops poll it several times a second."""
         member, disk = self.member, self.member.disk
         basis = (
-            member.leader, disk.term, member.applied, disk.last, disk.is_full, self._told_leader
+            member.leader, disk.term, member.applied, disk.last, disk.is_full, self._reported_leader
         )  # fmt: skip
         if basis != self._basis:
             self._basis, self._status = basis, self._look()
@@ -125,7 +127,7 @@ class RaftLog:
             leader=leader,
             commit_index=member.disk.committed,
             applied_index=member.applied,
-            voters=tuple([Voter(one) for one in member.voters]),
+            voters=tuple([Voter(voter) for voter in member.voters]),
             quorum=leader is not None
             and not member.disk.is_full
             and (not member.leads or member.has_majority()),
@@ -133,19 +135,19 @@ class RaftLog:
             fault=DISK_FULL if member.disk.is_full else "",
         )
 
-    def _expect_life(self) -> None:
+    def _require_running(self) -> None:
         if not self._is_running:
             raise LogStopped("the log is not running")
         if self.member.disk.is_full:
             raise Unavailable(DISK_FULL)
 
     def _leader(self) -> str | None:
-        """Believed until an election timeout has passed without it."""
+        """Return the known leader, which is kept until it has been silent for an election timeout."""
         if not self._is_running:
             return None
         if self._address in self.member.voters:
             return self.member.leader
-        return self._told_leader
+        return self._reported_leader
 
     def watch(self, callback: Callable[[LogStatus], None]) -> None:
         self._watchers.append(callback)
@@ -156,19 +158,19 @@ class RaftLog:
             return ()
         now_s, last = member.loop.time(), member.disk.last
         found = []
-        for one in sorted(member.followers()):
-            match = member.match.get(one, 0)
-            silent_s = 0.0 if member.is_joined(one) else now_s - member.heard_s.get(one, 0.0)
-            found.append(Progress(one, match, last - match, round(silent_s * 1000)))
+        for voter in sorted(member.followers()):
+            match = member.match.get(voter, 0)
+            silent_s = 0.0 if member.is_joined(voter) else now_s - member.heard_s.get(voter, 0.0)
+            found.append(Progress(voter, match, last - match, round(silent_s * 1000)))
         return tuple(found)
 
     def is_awaited(self) -> bool:
         return self._waiting > 0
 
     def _on_change(self) -> None:
-        news, self._news = self._news, asyncio.Event()
+        news, self._changed = self._changed, asyncio.Event()
         news.set()
-        self._basis = ()  # who is heard may have changed
+        self._basis = ()  # invalidate the cached status, because reachability may have changed
         status = self.status()
         for answer, leader in self._requests.items():
             if leader != status.leader and not answer.done():
@@ -195,7 +197,7 @@ class RaftLog:
             raise Unavailable("too large")
         deadline_s = self.member.loop.time() + timeout_ms / 1000
         index, term = await self._ask_leader("append", data, deadline_s)
-        await self._applied(index, deadline_s, OutcomeUnknown)
+        await self._wait_until_applied(index, deadline_s, OutcomeUnknown)
         done = self._results.get(index)
         if done is None or done[0] != term:
             raise OutcomeUnknown("another leader's entry is there")
@@ -207,18 +209,18 @@ class RaftLog:
             index, _ = await self._ask_leader("confirm", b"", deadline_s)
         except OutcomeUnknown as error:
             raise Unavailable(str(error)) from None
-        await self._applied(index, deadline_s, Unavailable)
+        await self._wait_until_applied(index, deadline_s, Unavailable)
         return self.member.applied
 
-    async def _applied(
+    async def _wait_until_applied(
         self, index: int, deadline_s: float, failure: type[Unavailable | OutcomeUnknown]
     ) -> None:
-        """Until the entry is applied here; `failure` at the deadline."""
+        """Wait until entry `index` is applied locally, or raise `failure` at the deadline."""
         self._waiting += 1
         try:
             async with asyncio.timeout_at(deadline_s):
                 while self.member.applied < index and self._is_running:
-                    await self._news.wait()
+                    await self._changed.wait()
         except TimeoutError:
             raise failure(f"entry {index} did not come in time") from None
         finally:
@@ -226,11 +228,16 @@ class RaftLog:
         if self.member.applied < index:
             raise failure("the log was stopped")
 
-    async def _ask_leader(self, what: str, data: bytes, deadline_s: float) -> tuple[int, int]:
-        """(index, term) of the answer. Unavailable: the leader refused it, or nobody was asked."""
+    async def _ask_leader(
+        self, request_kind: str, data: bytes, deadline_s: float
+    ) -> tuple[int, int]:
+        """Send a request to the leader and return the (index, term) of its reply.
+
+        Raise Unavailable if the leader rejected the request or it was never sent.
+        """
         await asyncio.sleep(0)
         loop, leader = self.member.loop, self._leader()
-        self._expect_life()
+        self._require_running()
         if deadline_s <= loop.time():
             raise Unavailable("no time is left")
         if leader is None or (
@@ -252,9 +259,9 @@ class RaftLog:
 
         self._requests[answer] = leader
         if leader == me:
-            serve(self.member, what, data, reply)
+            serve(self.member, request_kind, data, reply)
         else:
-            self._wire.send(me, leader, lambda member: serve(member, what, data, reply))
+            self._wire.send(me, leader, lambda member: serve(member, request_kind, data, reply))
         self._waiting += 1
         try:
             async with asyncio.timeout_at(deadline_s):
@@ -268,7 +275,7 @@ class RaftLog:
             raise Unavailable("it does not lead")
         return index, term
 
-    # Following without a vote
+    # Following the log as a learner
 
     def position(self) -> LogPosition:
         disk = self.member.disk
@@ -278,15 +285,15 @@ class RaftLog:
         disk = self.member.disk
         deadline_s = self.member.loop.time() + wait_ms / 1000
         while True:
-            self._expect_life()
+            self._require_running()
             if position.index > disk.committed:
                 raise Unavailable("it has less than is asked for")
-            office = self._leader() or NOBODY
+            office = self._leader() or NO_LEADER
             if disk.committed > position.index or position.office != office:
                 break
             try:
                 async with asyncio.timeout_at(deadline_s):
-                    await self._news.wait()
+                    await self._changed.wait()
             except TimeoutError:
                 break
         before, snapshot = position.index, None
@@ -302,20 +309,22 @@ class RaftLog:
     async def take(self, source: str, answer: bytes) -> Taken:
         member, disk = self.member, self.member.disk
         try:
-            told = msgspec.msgpack.decode(answer, type=Answer)
+            decoded = msgspec.msgpack.decode(answer, type=Answer)
         except msgspec.MsgspecError as error:
             raise BadPacket(str(error)) from None
-        self._expect_life()
-        if told.snapshot is not None and told.before > disk.committed:
-            member.take_snapshot(told.snapshot, told.before, told.before_term, told.voters)
-        if disk.base <= told.before <= disk.committed:
-            member.store(told.before, told.entries)
-            member.catch_up(told.before + len(told.entries))
-        self._told_leader = told.leader
+        self._require_running()
+        if decoded.snapshot is not None and decoded.before > disk.committed:
+            member.take_snapshot(
+                decoded.snapshot, decoded.before, decoded.before_term, decoded.voters
+            )
+        if disk.base <= decoded.before <= disk.committed:
+            member.store(decoded.before, decoded.entries)
+            member.catch_up(decoded.before + len(decoded.entries))
+        self._reported_leader = decoded.leader
         self._on_change()
-        has_more = told.committed > disk.committed
-        position = msgspec.structs.replace(self.position(), office=told.leader or NOBODY)
-        return Taken(position, told.leader is not None, has_more)
+        has_more = decoded.committed > disk.committed
+        position = msgspec.structs.replace(self.position(), office=decoded.leader or NO_LEADER)
+        return Taken(position, decoded.leader is not None, has_more)
 
     # Voters
 
@@ -328,7 +337,7 @@ class RaftLog:
             try:
                 member.look()
                 while member.leads and member.match.get(address, -1) < member.disk.committed:
-                    await self._look_again(deadline_s, "the new voter did not catch up")
+                    await self._sleep_or_time_out(deadline_s, "the new voter did not catch up")
             finally:
                 member.adding = None
             await self._change_voters(tuple(sorted({*member.voters, address})), deadline_s)
@@ -339,7 +348,7 @@ class RaftLog:
             if address == self._address:
                 raise Unavailable("a leader cannot remove itself")
             if address in voters:
-                remaining = tuple([one for one in voters if one != address])
+                remaining = tuple([voter for voter in voters if voter != address])
                 await self._change_voters(remaining, deadline_s)
 
     async def transfer_leadership(self, timeout_ms: int, to: str | None = None) -> None:
@@ -348,30 +357,30 @@ class RaftLog:
         if to == self._address:
             return
         deadline_s = self.member.loop.time() + timeout_ms / 1000
-        while (heir := self._heir(to)) is None:
-            await self._look_again(deadline_s, "nobody to hand over to")
-        self._wire.send(self._address, heir, lambda member: member.stand(is_asked=True))
+        while (successor := self._successor(to)) is None:
+            await self._sleep_or_time_out(deadline_s, "nobody to hand over to")
+        self._wire.send(self._address, successor, lambda member: member.stand(is_asked=True))
         while self._leader() in (None, self._address):
-            await self._look_again(deadline_s, "nobody took over")
+            await self._sleep_or_time_out(deadline_s, "nobody took over")
         if to is not None and self._leader() != to:
             raise Unavailable("another one was elected")
 
-    def _heir(self, to: str | None) -> str | None:
+    def _successor(self, to: str | None) -> str | None:
         member = self.member
-        for one in member.voters:
-            is_fit = member.is_joined(one) and member.match.get(one) == member.disk.last
-            if one != self._address and to in (None, one) and is_fit:
-                return one
+        for voter in member.voters:
+            is_fit = member.is_joined(voter) and member.match.get(voter) == member.disk.last
+            if voter != self._address and to in (None, voter) and is_fit:
+                return voter
         return None
 
-    async def _look_again(self, deadline_s: float, failure: str) -> None:
+    async def _sleep_or_time_out(self, deadline_s: float, failure: str) -> None:
         if self.member.loop.time() >= deadline_s:
             raise Unavailable(failure)
         await asyncio.sleep(0.01)
 
     @contextlib.asynccontextmanager
     async def _change(self, timeout_ms: int) -> AsyncIterator[float]:
-        """One change of the voters at a time, by a leader that knows what is committed. Its deadline."""
+        """Hold the lock for membership changes and yield the deadline. Requires a ready leader."""
         deadline_s = self.member.loop.time() + timeout_ms / 1000
         try:
             async with asyncio.timeout_at(deadline_s):
@@ -391,7 +400,7 @@ class RaftLog:
         if not member.leads:
             raise Unavailable("not the leader any more")
         index, term = member.append(None, voters), member.disk.term
-        await self._applied(index, deadline_s, OutcomeUnknown)
+        await self._wait_until_applied(index, deadline_s, OutcomeUnknown)
         if self._results[index][0] != term:
             raise OutcomeUnknown("another leader's entry is there")
 

@@ -1,4 +1,7 @@
-"""What connects simulated hosts: late, lossy, cut in one direction or both. Addresses are host:port."""
+"""A simulated network with delays, packet loss and one-way or two-way partitions.
+
+Addresses have the form host:port.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from tests.simulation.raft import Member, Wire
 from tests.simulation.time import ProcessLoop
 
 T = TypeVar("T")
-DELAY_S = (0.0002, 0.002)  # of a local network
+DELAY_S = (0.0002, 0.002)  # latency range of a local network
 
 
 @functools.cache
@@ -24,22 +27,26 @@ def host_of(address: str) -> str:
 
 
 class Network:
-    """`cut`: (from, to) pairs of hosts that nothing passes between. `late`: hosts whose every message
-    takes up to so many seconds more."""
+    """The network that connects the simulated hosts.
+
+    `cut` holds the (source, target) host pairs whose messages are dropped. `late` maps slow hosts
+    to the maximum extra delay of their messages, in seconds.
+    """
 
     def __init__(self, dice: random.Random) -> None:
         self.dice = dice
         self.cut: set[tuple[str, str]] = set()
         self.late: dict[str, float] = {}
-        self.loss = 0.0  # of datagrams
-        self.loops: dict[str, ProcessLoop] = {}  # of the agents that run, by host
+        self.loss = 0.0  # probability that a datagram is dropped
+        self.loops: dict[str, ProcessLoop] = {}  # event loops of running agents, by host
         self.sockets: dict[str, Datagrams] = {}
         self.raft = RaftWire(self)
-        self._joined_since_s: dict[tuple[str, str], float] = {}
-        self._serving: set[asyncio.Task[None]] = set()  # asyncio itself keeps no reference
+        self._connected_since_s: dict[tuple[str, str], float] = {}
+        # asyncio holds only weak references to tasks
+        self._serving: set[asyncio.Task[None]] = set()
 
     def joins(self, source: str, target: str) -> bool:
-        """What is sent now arrives, if both hosts go on."""
+        """Return True if messages from `source` can currently reach `target`."""
         loop = self.loops.get(target)
         sender = self.loops.get(source)
         return (
@@ -58,7 +65,7 @@ class Network:
         return delay_s
 
     def carry(self, source: str, target: str, act: Callable[[], None]) -> None:
-        """`act` is called in the target's agent, if both are joined now and when it arrives."""
+        """Call `act` in the target's agent after a delay, if the link is up at sending and arrival."""
         loop = self.loops.get(target)
         if loop is None or not self.joins(source, target):
             return
@@ -70,10 +77,10 @@ class Network:
         loop.call_later(self.delay_s(source, target), arrive)
 
     def changed(self) -> None:
-        """Call it whenever a host came, went, was paused, cut off or joined again."""
+        """Recompute connectivity. Call this after a host starts, stops or pauses, or a link changes."""
         now_s = self.now_s()
-        before = self._joined_since_s
-        self._joined_since_s = {
+        before = self._connected_since_s
+        self._connected_since_s = {
             (a, b): before.get((a, b), now_s)
             for a in self.loops
             for b in self.loops
@@ -84,10 +91,10 @@ class Network:
     def now_s(self) -> float:
         return asyncio.get_running_loop().time()
 
-    def joined_for_s(self, a: str, b: str) -> float:
-        """How long both have run and heard each other, on time."""
+    def connected_for_s(self, a: str, b: str) -> float:
+        """Return how long both hosts have been running and connected without extra delay."""
         now_s = self.now_s()
-        return now_s - self._joined_since_s.get((a, b), now_s)
+        return now_s - self._connected_since_s.get((a, b), now_s)
 
     async def ask(
         self,
@@ -97,14 +104,16 @@ class Network:
         timeout_s: float,
         late: type[Unavailable | OutcomeUnknown] = Unavailable,
     ) -> T:
-        """What `answer`, which runs in the agent at `address`, comes to. Raises what it raises; `late` when
-        nothing has come in time, Unavailable at once where no agent runs."""
-        here = asyncio.get_running_loop()
+        """Run `answer` in the agent at `address` and return its result or raise its exception.
+
+        Raise `late` on timeout, and Unavailable immediately if no agent is running there.
+        """
+        caller_loop = asyncio.get_running_loop()
         target = host_of(address)
         if target not in self.loops and (source, target) not in self.cut:
             await asyncio.sleep(self.delay_s(source, target))
             raise Unavailable(f"cannot reach {address}: connection refused")
-        future: asyncio.Future[T] = here.create_future()
+        future: asyncio.Future[T] = caller_loop.create_future()
 
         async def serve() -> None:
             result: Any = None
@@ -157,7 +166,7 @@ class RaftWire(Wire):
 
 
 class Datagrams:
-    """cube.ports.datagrams.Datagrams."""
+    """A simulated implementation of cube.ports.datagrams.Datagrams."""
 
     def __init__(self, network: Network, address: str) -> None:
         self._network = network

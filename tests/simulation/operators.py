@@ -1,4 +1,4 @@
-"""Who looks after the hosts: takes them out of service and puts them back, adds some, removes some."""
+"""A simulated operator who cordons, drains, adds and removes hosts."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ import asyncio
 from cube.model.lifecycle import NodeStatus
 from tests.simulation.users import User
 
-HOSTS = (3, 8)  # at least and at most; three can have three tasks for one port
-LOOK_S = 2.0
-DRAINED_LOOKS = 50  # then a host goes with what is left on it
+HOSTS = (3, 8)  # minimum and maximum; three hosts can run three tasks that need the same port
+POLL_INTERVAL_S = 2.0
+DRAIN_POLLS_MAX = 50  # after this many polls, a draining host is removed even if it still has tasks
 
 
 class Operator(User):
@@ -18,7 +18,7 @@ class Operator(User):
         await work()
 
     def _nodes(self) -> list[str]:
-        """Those that the cluster knows, and nobody takes away."""
+        """Return the names of the existing hosts that are registered as nodes."""
         cluster = self.cluster
         return sorted(cluster.hosts.keys() & cluster.watch.state.node_names.keys())
 
@@ -30,7 +30,7 @@ class Operator(User):
         await self._cordon(name, is_open=True)
 
     async def drain(self) -> None:
-        """For a while: it is cancelled in the middle, or long after."""
+        """Drain a node, then cancel the drain either partway through or long after it finishes."""
         self.cluster.counts["node: drain"] += 1
         name = self.dice.choice(self._nodes())
         await self._drain(name, {"deadline": self.dice.choice(("10s", "10m"))})
@@ -38,19 +38,19 @@ class Operator(User):
         await self._drain(name, None)
 
     async def add(self) -> None:
-        """A host joins; it becomes a voter by itself if one is needed."""
+        """Add a host to the cluster. It is promoted to voter automatically if one is needed."""
         if len(self.cluster.hosts) < HOSTS[1]:
             self.cluster.counts["node: add"] += 1
             self.cluster.start(self.cluster.add_host())
 
     async def remove(self) -> None:
-        """A host leaves for good: as is planned, because it is lost, or without knowing of it."""
-        cluster, names = self.cluster, self._may_leave()
+        """Remove a host permanently: after a drain, after losing it, or without its knowledge."""
+        cluster, names = self.cluster, self._removable_hosts()
         if not names:
             return
         name = self.dice.choice(names)
         how = self.dice.choice(("drained", "lost", "unaware"))
-        if how == "unaware":  # its tasks go on, which matters most where there is to be one of them
+        if how == "unaware":  # its tasks keep running, which is most dangerous for singletons
             name = max(names, key=self._singletons)
         cluster.counts[f"node: remove, {how}"] += 1
         cluster.leaving.add(name)
@@ -64,35 +64,35 @@ class Operator(User):
         while True:
             if await self.ask("DELETE", f"/v1/nodes/{name}"):
                 break
-            await asyncio.sleep(LOOK_S)  # it is not down yet
+            await asyncio.sleep(POLL_INTERVAL_S)  # the node is not marked down yet
         if how == "unaware":
-            cluster.start(name)  # and ends by itself: see Cluster
+            cluster.start(name)  # the agent exits once it learns of its removal; see Cluster
 
-    def _may_leave(self) -> list[str]:
-        """Hosts without which most voters are ready, whomever one asks who votes."""
+    def _removable_hosts(self) -> list[str]:
+        """Return the hosts whose removal leaves a ready majority in every host's view of the voters."""
         cluster, state = self.cluster, self.cluster.watch.state
         if len(cluster.hosts) <= HOSTS[0]:
             return []
         views = {host.raft.newest_voters for host in cluster.hosts.values()} - {()}
-        left = {
+        ready = {
             f"{node.name}:7701" for node in state.nodes.values() if node.status is NodeStatus.READY
         }
         return [
             name
             for name in self._nodes()
             if name in cluster.agents.keys() - cluster.busy - cluster.leaving
-            and all(2 * len(left & {*view} - {f"{name}:7701"}) > len(view) for view in views)
+            and all(2 * len(ready & {*view} - {f"{name}:7701"}) > len(view) for view in views)
         ]
 
     def _singletons(self, name: str) -> int:
         running = self.cluster.hosts[name].running().values()
-        return sum(one.launch.lease is not None for one in running)
+        return sum(attempt.launch.lease is not None for attempt in running)
 
     async def _until_empty(self, name: str) -> None:
-        for _ in range(DRAINED_LOOKS):
+        for _ in range(DRAIN_POLLS_MAX):
             if not self.cluster.hosts[name].running():
                 return
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _cordon(self, name: str, *, is_open: bool) -> None:
         await self.ask("PUT", f"/v1/nodes/{name}/eligibility", {"eligible": is_open})
@@ -101,7 +101,7 @@ class Operator(User):
         await self.ask("PUT", f"/v1/nodes/{name}/drain", how)
 
     async def reopen(self) -> None:
-        """Every node takes tasks."""
+        """Uncordon every node and cancel all drains."""
         for name in self._nodes():
             await self._cordon(name, is_open=True)
             await self._drain(name, None)

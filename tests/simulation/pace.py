@@ -1,5 +1,8 @@
-"""How often agents look around. In a quiet hour they find nothing new, so they look seldom, and the hour
-costs a second; what happens when is not changed by it, but for how soon it is noticed."""
+"""Controls the agents' polling intervals during a simulation.
+
+In quiet periods polls find nothing, so the intervals are lengthened until a simulated hour costs
+about a second. This affects only how soon agents notice events.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +27,8 @@ from cube.worker import exec_audit, orphans, usage_history
 from cube.worker.core.settings import WorkerSettings
 from cube.worker.driver_facts import DriverFacts
 
-# (module, constant): while something happens, and in a quiet hour.
-_LOOKS: tuple[tuple[object, str, float, float], ...] = (
+# Each row is (module, constant, value in busy periods, value in quiet periods).
+_INTERVALS: tuple[tuple[object, str, float, float], ...] = (
     (leader_loop, "TICK_MS", 500, 120_000),
     (voter_loop, "TICK_S", 1.0, 120.0),
     (log_follower, "LOOK_S", 0.5, 120.0),
@@ -40,14 +43,14 @@ _LOOKS: tuple[tuple[object, str, float, float], ...] = (
     (audit_notes, "LOOK_S", 30.0, 3_600.0),
     (state_digests, "PAUSE_S", 0.0, 0.0),
 )
-DRIVERS_MS = 60_000  # between two looks whether an engine answers
-LEASED_S = 20.0  # between heartbeats where a task needs them
+DRIVER_CHECK_INTERVAL_MS = 60_000  # interval between engine health checks
+LEASED_HEARTBEAT_S = 20.0  # heartbeat interval in quiet periods, if any task needs a lease
 _GOSSIP = (("probe_ms", 120_000), ("sync_ms", 3_600_000))
-WOKEN_S = 125.0  # then everybody has had a look since
+WAKE_UP_S = 125.0  # long enough for every loop to poll once after a quiet period
 
 
 class Pace:
-    """`gossip` is shared by all agents of a run."""
+    """A switch between busy and quiet polling intervals. All agents share its `gossip` settings."""
 
     def __init__(self) -> None:
         self.gossip = GossipSettings()
@@ -55,33 +58,33 @@ class Pace:
 
     @contextlib.contextmanager
     def kept(self) -> Iterator[None]:
-        """Constants of production's modules are as before afterwards."""
-        before = [getattr(module, name) for module, name, _, _ in _LOOKS]
+        """Apply the simulation's intervals, and restore the production constants on exit."""
+        before = [getattr(module, name) for module, name, _, _ in _INTERVALS]
         defaults = DriverFacts.run.__defaults__
-        DriverFacts.run.__defaults__ = (DRIVERS_MS,)
+        DriverFacts.run.__defaults__ = (DRIVER_CHECK_INTERVAL_MS,)
         self._set(is_quiet=False)
         try:
             yield
         finally:
-            for (module, name, _, _), value in zip(_LOOKS, before, strict=True):
+            for (module, name, _, _), value in zip(_INTERVALS, before, strict=True):
                 setattr(module, name, value)
             DriverFacts.run.__defaults__ = defaults
 
     def _set(self, *, is_quiet: bool) -> None:
-        for module, name, busy, quiet in _LOOKS:
+        for module, name, busy, quiet in _INTERVALS:
             setattr(module, name, quiet if is_quiet else busy)
         for name, value in _GOSSIP:
             force_setattr(self.gossip, name, value if is_quiet else getattr(self._usual, name))
 
     def rest(self, nodes: Collection[Node], *, is_leased: bool) -> None:
-        """A quiet hour begins. Leaders expect heartbeats as seldom as they come."""
+        """Start a quiet period, and make leaders expect correspondingly infrequent heartbeats."""
         self._set(is_quiet=True)
         if is_leased:
-            heartbeats.HEARTBEAT_S = LEASED_S
+            heartbeats.HEARTBEAT_S = LEASED_HEARTBEAT_S
         _expect(nodes, 120_000, 3_600_000)
 
     def wake(self) -> None:
-        """Call expect() WOKEN_S later."""
+        """End a quiet period. Call `expect()` after waiting `WAKE_UP_S` seconds."""
         self._set(is_quiet=False)
 
     def expect(self, nodes: Iterable[Node]) -> None:

@@ -1,4 +1,4 @@
-"""cube.ports.remote.RemoteNodes: another agent's desk, asked as cube.api.internal asks it."""
+"""Simulates cube.ports.remote.RemoteNodes by calling other agents as cube.api.internal does."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from typing import Protocol, TypeVar
 
 import cube
 from cube.agent.cluster_view import ClusterView
-from cube.agent.peers import PeerDesk
+from cube.agent.peers import PeerRequestHandler
 from cube.api.handlers.cluster.raft_snapshot import encoded
 from cube.cluster.adapters.http_peers import (
     HEARTBEAT_TIMEOUT_S,
     JOIN_TIMEOUT_S,
     LOG_LATE_S,
     PROGRESS_TIMEOUT_S,
-    STATE_SILENCE_S,
+    STATE_IDLE_TIMEOUT_S,
     VOTE_TIMEOUT_S,
 )
 from cube.cluster.cluster_clock import ClusterClock
@@ -30,20 +30,20 @@ from tests.simulation.network import Network, host_of
 T = TypeVar("T")
 
 
-class Asked(Protocol):
-    """An agent, as others see it."""
+class PeerAgent(Protocol):
+    """The parts of an agent that other agents can call."""
 
-    desk: PeerDesk
+    desk: PeerRequestHandler
     view: ClusterView
 
 
 class Peers:
-    """`agents`: those that run, by host."""
+    """A simulated client for other nodes. `agents` holds the running agents, by host."""
 
     def __init__(
         self,
         network: Network,
-        agents: dict[str, Asked],
+        agents: dict[str, PeerAgent],
         host: str,
         clock: ClusterClock,
         digests: StateDigests,
@@ -57,7 +57,7 @@ class Peers:
     async def _ask(
         self,
         address: str,
-        answer: Callable[[PeerDesk], Awaitable[T]],
+        answer: Callable[[PeerRequestHandler], Awaitable[T]],
         timeout_s: float,
         late: type[Unavailable | OutcomeUnknown] = Unavailable,
         *,
@@ -93,7 +93,7 @@ class Peers:
         )
 
     async def progress(self, address: str) -> tuple[Progress, ...]:
-        async def answer(desk: PeerDesk) -> tuple[Progress, ...]:
+        async def answer(desk: PeerRequestHandler) -> tuple[Progress, ...]:
             return desk.progress()
 
         return await self._ask(address, answer, PROGRESS_TIMEOUT_S)
@@ -103,7 +103,7 @@ class Peers:
     ) -> int | None:
         clock_ms, digest = self._clock.own_ms(), self._digests.own_digest()
 
-        async def answer(desk: PeerDesk) -> tuple[int | None, object, int | None]:
+        async def answer(desk: PeerRequestHandler) -> tuple[int | None, object, int | None]:
             if not desk.heartbeat(node_id, log_index):
                 raise Unavailable("this node is not the leader")
             off_ms = desk.clock_off_ms(node_id, clock_ms)
@@ -130,10 +130,10 @@ class Peers:
             header, pieces = encoded(view.state(), 0, cube.__version__)
             return encode_head(header) + b"".join(pieces)
 
-        return await self._network.ask(self._host, address, serve, STATE_SILENCE_S)
+        return await self._network.ask(self._host, address, serve, STATE_IDLE_TIMEOUT_S)
 
     async def bootstrap(self, address: str) -> BootstrapView:
-        async def answer(desk: PeerDesk) -> BootstrapView:
+        async def answer(desk: PeerRequestHandler) -> BootstrapView:
             return desk.bootstrap()
 
         return await self._ask(address, answer, JOIN_TIMEOUT_S, is_for_leader=False)

@@ -1,6 +1,7 @@
-"""Faults that Cube once had, or that a rule of its design keeps out, put back to see them found.
+"""Deliberately planted bugs, used to check that the simulation detects them.
 
-Each function plants one until the patch is undone, and says what was wrong.
+Each is a bug that Cube once had or that its design rules out. Each function plants one bug until
+the patch is undone.
 """
 
 from __future__ import annotations
@@ -26,23 +27,25 @@ from cube.worker.core import answers, endings
 
 
 def lease_not_waited_for(patch: pytest.MonkeyPatch) -> None:
-    """A lost singleton was replaced at once, while the node that was cut off still ran it."""
+    """Replace a lost singleton immediately, while the partitioned node may still be running it."""
     patch.setattr(singleton, "leased_slots", lambda *_: {})
 
 
 def interrupted_is_done(patch: pytest.MonkeyPatch) -> None:
-    """What its host or engine had ended was judged by its exit code: a batch task that exited with 0 on
-    SIGTERM never ran again."""
+    """Judge a task that its host or engine interrupted by its exit code alone.
+
+    A batch task that exits with 0 on SIGTERM is then never run again.
+    """
     cause_of = endings.cause_of
 
-    def judge(seen: Any, memory_max_bytes: int = 0) -> Any:
-        return cause_of(msgspec.structs.replace(seen, interrupted=""), memory_max_bytes)
+    def judge(observation: Any, memory_max_bytes: int = 0) -> Any:
+        return cause_of(msgspec.structs.replace(observation, interrupted=""), memory_max_bytes)
 
     patch.setattr(answers, "cause_of", judge)
 
 
 def removed_voter_waits(patch: pytest.MonkeyPatch) -> None:
-    """A voter that was removed while it was away waited for a leader that no longer spoke to it."""
+    """Make a voter that was removed while offline wait forever for the leader to contact it."""
 
     def must_follow(follower: Any) -> bool:
         status = follower._log.status()
@@ -52,7 +55,7 @@ def removed_voter_waits(patch: pytest.MonkeyPatch) -> None:
 
 
 def own_clock_counts_alone(patch: pytest.MonkeyPatch) -> None:
-    """A new leader set the cluster's time by its own clock, before it had heard the others'."""
+    """Let a new leader set the cluster time from its own clock before hearing from other nodes."""
     agree = Clocks.agree
     patch.setattr(
         Clocks, "agree", lambda clocks, now_ms, _, last_ms: agree(clocks, now_ms, 1, last_ms)
@@ -60,7 +63,7 @@ def own_clock_counts_alone(patch: pytest.MonkeyPatch) -> None:
 
 
 def new_leader_knows_too_much(patch: pytest.MonkeyPatch) -> None:
-    """A new leader counted silence from before its term, and took healthy nodes for down."""
+    """Make a new leader count silence from before its term, so that it marks healthy nodes down."""
 
     def leader_since(one: Any, mono_ms: int, leader: Any = None) -> None:
         one._since_ms, one._leader = mono_ms - 60_000, leader
@@ -69,7 +72,7 @@ def new_leader_knows_too_much(patch: pytest.MonkeyPatch) -> None:
 
 
 def stale_plan_applies(patch: pytest.MonkeyPatch) -> None:
-    """A plan of a leader that had been deposed was applied in the next one's term."""
+    """Apply a deposed leader's plan in the next leader's term."""
     apply_plan = plans.apply_plan
 
     def apply_any(draft: Any, plan: ApplyPlan) -> Any:
@@ -79,7 +82,7 @@ def stale_plan_applies(patch: pytest.MonkeyPatch) -> None:
 
 
 def old_state_is_obeyed(patch: pytest.MonkeyPatch) -> None:
-    """A node that had just started acted by a state from before its absence."""
+    """Let a restarted node act on its stale state before it has caught up."""
     wanted_of = worker_loop.wanted_of
     patch.setattr(
         worker_loop, "wanted_of", lambda state, found, id_, _: wanted_of(state, found, id_, True)
@@ -87,12 +90,12 @@ def old_state_is_obeyed(patch: pytest.MonkeyPatch) -> None:
 
 
 def nobody_wakes_the_parked(patch: pytest.MonkeyPatch) -> None:
-    """A task that had no place was not tried again when a node came back."""
+    """Never retry an unplaced task when a node comes back."""
     patch.setattr(Agenda, "_wake_for_nodes", lambda *_: None)
 
 
 def all_replaced_at_once(patch: pytest.MonkeyPatch) -> None:
-    """A rollout did not count the slots whose new tasks did not serve yet."""
+    """Make a rollout ignore slots whose new tasks are not serving yet."""
     next_steps = rollout.next_steps
 
     def count_none(job: Any, name: str, stance: Any, candidates: Any, _: int, *rest: Any) -> Any:
@@ -103,7 +106,7 @@ def all_replaced_at_once(patch: pytest.MonkeyPatch) -> None:
 
 
 def retried_as_another(patch: pytest.MonkeyPatch) -> None:
-    """A write whose leader was lost on the way was proposed again under a new id, and happened twice."""
+    """Retry a write under a new command id after a leader change, so that it is applied twice."""
     until = proposer.Proposer._until
 
     async def propose_again(one: Any, deadline_ms: int, data: bytes) -> Any:
@@ -130,25 +133,25 @@ def retried_as_another(patch: pytest.MonkeyPatch) -> None:
 
 
 def results_go_with_their_node(patch: pytest.MonkeyPatch) -> None:
-    """A batch job did again what it had done on a node that was removed."""
+    """Forget the batch tasks that completed on a removed node, so that they run again."""
     patch.setattr(nodes, "_is_result", lambda *_: False)
 
 
 def removal_ends_a_lease(patch: pytest.MonkeyPatch) -> None:
-    """A node could be removed while its singleton still ran there, and another one started at once."""
+    """Allow a node to be removed while it runs a singleton, so that a second copy starts at once."""
     for judge in (node_handlers, nodes):
         patch.setattr(judge, "why_kept", lambda *_: "")
 
 
 def each_version_starts_the_clock(patch: pytest.MonkeyPatch) -> None:
-    """A cron job's schedule counted anew with each version: what was due just then was forgotten."""
+    """Reset a cron job's schedule on each new version, so that a run that is due is skipped."""
     follow = runs.follow
     patch.setattr(runs, "follow", lambda draft, _, job: follow(draft, None, job))
 
 
 def plant(name: str) -> None:
-    """For the rest of this process."""
-    {one.__name__: one for one in PLANTED}[name](pytest.MonkeyPatch())
+    """Plant the named bug for the rest of this process's lifetime."""
+    {bug.__name__: bug for bug in PLANTED}[name](pytest.MonkeyPatch())
 
 
 Plant = Callable[[pytest.MonkeyPatch], None]

@@ -1,8 +1,9 @@
-"""Raft as the paper has it, for a simulated cluster: terms, votes, a log that may have to be cut.
+"""A textbook Raft for the simulated cluster, with terms, votes and log truncation.
 
-Its heartbeats cost nothing: a member hears its leader while the wire between them holds, and looks again
-only when `Wire.changed` says that something is different. Elections, appends and answers are messages,
-which take time and may be lost. What a member has said is on its disk.
+Heartbeats are not simulated: a member hears its leader as long as the link between them is up, and
+rechecks only when `Wire.changed` is called. Elections, appends and replies are real messages that
+take time and can be lost. A member persists its state before it sends a message.
+
 Source: Ongaro, Consensus: Bridging Theory and Practice (2014), chapters 3, 4, 6 and 9.6 (pre-vote).
 """
 
@@ -15,28 +16,28 @@ from collections.abc import Callable
 from cube.ports.log import Replica
 from tests.simulation.journal import Append, Entry, Stored
 
-ELECTION_S = (0.6, 1.2)  # without a leader, before a member stands; as RaftSettings
-FALLBACK_S = 1.5  # a leader without a majority steps down
-TAIL = 50  # entries kept behind a snapshot
+ELECTION_S = (0.6, 1.2)  # election timeout range, as in RaftSettings
+FALLBACK_S = 1.5  # a leader steps down after this long without a majority
+SNAPSHOT_TAIL = 50  # log entries kept before a snapshot's index
 
 
 class Wire:
-    """How members reach each other. Where every message arrives, until a subclass says otherwise."""
+    """The transport between Raft members. It delivers every message; subclasses add faults."""
 
     def __init__(self) -> None:
         self.members: dict[str, Member] = {}
 
     def joins(self, source: str, target: str) -> bool:
-        """What `source` sends now gets through, if both run."""
+        """Return True if messages from `source` can currently reach `target`."""
         return self.speaks(source) and self.speaks(target)
 
     def speaks(self, address: str) -> bool:
-        """It runs, and can write down what it says."""
+        """Return True if the member is running and its disk is writable."""
         member = self.members.get(address)
         return member is not None and not member.disk.is_full
 
     def send(self, source: str, target: str, act: Callable[[Member], None]) -> None:
-        """`act` is called with the target, in its process, a moment later; perhaps never."""
+        """Call `act` with the target member after a short delay, unless the message is lost."""
         asyncio.get_running_loop().call_later(0.0005, self.deliver, source, target, act)
 
     def deliver(self, source: str, target: str, act: Callable[[Member], None]) -> None:
@@ -44,13 +45,13 @@ class Wire:
             act(self.members[target])
 
     def changed(self) -> None:
-        """Somebody came or went, leads or does not, or is reached again."""
+        """Notify all members that membership, leadership or connectivity has changed."""
         for member in list(self.members.values()):
             member.loop.call_soon(member.look)
 
 
 class Member:
-    """One voter or learner. `on_change` is called when anything of the status may have changed."""
+    """A Raft voter or learner. `on_change` is called whenever its status may have changed."""
 
     def __init__(
         self,
@@ -77,13 +78,14 @@ class Member:
         self.match: dict[str, int] = {}
         self.heard_s: dict[str, float] = {}
         self.adding: str | None = None
-        self._next: dict[str, int] = {}  # the entry before those that are sent next
-        self._on_their_way: set[str] = set()
-        self._told: dict[str, int] = {}  # the commit index that each has been sent
+        # index of the entry that precedes the next batch, by follower
+        self._next: dict[str, int] = {}
+        self._in_flight: set[str] = set()
+        self._sent_commit_index: dict[str, int] = {}  # last commit index sent, by follower
         self._timer: asyncio.TimerHandle | None = None
         self._votes: set[str] = set()
 
-    # What it knows
+    # Status
 
     @property
     def voters(self) -> tuple[str, ...]:
@@ -95,11 +97,11 @@ class Member:
 
     @property
     def is_ready(self) -> bool:
-        """A leader knows what is committed once its own first entry is."""
+        """Return True unless this member is a leader that has not yet applied its first entry."""
         return self.applied >= (self.first_own if self.leads else 0)
 
     def is_joined(self, other: str) -> bool:
-        """Both hear each other."""
+        """Return True if this member and `other` can reach each other in both directions."""
         return self.wire.joins(self.address, other) and self.wire.joins(other, self.address)
 
     def hears_leader(self) -> bool:
@@ -115,14 +117,14 @@ class Member:
         )
 
     def has_majority(self) -> bool:
-        heard = sum(one == self.address or self.is_joined(one) for one in self.voters)
+        heard = sum(node == self.address or self.is_joined(node) for node in self.voters)
         return heard > len(self.voters) // 2
 
     def followers(self) -> list[str]:
-        others = [one for one in self.voters if one != self.address]
+        others = [node for node in self.voters if node != self.address]
         return [*others, self.adding] if self.adding is not None else others
 
-    # Time and elections
+    # Timers and elections
 
     def start(self) -> None:
         disk = self.disk
@@ -136,13 +138,13 @@ class Member:
         self.wire.changed()
 
     def stop(self) -> None:
-        """Also at a crash: whoever is dead does not notice."""
+        """Disconnect the member from the wire, on shutdown or to simulate a crash."""
         if self.wire.members.get(self.address) is self:
             del self.wire.members[self.address]
             self.wire.changed()
 
     def look(self) -> None:
-        """Something has changed between the members."""
+        """Re-evaluate timers and replication after a change in connectivity or leadership."""
         if self.wire.members.get(self.address) is not self:
             return
         if self.disk.is_full:
@@ -150,27 +152,29 @@ class Member:
                 self.step_down()
             self.on_change()
             return
-        is_well = self.has_majority() if self.leads else self.hears_leader()
+        is_healthy = self.has_majority() if self.leads else self.hears_leader()
         if self.leads:
             now_s = self.loop.time()
-            for one in filter(self.is_joined, self.followers()):
-                self.heard_s[one] = now_s
-                peer = self.wire.members[one]
+            for node in filter(self.is_joined, self.followers()):
+                self.heard_s[node] = now_s
+                peer = self.wire.members[node]
                 if (peer.leader, peer.disk.term) != (self.address, self.disk.term):
-                    self._told.pop(one, None)  # the next heartbeat tells it who leads
-            self._on_their_way.clear()
+                    # force a message that announces the leader
+                    self._sent_commit_index.pop(node, None)
+            self._in_flight.clear()
             self._send_all()
-        if is_well and self._timer is not None:
+        if is_healthy and self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        elif not is_well and self._timer is None and self.address in self.voters:
+        elif not is_healthy and self._timer is None and self.address in self.voters:
             wait_s = FALLBACK_S if self.leads else self.dice.uniform(*ELECTION_S)
             if self.leader is not None and not self.wire.speaks(self.leader):
-                wait_s = self.dice.uniform(0.02, 0.15)  # its connection was closed
-            self._timer = self.loop.call_later(wait_s, self._ring)
+                # the leader's connection was closed, so the failure is noticed quickly
+                wait_s = self.dice.uniform(0.02, 0.15)
+            self._timer = self.loop.call_later(wait_s, self._on_timeout)
         self.on_change()
 
-    def _ring(self) -> None:
+    def _on_timeout(self) -> None:
         self._timer = None
         if self.wire.members.get(self.address) is not self or self.disk.is_full:
             return
@@ -190,34 +194,36 @@ class Member:
         self.wire.changed()
 
     def _may_win(self) -> bool:
-        """What a pre-vote would come to."""
-        others = (self.wire.members[one] for one in self.voters if self.is_joined(one))
-        grants = [one for one in others if not one.hears_leader() and one.grants_log(self._end())]
-        return len({self.address, *[one.address for one in grants]}) > len(self.voters) // 2
+        """Return True if this member would win a pre-vote."""
+        others = (self.wire.members[node] for node in self.voters if self.is_joined(node))
+        grants = [
+            node for node in others if not node.hears_leader() and node.grants_log(self._log_end())
+        ]
+        return len({self.address, *[node.address for node in grants]}) > len(self.voters) // 2
 
-    def _end(self) -> tuple[int, int]:
+    def _log_end(self) -> tuple[int, int]:
         return self.disk.term_at(self.disk.last), self.disk.last
 
     def grants_log(self, end: tuple[int, int]) -> bool:
-        return end >= self._end()
+        return end >= self._log_end()
 
     def stand(self, *, is_asked: bool) -> None:
-        """`is_asked`: by the leader, who wants to be followed by this one."""
+        """Start an election. `is_asked` is True if the leader requested a leadership transfer."""
         if self.address not in self.voters or self.disk.is_full:
             return
         disk = self.disk
         disk.term, disk.voted_for = disk.term + 1, self.address
         self.leader, self._votes = None, {self.address}
-        term, end, me = disk.term, self._end(), self.address
-        for one in self.voters:
-            if one != me:
-                self.wire.send(me, one, lambda peer: peer.on_vote(term, me, end, is_asked))
+        term, end, me = disk.term, self._log_end(), self.address
+        for node in self.voters:
+            if node != me:
+                self.wire.send(me, node, lambda peer: peer.on_vote(term, me, end, is_asked))
         self._count(term)
 
     def on_vote(self, term: int, candidate: str, end: tuple[int, int], is_asked: bool) -> None:
         if term < self.disk.term or (self.hears_leader() and not is_asked):
             return
-        self._see(term)
+        self._observe_term(term)
         if self.disk.voted_for in (None, candidate) and self.grants_log(end):
             self.disk.voted_for = candidate
             me = self.address
@@ -229,32 +235,32 @@ class Member:
             self._count(term)
 
     def _count(self, term: int) -> None:
-        votes = sum(one in self._votes for one in self.voters)
+        votes = sum(node in self._votes for node in self.voters)
         if self.disk.term == term and votes > len(self.voters) // 2:
-            self._lead()
+            self._become_leader()
 
-    def _see(self, term: int) -> None:
+    def _observe_term(self, term: int) -> None:
         if term > self.disk.term:
             self.disk.term, self.disk.voted_for = term, None
             if self.leader is not None:
                 self.step_down()
 
-    def _lead(self) -> None:
+    def _become_leader(self) -> None:
         self._votes = set()
         self.leader = self.address
-        self.match, self._next, self._told = {}, {}, {}
-        self._on_their_way.clear()
+        self.match, self._next, self._sent_commit_index = {}, {}, {}
+        self._in_flight.clear()
         self.heard_s = dict.fromkeys(self.voters, self.loop.time())
         self.first_own = self.append(None, self.voters)
         self.wire.changed()
 
-    # The log
+    # Log replication
 
     def append(self, data: bytes | None, voters: tuple[str, ...]) -> int:
-        """At the leader. Its index."""
+        """Append an entry on the leader and return its index."""
         assert self.leads
         if voters != self.voters:
-            self.wire.changed()  # who votes no more hears no more heartbeats
+            self.wire.changed()  # a removed voter stops receiving heartbeats
         self.disk.entries.append(Entry(self.disk.term, self.stamp(), data, voters))
         index = self.disk.last
         self._commit()
@@ -262,20 +268,20 @@ class Member:
         return index
 
     def _send_all(self) -> None:
-        for one in self.followers():
-            self._send(one)
+        for node in self.followers():
+            self._send(node)
 
     def _send(self, peer: str) -> None:
-        """What it lacks, one message at a time."""
+        """Send the peer the entries that it lacks, keeping at most one message in flight."""
         disk = self.disk
         before = self._next.get(peer, disk.last)
         has_all = self.match.get(peer) == disk.last
-        if peer in self._on_their_way or not self.is_joined(peer):
+        if peer in self._in_flight or not self.is_joined(peer):
             return
-        if has_all and self._told.get(peer) == disk.committed:
+        if has_all and self._sent_commit_index.get(peer) == disk.committed:
             return
-        self._on_their_way.add(peer)
-        self._told[peer] = disk.committed
+        self._in_flight.add(peer)
+        self._sent_commit_index[peer] = disk.committed
         snapshot = None
         if before < disk.base:
             snapshot, before = disk.snapshot, disk.snapshot_at
@@ -291,7 +297,7 @@ class Member:
             term = disk.term
             self.wire.send(me, message.leader, lambda peer: peer.on_answer(me, term, 0, False))
             return
-        self._see(message.term)
+        self._observe_term(message.term)
         is_new = self.leader != message.leader
         self.leader = message.leader
         if message.snapshot is not None and message.before > disk.committed:
@@ -317,7 +323,7 @@ class Member:
         self.on_change()
 
     def store(self, before: int, entries: list[Entry]) -> None:
-        """What follows `before`; entries that contradict it are cut, never committed ones."""
+        """Store `entries` after index `before`, truncating any conflicting uncommitted entries."""
         disk = self.disk
         for index, entry in enumerate(entries, before + 1):
             if index <= disk.base:
@@ -338,24 +344,27 @@ class Member:
         self.applied = index
 
     def on_answer(self, peer: str, term: int, have: int, matches: bool) -> None:
-        self._see(term)
+        self._observe_term(term)
         if not self.leads or term != self.disk.term:
             return
         self.heard_s[peer] = self.loop.time()
-        self._on_their_way.discard(peer)
+        self._in_flight.discard(peer)
         self._next[peer] = have
         if matches:
             self.match[peer] = max(self.match.get(peer, 0), have)
             self._commit()
         else:
-            self._told.pop(peer, None)
+            self._sent_commit_index.pop(peer, None)
         self._send(peer)
 
     def _commit(self) -> None:
-        """A majority has it, and it is of this term."""
+        """Commit the newest entry of the current term that a majority has stored."""
         disk = self.disk
         have = sorted(
-            (disk.last if one == self.address else self.match.get(one, 0) for one in self.voters),
+            (
+                disk.last if node == self.address else self.match.get(node, 0)
+                for node in self.voters
+            ),
             reverse=True,
         )
         index = have[len(have) // 2] if have else 0
@@ -377,7 +386,7 @@ class Member:
             self.on_applied(index, entry.term, result)
 
     def catch_up(self, committed: int) -> None:
-        """What is stored up to there is committed, as another member has told."""
+        """Commit and apply stored entries up to `committed`, an index learned from another member."""
         self.disk.committed = max(self.disk.committed, min(committed, self.disk.last))
         self._apply()
         self.on_change()
@@ -387,5 +396,5 @@ class Member:
         if self.applied <= disk.base or disk.is_full:
             return
         disk.snapshot, disk.snapshot_at = b"".join(self.replica.dump()()), self.applied
-        if self.applied - TAIL > disk.base:
-            disk.trim(self.applied - TAIL)
+        if self.applied - SNAPSHOT_TAIL > disk.base:
+            disk.trim(self.applied - SNAPSHOT_TAIL)

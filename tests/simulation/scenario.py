@@ -1,4 +1,8 @@
-"""One seed's story: a cluster is formed; then it is used while things fail, settles and rests, twice."""
+"""The scenario that runs for each seed.
+
+A cluster is formed and then goes through two rounds of use under faults, convergence and a quiet
+period.
+"""
 
 from __future__ import annotations
 
@@ -14,108 +18,114 @@ from tests.simulation.api import forget_apps
 from tests.simulation.cluster import Cluster, Failure
 from tests.simulation.faults import Faults
 from tests.simulation.operators import Operator
-from tests.simulation.pace import WOKEN_S
+from tests.simulation.pace import WAKE_UP_S
 from tests.simulation.settled import unsettled
 from tests.simulation.users import User
 
 SIZES = (3, 3, 3, 4, 5, 7)
 STORM_S = (60.0, 400.0)
-# All but the first are without jobs that keep a cluster busy: they would take most of a run's time.
+# Before all but the shortest quiet period, cron and leased jobs are stopped, because they would
+# dominate the run time.
 QUIET_S = (3_600.0, 36_000.0, 86_400.0, 259_200.0)
-# From the last fault on: backoff of some minutes, a wait for a lease, and a rollout after both.
+# Time allowed after the last fault for a few minutes of backoff, a lease expiry and then a rollout.
 SETTLE_S = 600.0
-SETTLED_LOOK_S = 2.0
+SETTLE_POLL_INTERVAL_S = 2.0
 
 
-class Story(msgspec.Struct):
-    """`failure`: what was wrong, and `history` the last events before; empty: nothing."""
+class RunResult(msgspec.Struct):
+    """The result and statistics of one simulation run.
+
+    `failure` describes the violation and is empty on success. `history` holds the most recent
+    events.
+    """
 
     seed: int
     nodes: int
-    storm_s: float = 0.0  # virtual, as all that follows but cpu_s
+    storm_s: float = 0.0  # virtual time, like every duration here except cpu_s
     quiet_s: float = 0.0
-    settled_s: float = 0.0  # the longest time from the last fault until all was as wanted
+    settled_s: float = 0.0  # longest time from the last fault to convergence
     cpu_s: float = 0.0
     events: int = 0
     entries: int = 0
     commands: int = 0
-    tasks: int = 0  # starts and ends
-    counts: Counter[str] = msgspec.field(default_factory=Counter)  # what happened how often
+    tasks: int = 0  # number of task starts and exits
+    # number of occurrences of each action and fault
+    counts: Counter[str] = msgspec.field(default_factory=Counter)
     digest: str = ""
     failure: str = ""
     history: list[str] = msgspec.field(default_factory=list)
 
 
-def play(seed: int, rounds: int = 2, *, rests: bool = True) -> Story:
-    """The same for the same arguments. `rests`: there are quiet hours, too."""
-    dice = random.Random(f"scenario/{seed}")
-    cluster = Cluster(seed, dice.choice(SIZES))
-    story = Story(seed, len(cluster.hosts))
-    began_s = time.process_time()
+def play(seed: int, rounds: int = 2, *, rests: bool = True) -> RunResult:
+    """Run the scenario for `seed` deterministically. If `rests` is True, include quiet periods."""
+    rng = random.Random(f"scenario/{seed}")
+    cluster = Cluster(seed, rng.choice(SIZES))
+    result = RunResult(seed, len(cluster.hosts))
+    started_s = time.process_time()
     try:
-        cluster.run(_tell(cluster, story, dice, rounds, rests))
+        cluster.run(_run_scenario(cluster, result, rng, rounds, rests))
     except Failure as failure:
-        story.failure = str(failure)
+        result.failure = str(failure)
     forget_apps()
-    story.history = list(cluster.history)
-    story.cpu_s = time.process_time() - began_s
-    story.events = cluster.time.events
-    story.entries = cluster.watch.checked
-    story.tasks = cluster.touched
-    story.digest = cluster.digest
-    story.counts = cluster.counts
-    story.counts["job: run by schedule"] = cluster.watch.schedules.runs
-    return story
+    result.history = list(cluster.history)
+    result.cpu_s = time.process_time() - started_s
+    result.events = cluster.time.events
+    result.entries = cluster.watch.checked
+    result.tasks = cluster.touched
+    result.digest = cluster.digest
+    result.counts = cluster.counts
+    result.counts["job: run by schedule"] = cluster.watch.schedules.runs
+    return result
 
 
-async def _tell(
-    cluster: Cluster, story: Story, dice: random.Random, rounds: int, rests: bool
+async def _run_scenario(
+    cluster: Cluster, result: RunResult, rng: random.Random, rounds: int, rests: bool
 ) -> None:
     now_s = asyncio.get_running_loop().time
     await form(cluster)
-    users = [User(cluster, f"user{n}") for n in range(dice.randint(1, 3))]
+    users = [User(cluster, f"user{n}") for n in range(rng.randint(1, 3))]
     operator = Operator(cluster, "operator")
     faults = Faults(cluster)
     for _ in range(rounds):
-        began_s = now_s()
-        await _storm(users, operator, faults, dice)
+        started_s = now_s()
+        await _storm(users, operator, faults, rng)
         healed_s = now_s()
         await settle(cluster, users, healed_s + SETTLE_S)
-        story.settled_s = max(story.settled_s, now_s() - healed_s)
-        story.storm_s += now_s() - began_s
-        story.commands = sum(len(user.told) for user in (*users, operator))
+        result.settled_s = max(result.settled_s, now_s() - healed_s)
+        result.storm_s += now_s() - started_s
+        result.commands = sum(len(user.told) for user in (*users, operator))
         if rests:
-            quiet_s = dice.choice(QUIET_S)
+            quiet_s = rng.choice(QUIET_S)
             if quiet_s > QUIET_S[0]:
                 for user in users:
                     await user.stop_busy()
                 await settle(cluster, users, now_s() + SETTLE_S)
-            story.quiet_s += await rest(cluster, quiet_s)
+            result.quiet_s += await rest(cluster, quiet_s)
             await settle(cluster, users, now_s() + 30)
 
 
 async def form(cluster: Cluster) -> None:
-    """All hosts are one cluster."""
+    """Start all agents and wait until they form one cluster."""
     for name in cluster.hosts:
         cluster.start(name)
     await settle(cluster, (), 120.0)
 
 
 async def _storm(
-    users: Sequence[User], operator: Operator, faults: Faults, dice: random.Random
+    users: Sequence[User], operator: Operator, faults: Faults, rng: random.Random
 ) -> None:
-    """Until all faults are over and nobody wants anything more."""
+    """Run users, the operator and faults for a while, then heal and wait for pending requests."""
     people = (*users, operator)
-    for one in people:
-        one.is_leaving = False
-    work = [asyncio.create_task(one.run(dice.uniform(5, 60))) for one in people]
-    trouble = asyncio.create_task(faults.run(dice.choice((5.0, 20.0, 60.0))))
-    await asyncio.sleep(dice.uniform(*STORM_S))
-    trouble.cancel()
-    await asyncio.wait((trouble,))
+    for person in people:
+        person.is_leaving = False
+    work = [asyncio.create_task(person.run(rng.uniform(5, 60))) for person in people]
+    fault_task = asyncio.create_task(faults.run(rng.choice((5.0, 20.0, 60.0))))
+    await asyncio.sleep(rng.uniform(*STORM_S))
+    fault_task.cancel()
+    await asyncio.wait((fault_task,))
     faults.heal()
-    for one in people:
-        one.is_leaving = True
+    for person in people:
+        person.is_leaving = True
     try:
         async with asyncio.timeout(SETTLE_S):
             await asyncio.gather(*work)
@@ -125,17 +135,17 @@ async def _storm(
 
 
 async def settle(cluster: Cluster, users: Sequence[User], until_s: float) -> None:
-    """All is as it must be, and stays so: nobody has anything more to do about it."""
+    """Wait until the cluster has converged and makes no further changes, or fail at `until_s`."""
     acted = -1
-    while (left := unsettled(cluster, users)) or acted != cluster.watch.acted:
+    while (problems := unsettled(cluster, users)) or acted != cluster.watch.acted:
         if asyncio.get_running_loop().time() > until_s:
-            cluster.fail("it does not settle: " + ("; ".join(left[:20]) or "the log goes on"))
+            cluster.fail("it does not settle: " + ("; ".join(problems[:20]) or "the log goes on"))
         acted = cluster.watch.acted
-        await asyncio.sleep(SETTLED_LOOK_S)
+        await asyncio.sleep(SETTLE_POLL_INTERVAL_S)
 
 
 async def rest(cluster: Cluster, quiet_s: float) -> float:
-    """Nobody touches anything, and nothing is touched but by schedule. For how long."""
+    """Leave the cluster idle, check that only cron jobs change it, and return the elapsed time."""
     nodes = [agent.node for agent in cluster.agents.values()]
     is_leased = any(node._worker_loop.wants_lease for node in nodes)
     has_schedule = any(job.cron and not job.stopped for job in cluster.watch.state.jobs.values())
@@ -146,6 +156,6 @@ async def rest(cluster: Cluster, quiet_s: float) -> float:
     if after != before and not has_schedule:
         cluster.fail(f"(tasks touched, log entries) went from {before} to {after} in quiet hours")
     cluster.pace.wake()
-    await asyncio.sleep(WOKEN_S)
+    await asyncio.sleep(WAKE_UP_S)
     cluster.pace.expect(nodes)
-    return quiet_s + WOKEN_S
+    return quiet_s + WAKE_UP_S

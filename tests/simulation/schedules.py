@@ -1,4 +1,4 @@
-"""Cron jobs: each time that a schedule names is decided once, and none is forgotten."""
+"""Checks that every scheduled time of a cron job is handled exactly once."""
 
 from __future__ import annotations
 
@@ -7,19 +7,22 @@ from collections.abc import Callable
 from cube.model.cluster import ClusterState, Job
 from cube.model.commands import ApplyPlan, CorrectTime, Entry, StartJob, SubmitJob
 from cube.model.ids import JobId
-from tests.simulation.jobs import MINUTES
+from tests.simulation.jobs import INTERVAL_MINUTES
 
 MINUTE_MS = 60_000
-LATE_MS = 5_000  # of a decision, while there is a leader
+LATE_MS = 5_000  # maximum delay in handling a scheduled time while there is a leader
 
 
 class Schedules:
-    """Judges every entry. What a schedule means is counted anew here: all are of whole minutes."""
+    """A checker that compares every log entry with independently computed cron schedules.
+
+    All simulated schedules have a period of whole minutes.
+    """
 
     def __init__(self, fail: Callable[[str], None]) -> None:
-        self.runs = 0  # begun by schedule
+        self.runs = 0  # number of runs started by a schedule
         self._fail = fail
-        self._last_ms: dict[JobId, int] = {}  # the time that the newest run was for
+        self._last_ms: dict[JobId, int] = {}  # scheduled time of the latest run, by job
 
     def on_entry(self, before: ClusterState, entry: Entry, after: ClusterState) -> None:
         for job in after.jobs.values():
@@ -32,7 +35,8 @@ class Schedules:
             match entry.command.body:
                 case ApplyPlan() as plan:
                     self._check_decision(job, plan, was_ms, now_ms)
-                case CorrectTime():  # what it had run for may come again, unless that was just now
+                # after a time correction, a scheduled time may repeat unless it was very recent
+                case CorrectTime():
                     if self._last_ms.get(job.id, 0) - after.now_ms > period_ms(job):
                         del self._last_ms[job.id]
                 case SubmitJob() | StartJob() if known.stopped:
@@ -56,9 +60,9 @@ class Schedules:
 
 def period_ms(job: Job) -> int:
     assert job.spec.cron is not None
-    return MINUTES[job.spec.cron.schedule] * MINUTE_MS
+    return INTERVAL_MINUTES[job.spec.cron.schedule] * MINUTE_MS
 
 
-def forgotten(job: Job, now_ms: int) -> bool:
-    """A run of this cron job was due, and nothing has become of that."""
+def is_overdue(job: Job, now_ms: int) -> bool:
+    """Return True if a run of this cron job is overdue and has not been handled."""
     return job.cron is not None and now_ms - job.cron.after_ms > period_ms(job) + LATE_MS

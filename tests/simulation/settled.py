@@ -1,4 +1,4 @@
-"""What must come true once nothing fails any more: all that is wanted runs, once each, and nothing else."""
+"""Checks that the cluster converges after faults: each desired task runs once, and no other runs."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from cube.model.job import JobSpec, JobType
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.statemachine.content import content_digest
 from tests.simulation.cluster import Cluster
-from tests.simulation.schedules import forgotten
+from tests.simulation.schedules import is_overdue
 from tests.simulation.users import User
 from tests.support.builders import START_MS
 from tests.support.invariants import violations
 
-RUN_MS_MAX = 180_000  # of a cron job: with all that it does, and a few tries
+RUN_MS_MAX = 180_000  # longest allowed cron run, including all its groups and a few retries
 
 
 def unsettled(cluster: Cluster, users: Iterable[User]) -> list[str]:
-    """What is not yet as it must be."""
-    found = [*_nodes(cluster), *_jobs(cluster, users)]
-    return found or [*_acknowledged(cluster, users), *_states(cluster)]
+    """Return a description of each way in which the cluster has not yet converged."""
+    problems = [*_nodes(cluster), *_jobs(cluster, users)]
+    return problems or [*_acknowledged(cluster, users), *_states(cluster)]
 
 
 def _nodes(cluster: Cluster) -> Iterator[str]:
@@ -89,7 +89,7 @@ def _job(cluster: Cluster, job: Job, spec: JobSpec) -> Iterator[str]:
         yield from _batch(cluster, job, spec)
     elif job.cron is not None:
         now_ms = START_MS + round(cluster.time.now_s * 1000)
-        if forgotten(job, now_ms):
+        if is_overdue(job, now_ms):
             yield f"a run of {job.name} was due, and is forgotten"
         for run in job.cron.active:
             if now_ms - run.started_at_ms > RUN_MS_MAX:
@@ -99,7 +99,7 @@ def _job(cluster: Cluster, job: Job, spec: JobSpec) -> Iterator[str]:
 
 
 def _tasks(cluster: Cluster, spec: JobSpec) -> Iterator[str]:
-    """Those that are to run, by slot; by host where there is one on each."""
+    """Yield the names of the tasks that should run, by slot or, for per-node groups, by host."""
     for name, group in spec.groups.items():
         if spec.type in (JobType.SERVICE, JobType.SYSTEM):
             slots = cluster.hosts if spec.is_everywhere(group) else range(group.count)
@@ -108,7 +108,7 @@ def _tasks(cluster: Cluster, spec: JobSpec) -> Iterator[str]:
 
 
 def _running(cluster: Cluster) -> Iterator[str]:
-    """What runs, named likewise; without runs of cron jobs, which come and go."""
+    """Yield the names of the running tasks, except those of short-lived cron runs."""
     state = cluster.watch.state
     for host in cluster.hosts.values():
         for task_id in host.running().keys() & state.tasks.keys():
@@ -133,9 +133,9 @@ def _batch(cluster: Cluster, job: Job, spec: JobSpec) -> Iterator[str]:
 
 
 def _acknowledged(cluster: Cluster, users: Iterable[User]) -> Iterator[str]:
-    """The state remembers what users were told."""
+    """Yield a problem for each acknowledged request that is missing from the state."""
     outcomes = cluster.watch.state.outcomes
     for user in users:
-        for told in user.told:
-            if told.id not in outcomes:
-                yield f"{told.what} was acknowledged, and never happened"
+        for request in user.told:
+            if request.id not in outcomes:
+                yield f"{request.what} was acknowledged, and never happened"

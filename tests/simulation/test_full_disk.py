@@ -1,7 +1,9 @@
-"""A node whose disk is full keeps its tasks, and is given no others: it would not hear of them.
+"""Tests that a node with a full disk keeps its tasks but is given no new ones.
 
-Each story has a process of its own: what was killed cleans up after itself when its memory is given back,
-and finds no event loop."""
+Such a node cannot follow the log, so it would never learn of new tasks. Each scenario runs in its
+own process, because the coroutines of killed agents run their cleanup when they are garbage
+collected and would find no event loop.
+"""
 
 from __future__ import annotations
 
@@ -21,22 +23,22 @@ from tests.simulation.users import User
 from tests.support.builders import group, job
 
 T = TypeVar("T")
-Story = Callable[[Cluster], Coroutine[Any, Any, T]]
+Scenario = Callable[[Cluster], Coroutine[Any, Any, T]]
 
 
-def seen(story: Story[T]) -> T:
-    """What it saw."""
+def run_in_subprocess(scenario: Scenario[T]) -> T:
+    """Run the scenario in a separate process and return its result."""
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
-        return process.submit(played, story).result()
+        return process.submit(run_scenario, scenario).result()
 
 
-def played(story: Story[T]) -> T:
+def run_scenario(scenario: Scenario[T]) -> T:
     cluster, found = Cluster(seed=3, size=3), []
 
-    async def told() -> None:
-        found.append(await story(cluster))
+    async def main() -> None:
+        found.append(await scenario(cluster))
 
-    cluster.run(told())
+    cluster.run(main())
     return found[0]
 
 
@@ -47,15 +49,15 @@ async def submit(cluster: Cluster, name: str, **changes: Any) -> None:
 
 
 async def fill(cluster: Cluster, host: Host) -> None:
-    """And the cluster has noticed."""
+    """Fill the host's disk and wait until the cluster marks the node as suspect."""
     host.fill_disk(is_full=True)
     cluster.network.changed()
     await asyncio.sleep(5)
     assert cluster.watch.state.nodes[host.node_id].status is NodeStatus.SUSPECT
 
 
-async def new_tasks_beside_a_full_disk(cluster: Cluster) -> tuple[bool, list[bool]]:
-    """Whether the node runs what it ran before; and of each new task, whether it is there."""
+async def new_tasks_with_full_disk(cluster: Cluster) -> tuple[bool, list[bool]]:
+    """Return whether the node kept its old tasks, and whether each new task was placed on it."""
     await form(cluster)
     leader = cluster.agents["n1"].status().leader
     follower = next(one for name, one in cluster.hosts.items() if f"{name}:7701" != leader)
@@ -69,12 +71,12 @@ async def new_tasks_beside_a_full_disk(cluster: Cluster) -> tuple[bool, list[boo
     return follower.running().keys() == before, [one == follower.node_id for one in placed]
 
 
-def test_a_node_with_a_full_disk_keeps_its_tasks_and_gets_no_others() -> None:
-    assert seen(new_tasks_beside_a_full_disk) == (True, [False] * 6)
+def test_node_with_full_disk_keeps_its_tasks_and_gets_no_new_ones() -> None:
+    assert run_in_subprocess(new_tasks_with_full_disk) == (True, [False] * 6)
 
 
-async def a_singleton_on_a_full_disk(cluster: Cluster) -> list[str]:
-    """Where it runs when the cluster has given the node up."""
+async def singleton_on_full_disk(cluster: Cluster) -> list[str]:
+    """Return the hosts that run the singleton after the full node has been marked down."""
     await form(cluster)
     await submit(cluster, "one", at_most_one=True, on_partition=OnPartition.STOP)
     [host] = [host for host in cluster.hosts.values() if host.running()]
@@ -84,4 +86,4 @@ async def a_singleton_on_a_full_disk(cluster: Cluster) -> list[str]:
 
 
 def test_a_singleton_is_started_elsewhere_when_the_disk_stays_full() -> None:
-    assert len(seen(a_singleton_on_a_full_disk)) == 1
+    assert len(run_in_subprocess(singleton_on_full_disk)) == 1

@@ -1,4 +1,4 @@
-"""Simulated clusters with fixed seeds, and a check that the simulator finds bugs planted for it."""
+"""Tests that run simulated clusters with fixed seeds and check that planted bugs are found."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ SEEDS_MAX = 20  # most bugs need one seed, some half a dozen
 BUSY_SEEDS = (3,)
 # Every seed that has ever failed, as arguments of scripts/campaigns/simulate. Never remove one.
 FAILED_BEFORE = (
-    "--seed 70009",  # `cube node rm` through a node that was behind let two singletons run
+    # running `cube node rm` through a lagging node let two copies of a singleton run
+    "--seed 70009",
 )
 
 
@@ -27,17 +28,17 @@ def simulate(*arguments: object) -> tuple[int, dict[str, Any], str]:
 
     It runs in its own process, because planted bugs patch Cube and the hash seed must be fixed.
     """
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, SIMULATE, *map(str, arguments)],
         capture_output=True,
         text=True,
         check=False,
     )
-    assert done.stdout, done.stderr
-    return done.returncode, json.loads(done.stdout), done.stderr
+    assert result.stdout, result.stderr
+    return result.returncode, json.loads(result.stdout), result.stderr
 
 
-def test_a_seed_has_one_history() -> None:
+def test_same_seed_produces_the_same_simulation_history() -> None:
     runs = [simulate("--seed", seed) for seed in (1, 1, 2)]
     assert [report for code, _, report in runs if code != 0] == []
     first, second, other = (summary["history"] for _, summary, _ in runs)
@@ -45,7 +46,7 @@ def test_a_seed_has_one_history() -> None:
 
 
 @pytest.mark.parametrize("arguments", [*FAILED_BEFORE, *(f"--busy --seed {n}" for n in BUSY_SEEDS)])
-def test_invariants_hold(arguments: str) -> None:
+def test_simulated_cluster_keeps_its_invariants_for_fixed_seeds(arguments: str) -> None:
     code, summary, report = simulate(*arguments.split())
     assert code == 0, report
     assert summary["acknowledged_commands"] > 0

@@ -1,7 +1,8 @@
-"""Virtual time for a cluster: one order of events, and an event loop for each process.
+"""Virtual time for a cluster: one global order of events, and an event loop for each process.
 
-A process that is killed never runs again, not even its `finally`. A paused one catches up later. Nothing
-waits in real time, and threads run at once, so that a run is a pure function of its seed.
+A killed process never runs again, not even its `finally` blocks. A paused process catches up when
+it resumes. Nothing waits in real time and executor calls run inline, so a run is a pure function of
+its seed.
 """
 
 from __future__ import annotations
@@ -15,14 +16,14 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
 Callback = Callable[..., object]
-if TYPE_CHECKING:  # it has all that nobody here calls
+if TYPE_CHECKING:  # BaseEventLoop satisfies the type checker for the methods that are never called
     _EventLoop = asyncio.BaseEventLoop
 else:
     _EventLoop = asyncio.AbstractEventLoop
 
 
 class Handle:
-    """What asyncio wants of Handle and TimerHandle, and no more: most events of a run are these."""
+    """A minimal replacement for asyncio's Handle and TimerHandle, kept small for speed."""
 
     __slots__ = ("args", "callback", "context", "loop", "when_s")
 
@@ -52,7 +53,7 @@ class Handle:
 
 
 class Time:
-    """What all loops share. `on_error` gets what nobody has caught."""
+    """The clock and event queue that all loops share. `on_error` receives uncaught exceptions."""
 
     def __init__(self, on_error: Callable[[str, dict[str, Any]], None]) -> None:
         self.now_s = 0.0
@@ -72,7 +73,7 @@ class Time:
         heapq.heappush(self._timers, (handle.when_s, self._order, handle))
 
     def run(self) -> None:
-        """Everything that happens until `is_over` is set."""
+        """Process events until `is_over` is set."""
         ready, timers = self._ready, self._timers
         current: ProcessLoop | None = None
         try:
@@ -104,7 +105,7 @@ class Time:
 
 
 class _Task(asyncio.Task[Any]):
-    """Sets of tasks have the same order in every run: a task's hash is its number, not its address."""
+    """A task hashed by its sequence number, so that sets of tasks have the same order in every run."""
 
     def __init__(self, number: int, coro: Coroutine[Any, Any, Any], **options: Any) -> None:
         self._number = number
@@ -125,12 +126,15 @@ class ProcessLoop(_EventLoop):
         self.name = name
         self.context = contextvars.Context()
         self.is_killed = False
-        self.held: list[Handle] | None = None  # while the process is paused
+        self.held: list[Handle] | None = None  # callbacks deferred while the process is paused
         self._unfinished: set[asyncio.Task[Any]] = set()
 
     def kill(self) -> None:
-        """It never runs again. What it was doing is kept as it is: collected as garbage, it would clean
-        up after itself, at any time."""
+        """Stop the loop permanently.
+
+        Unfinished tasks are kept referenced, because garbage collection would run their cleanup at
+        an unpredictable time.
+        """
         self.is_killed = True
         self._unfinished = asyncio.all_tasks(self)
 
@@ -142,7 +146,7 @@ class ProcessLoop(_EventLoop):
         for handle in held or ():
             self._time.soon(handle)
 
-    # What asyncio and its users call
+    # The asyncio event loop interface
 
     def time(self) -> float:
         return self._time.now_s
@@ -189,7 +193,7 @@ class ProcessLoop(_EventLoop):
     def run_in_executor(  # type: ignore[override]
         self, executor: object, func: Callable[..., Any], *args: Any
     ) -> asyncio.Future[Any]:
-        """The thread is done before anybody else runs; its result comes later, as always."""
+        """Call `func` inline, but deliver its result asynchronously as a real executor would."""
         future = self.create_future()
         try:
             result = func(*args)

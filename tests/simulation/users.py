@@ -1,4 +1,4 @@
-"""People who submit, change, stop and delete jobs, and ask again until they know what came of it."""
+"""Simulated users who submit, change, stop and delete jobs, retrying until the outcome is known."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import CommandId
 from cube.model.job import JobSpec, JobType
 from tests.simulation import jobs
-from tests.simulation.api import NOTHING, command_id
+from tests.simulation.api import NO_BODY, command_id
 from tests.simulation.cluster import Cluster
 
-JOBS_MAX = 3  # of each user
-ASK_S = 6.0
+JOBS_MAX = 3  # per user
+REQUEST_TIMEOUT_S = 6.0
 
 
 class Acknowledged(msgspec.Struct, frozen=True):
-    """A user was told that it happened. `id`: of the command that came of it."""
+    """A request that the API acknowledged. `id` is the id of the resulting command."""
 
     id: CommandId
     what: str
 
 
 class User:
-    """`wanted`: by name, the specs that the job may have; None: it is stopped."""
+    """A simulated user. `wanted` maps each job name to its desired spec, or None if it is stopped."""
 
     def __init__(self, cluster: Cluster, name: str) -> None:
         self.cluster = cluster
@@ -40,28 +40,28 @@ class User:
         self._number = 0
 
     async def run(self, pause_s: float) -> None:
-        """Until `is_leaving`, and then to the end of what was begun."""
+        """Perform random actions until `is_leaving` is set, always finishing the current action."""
         while not self.is_leaving:
             await asyncio.sleep(min(self.dice.expovariate(1 / pause_s), 2 * pause_s))
             await self.act()
 
-    async def ask(self, method: str, path: str, body: object = NOTHING) -> bool:
-        """Whether it was done. Whatever fails: one node after the other is asked, until one answers."""
+    async def ask(self, method: str, path: str, body: object = NO_BODY) -> bool:
+        """Send a request to random nodes until one responds, and return True if it succeeded."""
         self._number += 1
         key, what = f"{self.name}-{self._number}", f"{method} {path}"
         while True:
             names = sorted(self.cluster.agents)
             name = self.dice.choice(names) if names else ""
             try:
-                status, said = await self.cluster.ask(
-                    name, lambda agent: agent.served.ask(method, path, body, key), ASK_S
+                status, response_body = await self.cluster.ask(
+                    name, lambda agent: agent.served.ask(method, path, body, key), REQUEST_TIMEOUT_S
                 )
             except (Unavailable, OutcomeUnknown):
                 await asyncio.sleep(self.dice.uniform(0.1, 2.0))
                 continue
             self.cluster.note(f"{self.name} {what}: {status}")
             if status in (400, 404, 422, 500):
-                self.cluster.fail(f"{what} is answered with {status}: {said.decode()}")
+                self.cluster.fail(f"{what} is answered with {status}: {response_body.decode()}")
             if status < 300:
                 self.told.append(Acknowledged(command_id(method, path, key), what))
             return status < 300
@@ -80,7 +80,7 @@ class User:
             self.wanted[name] = self.specs[name]
 
     async def stop_busy(self) -> None:
-        """Nothing is left that needs leaders all the time."""
+        """Stop the cron jobs and leased jobs, which would otherwise keep the leader busy."""
         for name, spec in self.wanted.items():
             if (
                 spec is not None
@@ -97,8 +97,8 @@ class User:
             case "update":
                 await self.submit(jobs.change(self.dice, spec))
             case "again":
-                how = "run" if spec.type is JobType.CRON else "restart"
-                await self.ask("POST", f"{path}/{how}")
+                action = "run" if spec.type is JobType.CRON else "restart"
+                await self.ask("POST", f"{path}/{action}")
             case "stop":
                 if await self.ask("POST", f"{path}/stop"):
                     self.wanted[name] = None
@@ -112,15 +112,15 @@ class User:
         name = self.dice.choice(sorted(spec.groups))
         if spec.groups[name].everywhere:
             return
-        most = 1 if spec.groups[name].lives_alone else jobs.TASKS_MAX
-        count = self.dice.randint(0, most)
+        max_count = 1 if spec.groups[name].lives_alone else jobs.TASKS_MAX
+        count = self.dice.randint(0, max_count)
         if await self.ask("POST", f"{path}/scale", {"group": name, "count": count}):
             self._want(jobs.scaled(spec, name, count))
 
     async def submit(self, spec: JobSpec) -> None:
         others = [one for name, one in self.specs.items() if name != spec.name]
         if jobs.ports(spec) + sum(map(jobs.ports, others)) > 1:
-            return  # there might be more tasks for the port than hosts
+            return  # more tasks might need the fixed port than there are hosts
         if await self.ask("POST", "/v1/jobs", render(spec)):
             self._want(spec)
             self.cluster.counts[f"job: submit {spec.type}"] += 1

@@ -1,4 +1,4 @@
-"""What must be true at every moment, whatever fails: judged by what is known from outside the agents."""
+"""Invariants that must hold at all times, checked against the simulator's ground truth."""
 
 from __future__ import annotations
 
@@ -22,20 +22,19 @@ from tests.simulation.schedules import Schedules
 from tests.support.builders import START_MS
 from tests.support.invariants import violations
 
-# A node whose leader has heard it without a break for so long is up, whatever anybody says.
-SURELY_UP_S = 15.0
-SURELY_DEAF_S = 15.0  # the same of one whose disk is full: it cannot follow the log
-STATES_CHECKED_EACH = (
-    10  # what is wrong in one stays wrong, and a look costs as much as ten entries
-)
-TIME_OFF_MS_MAX = 62_000  # a new leader may be a minute off until others are heard (DOUBT_MS)
-DOUBT_S = 60.0  # after which the time is right again
-Slot = tuple[JobId, int, str, int]  # with the job's version
+# A node that has been connected to the leader for this long must not be marked down.
+CONNECTED_GRACE_S = 15.0
+FULL_DISK_GRACE_S = 15.0  # a node whose disk has been full for this long must not get new tasks
+STATE_CHECK_EVERY = 10  # violations persist, and one check costs as much as applying ten entries
+# a new leader's time may be a minute off until it hears from other nodes (DOUBT_MS)
+TIME_OFF_MS_MAX = 62_000
+DOUBT_S = 60.0  # time allowed for the cluster time to be corrected
+Slot = tuple[JobId, int, str, int]  # (job id, job version, group, slot)
 _PLANNED = (StopReason.UPDATE, StopReason.DRAIN, StopReason.NOT_ELIGIBLE)
 
 
 class Watch:
-    """`state`: the newest that any node has."""
+    """The invariant checker. `state` is the newest state that any node has applied."""
 
     def __init__(
         self,
@@ -45,32 +44,32 @@ class Watch:
         fail: Callable[[str], None],
     ) -> None:
         self.state = ClusterState()
-        self.checked = 0  # entries
-        self.acted = 0  # of them, those that do more than to forget what has ended
+        self.checked = 0  # number of log entries checked
+        self.acted = 0  # number of entries that did more than remove finished tasks
         self._hosts = hosts
         self._network = network
         self._note = note
         self._fail = fail
-        self._done: set[TaskId] = set()  # tasks that ended by themselves
-        self._over: set[Slot] = set()  # of batch jobs, those that were done
+        self._done: set[TaskId] = set()  # tasks that exited on their own
+        self._over: set[Slot] = set()  # completed slots of batch jobs
         self.schedules = Schedules(fail)
-        self._doubted_s = -DOUBT_S  # when half of the clocks were wrong
+        self._doubted_s = -DOUBT_S  # last time at which at least half of the clocks were wrong
         self._term = 0
-        self._led_since_s = 0.0  # by this leader
+        self._led_since_s = 0.0  # when the current leader's term began
 
     def feed(self, digest_every: int) -> StateFeed:
-        """A node's, which is watched."""
+        """Return a state feed for one node that passes new entries to this checker."""
         return _WatchedFeed(self, digest_every)
 
     def on_entry(self, before: ClusterState, entry: Entry, step: Step) -> None:
-        """Applied for the first time anywhere."""
+        """Check an entry when the first node applies it."""
         self.state = after = step.state
         self.checked += 1
-        self.acted += not _only_forgets(entry.command.body)
-        self._note(f"entry {entry.index} of term {entry.term}: {_said(entry.command.body)}")
-        if entry.index % STATES_CHECKED_EACH == 0:
-            for one in violations(after):
-                self._fail(f"state {entry.index}: {one}")
+        self.acted += not _only_reaps(entry.command.body)
+        self._note(f"entry {entry.index} of term {entry.term}: {_describe(entry.command.body)}")
+        if entry.index % STATE_CHECK_EVERY == 0:
+            for item in violations(after):
+                self._fail(f"state {entry.index}: {item}")
         if entry.term != self._term:
             self._term, self._led_since_s = entry.term, self._network.now_s()
         self.schedules.on_entry(before, entry, after)
@@ -88,7 +87,7 @@ class Watch:
                 pass
 
     def _check_term(self, entry: Entry, step: Step) -> None:
-        """What a leader decided counts in its own term only."""
+        """Check that a leader's decision takes effect only in that leader's term."""
         match entry.command.body:
             case ApplyPlan(term=term) | SetNodeStatus(term=term) | CorrectTime(term=term):
                 if term != entry.term and not isinstance(step.outcome, Rejected):
@@ -97,7 +96,10 @@ class Watch:
                 pass
 
     def _check_time(self, state: ClusterState) -> None:
-        """It does not run ahead while most clocks are right. An entry may be old when it is applied."""
+        """Check that the cluster time does not run ahead while most clocks are correct.
+
+        The time may lag, because an entry can be old by the time it is applied.
+        """
         now_s = self._network.now_s()
         running = [self._hosts[name] for name in self._hosts if name in self._network.loops]
         wrong = sum(host.clock.off_ms != 0 for host in running)
@@ -108,7 +110,7 @@ class Watch:
             self._fail(f"the cluster's time is {ahead_ms} ms ahead, at entry {state.index}")
 
     def _check_done(self, state: ClusterState, reports: ReportTasks) -> None:
-        """What is taken for done was done."""
+        """Check that every task recorded as completed really ran to completion."""
         for report in reports.reports:
             task = state.tasks.get(report.task_id)
             if (
@@ -126,14 +128,15 @@ class Watch:
 
     def _check_down(self, node_id: NodeId, leader_id: str) -> None:
         name, leader = node_id.removeprefix("id-"), leader_id.removeprefix("id-")
-        well_s, now_s = self._network.joined_for_s(name, leader), self._network.now_s()
+        healthy_s, now_s = self._network.connected_for_s(name, leader), self._network.now_s()
         host = self._hosts.get(name)
         if host is not None:
-            # With a full disk it depends on gossip alone, which may doubt it while datagrams are lost.
-            well_s = 0.0 if host.disk.is_broken else min(well_s, now_s - host.room_since_s)
-        if well_s > SURELY_UP_S:
+            # A node with a full disk is kept alive only by gossip, which may suspect it during
+            # packet loss.
+            healthy_s = 0.0 if host.disk.is_broken else min(healthy_s, now_s - host.room_since_s)
+        if healthy_s > CONNECTED_GRACE_S:
             self._fail(
-                f"{leader} takes {name} for down, though they were joined for {well_s:.1f} s"
+                f"{leader} takes {name} for down, though they were joined for {healthy_s:.1f} s"
             )
 
     # Tasks
@@ -157,9 +160,8 @@ class Watch:
             self._check_availability(after, after.jobs[job_id], name)
 
     def _check_new(self, before: ClusterState, after: ClusterState, plan: ApplyPlan) -> None:
-        """A task is of use, and its node will hear of it. What a batch job has done it does not do again,
-        unless somebody wants so."""
-        for job_id in {one.job_id for one in plan.placements}:
+        """Check that no new task repeats completed batch work or goes to a node with a full disk."""
+        for job_id in {item.job_id for item in plan.placements}:
             for task in after.tasks_of_job(job_id):
                 if task.id in before.tasks:
                     continue
@@ -169,11 +171,11 @@ class Watch:
                 if host is None:
                     continue
                 since_s = max(host.full_since_s, self._led_since_s)
-                if self._network.now_s() - since_s > SURELY_DEAF_S:
+                if self._network.now_s() - since_s > FULL_DISK_GRACE_S:
                     self._fail(f"{task.name} is given to {host.name}, whose disk is full")
 
     def _check_availability(self, state: ClusterState, job: Job, name: str) -> None:
-        """A planned step leaves as many tasks as the update policy promises."""
+        """Check that a planned stop leaves as many serving tasks as the update policy promises."""
         group = job.spec.groups[name]
         if job.spec.is_everywhere(group) or job.spec.type is not JobType.SERVICE:
             return
@@ -182,10 +184,10 @@ class Watch:
             for task in state.tasks_of_job(job.id)
             if task.group == name and task.live and settled_at_ms(group, task) is not None
         }
-        least = group.count - max(1, group.update.parallelism)
-        if len(serving) < least:
+        minimum = group.count - max(1, group.update.parallelism)
+        if len(serving) < minimum:
             self._fail(
-                f"{job.name}.{name} has {len(serving)} of {group.count} tasks left, not {least}"
+                f"{job.name}.{name} has {len(serving)} of {group.count} tasks left, not {minimum}"
             )
 
     def on_driver(self, name: str, what: str, launch: Launch) -> None:
@@ -202,7 +204,7 @@ class Watch:
             self._fail(f"{name} starts {launch.task_name} attempt {launch.attempt} twice")
         fixed = {port.host for port in launch.ports}
         for task_id, attempt in host.running().items():
-            if task_id != launch.task_id and fixed & {one.host for one in attempt.launch.ports}:
+            if task_id != launch.task_id and fixed & {item.host for item in attempt.launch.ports}:
                 self._fail(f"{launch.task_name} has a port of {attempt.launch.task_name} on {name}")
         if launch.lease is None:
             return
@@ -212,7 +214,7 @@ class Watch:
                     self._fail(f"{launch.task_name} starts on {name} and runs on {other.name}")
 
     def _check_stopped(self, name: str, launch: Launch) -> None:
-        """A node ends what the cluster no longer wants, and nothing else."""
+        """Check that a node stops only tasks that the cluster no longer wants."""
         task = self.state.tasks.get(TaskId(launch.task_id))
         if task is None or not task.live or launch.lease is not None:
             return
@@ -220,26 +222,27 @@ class Watch:
             self._fail(f"{name} has stopped {launch.task_name} ({task.id}), which is to run")
 
 
-def _only_forgets(body: Body) -> bool:
+def _only_reaps(body: Body) -> bool:
     return isinstance(body, ApplyPlan) and body == ApplyPlan(
         body.term, body.seed, reaps=body.reaps, seen_index=body.seen_index
     )
 
 
-def _said(body: Body) -> str:
+def _describe(body: Body) -> str:
     match body:
         case ApplyPlan():
             parts = {
-                "place": [slot for one in body.placements for slot in one.slots],
-                "stop": [f"{one.task_id[:4]} {one.reason}" for one in body.stops],
+                "place": [slot for item in body.placements for slot in item.slots],
+                "stop": [f"{item.task_id[:4]} {item.reason}" for item in body.stops],
                 "update": [task_id[:4] for task_id, _ in body.updates],
                 "reap": [task_id[:4] for task_id in body.reaps],
-                "decide": [f"{one.job_id[:4]} {one.status}" for one in body.deployments],
+                "decide": [f"{item.job_id[:4]} {item.status}" for item in body.deployments],
             }
             return "; ".join(f"{what} {which}" for what, which in parts.items() if which)
         case ReportTasks():
             return ", ".join(
-                f"{one.task_id[:4]}/{one.attempt} {one.state} {one.reason}" for one in body.reports
+                f"{item.task_id[:4]}/{item.attempt} {item.state} {item.reason}"
+                for item in body.reports
             )
         case SetNodeStatus():
             return f"{body.node_id} is {body.status}: {body.reason}"
@@ -274,7 +277,7 @@ def _is_justified(state: ClusterState, job: Job, task: Task, reason: StopReason)
 
 
 def _others_in_slot(state: ClusterState, job: Job, task: Task) -> Iterable[Task]:
-    """Live ones."""
+    """Yield the other live tasks in the same slot as `task`."""
     for other in state.tasks_of_job(job.id):
         if (
             (other.group, other.slot) == (task.group, task.slot)

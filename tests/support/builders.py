@@ -1,4 +1,4 @@
-"""Short ways to make model values in tests, and a state machine by hand to put them into."""
+"""Builders for model objects in tests, and a manually driven state machine."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ TERM = 1
 
 
 def facts(name: str, **changes: Any) -> NodeFacts:
-    """Of a node. As below, defaults are the least that is valid."""
+    """Return the facts of a node, with minimal valid defaults for the fields not in `changes`."""
     values: dict[str, Any] = {
         "id": NodeId(f"id-{name}"),
         "name": name,
@@ -47,7 +47,7 @@ def facts(name: str, **changes: Any) -> NodeFacts:
 
 
 def node_facts(name: str, number: int, **changes: object) -> NodeFacts:
-    """With an id and addresses as real ones look."""
+    """Return the facts of a node with a realistic id and addresses."""
     values: dict[str, object] = {
         "id": NodeId(f"{number:08x}-0000-4000-8000-000000000000"),
         "advertise": f"10.0.0.{number}",
@@ -76,7 +76,11 @@ def job(name: str = "web", groups: dict[str, GroupSpec] | None = None, **changes
 
 
 def job_spec(name: str = "shop", type_: str = "service", **groups: dict[str, object]) -> JobSpec:
-    """As a job file says it. Each group is given what differs from one process with one port."""
+    """Return a job spec, parsed from job file syntax.
+
+    Each keyword argument names a group and overrides its defaults, which are one process with one
+    port.
+    """
     trees = groups or {"web": {}}
     common = {"driver": "process", "command": ["true"], "ports": {"http": {}}}
     return parse_tree(
@@ -85,33 +89,34 @@ def job_spec(name: str = "shop", type_: str = "service", **groups: dict[str, obj
 
 
 def commit(feed: StateFeed, body: c.Body, at_ms: int = 0) -> AppliedEntry:
-    """The next entry comes to a real feed, as from its log."""
+    """Apply `body` to a real state feed as the next committed log entry."""
     index = feed.state.index + 1
     command = c.Command(CommandId(f"c{index}"), body)
     return feed.apply(index, 1, at_ms or 1000 + index, encode_command(command))
 
 
 class Machine:
-    """The cluster's state by hand: entries are numbered, stamped and applied one after the other.
+    """A cluster state machine that a test drives directly, one command at a time.
 
-    `published`: the events so far. Loops of a node follow it as they do cluster.state_feed.States.
+    `published` holds the events so far. A node's loops can follow it in place of
+    cluster.state_feed.States.
     """
 
     def __init__(self, *nodes: str | NodeFacts, state: ClusterState | None = None) -> None:
         self.state = state or ClusterState()
         self.now_ms = START_MS
         self.term = TERM
-        self.steps: list[Step] = []  # what each entry came to
+        self.steps: list[Step] = []  # the result of each applied entry
         self.published: list[AppliedEvents] = []
         self._ports = itertools.count(20_000)
-        self._moved = asyncio.Event()
+        self._state_changed = asyncio.Event()
         if state is None:
             self.do(c.InitCluster(ClusterId("cluster-1"), "test", level=LEVEL))
         for node in nodes:
             self.do(c.RegisterNode(facts(node) if isinstance(node, str) else node))
 
     def next_ms(self) -> int:
-        """When the next entry is made."""
+        """Return the timestamp for the next entry."""
         return self.now_ms
 
     def do(
@@ -135,16 +140,16 @@ class Machine:
         return step.outcome
 
     def wake(self) -> None:
-        """Who follows looks at the state, which a test may have set."""
-        moved, self._moved = self._moved, asyncio.Event()
+        """Wake all waiters so that they reread the state, which a test may have replaced."""
+        moved, self._state_changed = self._state_changed, asyncio.Event()
         moved.set()
 
     async def changed(self, after_index: int) -> ClusterState:
         while self.state.index <= after_index:
-            await self._moved.wait()
+            await self._state_changed.wait()
         return self.state
 
-    # As the API, the scheduler and nodes do
+    # Commands that the API, the scheduler and the nodes would send
 
     def submit(self, spec: JobSpec) -> Outcome:
         new_id = JobId(f"job-{spec.name}-{self.state.index}")
@@ -157,7 +162,7 @@ class Machine:
         *where: tuple[int, str, tuple[int, ...]],
         reason: str = "",
     ) -> Outcome:
-        """Each of `where` is (slot, node name, host ports)."""
+        """Place tasks of a group. Each item of `where` is (slot, node name, host ports)."""
         found = self.state.job_named(job_name)
         assert found is not None
         nodes = tuple(self.state.node_names.get(name, NodeId(f"id-{name}")) for _, name, _ in where)
@@ -177,7 +182,7 @@ class Machine:
     def assign(
         self, job_name: str, group_name: str, slots: Iterable[int], *nodes: str
     ) -> list[Task]:
-        """Tasks on these nodes in turn; no nodes: all on the first. Host ports are chosen here."""
+        """Place tasks round-robin on `nodes` (default: the first node), choosing their host ports."""
         found = self.state.job_named(job_name)
         assert found is not None
         ports = [port.host for _, port in sorted(found.spec.groups[group_name].ports.items())]
@@ -192,7 +197,7 @@ class Machine:
         return sorted(placed, key=lambda task: task.slot)
 
     def running(self, spec: JobSpec, *nodes: str) -> list[Task]:
-        """Submits the job and places every task, which then runs and is healthy. See assign()."""
+        """Submit the job, place all its tasks with `assign()`, and report them running and healthy."""
         self.submit(spec)
         return [
             self.report(task, "running", health=Health.HEALTHY, handle="4242")
@@ -201,7 +206,10 @@ class Machine:
         ]
 
     def report(self, task: Task | str, state: str, attempt: int = 0, **changes: Any) -> Task:
-        """Of a task, or of its id. `attempt` 0: the newest. Returns the task as it is then, or was last."""
+        """Report a task's state and return the updated task, or its last version if it was removed.
+
+        `task` may be a task or an id. An `attempt` of 0 means the current attempt.
+        """
         known = self.state.tasks[TaskId(task if isinstance(task, str) else task.id)]
         report = c.TaskReport(known.id, attempt or known.attempt, TaskState(state), **changes)
         self.do(c.ReportTasks(known.node_id, (report,)))
@@ -209,7 +217,7 @@ class Machine:
 
 
 class World(Machine):
-    """The state that FakeClusters share. Entries are a second apart; nodes are n1 and n2, unless told."""
+    """The state that FakeClusters share. Entries are one second apart; the default nodes are n1 and n2."""
 
     def __init__(self, *nodes: NodeFacts) -> None:
         super().__init__(*(nodes or (node_facts("n1", 1), node_facts("n2", 2))))

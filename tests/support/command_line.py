@@ -1,7 +1,7 @@
-"""`cube`, the command line, as a script calls it: no terminal, no colours, times in UTC.
+"""Runs the `cube` command as a script would: without a terminal or colours, and in UTC.
 
-It runs in this process, which costs a hundredth of one for each command. What needs a terminal, or is
-ended by signals, has to be started as a process.
+Commands run in the test process, which is a hundred times cheaper than starting a new one. Tests
+that need a terminal or signals must start a real process.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from tests.fakes.served import Served
 ROOT = Path(__file__).resolve().parents[2]
 
 
-class Typed(io.StringIO):
-    """A terminal at which somebody types this."""
+class TerminalInput(io.StringIO):
+    """A fake terminal that supplies the given text as keyboard input."""
 
     def isatty(self) -> bool:
         return True
@@ -38,30 +38,33 @@ class Done(NamedTuple):
 
 
 async def cube(
-    api: Served, *words: str | Path, stdin: str | bytes = b"", cwd: Path = ROOT, **env: str
+    api: Served, *args: str | Path, stdin: str | bytes = b"", cwd: Path = ROOT, **env: str
 ) -> Done:
-    """Somebody who uses this node. `cube(api, "node ls")` is short for `cube(api, "node", "ls")`."""
-    if len(words) == 1:
-        words = tuple(str(words[0]).split())
-    at = ("--addr", f"http://{api.address}")
+    """Run a `cube` command against the node `api`.
+
+    `cube(api, "node ls")` is short for `cube(api, "node", "ls")`.
+    """
+    if len(args) == 1:
+        args = tuple(str(args[0]).split())
+    address_args = ("--addr", f"http://{api.address}")
     return await asyncio.to_thread(
-        functools.partial(cube_alone, *at, *words, stdin=stdin, cwd=cwd, **env)
+        functools.partial(cube_alone, *address_args, *args, stdin=stdin, cwd=cwd, **env)
     )
 
 
-def cube_alone(*words: str | Path, stdin: str | bytes = b"", cwd: Path = ROOT, **env: str) -> Done:
-    """Without a cluster, unless the words or `env` name one."""
+def cube_alone(*args: str | Path, stdin: str | bytes = b"", cwd: Path = ROOT, **env: str) -> Done:
+    """Run a `cube` command with no cluster address, unless the arguments or `env` provide one."""
     with contextlib.ExitStack() as stack:
-        # Files, not StringIO: some commands hand them on to programs.
-        given, out, err = (
+        # Use real files instead of StringIO, because some commands pass them to subprocesses.
+        stdin_file, out, err = (
             stack.enter_context(tempfile.TemporaryFile("w+", encoding="utf-8")) for _ in range(3)
         )
-        given.buffer.write(stdin if isinstance(stdin, bytes) else stdin.encode())
-        given.seek(0)
-        stack.enter_context(mock.patch.object(sys, "stdin", given))
+        stdin_file.buffer.write(stdin if isinstance(stdin, bytes) else stdin.encode())
+        stdin_file.seek(0)
+        stack.enter_context(mock.patch.object(sys, "stdin", stdin_file))
         stack.enter_context(contextlib.redirect_stdout(out))
         stack.enter_context(contextlib.redirect_stderr(err))
-        arguments = [str(word) for word in words]
+        arguments = [str(arg) for arg in args]
         stack.enter_context(mock.patch.object(sys, "argv", [sys.argv[0], *arguments]))
         stack.callback(time.tzset)
         stack.enter_context(mock.patch.dict(os.environ, {"NO_COLOR": "1", "TZ": "UTC", **env}))

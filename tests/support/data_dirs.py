@@ -1,4 +1,4 @@
-"""A node's data directory as an agent leaves it, made without one."""
+"""Builds a realistic node data directory without running an agent."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ CLUSTER = ClusterId("11111111-2222-4333-8444-555555555555")
 NAMES = ("n1", "n2", "n3")
 KEYS = NodeKeys(cluster_key=b"k" * 32, gossip_keys=(b"g" * 32,))
 TERM = 4
-LAST = 8  # the newest entry: job `late`, the only one that is not noted as committed
+LAST = 8  # index of the last entry, which submits job `late` and is not marked as committed
 
 
 def make_data_dir(path: Path, voters: int = 3) -> Path:
-    """Node n1 of three, with jobs `shop` and `late`; its agent was killed."""
+    """Create the data directory of a killed agent: node n1 of three, with jobs `shop` and `late`."""
     path.mkdir(parents=True)
-    known = [facts(name) for name in NAMES]
+    nodes = [facts(name) for name in NAMES]
     record = NodeRecord(
-        node_id=NodeId(known[0].id),
-        raft_address=known[0].raft_address,
+        node_id=NodeId(nodes[0].id),
+        raft_address=nodes[0].raft_address,
         cluster_id=CLUSTER,
         cluster_name="prod",
         created=True,
@@ -42,10 +42,10 @@ def make_data_dir(path: Path, voters: int = 3) -> Path:
         raft / "member", MemberFile(record.raft_address, (record.raft_address,), joining=False)
     )
     journal = FileJournal(raft / "journal", fsync=False)
-    addresses = frozenset(one.raft_address for one in known[:voters])
+    addresses = frozenset(node.raft_address for node in nodes[:voters])
     bodies: list[c.Body] = [
         c.InitCluster(CLUSTER, "prod"),
-        *(c.RegisterNode(one) for one in known),
+        *(c.RegisterNode(node) for node in nodes),
         c.SubmitJob(job_spec("shop"), JobId("j1")),
         c.SubmitJob(job_spec("late"), JobId("j2")),
     ]

@@ -1,4 +1,4 @@
-"""A process that has no descriptor left, for a moment."""
+"""A helper that makes this process temporarily run out of file descriptors."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 @contextlib.contextmanager
 def no_descriptors(left: int = 0) -> Iterator[None]:
-    """This process can open `left` files and no more."""
+    """Allow this process to open only `left` more files within the block."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with contextlib.ExitStack() as held:
         lowest = [os.open(os.devnull, os.O_RDONLY) for _ in range(left + 1)]
@@ -18,7 +18,8 @@ def no_descriptors(left: int = 0) -> Iterator[None]:
             held.callback(os.close, descriptor)
         limit = lowest[-1]
         held.pop_all().close()
-        # What is free below the limit is what was just closed: the kernel gives the lowest first.
+        # The kernel hands out the lowest descriptors first, so only those just closed are free
+        # below the limit.
         resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
         try:
             yield

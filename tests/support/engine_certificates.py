@@ -1,4 +1,4 @@
-"""Certificates for an engine behind TLS, and for who may talk to it."""
+"""Creates TLS certificates for a Docker engine and its clients."""
 
 from __future__ import annotations
 
@@ -13,16 +13,18 @@ from cryptography.x509.oid import NameOID
 
 
 def make_certificates(directory: Path) -> None:
-    """ca.pem, and of it one pair for the engine (server) and one for clients (cert, key), as Docker's
-    documentation names them; and one of a CA that nobody knows (other, other-key)."""
-    made: dict[str, tuple[x509.Certificate, ec.EllipticCurvePrivateKey]] = {}
+    """Write a CA and certificate/key pairs to `directory`, named as in Docker's documentation.
+
+    `ca` signs `server` for the engine and `cert` for clients. `other` is signed by an untrusted CA.
+    """
+    issued: dict[str, tuple[x509.Certificate, ec.EllipticCurvePrivateKey]] = {}
     for name, issuer in (
         ("ca", "ca"), ("server", "ca"), ("cert", "ca"), ("strange", "strange"), ("other", "strange"),
     ):  # fmt: skip
         key = ec.generate_private_key(ec.SECP256R1())
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         issued_by, signer = (subject, key) if issuer == name else (
-            made[issuer][0].subject, made[issuer][1]
+            issued[issuer][0].subject, issued[issuer][1]
         )  # fmt: skip
         now = datetime.datetime.now(datetime.UTC)
         alternative = x509.SubjectAlternativeName(
@@ -42,7 +44,7 @@ def make_certificates(directory: Path) -> None:
             .add_extension(alternative, critical=False)
             .sign(signer, hashes.SHA256())
         )
-        made[name] = certificate, key
+        issued[name] = certificate, key
         key_name = "key" if name == "cert" else f"{name}-key"
         pem = serialization.Encoding.PEM
         (directory / f"{name}.pem").write_bytes(certificate.public_bytes(pem))

@@ -1,5 +1,8 @@
-"""What every engine refuses, whatever its host: in a job file, where validate says so by path, and as the
-engine is asked for it. Docker's own command line changes some of it before the engine sees it."""
+"""Container settings that every Docker engine rejects, regardless of its host.
+
+Each case is given as job file lines, which validation must reject, and as an engine API request.
+The API is used because Docker's CLI rewrites some of these settings before the engine sees them.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ def _mounts(*targets: str) -> Body:
     return _host(Mounts=[{"Type": "tmpfs", "Target": target} for target in targets])
 
 
-# Lines of a group, the path of the error, some of its words, and the body of the request.
+# Each case is (group lines, error path, part of the error message, request body).
 REFUSED: list[tuple[str, str, str, Body]] = [
     (
         'mounts = [{ type = "volume", source = "w", target = "/d" }]',
@@ -58,7 +61,7 @@ REFUSED: list[tuple[str, str, str, Body]] = [
     ('entrypoint = [""]', "entrypoint", "runs nothing", {"Entrypoint": [""]}),
 ]  # fmt: skip
 
-# Likewise, but the engine says so when the container starts.
+# Cases in the same format that the engine rejects only when the container starts.
 REFUSED_AT_START: list[tuple[str, str, str, Body]] = [
     (f'docker.hostname = "{"a" * 65}"', "docker.hostname", "at most 64", {"Hostname": "a" * 65}),
     ('user = "2147483648"', "user", "2147483647", {"User": "2147483648"}),
@@ -66,7 +69,7 @@ REFUSED_AT_START: list[tuple[str, str, str, Body]] = [
      _host(GroupAdd=["2147483648"])),
 ]  # fmt: skip
 
-# Near them, and accepted by both.
+# Similar settings that both Cube and the engine accept.
 ACCEPTED: list[tuple[str, Body]] = [
     ('docker.extra_hosts = ["db:host-gateway", "a_b:::1"]',
      _host(ExtraHosts=["db:host-gateway", "a_b:::1"])),

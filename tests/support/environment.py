@@ -1,4 +1,4 @@
-"""Give tests the same environment on every machine, so that CI sees the faults that a user sees."""
+"""Gives tests the same environment on every machine, so that CI sees the bugs that users see."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""The number of generated examples that a test tries. Each suite in tests/support/suites.py sets
-its scale."""
+"""Scales the number of generated examples per test, as set by each suite in tests/support/suites.py."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What must be true of every state. Written from the model's words, not from apply's code."""
+"""Invariants of every cluster state, derived from the model's documentation, not from `apply`."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ from cube.statemachine.handlers import deployments
 
 
 def violations(state: ClusterState) -> list[str]:
-    """Sentences that say what is wrong; empty for a good state. Order: stable."""
-    found = [
+    """Return a sorted description of each violated invariant, or an empty list if there is none."""
+    problems = [
         *_tasks(state),
         *_indexes(state),
         *_capacity(state),
@@ -44,11 +44,11 @@ def violations(state: ClusterState) -> list[str]:
         *_certificates(state),
         *_repositories(state),
     ]
-    return sorted(found)
+    return sorted(problems)
 
 
 def _network(state: ClusterState) -> list[str]:
-    found: list[str] = []
+    problems: list[str] = []
     nodes = Counter(node.number for node in state.nodes.values() if node.number)
     services = Counter(n for job in state.jobs.values() for n in job.addresses.values())
     held = [task for task in state.tasks.values() if task.number and not task.released]
@@ -59,122 +59,128 @@ def _network(state: ClusterState) -> list[str]:
         ("task", max(tasks.values(), default=1)),
     ):
         if most > 1:
-            found.append(f"a {what} number is given {most} times")
+            problems.append(f"a {what} number is given {most} times")
     if set(state.service_numbers) != set(services):
-        found.append("service_numbers differs from the jobs")
+        problems.append("service_numbers differs from the jobs")
     if sum(bits.bit_count() for bits in state.task_numbers.values()) != len(held):
-        found.append("task_numbers differs from the tasks")
+        problems.append("task_numbers differs from the tasks")
     wanted = {(key, job.id) for job in state.jobs.values() for key in published_keys(job)}
     if {(key, id_) for key, ids in state.published.items() for id_ in ids} != wanted:
-        found.append("published differs from the jobs")
-    return found
+        problems.append("published differs from the jobs")
+    return problems
 
 
 def _certificates(state: ClusterState) -> list[str]:
-    found = [f"{key} is {one.name}" for key, one in state.certificates.items() if key != one.name]
+    problems = [
+        f"{key} is {item.name}" for key, item in state.certificates.items() if key != item.name
+    ]
     if len(state.acme_challenges) > CHALLENGES_MAX or len(state.certificates) > CERTIFICATES_MAX:
-        found.append("too many certificates or challenges")
-    ordered = [one for one in state.stored.values() if not one.is_users]
-    return found + [f"{one.ref} has an older version" for one in ordered if len(one.versions) > 1]
+        problems.append("too many certificates or challenges")
+    ordered = [item for item in state.stored.values() if not item.is_user_provided]
+    return problems + [
+        f"{item.ref} has an older version" for item in ordered if len(item.versions) > 1
+    ]
 
 
 def _repositories(state: ClusterState) -> list[str]:
-    found: list[str] = []
-    for key, one in state.repositories.items():
-        digests = [image.digest for image in one.images]
-        if key != one.name or not digests or len(set(digests)) != len(digests):
-            found.append(f"repository {key} is {one.name}, with {len(digests)} images")
-        if not set(one.tags.values()) <= set(digests):
-            found.append(f"a tag of {key} means no image")
-        if len(digests) > IMAGES_MAX or len(one.tags) > TAGS_MAX:
-            found.append(f"{key} has {len(digests)} images and {len(one.tags)} tags")
+    problems: list[str] = []
+    for key, item in state.repositories.items():
+        digests = [image.digest for image in item.images]
+        if key != item.name or not digests or len(set(digests)) != len(digests):
+            problems.append(f"repository {key} is {item.name}, with {len(digests)} images")
+        if not set(item.tags.values()) <= set(digests):
+            problems.append(f"a tag of {key} means no image")
+        if len(digests) > IMAGES_MAX or len(item.tags) > TAGS_MAX:
+            problems.append(f"{key} has {len(digests)} images and {len(item.tags)} tags")
     for job in state.jobs.values():
         for entry in () if job.deleted or job.parent else job.versions:
-            found += [
+            problems += [
                 f"job {job.name} v{entry.version} needs {image}, which is gone"
                 for image in entry.pinned
                 if image not in entry.looked_up
                 and not state.repository_of(image, entry.digests.get(image, ""))
             ]
-    return found
+    return problems
 
 
 def _specs(state: ClusterState) -> list[str]:
     total = sum(
-        len(encode_content(one.spec)) for job in state.jobs.values() for one in job.versions
+        len(encode_content(item.spec)) for job in state.jobs.values() for item in job.versions
     )
     return [] if total == state.specs_bytes else [f"specs have {total}, not {state.specs_bytes}"]
 
 
 def _stored(state: ClusterState) -> list[str]:
-    found: list[str] = []
-    for key, one in state.stored.items():
-        numbers = [version.version for version in one.versions]
-        if key != one.ref.key:
-            found.append(f"{one.ref} is stored under {key}")
+    problems: list[str] = []
+    for key, item in state.stored.items():
+        numbers = [version.version for version in item.versions]
+        if key != item.ref.key:
+            problems.append(f"{item.ref} is stored under {key}")
         if not numbers or numbers != sorted(set(numbers)) or numbers[0] < 1:
-            found.append(f"{one.ref} has versions {numbers}")
-    total = sum(one.size_bytes for one in state.stored.values())
+            problems.append(f"{item.ref} has versions {numbers}")
+    total = sum(item.size_bytes for item in state.stored.values())
     if total > STORE_BYTES_MAX:
-        found.append(f"secrets and configs have {total} bytes")
+        problems.append(f"secrets and configs have {total} bytes")
     for job in state.jobs.values():
         for entry in job.versions:
             is_needed = job.listed and entry.version in (job.version, deployments.last_stable(job))
             for key, version in entry.uses.items() if is_needed else ():
                 known = state.stored.get(key)
                 if known is None or (version and known.at(version) is None):
-                    found.append(f"job {job.name} needs version {version} of {key}, which is gone")
-    return found
+                    problems.append(
+                        f"job {job.name} needs version {version} of {key}, which is gone"
+                    )
+    return problems
 
 
 def _sealed(state: ClusterState) -> list[str]:
-    """Every node has a key for each secret, now and after the next step of a rotation."""
+    """Check that every secret can be decrypted, now and after the next step of a key rotation."""
     trust, rotation = state.trust, state.trust.rotation
     keys = {trust.cluster_key_id}
     if rotation is not None:
         is_old_out = rotation.phase is RotationPhase.CERTIFY
         keys = {rotation.cluster_key_id} if is_old_out else keys | {rotation.cluster_key_id}
-    if "" in keys:  # the first key of a cluster has no name
+    if "" in keys:  # a cluster's first key has no id
         return []
     return [
-        f"{one.ref} is sealed with a cluster key that was replaced"
-        for one in state.stored.values()
-        if one.kind is StoredKind.SECRET
-        and any(sealed_with(version.data) not in keys for version in one.versions)
+        f"{item.ref} is sealed with a cluster key that was replaced"
+        for item in state.stored.values()
+        if item.kind is StoredKind.SECRET
+        and any(sealed_with(version.data) not in keys for version in item.versions)
     ]
 
 
 def _tasks(state: ClusterState) -> list[str]:
-    found: list[str] = []
+    problems: list[str] = []
     live = Counter[tuple[str, str, int]]()
     for key, task in state.tasks.items():
         if key != task.id:
-            found.append(f"task {task.id} is stored under {key}")
+            problems.append(f"task {task.id} is stored under {key}")
         if task.job_id not in state.jobs:
-            found.append(f"task {task.id} belongs to no job")
+            problems.append(f"task {task.id} belongs to no job")
         node = state.nodes.get(task.node_id)
         if node is None:
             if not task.released or task.state is not TaskState.COMPLETED:  # see nodes.remove
-                found.append(f"task {task.id} is on no node")
+                problems.append(f"task {task.id} is on no node")
         elif not task.ended and node.status in (NodeStatus.DOWN, NodeStatus.LEFT):
-            found.append(f"task {task.id} is {task.state}, and its node is {node.status}")
+            problems.append(f"task {task.id} is {task.state}, and its node is {node.status}")
         if task.released and not task.ended:
-            found.append(f"task {task.id} is released but {task.state}")
+            problems.append(f"task {task.id} is released but {task.state}")
         if len(task.history) > HISTORY_MAX:
-            found.append(f"task {task.id} has {len(task.history)} history entries")
+            problems.append(f"task {task.id} has {len(task.history)} history entries")
         if len(task.execs) > EXECS_MAX:
-            found.append(f"task {task.id} has {len(task.execs)} notes of commands")
+            problems.append(f"task {task.id} has {len(task.execs)} notes of commands")
         if task.restarts != task.attempt - 1:
-            found.append(f"task {task.id} has attempt {task.attempt}, {task.restarts} restarts")
+            problems.append(f"task {task.id} has attempt {task.attempt}, {task.restarts} restarts")
         if task.live:
             live[task.job_id, task.group, task.slot] += 1
-    # Start-first rollouts have two live tasks in a slot for a while, never three.
-    found += [f"slot {slot} has {n} live tasks" for slot, n in live.items() if n > 2]
-    return found
+    # During a start-first rollout, a slot may briefly have two live tasks, but never three.
+    problems += [f"slot {slot} has {n} live tasks" for slot, n in live.items() if n > 2]
+    return problems
 
 
 def _indexes(state: ClusterState) -> list[str]:
-    found: list[str] = []
+    problems: list[str] = []
     by_job: dict[str, set[str]] = {}
     by_node: dict[str, set[str]] = {}
     by_state: dict[TaskState, set[str]] = {}
@@ -184,24 +190,24 @@ def _indexes(state: ClusterState) -> list[str]:
         if task.state not in UNINDEXED:
             by_state.setdefault(task.state, set()).add(task.id)
     if {key: set(ids) for key, ids in state.tasks_by_job.items()} != by_job:
-        found.append("tasks_by_job differs from the tasks")
+        problems.append("tasks_by_job differs from the tasks")
     if {key: set(ids) for key, ids in state.tasks_by_node.items()} != by_node:
-        found.append("tasks_by_node differs from the tasks")
+        problems.append("tasks_by_node differs from the tasks")
     if any(
         len(ids) != len(set(ids))
         for index in (state.tasks_by_job, state.tasks_by_node)
         for ids in index.values()
     ):
-        found.append("an index by job or node has a task twice")
+        problems.append("an index by job or node has a task twice")
     if {key: set(ids) for key, ids in state.tasks_by_state.items()} != by_state:
-        found.append("tasks_by_state differs from the tasks")
+        problems.append("tasks_by_state differs from the tasks")
     for job_id, known in state.tasks_by_job.items():
         if known.tally is not None and known.tally != tally_of(state.tasks[id_] for id_ in known):
-            found.append(f"the tally of job {job_id} differs from its tasks")
-    making_room = {task.id for task in state.tasks.values() if task.preempted_by}
+            problems.append(f"the tally of job {job_id} differs from its tasks")
+    preempted = {task.id for task in state.tasks.values() if task.preempted_by}
     unreleased = {task.id for task in state.tasks.values() if not task.released}
-    if set(state.preempted) != making_room & unreleased:
-        found.append("preempted differs from the tasks")
+    if set(state.preempted) != preempted & unreleased:
+        problems.append("preempted differs from the tasks")
     ending = {
         (source, task.id)
         for task in state.tasks.values()
@@ -209,28 +215,31 @@ def _indexes(state: ClusterState) -> list[str]:
         for source in written_by(group)
     }
     if {(source, id_) for source, ids in state.ending.items() for id_ in ids} != ending:
-        found.append("ending differs from the tasks")
+        problems.append("ending differs from the tasks")
     removed = {(job.name, job.id) for job in state.jobs.values() if job.deleted}
     if {(name, id_) for name, ids in state.removed.items() for id_ in ids} != removed:
-        found.append("removed differs from the jobs")
-    return found
+        problems.append("removed differs from the jobs")
+    return problems
 
 
 def _capacity(state: ClusterState) -> list[str]:
-    """Sums only: a node that shrank may hold more than it has; placement refuses what is too much."""
-    found: list[str] = []
+    """Check that reserved resources equal the sum over each node's unreleased tasks.
+
+    Capacity is not checked, because a node that has shrunk may hold more than it has.
+    """
+    problems: list[str] = []
     sums: dict[NodeId, Resources] = {}
     for task in state.tasks.values():
         if not task.released:
             sums[task.node_id] = sums.get(task.node_id, NOTHING) + task.resources
     sums = {node_id: total for node_id, total in sums.items() if total != NOTHING}
     if dict(state.reserved.items()) != sums:
-        found.append("reserved differs from the sum over unreleased tasks")
-    return found
+        problems.append("reserved differs from the sum over unreleased tasks")
+    return problems
 
 
 def overcommitted(state: ClusterState) -> list[str]:
-    """Nodes that hold more than their capacity. Only a node that shrank may ever be listed."""
+    """List the nodes whose reservations exceed their capacity, which only shrinking may cause."""
     return sorted(
         f"node {node.name} holds {state.reserved[node.id]} of {node.facts.capacity}"
         for node in state.nodes.values()
@@ -239,7 +248,7 @@ def overcommitted(state: ClusterState) -> list[str]:
 
 
 def _ports(state: ClusterState) -> list[str]:
-    found: list[str] = []
+    problems: list[str] = []
     holders: dict[tuple[str, int], str] = {}
     for task in state.tasks.values():
         if task.released:
@@ -247,7 +256,7 @@ def _ports(state: ClusterState) -> list[str]:
         for port in task.ports:
             key = (task.address, port_key(port.host, port.protocol))
             if key in holders:
-                found.append(f"port {port.host}/{port.protocol} of {task.address} is held twice")
+                problems.append(f"port {port.host}/{port.protocol} of {task.address} is held twice")
             holders[key] = task.id
     index = {
         (address, key): task_id
@@ -255,42 +264,44 @@ def _ports(state: ClusterState) -> list[str]:
         for key, task_id in inner.items()
     }
     if index != holders:
-        found.append("ports differs from the unreleased tasks' ports")
-    return found
+        problems.append("ports differs from the unreleased tasks' ports")
+    return problems
 
 
 def _jobs(state: ClusterState) -> list[str]:
-    found: list[str] = []
+    problems: list[str] = []
     for key, job in state.jobs.items():
         if key != job.id:
-            found.append(f"job {job.name} is stored under {key}")
+            problems.append(f"job {job.name} is stored under {key}")
         numbers = [version.version for version in job.versions]
         if not numbers or numbers != sorted(set(numbers)):
-            found.append(f"job {job.name} has versions {numbers}")
-        rollouts = [one.version for one in job.deployments]
+            problems.append(f"job {job.name} has versions {numbers}")
+        rollouts = [item.version for item in job.deployments]
         if rollouts != sorted(set(rollouts)) or len(rollouts) > DEPLOYMENTS_MAX:
-            found.append(f"job {job.name} has deployments {rollouts}")
-        if any(one.is_open for one in job.deployments[:-1]):
-            found.append(f"job {job.name} has an open deployment that is not its newest")
+            problems.append(f"job {job.name} has deployments {rollouts}")
+        if any(item.is_open for item in job.deployments[:-1]):
+            problems.append(f"job {job.name} has an open deployment that is not its newest")
         newest = job.deployment
         if newest is not None and newest.from_version and newest.from_version not in numbers:
-            found.append(f"job {job.name} cannot go back to version {newest.from_version}")
+            problems.append(f"job {job.name} cannot go back to version {newest.from_version}")
         if job.deleted and not state.tasks_by_job.get(job.id):
-            found.append(f"job {job.name} is deleted and has no task left")
+            problems.append(f"job {job.name} is deleted and has no task left")
     names = {job.name: job.id for job in state.jobs.values() if job.listed}
     if dict(state.job_names.items()) != names:
-        found.append("job_names differs from the jobs")
-    return found
+        problems.append("job_names differs from the jobs")
+    return problems
 
 
 def _runs(state: ClusterState) -> list[str]:
-    found: list[str] = []
+    problems: list[str] = []
     claimed: set[str] = set()
     for job in state.jobs.values():
         if (job.cron is not None) != (job.spec.type is JobType.CRON):
-            found.append(f"job {job.name} is of type {job.spec.type}, with cron state or without")
+            problems.append(
+                f"job {job.name} is of type {job.spec.type}, with cron state or without"
+            )
         if job.cron is not None and state.tasks_by_job.get(job.id):
-            found.append(f"job {job.name} has tasks that are of none of its runs")
+            problems.append(f"job {job.name} has tasks that are of none of its runs")
         runs = () if job.cron is None or job.deleted else job.cron.runs
         numbered = [run for run in runs if run.job_id]
         claimed.update(run.job_id for run in numbered)
@@ -302,27 +313,27 @@ def _runs(state: ClusterState) -> list[str]:
             or due != sorted(set(due))
             or (due and due[-1] > job.cron.after_ms)
         ):
-            found.append(f"job {job.name} has runs {numbers}, due at {due}")
+            problems.append(f"job {job.name} has runs {numbers}, due at {due}")
         active = [run for run in numbered if run.active]
         notes = len(runs) - len(numbered)
         if len(active) > RUNS_ACTIVE_MAX or max(len(numbered) - len(active), notes) > RUNS_KEPT:
-            found.append(f"job {job.name} has {len(runs)} runs, {len(active)} of them active")
+            problems.append(f"job {job.name} has {len(runs)} runs, {len(active)} of them active")
         for run in numbered:
             child = state.jobs.get(run.job_id)
             if child is None or (child.parent, child.run) != (job.id, run.run) or child.deleted:
-                found.append(f"run {run.run} of job {job.name} is not there")
+                problems.append(f"run {run.run} of job {job.name} is not there")
                 continue
             if child.stopped == (run.status is RunStatus.RUNNING):
-                found.append(f"run {run.run} of job {job.name} is {run.status}")
+                problems.append(f"run {run.run} of job {job.name} is {run.status}")
             ids = state.tasks_by_job.get(child.id, ())
             if not run.active and any(not state.tasks[task_id].ended for task_id in ids):
-                found.append(f"run {run.run} of job {job.name} is over, and a task of it is not")
+                problems.append(f"run {run.run} of job {job.name} is over, and a task of it is not")
     for job in state.jobs.values():
         if job.parent and not job.deleted and job.id not in claimed:
-            found.append(f"job {job.id} is a run that no job knows")
+            problems.append(f"job {job.id} is a run that no job knows")
         if job.parent and (len(job.versions) != 1 or job.spec.type is not JobType.BATCH):
-            found.append(f"run {job.id} is no batch job of one version")
-    return found
+            problems.append(f"run {job.id} is no batch job of one version")
+    return problems
 
 
 def _nodes(state: ClusterState) -> list[str]:
@@ -333,17 +344,17 @@ def _nodes(state: ClusterState) -> list[str]:
 
 
 def _volumes(state: ClusterState) -> list[str]:
-    found: list[str] = []
+    problems: list[str] = []
     for job_id, of_job in state.volumes.items():
         job = state.jobs.get(job_id)
         is_retired = all(volume.is_retired for volume in of_job.values())
         if ((job is None or job.deleted) and not is_retired) or not of_job:
-            found.append(f"job {job_id} is gone, or has none of its volumes")
+            problems.append(f"job {job_id} is gone, or has none of its volumes")
         for key, volume in of_job.items():
             if (volume.job_id, volume.key) != (job_id, key):
-                found.append(f"volume {volume.name} is stored under {job_id} {key}")
+                problems.append(f"volume {volume.name} is stored under {job_id} {key}")
             if volume.node_id not in state.nodes and not volume.lost_with:
-                found.append(f"volume {key} of {job_id} is on no node, and not marked as lost")
+                problems.append(f"volume {key} of {job_id} is on no node, and not marked as lost")
     for task in state.tasks.values():
         group = state.group_of(task)
         job = state.jobs.get(task.job_id)
@@ -352,48 +363,48 @@ def _volumes(state: ClusterState) -> list[str]:
         for record in records_of(task.group, task.slot, group):
             home = state.volume(job.volumes_id, *record)
             if home is None or home.node_id != task.node_id:
-                found.append(f"task {task.id} is not where its volume {record[2]} is")
-    return found
+                problems.append(f"task {task.id} is not where its volume {record[2]} is")
+    return problems
 
 
 def _outcomes(state: ClusterState) -> list[str]:
-    found: list[str] = []
+    problems: list[str] = []
     if len(state.outcomes) > OUTCOMES_MAX:
-        found.append(f"{len(state.outcomes)} outcomes are remembered")
+        problems.append(f"{len(state.outcomes)} outcomes are remembered")
     if {r.sequence: key for key, r in state.outcomes.items()} != dict(state.outcome_order.items()):
-        found.append("outcome_order differs from the outcomes")
+        problems.append("outcome_order differs from the outcomes")
     if sorted(state.outcome_order) != list(range(state.outcome_first, state.outcome_next)):
-        found.append("remembered outcomes have gaps")
-    return found
+        problems.append("remembered outcomes have gaps")
+    return problems
 
 
 def _trust(state: ClusterState) -> list[str]:
     trust = state.trust
-    found: list[str] = []
+    problems: list[str] = []
     ids = [key.id for key in trust.gossip_keys]
     if len(ids) != len(set(ids)) or len(ids) > GOSSIP_KEYS_MAX:
-        found.append(f"gossip keys {ids}")
+        problems.append(f"gossip keys {ids}")
     if trust.gossip_in_use not in (ids or [""]):
-        found.append(f"gossip key {trust.gossip_in_use or '(none)'} is in use and not there")
+        problems.append(f"gossip key {trust.gossip_in_use or '(none)'} is in use and not there")
     if len(trust.tokens) > TOKENS_MAX:
-        found.append(f"{len(trust.tokens)} tokens")
+        problems.append(f"{len(trust.tokens)} tokens")
     for key, token in trust.tokens.items():
         if key != token.id or len(token.hash) != HASH_BYTES:
-            found.append(f"token {key} is not what it should be")
+            problems.append(f"token {key} is not what it should be")
     if len(trust.join_token_hash) not in (0, HASH_BYTES):
-        found.append("the join token's hash is none")
+        problems.append("the join token's hash is none")
     if len(trust.join_tokens) > JOIN_TOKENS_MAX:
-        found.append(f"{len(trust.join_tokens)} join tokens")
+        problems.append(f"{len(trust.join_tokens)} join tokens")
     if len({token.id for token in trust.all_join_tokens()}) != len(trust.all_join_tokens()):
-        found.append("two join tokens have the same id")
+        problems.append("two join tokens have the same id")
     for join_token in trust.join_tokens:
         used = len(join_token.used_by)
         if len(join_token.hash) != HASH_BYTES or len(set(join_token.used_by)) != used:
-            found.append(f"join token {join_token.id} is not what it should be")
+            problems.append(f"join token {join_token.id} is not what it should be")
         if used > (JOIN_USES_MAX if join_token.uses is None else join_token.uses):
-            found.append(f"join token {join_token.id} was used {used} times")
+            problems.append(f"join token {join_token.id} was used {used} times")
     if len(trust.removed_nodes) > REMOVED_NODES_MAX:
-        found.append(f"{len(trust.removed_nodes)} removed nodes")
+        problems.append(f"{len(trust.removed_nodes)} removed nodes")
     back = sorted(set(trust.removed_nodes) & set(state.nodes))
-    found += [f"node {node_id} was removed and is there" for node_id in back]
-    return found
+    problems += [f"node {node_id} was removed and is there" for node_id in back]
+    return problems

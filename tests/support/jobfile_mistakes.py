@@ -1,4 +1,4 @@
-"""Job files with one mistake each: the text, the path that is told, words of the sentence."""
+"""Job files that each contain one mistake, with the expected error path and message."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ PLACE = GROUP + "[groups.g.placement]\n"
 PROCESS = 'name = "j"\ntype = "service"\n[groups.g]\ndriver = "process"\n'
 
 TRUE = 'driver = "process"\ncommand = ["true"]\n'
-WISH = '{ attribute = "node.os", value = "x" }, '
+CONSTRAINT = '{ attribute = "node.os", value = "x" }, '
 HEAD = 'name = "j"\ntype = "service"\n'
 
-# text, path of the one error, words that its problem or hint must contain
+# Each case is (file text, path of the only error, text that its problem or hint must contain).
 ONE_ERROR = [
     # -- the file as a whole
     ("name = ", "(file)", "line 1, column 8"),
@@ -28,7 +28,7 @@ ONE_ERROR = [
     (
         HEAD
         + "".join(
-            f"[groups.g{n}]\n{TRUE}placement.constraints = [{WISH * 50}]\n" for n in range(3)
+            f"[groups.g{n}]\n{TRUE}placement.constraints = [{CONSTRAINT * 50}]\n" for n in range(3)
         ),
         "groups",
         "150 constraints and affinities in all",

@@ -1,7 +1,7 @@
-"""The scheduler's placement written the slow and obvious way: score every node for every task.
+"""A slow, straightforward reference scheduler that scores every node for every task.
 
-Shares the formulas of cube.scheduler.score and the filters with the real one, and nothing of how it
-finds the best node. Used by the exactness property and by the bench.
+It shares the filters and the formulas of cube.scheduler.score with the real scheduler, but none of
+its search code. The exactness property test and the benchmark compare against it.
 """
 
 from __future__ import annotations
@@ -19,10 +19,13 @@ from cube.scheduler.attributes import attribute, satisfies
 from cube.scheduler.work import PlacementRequest
 
 
-def marginal_unit(asks: list[tuple[float, float]]) -> float:
-    """Of Mirror.scan. `asks`: for each node, by what factors one task lets its costs grow."""
-    most = max(((cpu - 1.0) + (memory - 1.0) for cpu, memory in asks), default=0.0)
-    return score.MARGINAL_UNITS / most if most > 0.0 else 0.0
+def marginal_unit(growth_factors: list[tuple[float, float]]) -> float:
+    """Return the unit of marginal cost that Mirror.scan uses.
+
+    `growth_factors` holds, for each node, the factors by which one task increases its CPU and memory costs.
+    """
+    maximum = max(((cpu - 1.0) + (memory - 1.0) for cpu, memory in growth_factors), default=0.0)
+    return score.MARGINAL_UNITS / maximum if maximum > 0.0 else 0.0
 
 
 class NaiveCluster:
@@ -46,7 +49,7 @@ class NaiveCluster:
         self._units: dict[Resources, float] = {}
 
     def best(self, request: PlacementRequest) -> NodeId | None:
-        """The node for the next task of the request, or None when none fits."""
+        """Return the best node for the request's next task, or None if no node fits."""
         if request.failing_nodes:
             closed = {**request.avoid, **dict.fromkeys(request.failing_nodes, 1 << 62)}
             elsewhere = self.best(msgspec.structs.replace(request, avoid=closed, failing_nodes=()))
@@ -58,13 +61,13 @@ class NaiveCluster:
         for node in self.nodes:
             if not self.fits(request, node, on_node):
                 continue
-            here = (loads(node), self.key(request, node, on_node), node.id)
-            if found is None or here < found:
-                found = here
+            candidate = (loads(node), self.key(request, node, on_node), node.id)
+            if found is None or candidate < found:
+                found = candidate
         return None if found is None else found[2]
 
     def on_node(self, request: PlacementRequest) -> dict[NodeId, int]:
-        """Unended tasks of the group by node, those placed here included."""
+        """Count the group's active tasks on each node, including those placed by this object."""
         on_node = dict(request.on_node)
         for node_id, count in self.placed.get((request.job.id, request.group), {}).items():
             on_node[node_id] = on_node.get(node_id, 0) + count
@@ -86,8 +89,8 @@ class NaiveCluster:
             return False
         if node.id in request.avoid:
             return False
-        most = group.placement.max_per_node
-        if most and on_node.get(node.id, 0) >= most:
+        maximum = group.placement.max_per_node
+        if maximum and on_node.get(node.id, 0) >= maximum:
             return False
         if not group.resources.fits_in(node.facts.capacity - self.used[node.id]):
             return False
@@ -114,7 +117,9 @@ class NaiveCluster:
     def key(self, request: PlacementRequest, node: Node, on_node: Mapping[NodeId, int]) -> int:
         group = request.spec
         policy = score.policy_of(group, self.state.settings.policy)
-        points = -sum(wish.weight for wish in group.placement.affinities if satisfies(node, wish))
+        points = -sum(
+            affinity.weight for affinity in group.placement.affinities if satisfies(node, affinity)
+        )
         if score.counts_same_group(policy, request.job.spec.type):
             points += score.SAME_GROUP_POINTS * on_node.get(node.id, 0)
         if node.id in request.failed_on:

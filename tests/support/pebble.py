@@ -1,4 +1,4 @@
-"""An ACME authority for tests: Debian's `pebble`, on loopback, with a CA of its own that nobody trusts."""
+"""An ACME server for tests: Debian's `pebble` on loopback, with its own untrusted CA."""
 
 from __future__ import annotations
 
@@ -28,19 +28,22 @@ HOST = "127.0.0.1"
 WAIT_S = 30.0
 
 
-def is_there() -> bool:
+def is_installed() -> bool:
     return all(shutil.which(name) for name in ("pebble", "pebble-challtestsrv"))
 
 
 class Pebble:
-    """Listens at `host`. All names lead to `address`, where it asks on port `http`. close() ends it."""
+    """A Pebble ACME server that listens on `host` until `close()` is called.
+
+    It resolves every name to `address` and validates challenges on port `http`.
+    """
 
     def __init__(
         self, directory: Path, address: str, http: int, host: str = HOST, **more: object
     ) -> None:
         self._log = directory / "pebble.log"
         port, management, dns, names = free_ports(4)
-        self.ca_pem = _certify(directory, host)
+        self.ca_pem = _write_server_certificate(directory, host)
         self.url = f"https://{host}:{port}/dir"
         self._management = f"https://{host}:{management}"
         config = {
@@ -98,7 +101,7 @@ class Pebble:
 
     @property
     def orders(self) -> int:
-        """How many it was ever asked for."""
+        """Return the total number of orders that the server has received."""
         return len(set(re.findall(r'Added order "([^"]+)" to the db', self.log)))
 
     @property
@@ -107,7 +110,7 @@ class Pebble:
         return int(found[-1]) if found else 0
 
     def root(self) -> str:
-        """The CA of the certificates that it issues."""
+        """Return the root certificate of the CA that issues the server's certificates."""
         return self._get(f"{self._management}/roots/0")
 
     def status(self, serial: int) -> str:
@@ -122,21 +125,21 @@ class Pebble:
 
 
 class Site:
-    """Answers challenges, as the proxies of a cluster do: `answer` gets the token."""
+    """An HTTP server that answers ACME challenges by calling `answer` with the token."""
 
     def __init__(self, answer: Callable[[str], str | None], host: str, port: int) -> None:
         self.port = port
 
-        class Answering(http.server.BaseHTTPRequestHandler):
+        class ChallengeHandler(http.server.BaseHTTPRequestHandler):
             def do_GET(self) -> None:
-                said = answer(self.path.rpartition("/")[2])
-                self.send_response(200 if said else 404)
+                body = answer(self.path.rpartition("/")[2])
+                self.send_response(200 if body else 404)
                 self.end_headers()
-                self.wfile.write((said or "").encode())
+                self.wfile.write((body or "").encode())
 
             def log_message(self, *_: object) -> None: ...
 
-        self._server = http.server.ThreadingHTTPServer((host, port), Answering)
+        self._server = http.server.ThreadingHTTPServer((host, port), ChallengeHandler)
         threading.Thread(target=self._server.serve_forever, daemon=True).start()
 
     def close(self) -> None:
@@ -144,14 +147,16 @@ class Site:
         self._server.server_close()
 
 
-def _certify(directory: Path, host: str) -> str:
-    """server.pem and server.key are there. Returns the certificate of whom to believe."""
+def _write_server_certificate(directory: Path, host: str) -> str:
+    """Write server.pem and server.key, and return the certificate of the CA that signed them."""
     ca_key, key = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
     ca_name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "a private authority")])
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, host)])
     now = datetime.datetime.now(datetime.UTC)
 
-    def begin(subject: x509.Name, public: ec.EllipticCurvePublicKey) -> x509.CertificateBuilder:
+    def builder_for(
+        subject: x509.Name, public: ec.EllipticCurvePublicKey
+    ) -> x509.CertificateBuilder:
         return (
             x509.CertificateBuilder(issuer_name=ca_name, subject_name=subject, public_key=public)
             .serial_number(x509.random_serial_number())
@@ -163,13 +168,17 @@ def _certify(directory: Path, host: str) -> str:
         )
 
     ca = (
-        begin(ca_name, ca_key.public_key())
+        builder_for(ca_name, ca_key.public_key())
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(ca_key.public_key()), False)
         .sign(ca_key, hashes.SHA256())
     )
     names = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address(host))])
-    server = begin(name, key.public_key()).add_extension(names, False).sign(ca_key, hashes.SHA256())
+    server = (
+        builder_for(name, key.public_key())
+        .add_extension(names, False)
+        .sign(ca_key, hashes.SHA256())
+    )
     (directory / "server.pem").write_bytes(server.public_bytes(serialization.Encoding.PEM))
     (directory / "server.key").write_bytes(
         key.private_bytes(

@@ -31,21 +31,26 @@ def task_port_range() -> str:
     return f"{ports[0]}-{ports[-1]}"
 
 
-def _in_turn(ports: range) -> Iterator[int]:
-    """Each again only after all others: who was given one may take a while to listen there. From
-    somewhere on, because other test runs on the machine have no share but the same."""
+def _cycle_ports(ports: range) -> Iterator[int]:
+    """Cycle through `ports` forever, starting at a random position.
+
+    A port is reused only after all others, because its user may take a while to start listening.
+    The random start avoids collisions with other test runs on the same machine.
+    """
     start = secrets.randbelow(len(ports))
     while True:
         for offset in range(len(ports)):
             yield ports[(start + offset) % len(ports)]
 
 
-_ports = _in_turn(worker_share(SERVER_PORTS))
+_ports = _cycle_ports(worker_share(SERVER_PORTS))
 
 
 def free_ports(count: int, host: str = "127.0.0.1") -> list[int]:
-    """Ports of that address that were free just now, for TCP and UDP; never given before, as long as
-    there are such."""
+    """Return `count` ports that are currently free on `host` for both TCP and UDP.
+
+    No port is returned twice until the whole range has been used.
+    """
     found: list[int] = []
     with _lock:
         for _ in SERVER_PORTS:

@@ -1,4 +1,4 @@
-"""Images made by hand, and pushing them to a registry as a tool would."""
+"""Helpers that build OCI images in memory and push them to a registry as a client would."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def descriptor(data: bytes, type_: str, **more: object) -> dict[str, object]:
 
 @dataclass
 class Image:
-    """A manifest, and what must be there before it."""
+    """A manifest, with the blobs and child manifests that must be pushed before it."""
 
     data: bytes
     type: str = OCI_IMAGE
@@ -40,7 +40,7 @@ class Image:
 
 
 def image(*layers: bytes, arch: str = "amd64", layer_type: str = LAYER, **more: object) -> Image:
-    """For linux. `more`: of its manifest."""
+    """Build a Linux image from `layers`. `more` adds fields to its manifest."""
     config = json.dumps({"os": "linux", "architecture": arch}).encode()
     tree = {
         "schemaVersion": 2,
@@ -62,32 +62,34 @@ def index(*parts: Image, **more: object) -> Image:
     return Image(json.dumps(tree).encode(), OCI_INDEX, parts=list(parts))
 
 
-async def push_blob(client: Client, name: str, data: bytes, **sent: str) -> str:
-    """Its digest."""
-    async with client.post(f"/v2/{name}/blobs/uploads/", headers=sent) as begun:
-        assert begun.status == 202, await begun.text()
-    place = f"{begun.headers['Location']}?digest={digest_of(data)}"
-    async with client.put(place, data=data, headers=sent) as made:
-        assert made.status == 201, await made.text()
+async def push_blob(client: Client, name: str, data: bytes, **extra_headers: str) -> str:
+    """Upload a blob and return its digest."""
+    async with client.post(f"/v2/{name}/blobs/uploads/", headers=extra_headers) as started:
+        assert started.status == 202, await started.text()
+    upload_url = f"{started.headers['Location']}?digest={digest_of(data)}"
+    async with client.put(upload_url, data=data, headers=extra_headers) as created:
+        assert created.status == 201, await created.text()
     return digest_of(data)
 
 
 async def put_manifest(
-    client: Client, name: str, reference: str, pushed: Image, **sent: str
+    client: Client, name: str, reference: str, pushed: Image, **extra_headers: str
 ) -> ClientResponse:
-    headers = {"Content-Type": pushed.type, **sent}
+    headers = {"Content-Type": pushed.type, **extra_headers}
     async with client.put(
         f"/v2/{name}/manifests/{reference}", data=BytesIO(pushed.data), headers=headers
-    ) as answer:
-        await answer.read()
-    return answer
+    ) as response:
+        await response.read()
+    return response
 
 
-async def push(client: Client, name: str, tag: str, pushed: Image, **sent: str) -> ClientResponse:
-    """All of it. The answer to its manifest."""
+async def push(
+    client: Client, name: str, tag: str, pushed: Image, **extra_headers: str
+) -> ClientResponse:
+    """Push an image with its blobs and child manifests, and return the response to its manifest."""
     for part in pushed.parts:
-        found = await push(client, name, part.digest, part, **sent)
+        found = await push(client, name, part.digest, part, **extra_headers)
         assert found.status == 201, await found.text()
     for blob in pushed.blobs:
-        await push_blob(client, name, blob, **sent)
-    return await put_manifest(client, name, tag, pushed, **sent)
+        await push_blob(client, name, blob, **extra_headers)
+    return await put_manifest(client, name, tag, pushed, **extra_headers)

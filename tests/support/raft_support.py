@@ -1,4 +1,4 @@
-"""Clusters of logs in one process, fake or real, driven alike."""
+"""In-process clusters of fake, simulated or real logs, with a common interface for tests."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ PROPOSE_MS = 5_000
 
 
 class ListReplica:
-    """Remembers what was applied; its result names it, so that a test sees whose apply it was."""
+    """A replica that records applied entries and includes its own name in each result."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -61,9 +61,11 @@ class CompactingLog(Log, Protocol):
     async def compact(self) -> None: ...
 
 
-class Lines(FakeRemote):
-    """Members ask each other directly; `asked` counts who asked whom. A member in `cut` is not reached,
-    nor is one that has no vote: it follows itself."""
+class DirectRemote(FakeRemote):
+    """A remote that calls other members' logs directly and counts the calls in `asked`.
+
+    Requests fail if either member is in `cut`, or if the target is only a learner.
+    """
 
     def __init__(self, cluster: Cluster, number: int) -> None:
         super().__init__()
@@ -83,8 +85,10 @@ class Lines(FakeRemote):
 
 
 class Cluster:
-    """Members by number. A stopped one keeps what a process would keep. Who has no vote follows whom
-    it likes, as agents do."""
+    """A cluster of numbered log members.
+
+    A stopped member keeps its persistent state. Learners follow any voter, as agents do.
+    """
 
     def __init__(self) -> None:
         self.cut: set[int] = set()
@@ -110,7 +114,7 @@ class Cluster:
             log,
             StateFeed(),
             SystemClock(),
-            Lines(self, number),
+            DirectRemote(self, number),
             dict,
             lambda: [a for n, a in self.addresses.items() if n != number],
         )
@@ -118,7 +122,7 @@ class Cluster:
         return log
 
     async def found(self, size: int) -> CompactingLog:
-        """Members 0 to size-1 run and vote; 0 leads."""
+        """Start `size` voters, numbered from 0, and return member 0, which is the leader."""
         leader = await self.start(0)
         await until(lambda: leader.status().ready and leader.status().role is RaftRole.LEADER)
         for number in range(1, size):
@@ -161,7 +165,7 @@ class Cluster:
         ]
 
     async def agree(self) -> list[bytes]:
-        """All running members have applied the same; returns what."""
+        """Wait until all running members have applied the same entries, and return the payloads."""
 
         def same() -> bool:
             entries = [self.replicas[number].entries for number in self.logs]
@@ -193,7 +197,7 @@ class FakeCluster(Cluster):
 
 
 class SimulatedCluster(Cluster):
-    """The log of tests/simulation, on a wire that never fails."""
+    """A cluster of the logs from tests/simulation, connected by a network that never fails."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -224,9 +228,10 @@ class RealCluster(Cluster):
         self.authority = Authority() if has_tls else None
         self.roster = Roster()
         self.fatal: list[BaseException] = []
-        self.lineages: dict[int, str] = {}  # of members that start for the first time
-        self.places: dict[int, str] = {}  # of members that have moved since they began
-        self.known_places: dict[str, tuple[str, ...]] = {}  # what members are told of each other
+        self.lineages: dict[int, str] = {}  # lineage for each member's first start
+        self.places: dict[int, str] = {}  # current addresses of members that have moved
+        # addresses at which each member can be looked up
+        self.known_places: dict[str, tuple[str, ...]] = {}
 
     def replica(self, number: int) -> Replica:
         return self.replicas[number]
@@ -250,7 +255,7 @@ class RealCluster(Cluster):
         )
 
     def tls_of(self, number: int) -> MemberTls | None:
-        """Node `node-<number>` at its address, with a certificate."""
+        """Return the TLS identity `node-<number>` for a member, or None if TLS is off."""
         if self.authority is None:
             return None
         name = f"node-{number}"
@@ -263,8 +268,8 @@ class RealCluster(Cluster):
         assert self.fatal == []
 
 
-async def propose_surely(log: Log, data: bytes, deadline_s: float = 15.0) -> None:
-    """`data` is committed at least once, over any election."""
+async def propose_until_committed(log: Log, data: bytes, deadline_s: float = 15.0) -> None:
+    """Propose `data` until it has been committed at least once, retrying across elections."""
     async with asyncio.timeout(deadline_s):
         while True:
             try:

@@ -1,4 +1,4 @@
-"""Identities for members of the log in tests, from a CA of the test's own."""
+"""TLS identities for Raft members in tests, issued by a test CA."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["Authority", "MemberTls", "Roster"]
 
 
 class Roster:
-    """What the members know of each other: in the agent it is the cluster's state."""
+    """The members' node ids and removals, which a real agent reads from the cluster state."""
 
     def __init__(self) -> None:
         self.ids: dict[str, NodeId] = {}
@@ -21,7 +21,7 @@ class Roster:
 
 
 class MemberTls:
-    """PeerTls for one member."""
+    """A PeerTls implementation for one test member."""
 
     def __init__(self, directory: Path, authority: Authority, name: str, roster: Roster) -> None:
         self.node = NodeTls(authority.node(directory, name), ClusterId(authority.cluster))

@@ -29,17 +29,18 @@ from tests.support.suites import ALL, CAMPAIGNS, QUICK, TESTS, Suite
 ROOT = Path(__file__).resolve().parents[2]
 PR_SET_CHILD_SUBREAPER = 36
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP)
-EXCLUDING = ("--ignore", "--ignore-glob", "--deselect", "-k", "-m")  # their value selects no path
+# options whose value is not a path to run
+EXCLUDING = ("--ignore", "--ignore-glob", "--deselect", "-k", "-m")
 INTERRUPTED = 130
 WORKERS_MAX = 8  # each worker collects all tests, and may start a Docker Engine
-TEARDOWN_TIMEOUT_S = 20  # for fixtures after Ctrl-C
+TEARDOWN_TIMEOUT_S = 20  # time for fixture teardown after Ctrl-C
 KILL_TIMEOUT_S = 20
 POLL_S = 0.05
 
 
 def parse(arguments: Sequence[str]) -> tuple[Suite, list[str]]:
     """Return the suite that the arguments select, and the arguments that are for pytest."""
-    campaigns = "".join(f"\n  {name:<14}{one.summary}" for name, one in CAMPAIGNS.items())
+    campaigns = "".join(f"\n  {name:<14}{item.summary}" for name, item in CAMPAIGNS.items())
     parser = argparse.ArgumentParser(
         prog="scripts/test",
         usage="%(prog)s [--all | --campaign NAME] [PATH ...] [pytest options]",
@@ -70,15 +71,16 @@ def pytest_arguments(suite: Suite, given: Sequence[str], cores: int) -> list[str
     """Return pytest's arguments. The user's come last, so that they take precedence."""
     paths = named_paths(given)
     arguments = [*suite.options, *given, *(() if paths else suite.paths)]
-    if len(paths) == 1 and paths[0].suffix == ".py":  # a single process, in which --pdb works
+    if len(paths) == 1 and paths[0].suffix == ".py":  # use a single process, so that --pdb works
         return arguments
     workers = min(cores + suite.extra_workers, WORKERS_MAX)
     return [f"--numprocesses={workers}", *arguments]
 
 
 def run_pytest(arguments: Sequence[str], environment: dict[str, str]) -> int:
-    """Run pytest and return its exit code. A stop signal interrupts it, and makes the code 130."""
-    # In its own session it has no controlling terminal, just as in CI, and gets each Ctrl-C only once.
+    """Run pytest and return its exit code, or 130 if a stop signal interrupted it."""
+    # In its own session, pytest has no controlling terminal, as in CI, and gets each Ctrl-C only
+    # once.
     pid = os.posix_spawn(
         sys.executable, [sys.executable, "-m", "pytest", *arguments], environment, setsid=True
     )
@@ -127,8 +129,8 @@ def remove_directory(directory: Path) -> None:
     for marker in (*directory.glob("*/cube-test-engine"), *directory.glob("*/*/cube-test-engine")):
         stop = [sys.executable, f"{ROOT}/scripts/test-engine", "stop", str(marker.parent)]
         subprocess.run(stop, check=False, start_new_session=True)
-    mounts = [Path(one.mountpoint) for one in psutil.disk_partitions(all=True)]
-    for mount in sorted((one for one in mounts if one.is_relative_to(directory)), reverse=True):
+    mounts = [Path(item.mountpoint) for item in psutil.disk_partitions(all=True)]
+    for mount in sorted((item for item in mounts if item.is_relative_to(directory)), reverse=True):
         subprocess.run(["umount", "--lazy", mount], check=False, start_new_session=True)
     shutil.rmtree(directory, ignore_errors=True)
     if directory.exists():  # some tests make directories that their owner cannot write to
@@ -143,11 +145,11 @@ def main() -> int:
     if is_nohup:
         signal.signal(signal.SIGHUP, signal.SIG_IGN)  # tests/conftest.py resets it for the tests
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-    if os.geteuid() == 0:  # for ip, nft and dockerd
+    if os.geteuid() == 0:  # ip, nft and dockerd are in the sbin directories
         os.environ["PATH"] = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
     if not named_paths(given):
         print(f"Running {suite.summary} …", flush=True)
-    # Not in $TMPDIR: the paths of sockets below it are limited to 107 bytes.
+    # Avoid $TMPDIR, which may be long: socket paths are limited to 107 bytes.
     directory = Path(tempfile.mkdtemp(prefix="cube-", dir="/tmp"))
     try:
         directory.chmod(0o755)  # some tasks run as other accounts
@@ -156,7 +158,7 @@ def main() -> int:
         options = [f"--basetemp={directory / 'p'}"]
         if (
             ROOT.stat().st_uid != os.geteuid()
-        ):  # under sudo: leave no cache that only root can write
+        ):  # under sudo, avoid leaving a cache that only root can write to
             options.append(f"--override-ini=cache_dir={directory / 'cache'}")
             environment["HYPOTHESIS_STORAGE_DIRECTORY"] = str(directory / "hypothesis")
         cores = len(os.sched_getaffinity(0))

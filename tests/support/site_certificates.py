@@ -1,4 +1,4 @@
-"""Certificates as a user has them."""
+"""Creates site certificates like those that a user would supply."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from cryptography.x509.oid import NameOID
 
 
 def signed(*hosts: str) -> bytes:
-    """PEM: a certificate for these hosts that vouches for itself, and its key."""
+    """Return a self-signed certificate for `hosts` and its private key, as PEM."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, hosts[0])])
     now = datetime.datetime.now(datetime.UTC)
     names = x509.SubjectAlternativeName([x509.DNSName(host) for host in hosts])
-    made = (
+    certificate = (
         x509.CertificateBuilder()
         .subject_name(name)
         .issuer_name(name)
@@ -32,4 +32,4 @@ def signed(*hosts: str) -> bytes:
         serialization.PrivateFormat.PKCS8,
         serialization.NoEncryption(),
     )
-    return made.public_bytes(serialization.Encoding.PEM) + text
+    return certificate.public_bytes(serialization.Encoding.PEM) + text

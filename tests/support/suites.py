@@ -11,7 +11,10 @@ TESTS = Path(__file__).parents[1]
 
 @dataclass(frozen=True)
 class Suite:
-    """`extra_workers`: pytest processes in addition to one per core, for tests that mostly wait."""
+    """A selection of tests and the options to run them with.
+
+    `extra_workers` adds pytest processes beyond one per core, for tests that mostly wait.
+    """
 
     summary: str
     paths: tuple[str, ...]
@@ -20,12 +23,13 @@ class Suite:
     environment: Mapping[str, str] = field(default_factory=dict)
 
 
-# Files start in the order of the paths, so the slow ones come first: workers then finish together.
+# Files run in the order given. Slow ones come first so that the workers finish at about the same
+# time.
 QUICK = Suite(
     "the quick suite (about 3 minutes on two cores)",
     (
-        "tests/e2e/test_walks.py::test_hello_runs_and_every_command_answers_at_every_node",
-        "tests/e2e/test_walks.py::test_the_leader_is_killed_and_nothing_healthy_is_touched",
+        "tests/e2e/test_walks.py::test_hello_example_runs_and_commands_work_through_every_node",
+        "tests/e2e/test_walks.py::test_killing_the_leader_leaves_tasks_on_other_nodes_running",
         "tests/e2e/test_service.py",
         "tests/contract/test_docker_small_print.py",
         "tests/contract/test_process_driver_contract.py",
@@ -74,10 +78,11 @@ CAMPAIGNS = {
     ),
 }
 
-# Node id → why the test is flaky. These tests still run and are reported, but do not fail the run.
+# Flaky tests by pytest node id, with the reason. They still run and are reported, but cannot fail
+# the run.
 QUARANTINED: dict[str, str] = {
     "tests/faults/test_network_between_tasks.py::"
-    "test_a_host_that_dies_is_left_and_may_come_back_as_another_node": (
+    "test_traffic_avoids_dead_host_which_can_rejoin_as_a_new_node": (
         "gossip can suspect a restarted node again after it is ready, and the new task then goes elsewhere"
     ),
 }

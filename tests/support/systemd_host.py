@@ -1,8 +1,10 @@
-"""Hosts with a systemd of their own, in namespaces: this machine's files below a layer that is thrown away,
-its network a host of tests.faults.networks. Needs root and Debian's systemd; a boot takes a second.
+"""Test hosts that run their own systemd in Linux namespaces.
 
-Such a host has Cube where this machine has it (`CUBE`). scripts/tools/systemd-hosts makes some
-to look around in.
+Each host sees this machine's files through a disposable overlay and uses a network namespace from
+tests.faults.networks. The hosts require root and Debian's systemd, and boot in about a second.
+
+Cube has the same path (`CUBE`) as on this machine. scripts/tools/systemd-hosts starts hosts for
+interactive use.
 """
 
 from __future__ import annotations
@@ -21,12 +23,13 @@ from pathlib import Path
 import cube
 from tests.faults.networks import Hosts
 
-BOOT_S = 60.0  # on a busy machine
-CALL_S = 120.0
+BOOT_TIMEOUT_S = 60.0  # generous, to allow for a busy machine
+COMMAND_TIMEOUT_S = 120.0
 CUBE = str(Path(sys.executable).with_name("cube"))
-LAYERS = Path("/dev/shm")  # a tmpfs: a layer cannot lie above itself
+# a tmpfs, because an overlay's upper directory cannot be inside its lower one
+LAYERS = Path("/dev/shm")
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-# What would reach through to this machine, whose kernel it is; and what only costs time.
+# Units that would affect this machine's shared kernel, or that only slow down booting.
 MASKED = (
     "systemd-sysctl.service", "systemd-modules-load.service", "systemd-udevd.service",
     "systemd-udev-trigger.service", "systemd-udevd-control.socket", "systemd-udevd-kernel.socket",
@@ -41,11 +44,11 @@ MASKED = (
     "modprobe@efi_pstore.service", "modprobe@fuse.service",
     "docker.service", "docker.socket", "containerd.service",
 )  # fmt: skip
-_FIRST = r"""
+_UNSHARE_SCRIPT = r"""
 echo $$ > "$GROUP/cgroup.procs"
 exec unshare --pid --fork --kill-child --mount --uts --ipc --cgroup bash -c "$SECOND" 2> "$D/errors"
 """
-_SECOND = r"""
+_BOOT_SCRIPT = r"""
 set -e
 mount --make-rprivate /
 mount -t overlay overlay -o "lowerdir=/,upperdir=$D/upper,workdir=$D/work" "$D/root"
@@ -77,7 +80,10 @@ exec env -i container=cube PATH="$PATH" /lib/systemd/systemd \
 
 
 class SystemdHost:
-    """`network`: of `ip netns`. What is written stays over reboots, until close()."""
+    """A host that runs systemd in the `ip netns` namespace `network`.
+
+    Its files persist across reboots until `close()` is called.
+    """
 
     def __init__(self, name: str, network: str) -> None:
         self.name, self._network = name, network
@@ -86,21 +92,21 @@ class SystemdHost:
             (self._directory / part).mkdir(parents=True)
         for unit in MASKED:
             (self._directory / "system" / unit).symlink_to("/dev/null")
-        self._group = _unified() / self._directory.name
+        self._group = _cgroup2_root() / self._directory.name
         self._outer: subprocess.Popen[bytes] | None = None
-        self._pid = 0  # of its systemd, as this machine counts
+        self._pid = 0  # PID of the host's systemd, as seen from this machine
 
     def boot(self) -> None:
         self._group.mkdir(exist_ok=True)
         self._outer = subprocess.Popen(
-            ["nsenter", f"--net=/run/netns/{self._network}", "--", "bash", "-c", _FIRST],
+            ["nsenter", f"--net=/run/netns/{self._network}", "--", "bash", "-c", _UNSHARE_SCRIPT],
             stdin=subprocess.DEVNULL,
             env={
                 "PATH": PATH, "D": str(self._directory), "GROUP": str(self._group), "NAME": self.name,
-                "SECOND": _SECOND, "MACHINE": self.name.encode().hex().rjust(32, "0"),
+                "SECOND": _BOOT_SCRIPT, "MACHINE": self.name.encode().hex().rjust(32, "0"),
             },
         )  # fmt: skip
-        until(self._has_booted, BOOT_S)
+        until(self._has_booted, BOOT_TIMEOUT_S)
 
     def give_program_to_root(self) -> None:
         """Make root the only account that can change Cube's files, as `cube agent install` requires.
@@ -134,19 +140,19 @@ class SystemdHost:
         )
 
     def run(
-        self, *words: str, code: int | None = 0, text: str = "", **env: str
+        self, *args: str, code: int | None = 0, text: str = "", **env: str
     ) -> subprocess.CompletedProcess[str]:
-        """As root of the host. `code`: None for any."""
-        done = subprocess.run(
-            [*self.inside(), *words], capture_output=True, text=True, input=text, check=False,
-            timeout=CALL_S, env={"PATH": PATH, "HOME": "/root", **env},
+        """Run a command as root on the host and assert its exit code, unless `code` is None."""
+        result = subprocess.run(
+            [*self.inside(), *args], capture_output=True, text=True, input=text, check=False,
+            timeout=COMMAND_TIMEOUT_S, env={"PATH": PATH, "HOME": "/root", **env},
         )  # fmt: skip
-        told = f"{self.name}: {words}: exit {done.returncode}\n{done.stdout}{done.stderr}"
-        assert code is None or done.returncode == code, told
-        return done
+        details = f"{self.name}: {args}: exit {result.returncode}\n{result.stdout}{result.stderr}"
+        assert code is None or result.returncode == code, details
+        return result
 
     def inside(self) -> list[str]:
-        """What makes a command one of this host."""
+        """Return the command prefix that runs a program inside this host."""
         spaces = ("-m", "-u", "-i", "-n", "-p", "-C", "-r", "-w")
         return ["nsenter", f"--target={self._pid}", *spaces, "--"]
 
@@ -154,13 +160,13 @@ class SystemdHost:
         path = f"{Path(CUBE).parent}:{PATH}"
         subprocess.run([*self.inside(), "bash"], check=False, env={**os.environ, "PATH": path})
 
-    def cube(self, *words: str, code: int | None = 0, **env: str) -> str:
-        """What the command printed, errors and advice as well."""
-        done = self.run(CUBE, *words, code=code, **env)
-        return done.stdout + done.stderr
+    def cube(self, *args: str, code: int | None = 0, **env: str) -> str:
+        """Run a `cube` command on the host and return its combined stdout and stderr."""
+        result = self.run(CUBE, *args, code=code, **env)
+        return result.stdout + result.stderr
 
     def power_off(self) -> None:
-        """As if the plug was pulled."""
+        """Kill the host abruptly, as a power cut would."""
         if self._outer is not None:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self._pid or self._outer.pid, signal.SIGKILL)
@@ -177,7 +183,7 @@ class SystemdHost:
 
 @contextlib.contextmanager
 def systemd_hosts(count: int) -> Iterator[list[SystemdHost]]:
-    """h1, h2 …, booted, at 10.99.0.1, 10.99.0.2 …"""
+    """Yield `count` booted hosts named h1, h2, … with the addresses 10.99.0.1, 10.99.0.2, …"""
     with contextlib.ExitStack() as stack:
         network = Hosts(count)
         stack.callback(network.close)
@@ -198,8 +204,8 @@ def until(is_true: Callable[[], bool], timeout_s: float) -> None:
         time.sleep(0.05)
 
 
-def _unified() -> Path:
-    """Where this machine has the second version of control groups: a systemd can have a part of it."""
+def _cgroup2_root() -> Path:
+    """Return this machine's cgroup v2 mount point, under which each host gets a subtree."""
     for line in Path("/proc/mounts").read_text().splitlines():
         _, place, kind, *_ = line.split()
         if kind == "cgroup2":

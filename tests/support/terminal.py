@@ -1,37 +1,38 @@
-"""A terminal that shows what a program has drawn: the few sequences that Cube's own output uses."""
+"""A minimal terminal emulator that supports only the escape sequences that Cube prints."""
 
 from __future__ import annotations
 
 import codecs
 import re
 
-_CUT = re.compile(r"\x1b(\[[?\d;]*)?$")  # a sequence whose end has not come yet
+# an incomplete escape sequence at the end of the input
+_INCOMPLETE = re.compile(r"\x1b(\[[?\d;]*)?$")
 _PART = re.compile(r"\x1b\[([?\d;]*)([A-Za-z])|([\r\n])|([^\x1b\r\n])")
 
 
 class Terminal:
-    """`lines`: all that there is, what has scrolled away too; the cursor is in one of the last `rows`."""
+    """An emulated screen. `lines` includes the scrollback; the cursor stays in the last `rows` lines."""
 
     def __init__(self, columns: int = 80, rows: int = 24) -> None:
         self.columns, self.rows = columns, rows
         self.lines = [""]
-        self.colors = 0  # sequences that set one
+        self.colors = 0  # number of colour sequences received
         self._row = self._column = 0
         self._wraps = True
         self._decoder = codecs.getincrementaldecoder("utf-8")()
-        self._cut = ""
+        self._pending = ""
 
     @property
     def text(self) -> list[str]:
-        """What a person sees, without the empty end."""
+        """Return the displayed lines, without trailing whitespace or trailing blank lines."""
         return "\n".join(line.rstrip() for line in self.lines).rstrip().split("\n")
 
     def feed(self, data: bytes) -> None:
-        """Raises AssertionError for what this terminal does not support."""
-        text = self._cut + self._decoder.decode(data)
-        cut = _CUT.search(text)
-        self._cut = "" if cut is None else cut[0]
-        text = text.removesuffix(self._cut)
+        """Process a program's output. Raise AssertionError on an unsupported escape sequence."""
+        text = self._pending + self._decoder.decode(data)
+        cut = _INCOMPLETE.search(text)
+        self._pending = "" if cut is None else cut[0]
+        text = text.removesuffix(self._pending)
         at = 0
         while at < len(text):
             part = _PART.match(text, at)
@@ -39,7 +40,7 @@ class Terminal:
             at = part.end()
             number, command, control, character = part.groups()
             if command:
-                self._obey(command, number)
+                self._apply_sequence(command, number)
             elif control == "\r":
                 self._column = 0
             elif control == "\n":
@@ -47,7 +48,7 @@ class Terminal:
             else:
                 self._put(character)
 
-    def _obey(self, command: str, number: str) -> None:
+    def _apply_sequence(self, command: str, number: str) -> None:
         match command:
             case "A":
                 top = max(0, len(self.lines) - self.rows)

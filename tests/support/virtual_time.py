@@ -1,5 +1,8 @@
-"""An event loop in which time passes only when nobody has anything left to do: an hour of waiting
-takes no time, and every run is the same. No sockets, no threads, no subprocesses."""
+"""An event loop whose clock jumps forward whenever all tasks are waiting.
+
+Long sleeps finish instantly and every run is deterministic. Sockets, threads and subprocesses are
+not supported.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +15,8 @@ from tests.support.builders import START_MS  # the wall clock at loop time 0
 T = TypeVar("T")
 
 
-class _Jump:
-    """A selector that never waits: it moves the loop's clock to the next timer instead."""
+class _JumpingSelector:
+    """A selector that advances the loop's clock to the next timer instead of waiting."""
 
     def __init__(self, loop: VirtualLoop) -> None:
         self._loop = loop
@@ -30,7 +33,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         super().__init__()
         self.virtual_s = 0.0
         self._clock_resolution = 1e-9
-        self._selector = _Jump(self)
+        self._selector = _JumpingSelector(self)
 
     def time(self) -> float:
         return self.virtual_s
@@ -43,28 +46,28 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
 
 class VirtualClock:
-    """cube.ports.clock.Clock of the running loop."""
+    """A cube.ports.clock.Clock that reads the running event loop's time."""
 
     def now_ms(self) -> int:
         return START_MS + self.monotonic_ms()
 
     def monotonic_ms(self) -> int:
-        # Rounded, not cut: a timer for 20 ms must not ring at 19.999….
+        # Round instead of truncating, so that a 20 ms timer does not appear to fire at 19 ms.
         return round(asyncio.get_running_loop().time() * 1000)
 
 
 def run_virtual(main: Coroutine[Any, Any, T]) -> T:
-    """Its result, in virtual time. What it started and left running is cancelled."""
+    """Run `main` in virtual time, cancel any leftover tasks, and return its result."""
     loop = VirtualLoop()
     failures: list[dict[str, Any]] = []
     loop.set_exception_handler(lambda _, context: failures.append(context))
     try:
         result = loop.run_until_complete(main)
-        left = asyncio.all_tasks(loop)
-        for task in left:
+        leftover = asyncio.all_tasks(loop)
+        for task in leftover:
             task.cancel()
-        if left:
-            loop.run_until_complete(asyncio.gather(*left, return_exceptions=True))
+        if leftover:
+            loop.run_until_complete(asyncio.gather(*leftover, return_exceptions=True))
     finally:
         loop.close()
     assert not failures, failures

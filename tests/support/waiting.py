@@ -1,4 +1,4 @@
-"""Waiting for what nobody tells of."""
+"""A polling helper for conditions that have no event to wait on."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 
 async def until(condition: Callable[[], object], seconds: float = 60) -> None:
-    """It holds within that time, which is virtual where the loop's is."""
+    """Poll until `condition` is true, or raise TimeoutError after `seconds` of event loop time."""
     async with asyncio.timeout(seconds):
         while not condition():  # noqa: ASYNC110 - it may come from other threads, too
             await asyncio.sleep(0.005)

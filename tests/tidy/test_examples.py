@@ -1,6 +1,8 @@
-"""What the README, the docs and each command's help show exists, and is written as Cube reads it.
+"""Tests that the examples in the README, the docs and the command help are valid.
 
-tests/e2e/test_examples_run.py runs them. tests/documented/pages.py marks those that cannot run."""
+tests/e2e/test_examples_run.py runs the examples. tests/documented/pages.py marks those that cannot
+be run.
+"""
 
 from __future__ import annotations
 
@@ -13,10 +15,10 @@ from cube.cli.examples import EXAMPLES, examples_of
 from cube.cli.root import make_root
 from cube.jobfile.read import parse_toml
 from tests.documented import commands, values
-from tests.documented.help import words_of_all
+from tests.documented.help import all_command_paths
 from tests.documented.pages import ROOT, SHELL, Block, Page, pages
 
-WIDTH = 78  # of a terminal with 80 columns
+WIDTH = 78  # fits an 80-column terminal after indentation
 PAGES = pages()
 
 
@@ -25,96 +27,98 @@ def page(request: pytest.FixtureRequest) -> Page:
     return PAGES[request.param]
 
 
-def test_every_mark_is_one(page: Page) -> None:
+def test_example_markers_in_the_docs_are_valid(page: Page) -> None:
     assert not page.problems
 
 
-def test_every_command_is_one_that_cube_takes(page: Page) -> None:
+def test_every_documented_command_is_accepted_by_the_cli(page: Page) -> None:
     shown = [
         one
         for block in page.blocks
         if block.language in SHELL
         for one in commands.commands_of(block)
     ]
-    found = [
+    problems = [
         f"{page.name}:{command.line}: `cube {' '.join(command.words)}`: {problem}"
-        for command in (*shown, *commands.told_commands(page))
+        for command in (*shown, *commands.mentioned_commands(page))
         if (problem := commands.problem_of(command))
     ]
-    assert not found, "\n".join(["mend the example, or the command:", *found])
+    assert not problems, "\n".join(["mend the example, or the command:", *problems])
 
 
-def test_every_option_is_one_of_cubes(page: Page) -> None:
+def test_every_documented_option_exists_in_the_cli(page: Page) -> None:
     known = commands.every_option()
-    found = [
+    problems = [
         f"{page.name}:{line}: `{option}`"
-        for line, option in commands.told_options(page)
+        for line, option in commands.mentioned_options(page)
         if option not in known
     ]
     what = "no command of Cube has these; write others with their program, such as `docker run --ipc host`:"
-    assert not found, "\n".join([what, *found])
+    assert not problems, "\n".join([what, *problems])
 
 
-def test_every_file_is_valid(page: Page) -> None:
-    found = [
+def test_every_example_file_in_the_docs_is_valid(page: Page) -> None:
+    problems = [
         f"{page.name}:{block.line}: the {block.language} {problem}"
         for block in page.blocks
         if block.language in values.LANGUAGES and not block.not_run
         if (problem := values.problem_of(block))
     ]
-    assert not found, "\n".join(
-        ["mend the example, or write <!-- not run: REASON --> above it:", *found]
+    assert not problems, "\n".join(
+        ["mend the example, or write <!-- not run: REASON --> above it:", *problems]
     )
 
 
 def test_every_command_has_examples_in_its_help() -> None:
-    """In cube/cli/examples.py: the most usual use first, each in one line of a terminal."""
-    there = set(words_of_all())
-    missing = [f"cube {words}" for words in there - set(EXAMPLES)]
+    """Examples live in cube/cli/examples.py. The most common use comes first, and each fits one line."""
+    all_commands = set(all_command_paths())
+    missing = [f"cube {words}" for words in all_commands - set(EXAMPLES)]
     assert not missing, f"write examples for these in cube/cli/examples.py: {missing}"
-    assert set(EXAMPLES) <= there
-    found = []
-    for words in sorted(there):
+    assert set(EXAMPLES) <= all_commands
+    problems = []
+    for words in sorted(all_commands):
         lines = examples_of(words)
-        found += [f"{line}: longer than {WIDTH}" for line in lines if len(line) > WIDTH]
-        found += [f"cube {words}: its first example is of another command"] * (
+        problems += [f"{line}: longer than {WIDTH}" for line in lines if len(line) > WIDTH]
+        problems += [f"cube {words}: its first example is of another command"] * (
             bool(words) and f"cube {words}" not in lines[0]
         )
         for line in lines:
             for command in commands.commands_of(Block(0, "sh", (line,))):
-                found += [f"{line}: {problem}"] if (problem := commands.problem_of(command)) else []
-    assert not found, "\n".join(found)
+                problems += (
+                    [f"{line}: {problem}"] if (problem := commands.problem_of(command)) else []
+                )
+    assert not problems, "\n".join(problems)
 
 
 def test_help_shows_the_examples_before_the_options() -> None:
-    for words in words_of_all():
+    for words in all_command_paths():
         text = CliRunner().invoke(make_root(), [*words.split(), "--help"], prog_name="cube").output
         examples = "\n".join(f"  {line}" for line in examples_of(words))
         assert f"Examples:\n{examples}\n\nOptions:" in text, text
 
 
-def test_the_job_files_of_the_package_are_valid() -> None:
+def test_example_job_files_shipped_with_the_package_are_valid() -> None:
     for path in sorted((ROOT / "cube" / "examples").glob("*.toml")):
         parse_toml(path.read_bytes())
 
 
-def test_the_dashboard_shows_commands_that_cube_takes() -> None:
-    """Whoever copies one may run it."""
-    found, count = [], 0
+def test_every_command_shown_in_the_dashboard_is_accepted_by_the_cli() -> None:
+    """Users copy these commands from the dashboard and expect them to work."""
+    problems, count = [], 0
     for path in sorted((ROOT / "cube" / "api" / "web").rglob("*.js")):
         for text in re.findall(r"""["`](cube [^"`]+)["`]""", path.read_text()):
-            for words in commands.cube_words(re.sub(r"\$\{[^}]*\}?", "1", text)):
+            for words in commands.cube_arguments(re.sub(r"\$\{[^}]*\}?", "1", text)):
                 problem = commands.problem_of(commands.Command(0, words))
-                found += [f"{path.name}: {text}: {problem}"] * bool(problem)
+                problems += [f"{path.name}: {text}: {problem}"] * bool(problem)
                 count += 1
-    assert not found, "\n".join(found)
+    assert not problems, "\n".join(problems)
     assert count > 20
 
 
-def test_what_is_typed_is_in_a_block_that_says_so(page: Page) -> None:
-    found = [
+def test_code_blocks_with_shell_prompts_declare_their_language(page: Page) -> None:
+    problems = [
         f"{page.name}:{block.line}"
         for block in page.blocks
         if not block.language and any(line.startswith("$ ") for line in block.lines)
     ]
-    assert not found, "\n".join(["write ```console above these:", *found])
+    assert not problems, "\n".join(["write ```console above these:", *problems])

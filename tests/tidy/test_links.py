@@ -1,4 +1,4 @@
-"""No link of a page leads nowhere, and no page that code or docs name is missing."""
+"""Tests that links in the docs resolve and that every page mentioned in code or docs exists."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ import pytest
 from tests.tidy.test_tidy import ROOT, TEXT, shown
 
 PAGES = [path for path in TEXT if path.suffix == ".md"]
-# Of specifications that others keep (Compose, images and registries of OCI), and what each package has.
-ELSEWHERE = {
+# Pages of external specifications (Compose, OCI images and registries), and the per-package design
+# page.
+EXEMPT_PAGES = {
     "12-interpolation.md", "13-merge.md", "14-include.md", "image-layout.md", "spec.md", "DESIGN.md",
 }  # fmt: skip
 _LINK = re.compile(r"\]\(([^)#\s]*)#?([^)]*)\)")
@@ -23,13 +24,13 @@ _URL = re.compile(r"\w+://\S+")
 
 @functools.cache
 def anchors(page: Path) -> frozenset[str]:
-    """Of its headings, as GitHub makes them."""
+    """Return the anchors that GitHub generates for the page's headings."""
     headings = re.findall(r"^#+ (.+)$", page.read_text(encoding="utf-8"), re.MULTILINE)
     return frozenset(re.sub(r"[^\w -]", "", text.lower()).replace(" ", "-") for text in headings)
 
 
 @pytest.mark.parametrize("page", PAGES, ids=shown)
-def test_every_link_leads_somewhere(page: Path) -> None:
+def test_every_link_in_the_docs_resolves(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
     for path, anchor in _LINK.findall(text):
         if "://" not in path:
@@ -40,31 +41,33 @@ def test_every_link_leads_somewhere(page: Path) -> None:
         assert (ROOT / path).exists(), path
 
 
-def places(file: Path) -> Iterator[Path]:
-    """Where a page may be that the file names: beside it, above it, or in docs/."""
+def search_directories(file: Path) -> Iterator[Path]:
+    """Yield the directories to search for a page that `file` mentions: its ancestors and docs/."""
     yield from (folder for folder in file.parents if folder.is_relative_to(ROOT))
     yield ROOT / "docs"
 
 
-def test_every_page_that_is_named_exists() -> None:
-    """With its heading: `docs/architecture.md#who-votes`."""
+def test_every_page_mentioned_in_code_or_docs_exists() -> None:
+    """If the reference includes an anchor, the page must also have that heading."""
     missing = []
     for file in TEXT:
         for number, line in enumerate(file.read_text(encoding="utf-8").splitlines(), 1):
             for name, anchor in _NAMED.findall(_URL.sub("", line)):
-                found = next((at / name for at in places(file) if (at / name).is_file()), None)
-                if name not in ELSEWHERE and (
+                found = next(
+                    (at / name for at in search_directories(file) if (at / name).is_file()), None
+                )
+                if name not in EXEMPT_PAGES and (
                     found is None or (anchor and anchor not in anchors(found))
                 ):
                     missing.append(f"{shown(file)}:{number} {name}{anchor and '#' + anchor}")
     assert not missing, f"what they need belongs into docs/ or the package's DESIGN.md: {missing}"
 
 
-def test_the_readme_is_read_in_a_minute() -> None:
+def test_readme_is_shorter_than_150_lines() -> None:
     lines = (ROOT / "README.md").read_text(encoding="utf-8").splitlines()
     assert len(lines) < 150, "docs/ has a page for everything that is not needed at first"
 
 
-def test_pages_are_looked_at() -> None:
+def test_link_checker_finds_pages_and_anchors() -> None:
     assert len(PAGES) > 25
     assert "who-votes" in anchors(ROOT / "docs" / "architecture.md")

@@ -1,4 +1,4 @@
-"""Where a table of the docs has a column `Cube says`, it quotes what Cube says."""
+"""Tests that the `Cube says` columns in the docs quote messages that exist in the code."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 HEADINGS = ("Cube says", "what Cube says")
-DIFFERS = "disk: No space left on device"  # what the kernel says
+# this text comes from the kernel, not from Cube's source
+KERNEL_MESSAGE = "disk: No space left on device"
 
 
 def quotes(page: Path) -> list[str]:
@@ -30,7 +31,7 @@ def quotes(page: Path) -> list[str]:
 
 @functools.cache
 def texts() -> str:
-    """All that the code may say. What is between two values of an f-string is a text of its own."""
+    """Return all string constants in Cube's source, with each literal part of an f-string separate."""
     trees = (ast.parse(path.read_text()) for path in sorted((ROOT / "cube").rglob("*.py")))
     constants = (
         node for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Constant)
@@ -39,8 +40,10 @@ def texts() -> str:
 
 
 @pytest.mark.parametrize("name", ["disasters.md", "images.md", "troubleshooting.md"])
-def test_cube_says_what_is_quoted(name: str) -> None:
+def test_messages_quoted_in_the_docs_exist_in_the_source(name: str) -> None:
     quoted = quotes(ROOT / "docs" / name)
     assert len(quoted) > 10
-    parts = [(quote, part) for quote in quoted for part in quote.removesuffix(DIFFERS).split("…")]
+    parts = [
+        (quote, part) for quote in quoted for part in quote.removesuffix(KERNEL_MESSAGE).split("…")
+    ]
     assert not [quote for quote, part in parts if part.strip() and part not in texts()]

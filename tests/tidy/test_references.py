@@ -1,4 +1,4 @@
-"""Pages with tables that come from the code have them as it is."""
+"""Tests that the generated reference tables in the docs match the code."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ PAGES = {
 }
 
 
-def test_there_are_such_pages() -> None:
+def test_pages_with_generated_tables_are_found() -> None:
     assert {page.stem for page in PAGES} >= {"compose", "configuration", "drivers", "job-file"}
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_the_tables_are_up_to_date(page: Path) -> None:
+def test_generated_reference_tables_are_up_to_date(page: Path) -> None:
     module, tables = PAGES[page].groups()
     assert tables.strip() == importlib.import_module(module).reference().strip(), (
         "run scripts/tools/references"

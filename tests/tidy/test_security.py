@@ -1,4 +1,4 @@
-"""docs/SECURITY.md promises nothing without a test."""
+"""Tests that every guarantee in docs/SECURITY.md is backed by a test."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs" / "SECURITY.md").read_text()
 
 
-def test_every_test_that_it_names_exists() -> None:
+def test_every_test_named_in_the_security_page_exists() -> None:
     named = re.findall(r"`(tests/[a-z_0-9/]+\.py)(?:::([a-z_0-9]+))?`", PAGE)
     assert len(named) > 15
     for path, name in named:
@@ -21,7 +21,7 @@ def test_every_test_that_it_names_exists() -> None:
             assert f"def {name}(" in (ROOT / path).read_text(), f"{path}::{name}"
 
 
-def test_every_promise_names_a_test() -> None:
+def test_every_security_guarantee_names_a_test() -> None:
     for heading in (
         "Who can do what",
         "Directories that others can write",
@@ -35,8 +35,8 @@ def test_every_promise_names_a_test() -> None:
             assert "`tests/" in row.rstrip(" |").rpartition("|")[2], row
 
 
-def test_its_table_is_of_the_attacks_that_there_are() -> None:
-    """`scripts/campaigns/attack` prints it anew."""
+def test_security_page_lists_every_registered_attack() -> None:
+    """Run `scripts/campaigns/attack` to regenerate the table of attacks."""
     table = PAGE.partition("## What was tried\n")[2]
     for attack in ATTACKS:
         assert f"| {attack.who} | {attack.wants} |" in table, attack.name

@@ -1,4 +1,4 @@
-"""House rules that no linter knows, each with what to do about it."""
+"""Tests for project conventions that no linter checks. Each failure message explains the fix."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ TEST_MODULE_LINES_MAX = 800  # tables and builders are long without being hard t
 TEST_FUNCTION_LINES_MAX = 90
 DESIGN_WORDS_MAX = 700  # one page
 
-# A name of several words says what the thing is; one or two may not. `self`-explaining methods of a
-# class whose docstring tells the story, and what the language or a library names, need no words.
-NAME_WORDS_THAT_TELL = 2
-BODY_LINES_THAT_TELL = 8  # so short a body is read faster than its docstring
-CLASS_LINES_THAT_TELL = 12
+# A function whose name has at least this many words is considered self-explanatory and needs no
+# docstring.
+DESCRIPTIVE_NAME_WORDS_MIN = 2
+SHORT_BODY_LINES_MAX = 8  # a body this short is quicker to read than a docstring
+SHORT_CLASS_LINES_MAX = 12
 
 
 def tracked(*patterns: str) -> list[Path]:
-    """Files of the project, as git knows them; all files where there is no git."""
-    asked = ["git", "ls-files", "--cached", "--others", "--exclude-standard", "--", *patterns]
-    done = subprocess.run(asked, cwd=ROOT, capture_output=True, text=True, check=False)
-    if done.returncode != 0:
+    """Return the project's files according to git, or all matching files if this is not a checkout."""
+    command = ["git", "ls-files", "--cached", "--others", "--exclude-standard", "--", *patterns]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    if result.returncode != 0:
         return sorted(p for pattern in patterns for p in ROOT.glob(f"**/{pattern}") if p.is_file())
-    return sorted(path for line in done.stdout.splitlines() if (path := ROOT / line).is_file())
+    return sorted(path for line in result.stdout.splitlines() if (path := ROOT / line).is_file())
 
 
 def shown(path: Path) -> str:
@@ -55,7 +55,7 @@ def tree_of(path: Path) -> ast.Module:
 
 @pytest.fixture(scope="module", autouse=True)
 def trees() -> Iterator[None]:
-    """They are read once, and not kept for other tests' sake."""
+    """Clear the cache of syntax trees after this module's tests, to free its memory."""
     yield
     tree_of.cache_clear()
 
@@ -67,13 +67,15 @@ def functions(tree: ast.Module) -> Iterator[ast.FunctionDef | ast.AsyncFunctionD
 
 
 @pytest.mark.parametrize("name", ["ID_MAX", "PORT_MAX"])
-def test_a_fact_of_the_kernel_has_one_place(name: str) -> None:
-    said = re.compile(rf"^{name} = ", re.MULTILINE)
-    places = [shown(path) for path in PRODUCT if said.search(path.read_text(encoding="utf-8"))]
+def test_kernel_limit_constant_is_defined_only_once(name: str) -> None:
+    definition = re.compile(rf"^{name} = ", re.MULTILINE)
+    places = [
+        shown(path) for path in PRODUCT if definition.search(path.read_text(encoding="utf-8"))
+    ]
     assert len(places) == 1, f"import it from one of them: {places}"
 
 
-def test_there_is_something_to_look_at() -> None:
+def test_convention_checks_find_the_project_files() -> None:
     assert len(PRODUCT) > 100
     assert len(TEXT) > len(PYTHON)
 
@@ -83,7 +85,7 @@ def test_there_is_something_to_look_at() -> None:
     [(PRODUCT, MODULE_LINES_MAX), (PYTHON, TEST_MODULE_LINES_MAX)],
     ids=["product", "all"],
 )
-def test_modules_are_short(paths: list[Path], lines_max: int) -> None:
+def test_modules_stay_within_the_line_limit(paths: list[Path], lines_max: int) -> None:
     long = {
         shown(path): count
         for path in paths
@@ -97,7 +99,7 @@ def test_modules_are_short(paths: list[Path], lines_max: int) -> None:
     [(PRODUCT, FUNCTION_LINES_MAX), (PYTHON, TEST_FUNCTION_LINES_MAX)],
     ids=["product", "all"],
 )
-def test_functions_are_short(paths: list[Path], lines_max: int) -> None:
+def test_functions_stay_within_the_line_limit(paths: list[Path], lines_max: int) -> None:
     long = {
         f"{shown(path)}:{function.lineno} {function.name}": count
         for path in paths
@@ -107,42 +109,42 @@ def test_functions_are_short(paths: list[Path], lines_max: int) -> None:
     assert not long, f"give a part of it a name; at most {lines_max} lines: {long}"
 
 
-def needs_words(node: ast.AST) -> bool:
-    """Public, and neither its name nor its body tells what it does."""
+def needs_docstring(node: ast.AST) -> bool:
+    """Return True if the definition is public and neither its name nor its body is self-explanatory."""
     if isinstance(node, ast.ClassDef):
-        is_short = (node.end_lineno or 0) - node.lineno < CLASS_LINES_THAT_TELL
+        is_short = (node.end_lineno or 0) - node.lineno < SHORT_CLASS_LINES_MAX
         return not (node.name.startswith("_") or is_short or is_plain(node))
     assert isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
     if node.name.startswith("_"):
         return False
     lines = (node.end_lineno or 0) - node.body[0].lineno + 1
     words = len(node.name.split("_"))
-    return lines > BODY_LINES_THAT_TELL and words < NAME_WORDS_THAT_TELL
+    return lines > SHORT_BODY_LINES_MAX and words < DESCRIPTIVE_NAME_WORDS_MIN
 
 
 def is_plain(node: ast.ClassDef) -> bool:
-    """Fields or members only: their names, types and comments are its description."""
+    """Return True if the class has only fields or enum members, which describe themselves."""
     return all(isinstance(part, ast.AnnAssign | ast.Assign | ast.Pass) for part in node.body)
 
 
 def undocumented(path: Path) -> Iterator[str]:
     tree = tree_of(path)
-    has_words = ast.get_docstring(tree) is not None
+    has_docstring = ast.get_docstring(tree) is not None
     top = [
         n for n in tree.body if isinstance(n, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef)
     ]
     public = [node for node in top if not node.name.startswith("_")]
     for node in public:
-        # A module of one public thing may be described at the module's head.
+        # If a module has only one public definition, the module docstring can describe it.
         if (
-            needs_words(node)
+            needs_docstring(node)
             and not ast.get_docstring(node)
-            and not (has_words and len(public) == 1)
+            and not (has_docstring and len(public) == 1)
         ):
             yield f"{shown(path)}:{node.lineno} {node.name}"
 
 
-def test_what_is_public_is_described() -> None:
+def test_nontrivial_public_classes_and_functions_have_docstrings() -> None:
     found = [line for path in PRODUCT for line in undocumented(path)]
     assert not found, f"say what is true afterwards and what the signature cannot say: {found}"
 
@@ -155,7 +157,7 @@ def test_what_is_public_is_described() -> None:
         (r"\bTO" + r"DO\b(?!\(\w)", "write TO" + "DO(name): or do it"),
     ],
 )
-def test_nothing_is_left_for_nobody(pattern: str, instead: str) -> None:
+def test_no_file_contains_an_unowned_todo_marker(pattern: str, instead: str) -> None:
     found = [
         f"{shown(path)}:{number}"
         for path in TEXT
@@ -165,7 +167,7 @@ def test_nothing_is_left_for_nobody(pattern: str, instead: str) -> None:
     assert not found, f"{instead}: {found}"
 
 
-def test_no_file_names_the_machine_it_was_written_on() -> None:
+def test_no_file_contains_a_path_from_a_developers_machine() -> None:
     workplace = re.compile(r"(?<![\w.~}-])/(?:work|root)/")
     found = [
         f"{shown(path)}:{number}"
@@ -176,7 +178,7 @@ def test_no_file_names_the_machine_it_was_written_on() -> None:
     assert not found, f"make the path relative to the project, or an argument: {found}"
 
 
-def test_every_package_has_its_design_on_a_page() -> None:
+def test_every_package_has_a_design_page_that_ends_with_its_decisions() -> None:
     packages = {
         path.parent
         for path in PRODUCT
@@ -198,8 +200,8 @@ def test_every_package_has_its_design_on_a_page() -> None:
     assert not problems, problems
 
 
-def test_designs_are_pages() -> None:
-    """What concerns one module only belongs into its docstring."""
+def test_design_pages_stay_within_the_word_limit() -> None:
+    """Details that concern only one module belong in that module's docstring."""
     words = {
         shown(path): len(path.read_text(encoding="utf-8").split()) for path in tracked("*DESIGN.md")
     }
@@ -217,32 +219,32 @@ def prints(path: Path) -> Iterator[str]:
             yield f"{shown(path)}:{node.lineno}"
 
 
-def test_nothing_prints() -> None:
+def test_production_code_never_calls_print() -> None:
     found = [line for path in PRODUCT for line in prints(path)]
     assert not found, f"use cube.cli.output, or logging on floors 4 to 7: {found}"
 
 
-def test_tls_contexts_are_made_in_one_place() -> None:
-    made = re.compile(r"SSLContext\(|create_\w*_context|wrap_socket\(")
+def test_tls_contexts_are_created_only_in_cube_tls() -> None:
+    creation = re.compile(r"SSLContext\(|create_\w*_context|wrap_socket\(")
     found = [
         f"{shown(path)}:{number}"
         for path in PRODUCT
         if path != ROOT / "cube" / "tls.py"
         for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), 1)
-        if made.search(line)
+        if creation.search(line)
     ]
     assert not found, f"a connection that is cut off must not look whole: use cube.tls: {found}"
 
 
-def test_test_files_have_names_of_their_own() -> None:
+def test_every_test_file_has_a_unique_name() -> None:
     names: dict[str, list[str]] = {}
     for path in PYTHON:
         if path.name.startswith("test_"):
             names.setdefault(path.name, []).append(shown(path))
-    doubled = {name: where for name, where in names.items() if len(where) > 1}
-    assert not doubled, f"name each after what it tests: {doubled}"
+    duplicates = {name: where for name, where in names.items() if len(where) > 1}
+    assert not duplicates, f"name each after what it tests: {duplicates}"
 
 
-def test_no_merge_is_left_half() -> None:
+def test_no_file_contains_merge_conflict_markers() -> None:
     marks = re.compile(r"^(<{7}|>{7}) ", re.MULTILINE)
     assert not [shown(path) for path in TEXT if marks.search(path.read_text(encoding="utf-8"))]

@@ -1,4 +1,4 @@
-"""docs/monitoring: each alert fires when a person has to act, and none of them for a failover."""
+"""Tests that the alerts in docs/monitoring fire when action is needed, but not on failover."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ import yaml
 ALERTS = Path(__file__).resolve().parents[2] / "docs" / "monitoring" / "alerts.yml"
 RULES: list[dict[str, Any]] = yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]
 DAY_S = 86_400
-MINUTES = 90  # of each story
+MINUTES = 90  # length of each scenario
 HOSTS = ("n1", "n2", "n3")
 
-Series = dict[str, str]  # by name and labels, as promtool wants them
+Series = dict[str, str]  # values by series name and labels, in promtool's notation
 
 
 def of_node(name: str, node: str = "n1", **labels: str) -> str:
@@ -28,16 +28,19 @@ def of_node(name: str, node: str = "n1", **labels: str) -> str:
 
 def of_leader(name: str, leader: str = "n1", **labels: str) -> str:
     labels |= {"cluster": "prod", "instance": f"{leader}:7700"}
-    told = ", ".join(f'{key}="{value}"' for key, value in labels.items())
-    return f"{name}{{{told}}}"
+    entries = ", ".join(f'{key}="{value}"' for key, value in labels.items())
+    return f"{name}{{{entries}}}"
 
 
 def steady(value: float) -> str:
     return f"{value:g}x{MINUTES}"
 
 
-def led_by(leader: str) -> Series:
-    """What this node tells of a cluster that is well. Times count from 0: nothing expires soon."""
+def leader_series(leader: str) -> Series:
+    """Return the leader's metrics for a healthy cluster.
+
+    Timestamps count from 0, so no certificate expires soon.
+    """
     return {
         of_leader("cube_node_up", leader, node="n2"): steady(1),
         of_leader("cube_job_wanted_tasks", leader, job="shop"): steady(3),
@@ -49,7 +52,7 @@ def led_by(leader: str) -> Series:
     }
 
 
-def told_by(node: str) -> Series:
+def node_series(node: str) -> Series:
     return {
         of_node("cube_build_info", node): steady(1),
         of_node("cube_node_ready", node): steady(1),
@@ -69,11 +72,18 @@ def told_by(node: str) -> Series:
     }
 
 
-WELL = {**led_by("n1"), **{key: values for node in HOSTS for key, values in told_by(node).items()}}
+HEALTHY = {
+    **leader_series("n1"),
+    **{key: values for node in HOSTS for key, values in node_series(node).items()},
+}
 
 
 class Case(NamedTuple):
-    """`changes`: what is otherwise than WELL. `at`: by when it fires. `labels`: beside severity."""
+    """A scenario in which one alert must fire.
+
+    `changes` overrides series in `HEALTHY`, `at` is the time by which the alert fires, and `labels`
+    are its labels other than severity.
+    """
 
     changes: Mapping[str, str]
     at: str
@@ -88,7 +98,7 @@ SHOP = {**PROD, "job": "shop"}
 GROWS = f"0+1x{MINUTES}"
 CASES = {
     "CubeNoAgents": Case(
-        dict.fromkeys(WELL, "_"), "6m", {},
+        dict.fromkeys(HEALTHY, "_"), "6m", {},
         "no agent sends metrics; either all are down, or Prometheus lacks a valid token", "cube status",
     ),
     "CubeNoQuorum": Case(
@@ -158,13 +168,13 @@ CASES = {
 
 
 def failover() -> Series:
-    """The host of n1, which led, restarts: it is away from the 11th to the 15th minute, and n2 leads."""
+    """Return the metrics of a failover: leader n1 is down from minute 11 to 15 and n2 takes over."""
     found = {}
-    for series, values in {**WELL, **led_by("n2")}.items():
+    for series, values in {**HEALTHY, **leader_series("n2")}.items():
         value = values.partition("x")[0]
-        if series in led_by("n1"):
+        if series in leader_series("n1"):
             values = f"{value}x10 stale"
-        elif series in led_by("n2"):
+        elif series in leader_series("n2"):
             values = f"_x11 {value}x{MINUTES}"
         elif series == of_node("up", "n1", job="cube"):
             values = f"1x10 0x4 1x{MINUTES}"
@@ -180,59 +190,59 @@ def failover() -> Series:
     return found
 
 
-def stories() -> Iterator[dict[str, Any]]:
+def scenarios() -> Iterator[dict[str, Any]]:
     silent = [
         {"eval_time": f"{minute}m", "alertname": rule["alert"], "exp_alerts": []}
         for rule in RULES
         for minute in (*range(1, 30), *range(30, MINUTES, 10))
     ]
-    yield story("a good day", WELL, silent)
-    yield story("a failover", failover(), silent)
+    yield scenario("a good day", HEALTHY, silent)
+    yield scenario("a failover", failover(), silent)
     severity = {rule["alert"]: rule["labels"]["severity"] for rule in RULES}
     for title, case in CASES.items():
         name = title.partition(" ")[0]
-        assert set(case.changes) <= set(WELL), f"{name} changes what there is not"
+        assert set(case.changes) <= set(HEALTHY), f"{name} changes what there is not"
         expected = {
             "exp_labels": {**case.labels, "severity": severity[name]},
             "exp_annotations": {"summary": case.summary, "command": case.command},
         }
         test = {"eval_time": case.at, "alertname": name, "exp_alerts": [expected]}
-        yield story(title, {**WELL, **case.changes}, [test])
+        yield scenario(title, {**HEALTHY, **case.changes}, [test])
 
 
-def story(name: str, series: Mapping[str, str], tests: list[dict[str, Any]]) -> dict[str, Any]:
-    told = [{"series": one, "values": values} for one, values in series.items() if values != "_"]
-    return {"name": name, "interval": "1m", "input_series": told, "alert_rule_test": tests}
+def scenario(name: str, series: Mapping[str, str], tests: list[dict[str, Any]]) -> dict[str, Any]:
+    entries = [{"series": one, "values": values} for one, values in series.items() if values != "_"]
+    return {"name": name, "interval": "1m", "input_series": entries, "alert_rule_test": tests}
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool (Debian: prometheus)")
 def test_each_alert_fires_when_it_should_and_not_for_a_failover(tmp_path: Path) -> None:
-    tests = {"rule_files": [str(ALERTS)], "evaluation_interval": "1m", "tests": list(stories())}
-    (tmp_path / "tests.yml").write_text(json.dumps(tests))  # which is YAML
+    tests = {"rule_files": [str(ALERTS)], "evaluation_interval": "1m", "tests": list(scenarios())}
+    (tmp_path / "tests.yml").write_text(json.dumps(tests))  # JSON is valid YAML
     for command in (
         ["check", "rules", str(ALERTS)],
         ["test", "rules", str(tmp_path / "tests.yml")],
     ):
-        done = subprocess.run(["promtool", *command], capture_output=True, text=True, timeout=60)
-        assert done.returncode == 0, done.stdout + done.stderr
+        result = subprocess.run(["promtool", *command], capture_output=True, text=True, timeout=60)
+        assert result.returncode == 0, result.stdout + result.stderr
 
 
-def test_each_alert_has_a_story_and_a_line_in_the_docs() -> None:
+def test_each_alert_has_a_test_scenario_and_a_row_in_the_docs() -> None:
     page = (ALERTS.parents[1] / "monitoring.md").read_text()
-    there = [rule["alert"] for rule in RULES]
-    assert set(there) == {title.partition(" ")[0] for title in CASES}
-    assert re.findall(r"^\| `(Cube\w+)` \|", page, re.M) == there
+    alert_names = [rule["alert"] for rule in RULES]
+    assert set(alert_names) == {title.partition(" ")[0] for title in CASES}
+    assert re.findall(r"^\| `(Cube\w+)` \|", page, re.M) == alert_names
 
 
-def test_the_dashboard_goes_by_the_data_source_that_is_chosen() -> None:
+def test_grafana_dashboard_uses_the_selected_data_source() -> None:
     board = json.loads((ALERTS.parent / "grafana.json").read_text())
     assert [one["type"] for one in board["templating"]["list"]] == ["datasource", "query"]
     chosen = {"type": "prometheus", "uid": "${datasource}"}
-    asking = [panel for panel in board["panels"] if panel["type"] != "row"]
-    assert len(asking) > 10 and len({panel["id"] for panel in board["panels"]}) == len(
+    query_panels = [panel for panel in board["panels"] if panel["type"] != "row"]
+    assert len(query_panels) > 10 and len({panel["id"] for panel in board["panels"]}) == len(
         board["panels"]
     )
-    for panel in asking:
+    for panel in query_panels:
         assert panel["datasource"] == chosen
         for target in panel["targets"]:
             assert target["datasource"] == chosen and '{cluster=~"$cluster"' in target["expr"]

@@ -1,4 +1,4 @@
-"""The harness for examples sees what is wrong: tests/documented/."""
+"""Tests that the harness in tests/documented/ detects broken documentation examples."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from tests.documented import commands, values
 from tests.documented.pages import ROOT, Block, parse_page
-from tests.documented.shell import not_printed, run_page
+from tests.documented.shell import first_missing_line, run_page
 
 PAGE = """\
 # A page
@@ -53,7 +53,7 @@ def run(text: str, folder: Path) -> list[str]:
     return run_page(parse_page("PAGE", text), folder / "here", environment)
 
 
-def test_what_fails_or_prints_something_else_is_told_with_its_line(tmp_path: Path) -> None:
+def test_failing_example_or_wrong_output_is_reported_with_its_line(tmp_path: Path) -> None:
     found = run(PAGE, tmp_path)
     assert [one.partition("\n")[0].partition(" (numbers")[0] for one in found[:-1]] == [
         "PAGE:13: `false                  # not fine` exits with 1; it prints nothing",
@@ -62,7 +62,7 @@ def test_what_fails_or_prints_something_else_is_told_with_its_line(tmp_path: Pat
     ]
 
 
-def test_a_page_without_mistakes_has_nothing_to_tell(tmp_path: Path) -> None:
+def test_correct_page_reports_no_problems(tmp_path: Path) -> None:
     assert (
         run(
             PAGE.replace("false  ", "true  ")
@@ -74,14 +74,14 @@ def test_a_page_without_mistakes_has_nothing_to_tell(tmp_path: Path) -> None:
     )
 
 
-def test_what_changes_a_host_is_refused(tmp_path: Path) -> None:
+def test_example_that_would_modify_the_host_is_rejected(tmp_path: Path) -> None:
     found = run("\n```sh\nsudo true\ncube agent install\n```\n", tmp_path)
     assert len(found) == 3
     assert "not run: REASON" in found[0]
 
 
-def test_the_command_line_writes_into_pipes(tmp_path: Path) -> None:
-    """Its process was started with a file as output, as pytest does it."""
+def test_cube_output_can_be_piped_in_examples(tmp_path: Path) -> None:
+    """The server process starts with its stdout redirected to a file, as it does under pytest."""
     os.mkfifo(tmp_path / "fifo")
     environment = {
         "PATH": "/usr/bin:/bin", "CUBE_SERVER": f"{tmp_path}/fifo", "COMMAND_S": "60", "LANG": "C.UTF-8",
@@ -101,7 +101,7 @@ def test_the_command_line_writes_into_pipes(tmp_path: Path) -> None:
         server.wait()
 
 
-def test_a_shell_that_ends_early_is_told(tmp_path: Path) -> None:
+def test_shell_syntax_error_in_an_example_is_reported(tmp_path: Path) -> None:
     found = run("\n```sh\ntrue\n```\n\n```sh\nif then\n```\n", tmp_path)
     assert "syntax error" in found[0]
 
@@ -116,8 +116,10 @@ def test_a_shell_that_ends_early_is_told(tmp_path: Path) -> None:
         ("echo cube", []),
     ],
 )
-def test_commands_are_found_in_a_line(text: str, words: list[tuple[str, ...]]) -> None:
-    assert list(commands.cube_words(text)) == words
+def test_cube_commands_are_extracted_from_a_shell_line(
+    text: str, words: list[tuple[str, ...]]
+) -> None:
+    assert list(commands.cube_arguments(text)) == words
 
 
 @pytest.mark.parametrize(
@@ -131,7 +133,7 @@ def test_commands_are_found_in_a_line(text: str, words: list[tuple[str, ...]]) -
         ("token create --role boss", "boss"),
     ],
 )
-def test_the_command_line_says_what_is_wrong(words: str, problem: str) -> None:
+def test_invalid_cube_command_in_docs_is_reported(words: str, problem: str) -> None:
     found = commands.problem_of(commands.Command(1, tuple(words.split())))
     assert problem in found
     assert bool(problem) == bool(found)
@@ -151,7 +153,9 @@ def test_the_command_line_says_what_is_wrong(words: str, problem: str) -> None:
         ("json", "{", "is not JSON"),
     ],
 )
-def test_files_are_read_as_cube_reads_them(language: str, text: str, problem: str) -> None:
+def test_config_examples_are_validated_with_cubes_own_parsers(
+    language: str, text: str, problem: str
+) -> None:
     found = values.problem_of(Block(1, language, tuple(text.splitlines())))
     assert problem in found
     assert bool(problem) == bool(found)
@@ -167,10 +171,12 @@ def test_files_are_read_as_cube_reads_them(language: str, text: str, problem: st
         ("at …", "at noon", ""),
     ],
 )
-def test_output_is_compared_without_its_numbers(shown: str, printed: str, missing: str) -> None:
-    assert not_printed(tuple(shown.splitlines()), printed) == missing
+def test_example_output_is_compared_ignoring_numbers(
+    shown: str, printed: str, missing: str
+) -> None:
+    assert first_missing_line(tuple(shown.splitlines()), printed) == missing
 
 
-def test_a_mark_that_is_none_is_told() -> None:
+def test_not_run_marker_without_a_reason_is_reported() -> None:
     page = parse_page("PAGE", "<!-- not run -->\n```sh\nfalse\n```")
     assert "write <!-- not run: REASON -->" in page.problems[0]

@@ -1,5 +1,8 @@
-"""The one file's head, with a shell script in Python's place: what it answers where it cannot unpack,
-and whose copies it runs. Once with this host's tools and once with busybox's."""
+"""Tests for the shell header of the single-file executable.
+
+They cover its errors when it cannot unpack, and which unpacked copies it trusts. A shell script
+stands in for Python. The tests run with both this host's tools and busybox.
+"""
 
 from __future__ import annotations
 
@@ -34,12 +37,14 @@ esac
 
 
 class Host:
-    """A directory with the file `cube`, and one for what it unpacks."""
+    """A fake host with the `cube` executable and a directory to unpack it into."""
 
-    def __init__(self, place: Path, shell: list[str], path: str, python: str = STAND_IN) -> None:
-        self.programs, self.file = place / "programs", place / "cube"
+    def __init__(
+        self, directory: Path, shell: list[str], path: str, python: str = STAND_IN
+    ) -> None:
+        self.programs, self.file = directory / "programs", directory / "cube"
         self._shell, self._path = shell, path
-        payload = place / "payload"
+        payload = directory / "payload"
         with tarfile.open(payload, "w:gz") as tar:
             for name, data in (
                 ("bin/cube-python", python.encode()),
@@ -73,57 +78,59 @@ def host(request: pytest.FixtureRequest, tmp_path: Path) -> Host:
     return Host(tmp_path, ["busybox", "sh"], str(busybox_tools(tmp_path / "tools")))
 
 
-def busybox_tools(place: Path) -> Path:
-    """A directory with all programs that the head needs."""
+def busybox_tools(directory: Path) -> Path:
+    """Return a directory with busybox links for every program that the header needs."""
     busybox = shutil.which("busybox")
     if busybox is None:
         pytest.skip("no busybox: apt-get install -y busybox-static")
-    place.mkdir()
+    directory.mkdir()
     for tool in ("busybox", "gzip", "head", "id", "ls", "mkdir", "rm", "tail", "tar", "wc"):
-        (place / tool).symlink_to(busybox)
-    return place
+        (directory / tool).symlink_to(busybox)
+    return directory
 
 
-def test_the_first_start_unpacks_and_later_ones_run_what_is_there(host: Host) -> None:
+def test_first_start_unpacks_and_later_starts_reuse_the_copy(host: Host) -> None:
     assert host.run("ps", "two words") == (host.output("ps", "two words"), "")
     (host.programs / host.name / "lib" / "big").unlink()
     assert host.run("ps") == (host.output("ps"), "")
     assert not (host.programs / host.name / "lib" / "big").exists(), "unpacked again"
 
 
-def test_starts_at_once_share_one_copy(host: Host) -> None:
+def test_concurrent_starts_share_one_unpacked_copy(host: Host) -> None:
     started = [host.start("ps") for _ in range(4)]
-    told = [one.communicate(timeout=60) for one in started]
-    assert told == [(host.output("ps"), "")] * 4
+    results = [process.communicate(timeout=60) for process in started]
+    assert results == [(host.output("ps"), "")] * 4
     assert os.listdir(host.programs) == [host.name]
 
 
-def test_a_file_that_was_not_copied_whole_says_so(host: Host) -> None:
+def test_truncated_or_damaged_executable_is_reported(host: Host) -> None:
     data = host.file.read_bytes()
     host.file.write_bytes(data[:-1000])
-    out, said = host.run("ps")
-    assert (out, said.splitlines()[0]) == ("", f"error: {host.file} is incomplete")
+    out, err = host.run("ps")
+    assert (out, err.splitlines()[0]) == ("", f"error: {host.file} is incomplete")
     host.file.write_bytes(data[:-5000] + bytes(4000) + data[-1000:])
-    out, said = host.run("ps")
-    assert (out, said.splitlines()[0]) == ("", f"error: {host.file} is damaged")
+    out, err = host.run("ps")
+    assert (out, err.splitlines()[0]) == ("", f"error: {host.file} is damaged")
     assert os.listdir(host.programs) == []
 
 
-def test_a_copy_that_others_can_write_is_not_run(host: Host) -> None:
+def test_unpacked_copy_writable_by_others_is_not_run(host: Host) -> None:
     host.run("ps")
     copy = host.programs / host.name
     copy.chmod(0o775)
-    out, said = host.run("ps")
-    assert out == "" and f"other users can write to {copy}" in said
+    out, err = host.run("ps")
+    assert out == "" and f"other users can write to {copy}" in err
     copy.chmod(0o755)
     host.programs.chmod(0o777)
-    out, said = host.run("ps")
-    assert out == "" and f"other users can write to {host.programs}" in said
+    out, err = host.run("ps")
+    assert out == "" and f"other users can write to {host.programs}" in err
     host.programs.chmod(0o1777)  # like /tmp
     assert host.run("ps") == (host.output("ps"), "")
 
 
-def test_link_that_is_swapped_after_the_check_is_not_followed(host: Host, tmp_path: Path) -> None:
+def test_symlink_swapped_after_the_ownership_check_is_not_followed(
+    host: Host, tmp_path: Path
+) -> None:
     link, hostile = tmp_path / "link", tmp_path / "hostile"
     (hostile / host.name / "bin").mkdir(parents=True)
     (hostile / host.name / "bin/cube-python").symlink_to("/bin/echo")
@@ -135,14 +142,14 @@ def test_link_that_is_swapped_after_the_check_is_not_followed(host: Host, tmp_pa
     for _ in ("unpacks", "runs the copy"):
         link.unlink(missing_ok=True)
         link.symlink_to(host.programs)
-        told = host.run("ps", before=f"PATH={swap.parent}:$PATH", CUBE_PROGRAMS=str(link))
-        assert told == (host.output("ps"), "")
+        result = host.run("ps", before=f"PATH={swap.parent}:$PATH", CUBE_PROGRAMS=str(link))
+        assert result == (host.output("ps"), "")
 
 
-def test_line_break_in_a_name_cannot_replace_a_missing_directory(
+def test_newline_in_directory_name_cannot_spoof_the_ownership_check(
     host: Host, tmp_path: Path
 ) -> None:
-    """The owner of a parent hides it from `ls`, and a directory's name supplies the missing lines."""
+    """The attacker hides a parent directory from `ls` and forges its line in a directory name."""
     parent = tmp_path / "shared"
     host.programs = parent / "a\nd 1 0 x\nd 1 0 y"
     (host.programs / host.name / "bin").mkdir(parents=True)
@@ -158,23 +165,23 @@ def test_line_break_in_a_name_cannot_replace_a_missing_directory(
     assert host.run("ps", before=f"PATH={race.parent}:$PATH")[0] == ""
 
 
-def test_copy_that_is_a_link_is_not_run(host: Host, tmp_path: Path) -> None:
+def test_unpacked_copy_that_is_a_symlink_is_not_run(host: Host, tmp_path: Path) -> None:
     host.run("ps")
-    host.programs.chmod(0o1777)  # any account can make the link, and swap it
+    host.programs.chmod(0o1777)  # any user can create and swap the link
     (host.programs / host.name).rename(tmp_path / "moved")
     (host.programs / host.name).symlink_to(tmp_path / "moved")
     assert host.run("ps")[0] == ""
 
 
-def test_a_host_without_glibc_is_told_so(tmp_path: Path) -> None:
+def test_host_without_glibc_gets_a_clear_error(tmp_path: Path) -> None:
     for number, shell in enumerate((["/bin/sh"], ["busybox", "sh"], ["bash", "--posix"])):
-        (place := tmp_path / str(number)).mkdir()
-        host = Host(place, shell, os.environ["PATH"], "#!/lib/no-such-loader\n")
-        out, said = host.run("ps")
-        assert out == "" and "this host has no glibc" in said
+        (directory := tmp_path / str(number)).mkdir()
+        host = Host(directory, shell, os.environ["PATH"], "#!/lib/no-such-loader\n")
+        out, err = host.run("ps")
+        assert out == "" and "this host has no glibc" in err
 
 
-def test_nothing_is_run_where_nobody_can_tell_whose_it_is(tmp_path: Path) -> None:
+def test_unpacked_copy_is_not_run_if_its_owner_cannot_be_checked(tmp_path: Path) -> None:
     tools = busybox_tools(tmp_path / "tools")
     host = Host(tmp_path, ["/bin/sh"], str(tools))
     assert host.run("ps") == (host.output("ps"), "")
@@ -183,11 +190,11 @@ def test_nothing_is_run_where_nobody_can_tell_whose_it_is(tmp_path: Path) -> Non
 
 
 @ROOT_ONLY
-def test_root_runs_no_copy_of_another_user(host: Host) -> None:
+def test_root_does_not_run_a_copy_owned_by_another_user(host: Host) -> None:
     host.run("ps")
     os.chown(host.programs / host.name, 1000, 1000)
-    out, said = host.run("ps")
-    assert out == "" and "other users can write" in said
+    out, err = host.run("ps")
+    assert out == "" and "other users can write" in err
 
 
 @ROOT_ONLY
@@ -195,10 +202,12 @@ def test_root_runs_no_copy_of_another_user(host: Host) -> None:
     ("options", "reason"),
     [("size=64k", "No space left"), ("noexec", "Permission denied"), ("ro", "ead-only")],
 )
-def test_a_place_that_takes_no_programs_is_named(host: Host, options: str, reason: str) -> None:
+def test_full_noexec_or_read_only_unpack_directory_is_reported(
+    host: Host, options: str, reason: str
+) -> None:
     host.programs.mkdir()
     mount = f"mount -t tmpfs -o {options} tmpfs {host.programs}"
-    done = subprocess.run(
+    result = subprocess.run(
         ["unshare", "--mount", sys.executable, "-c",
          "import subprocess, sys; subprocess.run(sys.argv[1], shell=True, check=True); "
          "sys.exit(subprocess.run(sys.argv[2:]).returncode)", mount,
@@ -206,8 +215,8 @@ def test_a_place_that_takes_no_programs_is_named(host: Host, options: str, reaso
         env={"PATH": os.environ["PATH"], "CUBE_PROGRAMS": str(host.programs)},
         capture_output=True, text=True, check=False,
     )  # fmt: skip
-    assert done.returncode == 1
-    assert "error: cube cannot unpack itself" in done.stderr and reason in done.stderr
+    assert result.returncode == 1
+    assert "error: cube cannot unpack itself" in result.stderr and reason in result.stderr
 
 
 def test_only_unused_copies_of_cube_are_deleted(tmp_path: Path) -> None:
@@ -228,7 +237,7 @@ def test_only_unused_copies_of_cube_are_deleted(tmp_path: Path) -> None:
         (tmp_path / name).mkdir()
     (tmp_path / "notes.txt").touch()
     (tmp_path / linked).symlink_to("backup-of-cube")
-    (tmp_path / "link").symlink_to(tmp_path)  # /opt may be one
+    (tmp_path / "link").symlink_to(tmp_path)  # /opt may be a symlink
     kept = set(os.listdir(tmp_path)) - {old, f"{unpacked.NEW}{old}.999999999"}
     with subprocess.Popen([tmp_path / used / "bin" / "sleep", "1000"]) as process:
         unpacked.tidy(str(tmp_path / "link"), new)
@@ -239,7 +248,7 @@ def test_only_unused_copies_of_cube_are_deleted(tmp_path: Path) -> None:
     assert set(os.listdir(tmp_path)) == kept - {used}
 
 
-def test_what_is_packed_is_what_the_tests_run_with() -> None:
+def test_bundled_dependency_versions_match_the_tested_ones() -> None:
     tested = {
         line.partition("==")[0].lower().replace("_", "-"): line.strip().partition("==")[2]
         for line in CONSTRAINTS.read_text().splitlines()
@@ -255,7 +264,7 @@ def test_what_is_packed_is_what_the_tests_run_with() -> None:
 
 
 def test_the_scheduler_needs_no_linear_algebra() -> None:
-    """numpy is packed without it."""
+    """The bundled numpy is built without linear algebra support."""
     for path in (ROOT / "cube").rglob("*.py"):
         text = path.read_text()
         if "import numpy" in text:

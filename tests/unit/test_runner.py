@@ -1,4 +1,4 @@
-"""scripts/test: the tests it selects, its verdict, and its clean-up."""
+"""Tests for scripts/test: test selection, exit status and cleanup."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def test_failed_test_fails_the_run_without_a_retry(tmp_path: Path) -> None:
     ("options", "code", "summary"),
     [((), 0, "1 passed, 1 skipped in "), (("--no-skips",), 1, "1 failed, 1 passed in ")],
 )
-def test_skip_is_counted_or_forbidden(
+def test_skipped_test_is_counted_or_fails_the_run_with_no_skips(
     tmp_path: Path, options: tuple[str, ...], code: int, summary: str
 ) -> None:
     source = "import pytest\ndef test_a(): pass\ndef test_b(): pytest.skip('needs a unicorn')\n"
@@ -92,7 +92,7 @@ def test_interrupted_run_leaves_no_process_or_file(tmp_path: Path, number: signa
     assert not Path(directory).parent.exists()
 
 
-def test_variables_of_the_developer_do_not_reach_tests() -> None:
+def test_developer_environment_variables_do_not_reach_tests() -> None:
     names = (
         "PYTHONUNBUFFERED",
         "CI",
@@ -121,7 +121,7 @@ def test_arguments_select_tests_and_workers(given: str, expected: list[str]) -> 
     assert pytest_arguments(*parse(given.split()), cores=2) == expected
 
 
-def test_suites_name_existing_paths_and_all_omits_none() -> None:
+def test_suite_paths_exist_and_the_full_suite_covers_every_test_file() -> None:
     for suite in (QUICK, ALL, *CAMPAIGNS.values()):
         assert [path for path in suite.paths if not (ROOT / path.partition("::")[0]).exists()] == []
     for path in (ROOT / "tests").rglob("test_*.py"):
@@ -136,7 +136,7 @@ def test_quarantine_is_small_and_gives_reasons() -> None:
         assert reason
 
 
-def test_workers_have_separate_ports(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_xdist_workers_get_disjoint_port_ranges(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTEST_XDIST_WORKER_COUNT", "3")
     ports: list[int] = []
     for worker in ("gw0", "gw1", "gw2"):

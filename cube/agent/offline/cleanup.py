@@ -1,4 +1,4 @@
-"""Ending what a node runs without its agent: for throw-away clusters, and for a host that leaves."""
+"""Stop a node's tasks while its agent is down, for temporary clusters and hosts that leave."""
 
 from __future__ import annotations
 
@@ -16,23 +16,25 @@ from cube.host.trees import remove_tree
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId
 from cube.model.launch import Observation, RunState
-from cube.network.adapters.linux.network import MADE, LinuxNetwork
+from cube.network.adapters.linux.network import RECORD_FILE, LinuxNetwork
 from cube.ports.driver import Driver
 from cube.trust.joining.record import read_record
 
 
-async def end_tasks(config: Config, patience_ms: int = 0) -> int:
-    """Everything that this data directory's node started is ended and removed, and so is its part of the
-    network between tasks; how many ran. They have `patience_ms` after the stop signal; 0: they are killed.
-    Raises Unavailable while its agent still runs."""
+async def end_tasks(config: Config, grace_ms: int = 0) -> int:
+    """Stop and remove the node's tasks and network, and return how many tasks were running.
+
+    Tasks get `grace_ms` to exit after the stop signal; 0 kills them immediately. Raise
+    Unavailable if the agent is still running.
+    """
     disk = FileDisk(Path(config.node.data_dir))
     try:
         record = read_record(disk)
         if record is None or record.cluster_id is None:
             return 0
         drivers = make_drivers(config, ClusterId(record.cluster_id), record.node_id, SystemClock())
-        counts = [await _end(driver, patience_ms) for driver in drivers.values()]
-        if disk.read(MADE) is not None:
+        counts = [await _stop_all(driver, grace_ms) for driver in drivers.values()]
+        if disk.read(RECORD_FILE) is not None:
             network = config.network
             await LinuxNetwork(
                 disk, interface=network.interface, port=network.port, address="", owner=""
@@ -42,36 +44,42 @@ async def end_tasks(config: Config, patience_ms: int = 0) -> int:
         disk.close()
 
 
-async def _end(driver: Driver, patience_ms: int) -> int:
-    ended = 0
+async def _stop_all(driver: Driver, grace_ms: int) -> int:
+    running_count = 0
     await driver.open(lambda _: None)
     try:
-        with contextlib.suppress(DriverFailed):  # no engine: nothing of ours runs there
-            there = await driver.recover()
-            ended = sum(found.state is RunState.RUNNING for found in there)
-            await asyncio.gather(*(_end_one(driver, found, patience_ms) for found in there))
-            if isinstance(driver, DockerDriver):  # the process driver's is in the data directory
+        # without an engine, there are no containers to stop
+        with contextlib.suppress(DriverFailed):
+            observations = await driver.recover()
+            running_count = sum(
+                observation.state is RunState.RUNNING for observation in observations
+            )
+            await asyncio.gather(
+                *(_stop_and_remove(driver, observation, grace_ms) for observation in observations)
+            )
+            # the process driver keeps its data in the data directory instead
+            if isinstance(driver, DockerDriver):
                 await driver.remove_kept()
             if isinstance(driver, ProcessDriver):
                 await driver.give_up()
     finally:
         await driver.close()
-    return ended
+    return running_count
 
 
-async def _end_one(driver: Driver, found: Observation, patience_ms: int) -> None:
+async def _stop_and_remove(driver: Driver, observation: Observation, grace_ms: int) -> None:
     with contextlib.suppress(DriverFailed):
         await driver.stop(
-            found.task_id, found.attempt, "" if patience_ms else "SIGKILL", patience_ms
+            observation.task_id, observation.attempt, "" if grace_ms else "SIGKILL", grace_ms
         )
-        await driver.remove(found.task_id, keep_logs=False)
+        await driver.remove(observation.task_id, keep_logs=False)
 
 
 def remove_tasks(data_dir: Path) -> None:
-    """Nothing is left of what the node's plain processes had. They have ended. Raises OSError."""
+    """Delete all files of the node's process tasks, which must have exited. May raise OSError."""
     remove_tree(data_dir / TASKS_DIRECTORY)
 
 
-def end_tasks_now(config: Config, patience_ms: int = 0) -> int:
-    """end_tasks() for a program that has no event loop."""
-    return asyncio.run(end_tasks(config, patience_ms))
+def end_tasks_now(config: Config, grace_ms: int = 0) -> int:
+    """Run end_tasks() from a program that has no event loop."""
+    return asyncio.run(end_tasks(config, grace_ms))

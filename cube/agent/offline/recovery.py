@@ -1,8 +1,8 @@
-"""What an operator does to a node's data directory while no agent runs: a cluster that lost its
-quorum for good goes on from one survivor, a saved state becomes a cluster again.
+"""Rebuild a cluster from one surviving node's data directory while no agent is running.
 
-Everything that other members of the old cluster have is left behind: their nodes are removed in the
-new log, and a new lineage makes their Raft connections strangers'.
+This is used after a permanent loss of quorum and when restoring a saved state. The old cluster's
+other members are abandoned. Their nodes are removed in the new log, and the new lineage causes
+their Raft connections to be rejected.
 """
 
 from __future__ import annotations
@@ -36,17 +36,17 @@ from cube.raft.offline import (
     Contents,
     LoggedEntry,
     Order,
-    give_order,
     read_contents,
+    start_recovery,
 )
 from cube.trust.joining.record import RECORD, read_record, write_record
 
-RAFT = "raft"  # in the data directory
-ACTOR = "recovery"  # in the cluster's history
+RAFT = "raft"  # subdirectory of the data directory
+ACTOR = "recovery"  # the actor name shown in the cluster's history
 
 
 class Unproved(msgspec.Struct, frozen=True):
-    """An entry that nobody can say was committed."""
+    """A log entry that is not known to have been committed."""
 
     index: int
     term: int
@@ -54,10 +54,11 @@ class Unproved(msgspec.Struct, frozen=True):
 
 
 class Findings(msgspec.Struct, frozen=True, kw_only=True):
-    """What a data directory would give a recovered cluster. Node and voter lists are of names.
+    """A summary of the state that a cluster recovered from a data directory would have.
 
-    `commit_index` is as last noted on this disk, up to a second before the end. `is_finished`: it
-    is a cluster of this one voter already. `is_begun`: an earlier recovery only has to be finished.
+    Nodes and voters are listed by name. `commit_index` is the last value saved to disk, which may
+    be up to a second out of date. `is_finished` means that this node is already the only voter.
+    `is_begun` means that an earlier recovery was started and only needs to be completed.
     """
 
     data_dir: str
@@ -83,14 +84,18 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NoDataDirectory(Exception):
-    """There is nothing of an agent's."""
+    """Raised when a directory contains no agent data."""
 
 
 class Recovery:
-    """A data directory, held while this is open: no agent starts in it."""
+    """A data directory opened for recovery and locked so that no agent can start in it."""
 
     def __init__(self, data_dir: Path) -> None:
-        """Raises NoDataDirectory, Unavailable while an agent holds it, BadPacket for damage."""
+        """Lock and read the data directory.
+
+        Raise NoDataDirectory if it has no agent data, Unavailable if an agent holds the lock, and
+        BadPacket if its files are damaged.
+        """
         if not (data_dir / RECORD).is_file() or not (data_dir / RAFT).is_dir():
             raise NoDataDirectory(str(data_dir))
         self._data_dir = data_dir
@@ -132,7 +137,8 @@ class Recovery:
             tasks_here=tasks_here,
             tasks_elsewhere=len(tasks) - tasks_here,
             unproved=tuple(
-                Unproved(entry.index, entry.term, _what(entry)) for entry in contents.unproved
+                Unproved(entry.index, entry.term, _describe_entry(entry))
+                for entry in contents.unproved
             ),
             was_voter=contents.address in contents.voters,
             is_finished=contents.voters == (contents.address,) and not contents.has_order,
@@ -140,16 +146,18 @@ class Recovery:
         )
 
     def carry_out(self) -> Path:
-        """The directory is the only voter's of a cluster that has all this log holds. Where the log
-        as it was is kept. Raises OSError, Unavailable."""
+        """Make this node the cluster's only voter, and return the path of the old log's backup.
+
+        The recovered cluster keeps every entry in the local log. May raise OSError or Unavailable.
+        """
         term = self._contents.term + TERM_LEAP
         copy = free_path(self._data_dir / f"{RAFT}.before-recover-{now_text()}")
         order = make_order(self._state, self._record.node_id, term)
-        give_order(self._data_dir / RAFT, order, copy)
+        start_recovery(self._data_dir / RAFT, order, copy)
         return copy
 
     def move(self, host: str) -> None:
-        """The node starts there from now on, where nobody says otherwise. Raises Unavailable."""
+        """Save `host` as the node's default address for future starts. May raise Unavailable."""
         _, port = split_address(self._record.raft_address)
         self._record = self._record.at(join_address(host, port))
         write_record(self._disk, self._record)
@@ -158,13 +166,16 @@ class Recovery:
 def make_order(
     state: ClusterState, keep: NodeId | None, term: int, more: Sequence[Body] = ()
 ) -> Order:
-    """In `term` every node but `keep` is removed: what runs on them is placed anew, and their
-    certificates are refused. Then comes `more`."""
+    """Build the recovery order that removes every node except `keep` in `term`.
+
+    Tasks on the removed nodes are rescheduled, and those nodes' certificates are rejected. The
+    commands in `more` are appended.
+    """
     lineage = entropy.short_id()
     bodies: list[Body] = []
     for node in sorted(state.nodes.values(), key=lambda node: node.id):
         if node.id != keep:
-            bodies += _farewell(node, term)
+            bodies += _removal_commands(node, term)
     bodies += more
     return Order(
         term=term,
@@ -177,16 +188,16 @@ def make_order(
     )
 
 
-def _farewell(node: Node, term: int) -> Sequence[Body]:
+def _removal_commands(node: Node, term: int) -> Sequence[Body]:
     reason = "left behind when the cluster was recovered"
     return (
-        SetNodeStatus(term, node.id, NodeStatus.DOWN, reason),  # only who is down can be removed
+        SetNodeStatus(term, node.id, NodeStatus.DOWN, reason),  # a node must be down to be removed
         RemoveNode(node.id),
     )
 
 
 def replayed(contents: Contents) -> ClusterState:
-    """The state once all that the directory holds is applied. Raises BadPacket."""
+    """Return the state that results from applying the snapshot and log. May raise BadPacket."""
     feed = StateFeed()
     if contents.snapshot is not None and contents.snapshot_data is not None:
         feed.load(contents.snapshot_data, contents.snapshot.index)
@@ -196,8 +207,8 @@ def replayed(contents: Contents) -> ClusterState:
     return feed.state
 
 
-def _what(entry: LoggedEntry) -> str:
-    """In a few words."""
+def _describe_entry(entry: LoggedEntry) -> str:
+    """Return a short description of a log entry."""
     if entry.voters is not None:
         return f"voters {', '.join(entry.voters)}"
     if entry.data is None:
@@ -212,7 +223,7 @@ def _what(entry: LoggedEntry) -> str:
 
 
 def free_path(path: Path) -> Path:
-    """`path`, or with the first number behind it that makes it a name of nothing."""
+    """Return `path`, with the lowest numeric suffix that is needed to make it unused."""
     found, number = path, 1
     while found.exists():
         number += 1

@@ -1,4 +1,4 @@
-"""A saved state becomes a cluster again: one voter, in a data directory that was empty."""
+"""Restore a saved state into an empty data directory, as a cluster with a single voter."""
 
 from __future__ import annotations
 
@@ -49,36 +49,37 @@ from cube.trust.joining.certificates import CA, CA_KEY_PURPOSE, CERTIFICATE, KEY
 from cube.trust.joining.keyring import KEYS, cluster_gossip_keys, open_sealed
 from cube.trust.joining.record import RECORD, NodeRecord, write_record
 
-ASIDE = "before-restore-"  # with the time: where what was there is kept
+# prefix of the timestamped directory that keeps the previous contents
+OLD_DATA_PREFIX = "before-restore-"
 UNFINISHED = b'{"unfinished": "cube raft snapshot restore ended before its time: run it again"}\n'
-KEYS_BYTES_MAX = 64 << 10  # keys.json has a few hundred
-# What there may be in a directory that counts as empty: ours, and a file system's own.
-_NOTHING = frozenset({"lock", "lost+found"})
+KEYS_BYTES_MAX = 64 << 10  # keys.json is normally a few hundred bytes
+# A directory counts as empty if it holds only Cube's lock file and the file system's own entries.
+_IGNORED_ENTRIES = frozenset({"lock", "lost+found"})
 
 
 class Saved(msgspec.Struct, frozen=True):
-    """A saved state, read and found whole."""
+    """A saved state that has been read and verified."""
 
     header: SavedHeader
     state: ClusterState
 
 
 class NotEmpty(Exception):
-    """Somebody's data is there."""
+    """Raised when the data directory already contains data."""
 
 
 class ManyClusters(Exception):
-    """The directory has backups of several: only a person knows which one is meant."""
+    """Raised when a directory holds backups of several clusters, so the operator must choose."""
 
 
 class NoKeys(Exception):
-    """Neither given nor in the data directory."""
+    """Raised when no keys were given and the data directory contains none."""
 
 
 def read_saved(path: Path, keys: NodeKeys, on_unsigned: Callable[[], None] | None = None) -> Saved:
-    """Read a saved state that is signed with one of the keys. Raises BadPacket, OSError.
+    """Read a saved state that is signed with one of the keys. May raise BadPacket or OSError.
 
-    A file without a signature is read only if `on_unsigned` is given and returns.
+    An unsigned file is read only if `on_unsigned` is given and returns without raising.
     """
     with open_regular(path) as file:
         header = read_head(file)
@@ -101,32 +102,35 @@ def newest_saved(
 ) -> Saved | None:
     """Return the newest complete backup in a directory that is signed with the current cluster key.
 
-    The other key of a rotation does not count, because a removed node may have it. `on_skipped` is called
-    for the files that fail. Raises ManyClusters, TooOld, OSError.
+    The other key of a rotation is not accepted, because a removed node may have it. `on_skipped` is
+    called for each file that fails verification. May raise ManyClusters, TooOld or OSError.
     """
     directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         found = list_backups(directory, keys.cluster_key, on_skipped)
-        if len({one.header.cluster_id for one in found}) > 1:
+        if len({backup.header.cluster_id for backup in found}) > 1:
             raise ManyClusters
-        for one in reversed(found):
+        for backup in reversed(found):
             try:
-                with open_backup(directory, one.name) as file:
+                with open_backup(directory, backup.name) as file:
                     read_head(
                         file
-                    )  # may have been replaced; the state must match the signed header
-                    return _load(file, one.header)
+                    )  # the file may have been replaced, so check against the signed header
+                    return _load(file, backup.header)
             except TooOld:
                 raise
             except BadPacket as error:
-                on_skipped(one.name, error)
+                on_skipped(backup.name, error)
         return None
     finally:
         os.close(directory)
 
 
 def read_keys(path: Path) -> NodeKeys:
-    """Raises BadPacket, without what the file says: it might quote a key. Raises OSError."""
+    """Read a node's keys from `path`. May raise BadPacket or OSError.
+
+    The error message omits the file's contents, because they could include a key.
+    """
     with path.open("rb") as file:
         data = file.read(KEYS_BYTES_MAX)
     try:
@@ -145,25 +149,27 @@ def restore(
     is_insecure: bool,
     is_forced: bool,
 ) -> Path | None:
-    """The directory is a new node's, the only voter of the cluster with the saved state, without
-    any node of before. Where what was in it is kept, if anything was.
+    """Set up `data_dir` as a new node that is the only voter of the restored cluster.
 
-    `names`: the hosts at which HTTPS clients will find the node. A kill leaves a directory that no
-    agent starts in, and that may be restored again. Raises NotEmpty, BadPacket (also for
-    keys of another cluster), Unavailable while an agent holds the directory, OSError.
+    All previous nodes are removed. Return the directory to which any existing contents were moved,
+    or None. `names` are the host names that HTTPS clients will use for the node. If the process is
+    killed midway, no agent starts in the directory, and the restore can be repeated.
+
+    Raise NotEmpty if the directory has data, BadPacket for bad data or another cluster's keys,
+    Unavailable if an agent holds the directory, and OSError on I/O errors.
     """
     disk = FileDisk(data_dir)
     try:
-        there = sorted(path for path in data_dir.iterdir() if path.name not in _NOTHING)
+        entries = sorted(path for path in data_dir.iterdir() if path.name not in _IGNORED_ENTRIES)
         is_begun = disk.read(RECORD) == UNFINISHED
-        if there and not (is_forced or is_begun or _is_only_keys(there)):
+        if entries and not (is_forced or is_begun or _is_only_keys(entries)):
             raise NotEmpty(str(data_dir))
         _check_keys(saved.state, keys)
-        aside = _move_aside(disk, data_dir, there)
+        aside = _move_aside(disk, data_dir, entries)
         disk.replace(KEYS, msgspec.json.encode(keys))
         node_id = NodeId(entropy.new_id())
         _certify(disk, saved.state, keys, node_id, names)
-        more = () if is_insecure else _own_token(disk, saved.state)
+        more = () if is_insecure else _create_operator_token(disk, saved.state)
         _make_raft(data_dir, saved.state, raft_address, more)
         record = NodeRecord(
             node_id=node_id,
@@ -179,12 +185,12 @@ def restore(
         disk.close()
 
 
-def _is_only_keys(there: list[Path]) -> bool:
-    return [path.name for path in there] == [KEYS]
+def _is_only_keys(entries: list[Path]) -> bool:
+    return [path.name for path in entries] == [KEYS]
 
 
 def own_keys(data_dir: Path) -> Path:
-    """Return the path of the keys in a data directory. Raises NoKeys."""
+    """Return the path of the keys in a data directory. Raise NoKeys if there are none."""
     if not (data_dir / KEYS).is_file():
         raise NoKeys
     return data_dir / KEYS
@@ -196,7 +202,8 @@ def _check_keys(state: ClusterState, keys: NodeKeys) -> None:
         needed = [state.trust.signing_ca[1]]
         rotation = state.trust.rotation
         if rotation is not None and rotation.phase is not RotationPhase.SPREAD:
-            needed.append(rotation.ca_key_sealed)  # without it, the rotation would never end
+            # without this key, the rotation could never finish
+            needed.append(rotation.ca_key_sealed)
         for sealed in filter(None, needed):
             open_sealed(keys, open_envelope, CA_KEY_PURPOSE, sealed)
     except BadPacket:
@@ -205,18 +212,25 @@ def _check_keys(state: ClusterState, keys: NodeKeys) -> None:
         ) from None
 
 
-def _move_aside(disk: FileDisk, data_dir: Path, there: list[Path]) -> Path | None:
-    """From here on no agent starts in the directory. What its tasks write stays: whoever is the
-    node next ends them."""
+def _move_aside(disk: FileDisk, data_dir: Path, entries: list[Path]) -> Path | None:
+    """Block agents from starting in the directory, and move its old contents to a subdirectory.
+
+    Task files stay in place, so that the next node on this host can stop those tasks.
+    """
     record = disk.read(RECORD)
     is_a_node = record not in (None, UNFINISHED)
     disk.replace(RECORD, UNFINISHED)
-    # Without a record, a directory called `tasks` is the user's, and the agent would delete in it.
+    # Without a node record, a directory called `tasks` belongs to the user. Move it, or the agent
+    # would delete files in it.
     staying = (RECORD,) if record is None else (RECORD, TASKS_DIRECTORY)
-    old = [path for path in there if path.name not in staying and not path.name.startswith(ASIDE)]
+    old = [
+        path
+        for path in entries
+        if path.name not in staying and not path.name.startswith(OLD_DATA_PREFIX)
+    ]
     if not is_a_node and (not old or _is_only_keys(old)):
         return None
-    aside = free_path(data_dir / f"{ASIDE}{now_text()}")
+    aside = free_path(data_dir / f"{OLD_DATA_PREFIX}{now_text()}")
     aside.mkdir(mode=0o700)
     if record is not None and is_a_node:
         write_atomically(aside / RECORD, record)
@@ -230,7 +244,7 @@ def _move_aside(disk: FileDisk, data_dir: Path, there: list[Path]) -> Path | Non
 def _certify(
     disk: FileDisk, state: ClusterState, keys: NodeKeys, node_id: NodeId, names: tuple[str, ...]
 ) -> None:
-    """The node has a certificate of the cluster's CA, if there is one."""
+    """Issue the node a certificate from the cluster's CA, if the cluster has one."""
     ca_pem, ca_key_sealed = state.trust.signing_ca
     if not ca_pem:
         return
@@ -249,9 +263,11 @@ def _certify(
         disk.replace(name, pem.encode())
 
 
-def _own_token(disk: FileDisk, state: ClusterState) -> tuple[Body, ...]:
-    """Creates a token of an operator, which is in the data directory, where the command line looks:
-    who restores a cluster may use it, though all tokens are lost."""
+def _create_operator_token(disk: FileDisk, state: ClusterState) -> tuple[Body, ...]:
+    """Create an operator token and save it in the data directory, where the CLI looks for it.
+
+    This lets the operator use the restored cluster even if all other tokens are lost.
+    """
     if not state.trust.ca_certificate_pem or len(state.trust.tokens) >= TOKENS_MAX:
         return ()
     token = make_api_token(entropy.secret)

@@ -1,5 +1,7 @@
-"""What an agent tells for a bug report: its host, and the end of its log, which it keeps in memory because
-nobody else knows where its standard error goes."""
+"""Collect host details and recent log lines for a bug report.
+
+The lines are kept in memory, because the destination of the agent's standard error is unknown.
+"""
 
 from __future__ import annotations
 
@@ -14,12 +16,12 @@ from pathlib import Path
 from cube.agent.runtime.logs import TEXT
 from cube.ports.diagnosis import Diagnosis
 
-LINES_MAX = 1_000  # some hours of a calm node, some minutes of a troubled one: 0.2 MB
-LINE_CHARS_MAX = 4_000  # an exception with its trace
+LINES_MAX = 1_000  # about 0.2 MB: hours of log on a healthy node, minutes on a failing one
+LINE_CHARS_MAX = 4_000  # enough for an exception with its traceback
 
 
 class RecentLog(logging.Handler):
-    """The last lines, whatever the level and form of the log itself."""
+    """A handler that keeps the most recent log lines as text, however the main log is configured."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -37,14 +39,14 @@ _recent = RecentLog()
 
 
 def keep_recent_log() -> None:
-    """From now on."""
+    """Start keeping recent log lines in memory."""
     root = logging.getLogger()
     if _recent not in root.handlers:
         root.addHandler(_recent)
 
 
 def diagnose() -> Diagnosis:
-    """Reads a few files of /proc: some 0.1 ms."""
+    """Return the host's details and the recent log. This reads /proc and takes about 0.1 ms."""
     return Diagnosis(_host(), tuple(_recent.lines))
 
 
@@ -61,7 +63,7 @@ def _host() -> dict[str, str]:
         "python": platform.python_version(),
         "user": str(os.geteuid()),
         "cpus": str(os.cpu_count() or ""),
-        "load": " ".join(f"{one:.2f}" for one in os.getloadavg()),
+        "load": " ".join(f"{load:.2f}" for load in os.getloadavg()),
         "uptime_s": _first_word("/proc/uptime"),
         "agent_memory_pages": _first_word("/proc/self/statm", 1),
         "agent_threads": str(threading.active_count()),
@@ -70,7 +72,7 @@ def _host() -> dict[str, str]:
 
 
 def _first_word(path: str, number: int = 0) -> str:
-    """Empty where the system has no such file."""
+    """Return the word at index `number` of a file, or "" if the file or word does not exist."""
     try:
         return Path(path).read_text().split()[number]
     except (OSError, IndexError):

@@ -1,4 +1,4 @@
-"""How an agent ends for a reason that only a person can mend."""
+"""Errors and exit codes for failures that only an operator can fix."""
 
 from __future__ import annotations
 
@@ -7,21 +7,21 @@ import os
 
 from cube.agent.runtime.logs import complain
 from cube.model.errors import TooOld, Unavailable
-from cube.raft.log import end_process
+from cube.raft.log import exit_process
 from cube.raft.replication import EntriesLost
 
 EXIT_FAILED = 1
 EXIT_USAGE = 2
-# Starting again does not help after these, nor after EXIT_USAGE: RestartPreventExitStatus in the unit of
-# systemd. They are those of sysexits.h that come nearest.
-EXIT_FOREIGN_DATA = 65  # EX_DATAERR: of the data directory's files, some are another cluster's
-EXIT_TOO_OLD = 76  # EX_PROTOCOL: the cluster uses what this release does not know
+# Restarting does not help after these codes or EXIT_USAGE, so the systemd unit lists them in
+# RestartPreventExitStatus. The values are the closest matches in sysexits.h.
+EXIT_FOREIGN_DATA = 65  # EX_DATAERR: the data directory has files from another cluster
+EXIT_TOO_OLD = 76  # EX_PROTOCOL: the cluster uses features that this release lacks
 EXIT_REMOVED = 78  # EX_CONFIG
-FINAL = (EXIT_USAGE, EXIT_FOREIGN_DATA, EXIT_TOO_OLD, EXIT_REMOVED)
+NO_RESTART_EXIT_CODES = (EXIT_USAGE, EXIT_FOREIGN_DATA, EXIT_TOO_OLD, EXIT_REMOVED)
 
 
 class Ended(Unavailable):
-    """`hint` is what to do, a command a line."""
+    """An error that stops the agent. `hint` tells the operator what to do, one command per line."""
 
     def __init__(self, what: str, why: str = "", hint: str = "", code: int = EXIT_FAILED) -> None:
         super().__init__(what)
@@ -31,7 +31,7 @@ class Ended(Unavailable):
 
 
 def removed(name: str, cluster: str, data_dir: str) -> Ended:
-    """The cluster has this node no more, and never again."""
+    """Return the error for a node that was permanently removed from its cluster."""
     return Ended(
         f"node {name} was removed from cluster {cluster or 'of its data directory'}",
         "a removed node cannot come back; its host can join as a new node",
@@ -42,7 +42,7 @@ def removed(name: str, cluster: str, data_dir: str) -> Ended:
 
 
 def copied(place: str, data_dir: str, code: int = EXIT_FAILED) -> Ended:
-    """Another agent has this node's identity, and both would vote as one."""
+    """Return the error for a second agent that has this node's identity and would share its vote."""
     return Ended(
         f"the node of this data directory is running at {place}",
         "a copied data directory does not make a second node",
@@ -52,8 +52,8 @@ def copied(place: str, data_dir: str, code: int = EXIT_FAILED) -> Ended:
     )
 
 
-def end_with_log(data_dir: str, error: BaseException) -> None:
-    """The log is dead (see PySyncObjLog's `on_fatal`), and the process ends at once."""
+def exit_on_log_failure(data_dir: str, error: BaseException) -> None:
+    """Exit the process immediately after a fatal Raft log error (see PySyncObjLog's `on_fatal`)."""
     code = None
     match error:
         case EntriesLost():
@@ -75,4 +75,4 @@ def end_with_log(data_dir: str, error: BaseException) -> None:
     if code is not None:
         logging.shutdown()
         os._exit(code)
-    end_process(error)
+    exit_process(error)

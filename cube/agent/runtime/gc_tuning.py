@@ -1,12 +1,12 @@
-"""Full collections stay short, whatever the size of the state.
+"""Keep full garbage collections short, regardless of the size of the state.
 
-CPython's collector looks at every container that is old each time it collects its oldest generation,
-and holds up every thread meanwhile: a quarter of a second with 100,000 tasks. Reference counts free
-nearly everything here; the collector is for cycles, which are made and lost young. So what has
-survived a full collection that took long is not looked at again.
+A full collection in CPython scans every old container and pauses all threads, for about 0.25 s with
+100,000 tasks. Reference counting frees nearly everything in Cube, and the cycles that need the
+collector are short-lived. Objects that survive a slow full collection are therefore frozen and not
+scanned again.
 
-What is frozen, and only later becomes garbage in a cycle (connections that were open at that moment), is
-found a few times a day, when the agent has little to do.
+Frozen objects that later become cyclic garbage, such as connections that were open at the time, are
+collected a few times a day while the agent is idle.
 """
 
 from __future__ import annotations
@@ -17,32 +17,36 @@ import gc
 import time
 from collections.abc import Callable
 
-LONG_S = 0.01  # of the thread's own time: on a busy host every collection takes long by the clock
-# CPython's own are 700, 10, 10: the second generation would look at 7,000 objects in one go, and a
-# full collection at 70,000. With these it is 3,000 and 11,000.
+# thread CPU time, because on a busy host every collection is slow in wall time
+SLOW_COLLECTION_S = 0.01
+# With CPython's defaults (700, 10, 10), the second generation would scan 7,000 objects at once and
+# a full collection 70,000. These thresholds reduce that to 3,000 and 11,000.
 _THRESHOLDS = (700, 4, 4)
 _OLDEST = 2
 
 THAW_EVERY_S = 6 * 3600.0
-# 0.12 s of processor time with 100,000 tasks. Where more is frozen, voters might miss their leader.
+# Collecting this many objects takes 0.12 s of CPU time with 100,000 tasks. A longer pause could
+# make voters miss the leader's heartbeats.
 FROZEN_MAX = 250_000
 QUIET_S = 10.0
-QUIET_SHARE = 0.1  # of a processor, for the whole agent
+QUIET_SHARE = 0.1  # the agent counts as idle below this fraction of one CPU
 
 
 def keep_collections_short(now: Callable[[], float] = time.thread_time) -> Callable[[], None]:
-    """What is there is frozen, and so is what survives a long full collection from now on, until
-    the returned function is called."""
-    began = 0.0
+    """Freeze all current objects, and from now on the survivors of each slow full collection.
+
+    Return a function that turns this behaviour off.
+    """
+    started_s = 0.0
 
     def watch(phase: str, info: dict[str, int]) -> None:
-        nonlocal began
+        nonlocal started_s
         if info["generation"] != _OLDEST:
             return
         if phase == "start":
-            began = now()
-        elif now() - began >= LONG_S:
-            gc.freeze()  # no garbage is among it: it has just been collected
+            started_s = now()
+        elif now() - started_s >= SLOW_COLLECTION_S:
+            gc.freeze()  # the collection just finished, so no garbage gets frozen
 
     def undo() -> None:
         gc.callbacks.remove(watch)
@@ -57,7 +61,7 @@ def keep_collections_short(now: Callable[[], float] = time.thread_time) -> Calla
 
 
 async def collect_frozen() -> None:
-    """For ever: garbage among what is frozen is given back at quiet times."""
+    """Periodically collect garbage among the frozen objects while the agent is idle."""
     while True:
         await asyncio.sleep(THAW_EVERY_S)
         while not await _is_quiet():
@@ -70,14 +74,18 @@ async def collect_frozen() -> None:
 
 
 async def _is_quiet() -> bool:
-    began_s = time.process_time()
+    started_s = time.process_time()
     await asyncio.sleep(QUIET_S)
-    return time.process_time() - began_s <= QUIET_S * QUIET_SHARE
+    return time.process_time() - started_s <= QUIET_S * QUIET_SHARE
 
 
 def give_back_memory() -> None:
-    """What was freed in the C library's heap is the system's again. Buffers of connections lie between
-    other things there, and would stay for as long as those. Takes some ms, without the interpreter."""
-    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # musl has none, and keeps little
+    """Return free memory in the C library's heap to the operating system.
+
+    Freed connection buffers lie between live allocations and would otherwise stay resident. The
+    call takes a few milliseconds and releases the GIL.
+    """
+    # musl lacks malloc_trim, but retains little memory
+    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     if trim is not None:
         trim(0)

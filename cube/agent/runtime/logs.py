@@ -1,4 +1,4 @@
-"""The agent's own log on standard error: text, JSON, or what systemd's journal makes levels of."""
+"""Write the agent's log to standard error as text or JSON, with level prefixes for systemd's journal."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from typing import TextIO
 
 from cube.api.tracing import REQUEST
 from cube.config.settings import LogFormat, LogSection
-from cube.model.errors import complaint
+from cube.model.errors import format_complaint
 
-# Libraries speak up when something is wrong, not when it is not.
+# These libraries log only warnings and errors.
 QUIET = ("asyncio", "aiohttp", "docker", "urllib3", "pysyncobj")
 NAME_FIRST = "%(name)s %(message)s"
 TEXT = f"%(asctime)s %(levelname)s {NAME_FIRST}"
@@ -21,7 +21,7 @@ HANDLER = "cube"
 
 
 def is_journal(stream: TextIO) -> bool:
-    """What is written there ends in systemd's journal. Source: systemd.exec(5), JOURNAL_STREAM."""
+    """Return True if the stream goes to systemd's journal. See JOURNAL_STREAM in systemd.exec(5)."""
     try:
         found = os.fstat(stream.fileno())
     except (OSError, ValueError):
@@ -30,37 +30,40 @@ def is_journal(stream: TextIO) -> bool:
 
 
 class JsonFormatter(logging.Formatter):
-    """An object a line: time, level, logger, message, and error where there was an exception. While a
-    request is answered, its request_id and trace_id."""
+    """A formatter that writes one JSON object per line.
+
+    Each object has time, level, logger and message, plus error if there was an exception. Lines
+    logged during a request also have request_id and trace_id.
+    """
 
     def format(self, record: logging.LogRecord) -> str:
         at = datetime.datetime.fromtimestamp(record.created, datetime.UTC)
-        told = {
+        fields = {
             "time": at.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
             "level": record.levelname.lower(),
             "logger": record.name,
             "message": record.getMessage(),
         }
-        if (asked := REQUEST.get()) is not None:
-            told["request_id"] = asked.request_id
-            if asked.trace is not None:
-                told["trace_id"] = asked.trace.id
+        if (request := REQUEST.get()) is not None:
+            fields["request_id"] = request.request_id
+            if request.trace is not None:
+                fields["trace_id"] = request.trace.id
         if record.exc_info:
-            told["error"] = self.formatException(record.exc_info)
-        return json.dumps(told, ensure_ascii=False)
+            fields["error"] = self.formatException(record.exc_info)
+        return json.dumps(fields, ensure_ascii=False)
 
 
 class TextFormatter(logging.Formatter):
-    """Lines for people. The trace that a request is part of comes last, if it has one."""
+    """A formatter for human-readable lines, which appends the current request's trace id if any."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - logging's name
-        asked = REQUEST.get()
-        trace = "" if asked is None or asked.trace is None else f" trace_id={asked.trace.id}"
+        request = REQUEST.get()
+        trace = "" if request is None or request.trace is None else f" trace_id={request.trace.id}"
         return super().formatMessage(record) + trace
 
 
 class JournalFormatter(logging.Formatter):
-    """Each line begins with its level, as sd-daemon(3) has it; the journal keeps the time itself."""
+    """A formatter that prefixes each line with its sd-daemon(3) level. The journal adds the time."""
 
     def __init__(self, inner: logging.Formatter) -> None:
         super().__init__()
@@ -71,7 +74,7 @@ class JournalFormatter(logging.Formatter):
 
 
 def in_journal(text: str, level: int) -> str:
-    """The journal's levels are those of syslog: debug 7, info 6, warning 4, error 3, critical 2."""
+    """Prefix each line with its syslog level: debug 7, info 6, warning 4, error 3, critical 2."""
     number = next(
         number for least, number in ((50, 2), (40, 3), (30, 4), (20, 6), (0, 7)) if level >= least
     )
@@ -79,8 +82,8 @@ def in_journal(text: str, level: int) -> str:
 
 
 def complain(what: str, why: str = "", hint: str = "") -> None:
-    """An error that ends this process, as the log is written: for people, or in one of its lines."""
-    text = complaint(what, why, hint)
+    """Print a fatal error, as readable text or as a single log record depending on the log format."""
+    text = format_complaint(what, why, hint)
     own = _own_handler()
     formatter = None if own is None else own.formatter
     if isinstance(formatter, JournalFormatter):
@@ -94,16 +97,16 @@ def complain(what: str, why: str = "", hint: str = "") -> None:
 
 
 def configure_logging(settings: LogSection) -> None:
-    """From now on the log is as `settings` say; also one that is written already."""
+    """Apply `settings` to the log, even if logging has already been configured."""
     to_journal = is_journal(sys.stderr)
     formatter: logging.Formatter = JsonFormatter()
     if settings.format is LogFormat.TEXT:
         formatter = TextFormatter(NAME_FIRST if to_journal else TEXT)
     root = logging.getLogger()
-    if not root.handlers:  # a test has its own
-        made = logging.StreamHandler(sys.stderr)
-        made.name = HANDLER
-        root.addHandler(made)
+    if not root.handlers:  # tests install their own handler
+        handler = logging.StreamHandler(sys.stderr)
+        handler.name = HANDLER
+        root.addHandler(handler)
     if (own := _own_handler()) is not None:
         own.setFormatter(JournalFormatter(formatter) if to_journal else formatter)
     root.setLevel(settings.level.upper())
@@ -112,4 +115,6 @@ def configure_logging(settings: LogSection) -> None:
 
 
 def _own_handler() -> logging.Handler | None:
-    return next((one for one in logging.getLogger().handlers if one.name == HANDLER), None)
+    return next(
+        (handler for handler in logging.getLogger().handlers if handler.name == HANDLER), None
+    )

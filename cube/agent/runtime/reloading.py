@@ -1,4 +1,4 @@
-"""What of its configuration an agent takes over while it runs (SIGHUP), and what waits for a restart."""
+"""Decide which configuration changes an agent applies on SIGHUP and which need a restart."""
 
 from __future__ import annotations
 
@@ -20,21 +20,22 @@ APPLIED = frozenset(
         "gc.disk_free_min", "gc.image_disk_percent", "gc.image_unused_for",
     )
 )  # fmt: skip
-# They count when a node joins, or makes its cluster: a running one has no use for them.
-_FIRST = (
+# These settings matter only when a node joins or creates a cluster, so a running node ignores them.
+_JOIN_ONLY = (
     "auth.join_token", "auth.join_token_file", "cluster.join", "cluster.name",
     "cluster.bootstrap_expect", "cluster.secret_file",
 )  # fmt: skip
-# Likewise; of a cluster that is there, `cube cluster settings` changes them.
-_FOUNDING = (
+# These settings apply only when a cluster is created. Afterwards, `cube cluster settings` changes
+# them.
+_CREATION_ONLY = (
     "scheduler.policy", "scheduler.preemption", "scheduler.rebalance", "gc.finished_per_slot",
     "gc.finished_for", "gc.finished_beyond",
 )  # fmt: skip
-_SPELLED = dict.fromkeys(("bind.port_first", "bind.port_last"), "bind.port_range")
+_KEY_ALIASES = dict.fromkeys(("bind.port_first", "bind.port_last"), "bind.port_range")
 
 
 class Changes(msgspec.Struct, frozen=True):
-    """Keys as the file has them, sorted."""
+    """The changed configuration keys, sorted and spelled as in the configuration file."""
 
     applied: tuple[str, ...] = ()
     need_restart: tuple[str, ...] = ()
@@ -51,40 +52,45 @@ class Changes(msgspec.Struct, frozen=True):
             yield "nothing has changed"
 
 
-def changes(running: Config, said: Config) -> Changes:
-    """What adopted() takes of `said`, and what it leaves."""
-    now, then = _flat(running), _flat(said)
-    changed = sorted({_SPELLED.get(key, key) for key in now if now[key] != then[key]})
+def changes(running: Config, loaded: Config) -> Changes:
+    """Group the keys that differ between `running` and `loaded` by how they take effect."""
+    now, then = _flatten(running), _flatten(loaded)
+    changed = sorted({_KEY_ALIASES.get(key, key) for key in now if now[key] != then[key]})
     return Changes(
         tuple(key for key in changed if key in APPLIED),
-        tuple(key for key in changed if key not in {*APPLIED, *_FIRST, *_FOUNDING}),
-        tuple(key for key in changed if key in _FOUNDING),
+        tuple(key for key in changed if key not in {*APPLIED, *_JOIN_ONLY, *_CREATION_ONLY}),
+        tuple(key for key in changed if key in _CREATION_ONLY),
     )
 
 
-def adopted(running: Config, said: Config) -> Config:
-    """`running`, with those values of `said` that need no restart."""
-    values = _flat(said)
+def adopted(running: Config, loaded: Config) -> Config:
+    """Return `running` updated with the values from `loaded` that need no restart."""
+    values = _flatten(loaded)
     for key in sorted(APPLIED):
-        running = _with(running, key.split("."), values[key])
+        running = _replace_nested(running, key.split("."), values[key])
     return running
 
 
-def _flat(section: msgspec.Struct, above: str = "") -> dict[str, object]:
-    """Every value by its key in the file. Flags that have none there do not change."""
+def _flatten(section: msgspec.Struct, prefix: str = "") -> dict[str, object]:
+    """Return every setting by its dotted key in the file.
+
+    Flags that have no key in the file are omitted, because a reload cannot change them.
+    """
     found: dict[str, object] = {}
     for field in msgspec.structs.fields(section):
-        value, key = getattr(section, field.name), above + key_of(field.name)
+        value, key = getattr(section, field.name), prefix + key_of(field.name)
         if isinstance(value, msgspec.Struct):
-            found |= _flat(value, f"{key}.")
-        elif above:
+            found |= _flatten(value, f"{key}.")
+        elif prefix:
             found[key] = value
     return found
 
 
-def _with(section: S, keys: Sequence[str], value: object) -> S:
+def _replace_nested(section: S, keys: Sequence[str], value: object) -> S:
     first, *others = keys
-    name = next(one.name for one in msgspec.structs.fields(section) if key_of(one.name) == first)
+    name = next(
+        field.name for field in msgspec.structs.fields(section) if key_of(field.name) == first
+    )
     if others:
-        value = _with(getattr(section, name), others, value)
+        value = _replace_nested(getattr(section, name), others, value)
     return msgspec.structs.replace(section, **{name: value})

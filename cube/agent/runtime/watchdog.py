@@ -1,4 +1,4 @@
-"""What the host's service manager hears of an agent, for as long as it runs."""
+"""Send readiness, status and watchdog notifications to the host's service manager."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import Protocol
 from cube.host.service_manager import ServiceManager
 from cube.ports.cluster import Cluster, not_ready
 
-LOOK_S = 1.0
+POLL_INTERVAL_S = 1.0
 READY = "node {} is ready"
-BEATS = 3  # in the time after which the manager takes this process for frozen
+KEEPALIVES_PER_TIMEOUT = 3  # keep-alive messages per watchdog timeout
 
 
 def standing(cluster: Cluster, name: str) -> str:
-    """What the manager shows of the node."""
+    """Return the node's status line for the service manager."""
     return not_ready(cluster) or READY.format(name)
 
 
@@ -23,8 +23,11 @@ def is_ready(standing: str) -> bool:
     return standing.startswith(before) and standing.endswith(after)
 
 
-class Beating(Protocol):
-    """An agent. `raft_turns` grows while its log's thread lives; None until that has begun."""
+class WatchedAgent(Protocol):
+    """The part of an agent that the watchdog monitors.
+
+    `raft_turns` grows while the Raft thread is running, and is None until the thread has started.
+    """
 
     listens: asyncio.Event
 
@@ -35,20 +38,24 @@ class Beating(Protocol):
     def raft_turns(self) -> int | None: ...
 
 
-async def beat(manager: ServiceManager, agent: Beating) -> None:
-    """For ever. Ready is who listens: whole clusters that boot would wait for each other otherwise. The
-    watchdog hears nothing while either this loop or the log's thread stands still."""
+async def notify_service_manager(manager: ServiceManager, agent: WatchedAgent) -> None:
+    """Send status updates and watchdog keep-alives to the service manager until cancelled.
+
+    Readiness is reported as soon as the agent listens, because otherwise the nodes of a booting
+    cluster would wait for each other. Keep-alives stop if the event loop or the Raft thread is
+    stuck.
+    """
     await agent.listens.wait()
     manager.tell(READY="1")
-    beat_s = manager.watchdog_s / BEATS
-    look_s = min(LOOK_S, beat_s or LOOK_S)
-    told, turns, waited_s = "", 0, beat_s
+    keepalive_interval_s = manager.watchdog_s / KEEPALIVES_PER_TIMEOUT
+    poll_interval_s = min(POLL_INTERVAL_S, keepalive_interval_s or POLL_INTERVAL_S)
+    last_status, turns, waited_s = "", 0, keepalive_interval_s
     while True:
-        if agent.standing != told:
-            told = agent.standing
-            manager.tell(STATUS=told)
-        if beat_s and waited_s >= beat_s and agent.raft_turns != turns:
+        if agent.standing != last_status:
+            last_status = agent.standing
+            manager.tell(STATUS=last_status)
+        if keepalive_interval_s and waited_s >= keepalive_interval_s and agent.raft_turns != turns:
             manager.tell(WATCHDOG="1")
             turns, waited_s = agent.raft_turns or 0, 0.0
-        await asyncio.sleep(look_s)
-        waited_s += look_s
+        await asyncio.sleep(poll_interval_s)
+        waited_s += poll_interval_s

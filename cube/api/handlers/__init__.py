@@ -1,1 +1,1 @@
-"""What answers the routes: a module for each noun of a path. cube.api.routes has the table."""
+"""The route handlers, with one module per resource. The routing table is in cube.api.routes."""

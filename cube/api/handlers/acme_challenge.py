@@ -1,6 +1,7 @@
-"""/.well-known/acme-challenge/: what an authority asks before it certifies the name of a site.
+"""Serve /.well-known/acme-challenge/, which an ACME CA fetches before it certifies a site's name.
 
-The cluster's proxy answers it on port 80. Where another program has that port, it can lead the path here.
+The cluster's proxy normally serves this path on port 80. If another program has that port, it can
+forward the path to this handler.
 """
 
 from __future__ import annotations

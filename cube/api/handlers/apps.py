@@ -1,4 +1,4 @@
-"""/v1/apps: what applications own, and what they were granted."""
+"""Handlers for /v1/apps, which manage the names that applications own or were granted."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from cube.model.views.apps import AppView
 
 
 class AppBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """`names` are written KIND=NAME, such as `secret=smtp`."""
+    """A change to an application's names. Each name has the form KIND=NAME, such as `secret=smtp`."""
 
     action: AppAction
     names: tuple[str, ...]

@@ -1,18 +1,19 @@
-"""The book's own API, for its readers' curl lines: /tasks, /nodes, /stats, in its spelling.
+"""The /tasks, /nodes and /stats routes in the original book's format, so that its curl examples work.
 
-A book task is a one-task job; its ID is kept in the job's meta, its state is one of five numbers.
+A book task is a job with one task. Its ID is stored in the job's meta, and its state is one of five
+numbers.
 """
 
 from __future__ import annotations
 
 from aiohttp import web
 
-from cube.api.bodies import check_media_type, read_body, read_nothing, tree_of
+from cube.api.bodies import check_media_type, read_body, read_empty_body, tree_of
 from cube.api.call import JSON, Call, Reply
 from cube.api.errors import Problem
 from cube.api.lookup import shown
 from cube.api.render import rfc3339
-from cube.api.slots import Unplaced, slots_in_short
+from cube.api.slots import Unplaced, slots_of_job_fast
 from cube.jobfile.one_task import BOOK_ID, BOOK_STATES, book_state, book_task
 from cube.model import commands
 from cube.model.cluster import ClusterState, Job
@@ -26,23 +27,23 @@ Json = dict[str, object]
 
 
 async def add_book_task(call: Call) -> Reply[Json]:
-    """Run a task, written as in the book. The same ID again updates it."""
+    """Run a task given in the book's format. Sending the same ID again updates the task."""
     check_media_type(call, JSON)
     data = await read_body(call)
     spec = await call.in_thread(lambda: book_task(tree_of(data, json_tree)), len(data))
     await call.catch_up()
-    _refuse_foreign_name(call.state, spec.name, spec.meta.get(BOOK_ID, ""))
+    _reject_foreign_name(call.state, spec.name, spec.meta.get(BOOK_ID, ""))
     new_id = JobId(call.api.new_id())
     command = commands.SubmitJob(spec, new_id, specs_bytes_max=SPECS_BYTES_MAX, origin=API)
     await call.propose(command, data)
     job = call.state.job_named(spec.name)
-    if job is None:  # deleted by somebody in the meantime
+    if job is None:  # another request deleted the job in the meantime
         raise Problem("not_found", f"job {spec.name} has been removed")
     return call.json(_rows(call.state, job)[0], status=201)
 
 
-def _refuse_foreign_name(state: ClusterState, name: str, book_id: str) -> None:
-    """A name that another job has is not taken over: the book's client thinks in ids."""
+def _reject_foreign_name(state: ClusterState, name: str, book_id: str) -> None:
+    """Reject a name that belongs to another job, because the book's clients identify tasks by ID."""
     job = state.job_named(name)
     if job is not None and (not book_id or job.spec.meta.get(BOOK_ID) != book_id):
         raise Problem(
@@ -51,7 +52,7 @@ def _refuse_foreign_name(state: ClusterState, name: str, book_id: str) -> None:
 
 
 async def list_book_tasks(call: Call) -> Reply[list[Json]]:
-    """List the tasks of all jobs, written as in the book."""
+    """List the tasks of all jobs in the book's format."""
     state, jobs = call.state, call.api.slots.ordered(call.state)
     return await call.in_thread(
         lambda: call.json([row for job in jobs if job.listed for row in _rows(state, job)])
@@ -60,19 +61,21 @@ async def list_book_tasks(call: Call) -> Reply[list[Json]]:
 
 async def remove_book_task(call: Call) -> web.Response:
     """Remove the task that has this ID, or stop one task of another job."""
-    await read_nothing(call)
-    word = call.path("task")
-    await call.propose(await call.find(_removal, word))
+    await read_empty_body(call)
+    task_ref = call.path("task")
+    await call.propose(await call.find(_removal, task_ref))
     return web.Response(status=204)
 
 
-def _removal(state: ClusterState, word: str) -> commands.DeleteJob | commands.StopTask:
-    job = _job_of(state, word)
+def _removal(state: ClusterState, task_ref: str) -> commands.DeleteJob | commands.StopTask:
+    job = _job_of(state, task_ref)
     if job is not None:
         return commands.DeleteJob(job.name)
-    task = next((t for t in state.tasks.values() if word in (t.id, t.name)), None)
+    task = next((t for t in state.tasks.values() if task_ref in (t.id, t.name)), None)
     if task is None:
-        raise Problem("not_found", f"there is no task {shown(word)}", hint="GET /tasks lists them")
+        raise Problem(
+            "not_found", f"there is no task {shown(task_ref)}", hint="GET /tasks lists them"
+        )
     return commands.StopTask(task.id)
 
 
@@ -84,16 +87,16 @@ def _job_of(state: ClusterState, book_id: str) -> Job | None:
 
 
 def _rows(state: ClusterState, job: Job) -> list[Json]:
-    """The newest task of each slot, or its want of one."""
+    """Return a row for the newest task of each slot, or a placeholder if the slot has no task."""
     newest: dict[tuple[str, int], Task | Unplaced] = {}
-    for one in (job, *state.runs_of(job)):
-        for _, row in slots_in_short(state, one).rows:
+    for run in (job, *state.runs_of(job)):
+        for _, row in slots_of_job_fast(state, run).rows:
             newest[(row.group, row.slot)] = row
     return [_row(job, row) for row in newest.values()] or [_row(job, None)]
 
 
 def _row(job: Job, row: Task | Unplaced | None) -> Json:
-    """`row` None: the job wants nothing and nothing is left of it."""
+    """Format one task in the book's format. `row` is None if the job has no tasks and wants none."""
     found: Json = {
         "ID": job.spec.meta.get(BOOK_ID) or job.name,
         "Name": job.name,
@@ -136,7 +139,7 @@ def _placed(task: Task) -> Json:
 
 
 async def list_book_nodes(call: Call) -> Reply[list[Json]]:
-    """List nodes, written as in the book."""
+    """List nodes in the book's format."""
     state = call.state
     members = {member.node_id: member for member in call.api.cluster.members()}
     found: list[Json] = []
@@ -164,7 +167,7 @@ async def list_book_nodes(call: Call) -> Reply[list[Json]]:
 
 
 async def show_book_stats(call: Call) -> Reply[Json]:
-    """Show how much this node uses, written as in the book."""
+    """Show this node's resource usage in the book's format."""
     here = call.api.cluster.node_id()
     stats = next((m.stats for m in call.api.cluster.members() if m.node_id == here), None)
     if stats is None:

@@ -1,8 +1,7 @@
-"""/ui/: the dashboard. All its pages are one document, whose script reads the address.
+"""Serve the dashboard at /ui/. All pages share one HTML document, whose script routes by URL.
 
-Files are read once, when the agent starts; nothing that a request says becomes a path. The document names
-them below a folder that is called like their content, so a browser keeps them for ever and never mixes two
-releases.
+Files are read once at startup, so request data never becomes a file system path. Asset URLs contain
+a hash of the content, so browsers can cache them forever and never mix two releases.
 """
 
 from __future__ import annotations
@@ -35,14 +34,14 @@ _FILES = {
     for path in sorted(_FOLDER.rglob("*"))
     if path.suffix in _TYPES
 }
-# No modules of the first page: those come when somebody opens a chart or a terminal.
-_LATER = re.compile(r"vendor/(uplot|xterm)|boot")
-_IN_RELEASE = re.compile(r"(@[0-9a-f]{16})/(.+)")
-_FOR_EVER = "public, max-age=31536000, immutable"
+# These modules are not preloaded. The chart and terminal libraries load on demand.
+_NOT_PRELOADED = re.compile(r"vendor/(uplot|xterm)|boot")
+_ASSET_PATH = re.compile(r"(@[0-9a-f]{16})/(.+)")
+_CACHE_FOREVER = "public, max-age=31536000, immutable"
 
 
 def _release() -> str:
-    """@ and a hash of all files."""
+    """Return "@" followed by a hash of all dashboard files."""
     content = hashlib.sha256()
     for name, (body, _) in _FILES.items():
         content.update(f"{name}\0{len(body)}\0".encode() + body)
@@ -53,9 +52,12 @@ _RELEASE = _release()
 
 
 def _document() -> bytes:
-    """index.html with the folder's name, and all modules that the first page needs: the browser asks for
-    them at once, and not for each after it has read the one before."""
-    modules = (name for name in _FILES if name.endswith(".js") and not _LATER.match(name))
+    """Return index.html with the release hash and preload links filled in.
+
+    Preloading lets the browser fetch the first page's modules in parallel instead of one after
+    another.
+    """
+    modules = (name for name in _FILES if name.endswith(".js") and not _NOT_PRELOADED.match(name))
     links = "\n".join(
         f'<link rel="modulepreload" href="/ui/{_RELEASE}/{name}">' for name in modules
     )
@@ -75,33 +77,33 @@ async def show_page(call: Call) -> web.StreamResponse:
 
 
 async def show_file(call: Call) -> web.StreamResponse:
-    """A file of a release, or the page of a job, task, node …, whatever it is called."""
-    asked = _IN_RELEASE.fullmatch(call.path("path"))
-    if asked is None:
+    """Serve a dashboard file, or the HTML document for any other path, such as a job's page."""
+    match = _ASSET_PATH.fullmatch(call.path("path"))
+    if match is None:
         return await show_page(call)
-    release, name = asked.groups()
+    release, name = match.groups()
     if name not in _FILES:
         raise Problem("not_found", "unknown file of the dashboard")
     body, content_type = _FILES[name]
-    # A page that was opened before an upgrade may ask for a file late: it gets today's.
-    return _answer(call, body, content_type, _FOR_EVER if release == _RELEASE else "no-cache")
+    # A page opened before an upgrade may request an old file. Serve the current version, uncached.
+    return _answer(call, body, content_type, _CACHE_FOREVER if release == _RELEASE else "no-cache")
 
 
-def _answer(call: Call, body: bytes, content_type: str, keep: str) -> web.Response:
+def _answer(call: Call, body: bytes, content_type: str, cache_control: str) -> web.Response:
     others = call.api.pages.others(call.api.cluster.node_id())
     headers = {
         "Content-Type": content_type,
         "Content-Security-Policy": CONTENT_SECURITY_POLICY.format(connect=connect_sources(others)),
         "Referrer-Policy": "no-referrer",
-        "Cache-Control": keep,
+        "Cache-Control": cache_control,
         "Vary": "Accept-Encoding",
     }
     if "gzip" in call.request.headers.get(hdrs.ACCEPT_ENCODING, ""):
         headers["Content-Encoding"] = "gzip"
-        body = _packed(body)
+        body = _gzipped(body)
     return web.Response(body=body, headers=headers)
 
 
 @functools.lru_cache(maxsize=len(_FILES) + 1)
-def _packed(body: bytes) -> bytes:
+def _gzipped(body: bytes) -> bytes:
     return gzip.compress(body, mtime=0)

@@ -1,7 +1,7 @@
-"""/v1/events: what changed, as Server-Sent Events.
+"""The handler for /v1/events, which streams changes as Server-Sent Events.
 
-Each stream pulls from the node's memory of events at its own pace, so a slow client costs nothing
-but its own lateness: what it missed for too long it is told with `reset`, and reads state again.
+Each stream reads from the node's event buffer at its own pace, so a slow client delays only itself.
+A client that falls too far behind receives a `reset` event and must read the state again.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from cube.api.call import Call
 from cube.api.errors import Problem
 from cube.api.render import name_of, rfc3339
 from cube.api.security.app_scope import shows_event
-from cube.api.streams import ClientGone, client_is_gone, may_still, write
+from cube.api.streams import ClientGone, client_is_gone, is_still_authorised, write
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.wording import reworded
 from cube.model.events import Event
@@ -28,14 +28,14 @@ from cube.ports.cluster import AppliedEvents
 
 TOPICS = ("cluster", "node", "job", "deployment", "task", "exec", "secret", "config", "audit")
 _CURSOR = re.compile(r"(\d{1,18})(?:\.(\d{1,10}))?")
-_ALL_OF_IT = 1 << 40  # above the number of events of any entry
-_WRITE_BYTES = 64 * 1024  # sent at once: a plan of 10,000 placements is not one write
+_END_OF_ENTRY = 1 << 40  # larger than the number of events in any entry
+_WRITE_BYTES = 64 * 1024  # write size, so that a plan with 10,000 placements is sent in pieces
 
-Cursor = tuple[int, int]  # index of an entry, number of its last event that was seen
+Cursor = tuple[int, int]  # (entry index, number of the last event seen in that entry)
 
 
 async def stream_events(call: Call) -> web.StreamResponse:
-    """Stream events as Server-Sent Events; with `follow=0`, only those that this node remembers."""
+    """Stream events as Server-Sent Events. With `follow=0`, send only the buffered events."""
     topics = query.words(call.query, "topic", TOPICS) or frozenset(TOPICS)
     follows = "follow" not in call.query or query.flag(call.query, "follow")
     cursor = _read_cursor(call, topics, follows=follows)
@@ -56,15 +56,18 @@ async def stream_events(call: Call) -> web.StreamResponse:
 
 
 def _read_cursor(call: Call, topics: frozenset[str], *, follows: bool) -> Cursor:
-    """After which event to begin: Last-Event-ID, else since; else before the last `tail` that are
-    remembered, or now where there is none; who does not follow gets all."""
-    tail = query.integer(call.query, "tail", 0 if follows else _ALL_OF_IT, 0)
+    """Return the cursor after which the stream starts.
+
+    Last-Event-ID takes precedence over `since`. Without either, start `tail` events before the end
+    of the buffer. `tail` defaults to 0 when following, and to the whole buffer otherwise.
+    """
+    tail = query.integer(call.query, "tail", 0 if follows else _END_OF_ENTRY, 0)
     name, text = "Last-Event-ID", call.request.headers.get("Last-Event-ID", "")
     if not text:
         name, text = "since", call.query.get("since", "")
     if not text:
-        now = call.state.index, _ALL_OF_IT
-        return min(now, _before_last(call, topics, tail) or now)
+        now = call.state.index, _END_OF_ENTRY
+        return min(now, _cursor_for_tail(call, topics, tail) or now)
     match = _CURSOR.fullmatch(text)
     if match is None:
         try:
@@ -72,20 +75,20 @@ def _read_cursor(call: Call, topics: frozenset[str], *, follows: bool) -> Cursor
         except ValueError:
             what = "an index, an event id (INDEX.N) or a time such as 10m"
             raise Problem("bad_parameter", f"{name} must be {what}") from None
-        return _younger(call.api.cluster.events_kept(), call.api.now_ms() - age_ms) or (
-            call.state.index, _ALL_OF_IT,
+        return _cursor_since(call.api.cluster.events_kept(), call.api.now_ms() - age_ms) or (
+            call.state.index, _END_OF_ENTRY,
         )  # fmt: skip
-    return int(match[1]), _ALL_OF_IT if match[2] is None else int(match[2])
+    return int(match[1]), _END_OF_ENTRY if match[2] is None else int(match[2])
 
 
-def _younger(kept: Sequence[AppliedEvents], since_ms: int) -> Cursor | None:
-    """After which only events since then come. None: there are none."""
-    first = next((published for published in kept if published.at_ms >= since_ms), None)
+def _cursor_since(buffered: Sequence[AppliedEvents], since_ms: int) -> Cursor | None:
+    """Return the cursor before the first event at or after `since_ms`, or None if there is none."""
+    first = next((published for published in buffered if published.at_ms >= since_ms), None)
     return None if first is None else (first.index, -1)
 
 
-def _before_last(call: Call, topics: frozenset[str], count: int) -> Cursor | None:
-    """After which `count` of these events come, or all of them. None: none of them."""
+def _cursor_for_tail(call: Call, topics: frozenset[str], count: int) -> Cursor | None:
+    """Return the cursor before the last `count` matching events, or None if no event is selected."""
     found: Cursor | None = None
     for published in reversed(call.api.cluster.events_kept()):
         for number in range(len(published.events) - 1, -1, -1):
@@ -104,23 +107,21 @@ async def _follow(
 ) -> None:  # fmt: skip
     cluster, settings, clock = call.api.cluster, call.api.settings, call.api.clock
     written_ms = clock.monotonic_ms()
-    # The id may come from a node that is ahead of this one.
+    # The event id may come from a node that is ahead of this one.
     await cluster.wait_index(cursor[0], settings.min_index_timeout_ms)
-    while not client_is_gone(call) and may_still(call):
+    while not client_is_gone(call) and is_still_authorised(call):
         index = cluster.state().index
-        await asyncio.sleep(
-            0
-        )  # state is seen before its events: these are a turn of the loop later
+        await asyncio.sleep(0)  # events are published one loop iteration after their state
         batch = cluster.events_since(*cursor)
         if batch is None:
-            cursor = (index, _ALL_OF_IT)
+            cursor = (index, _END_OF_ENTRY)
             await write(call, response, _event(None, "reset", b'{"index":%d}' % index))
             written_ms = clock.monotonic_ms()
         for data in _pieces(cluster.state(), batch or [], cursor, topics, call.identity.app):
             await write(call, response, data)
             written_ms = clock.monotonic_ms()
         if batch:
-            cursor = (batch[-1].index, _ALL_OF_IT)
+            cursor = (batch[-1].index, _END_OF_ENTRY)
             if follows:
                 continue
         if not follows:
@@ -138,7 +139,7 @@ def _pieces(
     topics: frozenset[str],
     app: str = "",
 ) -> Iterator[bytes]:
-    """The batch as text of the stream, in pieces that are fit to be written. `state`: has the names."""
+    """Yield the batch as SSE text, in chunks of a suitable size. `state` is used to look up names."""
     piece = bytearray()
     for published in batch:
         at, by = rfc3339(published.at_ms), name_of(state, published.actor)
@@ -170,6 +171,6 @@ def _topic(event: Event) -> str:
 
 
 def _event(id_: str | None, name: str, data: bytes) -> bytes:
-    """`data` is JSON without line breaks."""
+    """Format one Server-Sent Event. `data` must be JSON without line breaks."""
     head = f"event: {name}\n" if id_ is None else f"id: {id_}\nevent: {name}\n"
     return head.encode() + b"data: " + data + b"\n\n"

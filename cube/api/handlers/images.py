@@ -1,4 +1,4 @@
-"""/v1/images: what the cluster has itself, and who needs it."""
+"""Handlers for /v1/images, which show the images stored in the cluster and the jobs that use them."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from cube.api import query
-from cube.api.bodies import read_nothing
+from cube.api.bodies import read_empty_body
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem, did_you_mean
 from cube.api.lookup import shown
@@ -25,8 +25,8 @@ from cube.model.views.answers import Page
 from cube.model.views.images import ImageRemoved, ImageUserView, ImageView, RepositoryView
 
 _DIGEST_PART = re.compile(r"(?:sha256:)?[0-9a-f]{4,64}")
-TAGS_TOLD = 10  # in a hint
-TAGS_WARNED = 3  # in a warning
+HINT_TAGS_MAX = 10  # most tags listed in a hint
+WARNING_TAGS_MAX = 3  # most tags listed in a warning
 
 
 class _User(msgspec.Struct):
@@ -49,36 +49,41 @@ async def list_images(call: Call) -> Reply[Page[ImageView]]:
 _Row = tuple[Repository, PushedImage]
 
 
-def _page(state: ClusterState, asked: Mapping[str, str]) -> tuple[Sequence[_Row], str | None]:
+def _page(state: ClusterState, parameters: Mapping[str, str]) -> tuple[Sequence[_Row], str | None]:
     rows = [(one, image) for one in state.repositories.values() for image in one.versions()]
-    return query.sorted_page(rows, _place, asked)
+    return query.sorted_page(rows, _sort_key, parameters)
 
 
-def _place(row: _Row) -> str:
-    """Ascends with the name and falls with the time."""
+def _sort_key(row: _Row) -> str:
+    """Return a sort key that orders images by repository name, then newest first."""
     repository, image = row
     return f"{repository.name} {(1 << 63) - image.pushed_at_ms:020d} {image.digest}"
 
 
 async def show_image(call: Call) -> Reply[RepositoryView]:
-    """Show a repository with its images, or the one that a tag or digest names."""
+    """Show a repository with all its images, or only the image that a tag or digest names."""
     repository, image = _find(call)
     users = await call.in_thread(lambda: _users(call.state))
     images = [image] if image else repository.versions()[::-1]
-    sizes = {blob.digest: blob.size_bytes for one in images for blob in one.blobs}
+    sizes = {blob.digest: blob.size_bytes for version in images for blob in version.blobs}
     view = RepositoryView(
         name=repository.name,
         size_bytes=sum(sizes.values()),
         images=tuple(
-            msgspec.structs.replace(_view(repository, one, users), nodes=_holders(call.state, one))
-            for one in images
+            msgspec.structs.replace(
+                _view(repository, version, users), nodes=_holders(call.state, version)
+            )
+            for version in images
         ),
     )
     return call.json(view)
 
 
 def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
-    """`path: sentence` for each image whose name the cluster has, but not with this tag: usually a slip."""
+    """Return a `path: message` warning for each image that the cluster stores only under other tags.
+
+    Such a tag is usually a mistake.
+    """
     job = state.job_named(spec.name)
     before = {} if job is None else job.versions[-1].digests
     found = []
@@ -88,19 +93,21 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
         if own is None or repository is None or own[1] in repository.tags:
             continue
         if repository.image(before.get(group.image, "")):
-            continue  # the job keeps it
-        tags = [tag for one in repository.versions()[::-1] for tag in _tags(repository, one)]
+            continue  # the job keeps using the image that it already has
+        tags = [
+            tag for version in repository.versions()[::-1] for tag in _tags(repository, version)
+        ]
         if tags:
-            there = listed([f"{own[0]}:{tag}" for tag in tags], TAGS_WARNED)
+            available = listed([f"{own[0]}:{tag}" for tag in tags], WARNING_TAGS_MAX)
             found.append(
                 f"groups.{name}.image: {group.image} is pulled from its registry: "
-                f"this cluster has only {there}"
+                f"this cluster has only {available}"
             )
     return found
 
 
 def _holders(state: ClusterState, image: PushedImage) -> tuple[str, ...]:
-    """The names of the nodes that are to have its blobs."""
+    """Return the names of the nodes that should store the image's blobs."""
     nodes = places(state)
     found = {node for blob in image.blobs for node in ranked(blob.digest, nodes)[:COPIES]}
     return tuple(sorted(state.nodes[node].name for node in found))
@@ -108,7 +115,7 @@ def _holders(state: ClusterState, image: PushedImage) -> tuple[str, ...]:
 
 async def remove_image(call: Call) -> Reply[ImageRemoved]:
     """Remove an image, by its tag or digest."""
-    sent = await read_nothing(call)
+    sent = await read_empty_body(call)
     name = call.path("image")
     repository, reference = split(name)
     if not reference:
@@ -117,7 +124,7 @@ async def remove_image(call: Call) -> Reply[ImageRemoved]:
     if not call.is_repeatable:
         await call.find(lambda _: _find(call))
     known = call.state.repositories.get(repository)
-    reference = reference if known is None else _whole(known, name)
+    reference = reference if known is None else _full_reference(known, name)
     proposed = await call.propose(RemoveImage(repository, reference), sent)
     assert isinstance(proposed.outcome, Done), proposed.outcome
     return call.json(
@@ -126,30 +133,35 @@ async def remove_image(call: Call) -> Reply[ImageRemoved]:
 
 
 def _find(call: Call) -> tuple[Repository, PushedImage | None]:
-    """The repository, and the image that the path names in it, if it does. Raises Problem."""
+    """Return the repository named in the path, and the image if the path has a tag or digest.
+
+    Raise Problem if either does not exist.
+    """
     known, text = call.state.repositories, call.path("image")
     name, reference = split(text)
     repository = known.get(name)
     if repository is None:
         hint = did_you_mean(name, known) or "GET /v1/images lists them"
         raise Problem("not_found", f"this cluster has no image {shown(name)}", hint=hint)
-    image = repository.image(_whole(repository, text)) if reference else None
+    image = repository.image(_full_reference(repository, text)) if reference else None
     if reference and image is None:
-        newest = [tag for one in repository.versions()[::-1] for tag in _tags(repository, one)]
+        newest = [
+            tag for version in repository.versions()[::-1] for tag in _tags(repository, version)
+        ]
         raise Problem(
             "not_found", f"this cluster has no image {shown(text)}",
-            hint=f"{name} has {', '.join(newest[:TAGS_TOLD]) or 'no tags'}",
+            hint=f"{name} has {', '.join(newest[:HINT_TAGS_MAX]) or 'no tags'}",
         )  # fmt: skip
     return repository, image
 
 
-def _whole(repository: Repository, name: str) -> str:
-    """The tag or digest in `name`, also of a digest's first characters, as people copy them from a list."""
+def _full_reference(repository: Repository, name: str) -> str:
+    """Return the tag or digest in `name`, expanding an abbreviated digest copied from a listing."""
     reference = split(name)[1]
     if "@" not in name or not _DIGEST_PART.fullmatch(reference):
         return reference
     start = f"sha256:{reference.removeprefix('sha256:')}"
-    found = [one.digest for one in repository.images if one.digest.startswith(start)]
+    found = [image.digest for image in repository.images if image.digest.startswith(start)]
     if len(found) > 1:
         raise Problem(
             "ambiguous", f"{shown(reference)} matches {len(found)} images of {repository.name}",
@@ -181,8 +193,13 @@ def _view(repository: Repository, image: PushedImage, users: _Users) -> ImageVie
 
 
 def _users(state: ClusterState) -> _Users:
-    """A look at each version of each job, and at the tasks of those that have an image of the cluster's."""
-    digests = {image.digest for one in state.repositories.values() for image in one.images}
+    """Find the job versions and tasks that use each of the cluster's images.
+
+    This scans every version of every job, but only the tasks of jobs that use such an image.
+    """
+    digests = {
+        image.digest for repository in state.repositories.values() for image in repository.images
+    }
     found: _Users = {}
     for job in state.jobs.values() if digests else ():
         if not job.deleted:

@@ -1,4 +1,4 @@
-"""/v1/internal: what nodes ask of each other. No user's client calls these."""
+"""Handlers for /v1/internal, the node-to-node API. User clients never call these routes."""
 
 from __future__ import annotations
 
@@ -39,7 +39,11 @@ class KeyBody(msgspec.Struct, frozen=True):
 
 
 class BeatBody(msgspec.Struct, frozen=True):
-    """What a newer release adds is left out of account: a node whose heartbeat is refused is down."""
+    """A node's heartbeat.
+
+    Unknown fields from newer releases are ignored, because a node whose heartbeats are rejected is
+    marked down.
+    """
 
     node_id: str
     log_index: int | None = None
@@ -49,8 +53,11 @@ class BeatBody(msgspec.Struct, frozen=True):
 
 
 class Noted(msgspec.Struct, frozen=True):
-    """`index` lets a node see how far behind it is. `lease_index`: see Peers.lease. `clock_off_ms`: see
-    Peers.clock_off_ms. `state`: see Peers.judge_state."""
+    """The acknowledgement of an internal request.
+
+    `index` lets the sender see how far behind it is. For `lease_index`, `clock_off_ms` and `state`,
+    see Peers.lease, Peers.clock_off_ms and Peers.judge_state.
+    """
 
     noted: bool
     index: int
@@ -65,7 +72,7 @@ async def join(call: Call) -> web.Response:
     try:
         return call.json(await call.api.peers.join(request))
     except Unavailable as error:
-        raise _elsewhere(call, str(error)) from None
+        raise _redirect_to_leader(call, str(error)) from None
 
 
 async def remove_vote(call: Call) -> web.Response:
@@ -73,7 +80,7 @@ async def remove_vote(call: Call) -> web.Response:
     try:
         await call.api.peers.remove_vote(NodeId(body.node_id))
     except Unavailable as error:
-        raise _elsewhere(call, str(error)) from None
+        raise _redirect_to_leader(call, str(error)) from None
     return call.json(Noted(True, call.api.cluster.state().index))
 
 
@@ -82,7 +89,7 @@ async def transfer(call: Call) -> web.Response:
     try:
         await call.api.peers.transfer(None if body.node_id is None else NodeId(body.node_id))
     except Unavailable as error:
-        raise _elsewhere(call, str(error)) from None
+        raise _redirect_to_leader(call, str(error)) from None
     return call.json(Noted(True, call.api.cluster.state().index))
 
 
@@ -90,15 +97,15 @@ async def progress(call: Call) -> web.Response:
     try:
         return call.json(call.api.peers.progress())
     except Unavailable as error:
-        raise _elsewhere(call, str(error)) from None
+        raise _redirect_to_leader(call, str(error)) from None
 
 
 async def heartbeat(call: Call) -> web.Response:
-    """At the leader: the node is there, and hears what it asked for with that."""
+    """Record a node's heartbeat on the leader, and return its lease, clock offset and state check."""
     body, _ = await read_json(call, BeatBody)
     check_own(call, body.node_id)
     if not call.api.peers.heartbeat(NodeId(body.node_id), body.log_index):
-        raise _elsewhere(call, "this node is not the leader")
+        raise _redirect_to_leader(call, "this node is not the leader")
     off_ms = None
     if body.clock_ms is not None:
         off_ms = call.api.peers.clock_off_ms(NodeId(body.node_id), body.clock_ms)
@@ -108,7 +115,7 @@ async def heartbeat(call: Call) -> web.Response:
 
 
 async def log(call: Call) -> web.Response:
-    """Bytes between the logs of two nodes: what they say is no matter of the API."""
+    """Relay log replication data between two nodes. The API treats the bytes as opaque."""
     query = call.query
     if "node" not in query or "after" not in query or "term" not in query:
         raise Problem("bad_parameter", "node, after and term are required")
@@ -136,8 +143,11 @@ async def log(call: Call) -> web.Response:
 
 
 async def bootstrap(call: Call) -> web.Response:
-    """In an envelope for hosts with the same secret; open for nodes of the cluster, and where nobody is
-    asked who they are."""
+    """Return this node's bootstrap status.
+
+    The status is encrypted for hosts that share the secret file. It is sent in plain form only to
+    the cluster's nodes, or if the cluster runs without tokens.
+    """
     nonce = call.query.get("nonce")
     if nonce is not None:
         if not _NONCE.fullmatch(nonce):
@@ -150,7 +160,7 @@ async def bootstrap(call: Call) -> web.Response:
 
 
 def _is_node(call: Call) -> bool:
-    """On a route that is open to all, which is why nobody has looked yet."""
+    """Return True if the caller is a node. Routes open to everyone have not checked this yet."""
     try:
         return check_node(call.api.access, call.request) is not None
     except Problem:
@@ -168,21 +178,21 @@ async def enrol(call: Call) -> web.Response:
 
 
 async def cluster_key(call: Call) -> web.Response:
-    """Handed over by a node that has it: nobody gets it for asking."""
+    """Accept the next cluster key from a node that has it. Keys are pushed, never served on request."""
     body, _ = await read_json(call, KeyBody)
     call.api.peers.take_cluster_key(body.key)
     return call.json(Noted(True, call.api.cluster.state().index))
 
 
 def check_own(call: Call, node_id: str) -> None:
-    """A node speaks for itself only. Raises Problem."""
+    """Raise Problem if the calling node claims to act for a different node."""
     identity = call.identity
     if identity.kind is CallerKind.NODE and identity.actor != f"node:{node_id}":
         raise Problem("forbidden", f"{identity.actor} cannot speak for node {node_id}")
 
 
-def _elsewhere(call: Call, why: str) -> Problem:
-    """409 with the leader's address when somebody else leads, else 503."""
+def _redirect_to_leader(call: Call, why: str) -> Problem:
+    """Return a 409 Problem with the leader's address if another node is the leader, or else a 503."""
     leader = call.api.peers.leader_http()
     if leader is None or call.api.cluster.log_status().role is RaftRole.LEADER:
         return Problem("unavailable", why or "no leader")

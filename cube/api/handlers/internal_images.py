@@ -1,7 +1,7 @@
-"""/v1/internal/blobs and /v1/internal/images: what nodes ask each other about images.
+"""Handlers for /v1/internal/blobs and /v1/internal/images, through which nodes exchange images.
 
-If a file turns out to be damaged while it is sent, the answer breaks off. The receiver continues with
-another node from that offset, and hashes the whole blob.
+If a file turns out to be damaged while it is being sent, the response is aborted. The receiver
+resumes from that offset with another node, and verifies the hash of the whole blob.
 """
 
 from __future__ import annotations
@@ -30,40 +30,43 @@ from cube.ports.blob_parts import (
 log = logging.getLogger(__name__)
 
 
-def _asked(call: Call) -> tuple[BlobServer, str]:
-    """Raises Problem."""
+def _server_and_digest(call: Call) -> tuple[BlobServer, str]:
+    """Return the blob server and the requested digest.
+
+    Raise Problem if the digest is malformed or this node stores no images.
+    """
     digest = call.path("digest")
     if not BLOB_DIGEST.fullmatch(digest):
         raise Problem("bad_parameter", "the digest must be sha256: and 64 hex digits")
-    desk: object = call.api.blobs
-    if not isinstance(desk, BlobServer):
+    server: object = call.api.blobs
+    if not isinstance(server, BlobServer):
         raise Problem("unavailable", "this node does not store images")
-    return desk, digest
+    return server, digest
 
 
 async def size(call: Call) -> web.Response:
-    desk, digest = _asked(call)
-    return call.json(BlobSize(await desk.size(digest)))
+    server, digest = _server_and_digest(call)
+    return call.json(BlobSize(await server.size(digest)))
 
 
 async def source(call: Call) -> web.Response:
-    desk, digest = _asked(call)
+    server, digest = _server_and_digest(call)
     request, _ = await read_json(call, SourceRequest)
     check_own(call, request.asker)
-    return call.json(BlobSource(desk.source(digest, request)))
+    return call.json(BlobSource(server.source(digest, request)))
 
 
 async def hold(call: Call) -> web.Response:
-    desk, digest = _asked(call)
+    server, digest = _server_and_digest(call)
     request, _ = await read_json(call, HoldRequest)
-    return call.json(await desk.hold(digest, request))
+    return call.json(await server.hold(digest, request))
 
 
 async def send(call: Call) -> web.StreamResponse:
-    """A blob from `first` on, as it is here or arrives."""
-    desk, digest = _asked(call)
+    """Stream a blob from offset `first`, even while the blob is still arriving on this node."""
+    server, digest = _server_and_digest(call)
     first = integer(call.query, "first", 0, 0)
-    sending = await desk.send(digest, first)
+    sending = await server.send(digest, first)
     if sending is None:
         raise Problem("not_found", f"this node does not have {digest}")
     response = web.StreamResponse(headers={BLOB_BYTES: str(sending.size_bytes)})
@@ -75,7 +78,7 @@ async def send(call: Call) -> web.StreamResponse:
 
 
 async def fetch(call: Call) -> web.Response:
-    """POST /v1/internal/images/fetch."""
+    """Fetch image data from a public registry on behalf of another node."""
     request, _ = await read_json(call, FetchRequest)
     if call.api.sharing is None:
         raise Problem("unavailable", "this node does not share images: [images] share is off")

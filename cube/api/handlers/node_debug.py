@@ -1,4 +1,4 @@
-"""/v1/nodes/{node}/debug: all that one node can tell for a bug report, through any node."""
+"""The handler for /v1/nodes/{node}/debug, which collects any node's diagnostics for a bug report."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from cube.model.views.nodes import NodeDebugView
 
 
 async def show_debug(call: Call) -> Reply[NodeDebugView]:
-    """Show what `cube debug bundle` collects of a node: its log may name files and programs."""
+    """Show a node's diagnostics for `cube debug bundle`. The log may name files and programs."""
     node = find_node(call.state, call.path("node"))
     if node.id != call.api.cluster.node_id():
-        forwarding.check_first(call, f"this is not node {node.id}")
+        forwarding.check_not_forwarded(call, f"this is not node {node.id}")
         return await forwarding.ask(call, node, f"/v1/nodes/{node.id}/debug")
-    told = call.api.diagnose()
+    diagnosis = call.api.diagnose()
     members = sorted(call.api.cluster.members(), key=lambda member: member.node_id)
     return call.json(
         NodeDebugView(
@@ -28,8 +28,8 @@ async def show_debug(call: Call) -> Reply[NodeDebugView]:
             raft=msgspec.Raw(_body(await show_raft(call))),
             gossip=tuple(map(render.gossip_view, members)),
             metrics=_body(await show_metrics(call)).decode(),
-            host=told.host,
-            log=told.log,
+            host=diagnosis.host,
+            log=diagnosis.log,
         )
     )
 

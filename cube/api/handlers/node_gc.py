@@ -1,9 +1,9 @@
-"""/v1/nodes/{node}/gc: what a node could be rid of, and its end. The node itself knows, so it is asked."""
+"""Handlers for /v1/nodes/{node}/gc, which preview and run garbage collection on the named node."""
 
 from __future__ import annotations
 
 from cube.api import forwarding
-from cube.api.bodies import read_nothing
+from cube.api.bodies import read_empty_body
 from cube.api.call import Call, Reply
 from cube.api.lookup import find_node
 from cube.api.render import rfc3339
@@ -21,16 +21,16 @@ async def plan_gc(call: Call) -> Reply[GcPlanView]:
         GcPlanView(
             node=node.name,
             disk=_disk(waste),
-            images=tuple(_image(one) for one in waste.images),
-            outputs=tuple(_output(one) for one in waste.outputs),
+            images=tuple(_image(verdict) for verdict in waste.images),
+            outputs=tuple(_output(verdict) for verdict in waste.outputs),
             problems=waste.problems,
         )
     )
 
 
 async def run_gc(call: Call) -> Reply[GcDoneView]:
-    """Delete images that a node no longer needs, and old output. A repeated request tells of the rest."""
-    _ = await read_nothing(call)
+    """Delete a node's unneeded images and old output. A repeated request handles what is left."""
+    _ = await read_empty_body(call)
     node = await call.find(find_node, call.path("node"))
     if not forwarding.is_here(call, node):
         path = f"/v1/nodes/{node.id}/gc"
@@ -39,8 +39,8 @@ async def run_gc(call: Call) -> Reply[GcDoneView]:
     return call.json(
         GcDoneView(
             node=node.name,
-            images=tuple(_image(one) for one in done.images),
-            outputs=tuple(_output(one) for one in done.outputs),
+            images=tuple(_image(verdict) for verdict in done.images),
+            outputs=tuple(_output(verdict) for verdict in done.outputs),
             freed_bytes=done.freed_bytes,
             more=done.is_more,
             problems=done.problems,
@@ -49,13 +49,13 @@ async def run_gc(call: Call) -> Reply[GcDoneView]:
 
 
 def _disk(waste: Waste) -> GcDiskView | None:
-    room = waste.room
-    if room is None:
+    space = waste.room
+    if space is None:
         return None
     return GcDiskView(
         path=waste.path,
-        total_bytes=room.total_bytes,
-        free_bytes=room.free_bytes,
+        total_bytes=space.total_bytes,
+        free_bytes=space.free_bytes,
         wanted_free_bytes=waste.room_wanted_bytes or None,
     )
 

@@ -1,4 +1,4 @@
-"""/v1/nodes."""
+"""Handlers for /v1/nodes, which list, drain, cordon, label and remove nodes."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from cube.api.bodies import (
     check_media_type,
     decode_json,
     read_body,
+    read_empty_body,
     read_json,
-    read_nothing,
 )
 from cube.api.call import JSON, Call, Reply
 from cube.api.errors import Problem, invalid
@@ -32,8 +32,8 @@ from cube.model.units import parse_duration_ms
 from cube.model.views.answers import Page
 from cube.model.views.nodes import NodeChanged, NodeView
 
-LABELS_MAX = 64  # per node: what a person can oversee, and a bound on the state
-LABEL_CHARS_MAX = 253  # of a key or a value: a DNS name fits
+LABELS_MAX = 64  # per node; keeps labels manageable and the state bounded
+LABEL_CHARS_MAX = 253  # per key or value; long enough for a DNS name
 _LABEL_KEY = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._/-]{0,251}[A-Za-z0-9])?")
 
 
@@ -46,16 +46,18 @@ class EligibilityBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 async def list_nodes(call: Call) -> Reply[Page[NodeView]] | Reply[list[TargetGroup]]:
-    """List nodes. For Prometheus: `format=prometheus`."""
+    """List nodes. With `format=prometheus`, return Prometheus scrape targets."""
     state = call.state
     formats = query.words(call.query, "format", query.LIST_FORMATS) or frozenset({"json"})
     if "prometheus" in formats:
-        return call.json([_http_sd(call, node) for node in _with_agent(state)])
+        return call.json([_http_sd(call, node) for node in _scrape_nodes(state)])
     nodes = call.api.nodes_in_order.of(state.nodes)
     page, following = query.page_by_name(nodes, lambda node: node.name, call.query)
     status = call.api.cluster.log_status()
     shown = {node.id for node in page}
-    members = {one.node_id: one for one in call.api.cluster.members() if one.node_id in shown}
+    members = {
+        member.node_id: member for member in call.api.cluster.members() if member.node_id in shown
+    }
     now_ms = call.api.now_ms()
     views = tuple(
         render.node_view(state, node, status, members.get(node.id), now_ms) for node in page
@@ -63,14 +65,14 @@ async def list_nodes(call: Call) -> Reply[Page[NodeView]] | Reply[list[TargetGro
     return call.json(Page(views, following, state.index))
 
 
-def _with_agent(state: ClusterState) -> list[Node]:
-    """Those that are down too: that they do not answer is worth knowing."""
+def _scrape_nodes(state: ClusterState) -> list[Node]:
+    """Return the nodes that have not left, including down nodes, whose failed scrapes are informative."""
     nodes = (node for node in state.nodes.values() if node.status is not NodeStatus.LEFT)
     return sorted(nodes, key=lambda node: node.name)
 
 
 def _http_sd(call: Call, node: Node) -> TargetGroup:
-    """Where Prometheus finds the metrics of the node itself."""
+    """Return the Prometheus scrape target for a node's own metrics."""
     return TargetGroup(
         (node.facts.http_address,),
         {
@@ -90,22 +92,24 @@ async def show_node(call: Call) -> Reply[NodeView]:
 
 
 async def remove_node(call: Call) -> Reply[NodeChanged]:
-    """Remove a node that is down from the cluster, or with `compromised` any node."""
-    data = await read_nothing(call)
+    """Remove a node that is down from the cluster. With `compromised`, remove any node."""
+    data = await read_empty_body(call)
     compromised = query.flag(call.query, "compromised")
-    word = call.path("node")
+    node_ref = call.path("node")
     try:
-        node = await call.find(find_node, word)
+        node = await call.find(find_node, node_ref)
     except Problem as problem:
         if problem.code != "not_found" or not call.is_repeatable:
             raise
-        # Perhaps the first try removed it: its outcome is remembered by the key.
-        return await _change(call, word, word, commands.RemoveNode(NodeId(word)), data)
+        # An earlier attempt may have removed the node. Its outcome is stored under the idempotency
+        # key.
+        return await _change(call, node_ref, node_ref, commands.RemoveNode(NodeId(node_ref)), data)
     if compromised:
         await _prepare_expulsion(call, node)
     else:
-        _expect_ended(call, node)
-    # Its vote first: a node that is no member any more must not count. Of others apply refuses it.
+        _check_removable(call, node)
+    # Remove the vote first, so that a former member never counts towards the quorum. `apply`
+    # rejects nodes that cannot be removed.
     voters = {voter.address for voter in call.api.cluster.log_status().voters}
     if node.may_be_removed and node.facts.member in voters:
         await call.api.cluster.remove_vote(node.id)
@@ -115,7 +119,7 @@ async def remove_node(call: Call) -> Reply[NodeChanged]:
 async def _prepare_expulsion(call: Call, node: Node) -> None:
     """Check that the cluster can continue without a compromised node, and move leadership away.
 
-    A node that is up loses its vote only after its removal, so the other voters must be a majority.
+    A running node loses its vote only after its removal, so the other voters must form a majority.
     """
     cluster = call.api.cluster
     if node.id == cluster.node_id():
@@ -128,8 +132,8 @@ async def _prepare_expulsion(call: Call, node: Node) -> None:
     voters = {voter.address for voter in status.voters}
     if node.may_be_removed or node.facts.member not in voters:
         return
-    others = [one for one in call.state.nodes.values() if one.id != node.id]
-    ready = {one.facts.member for one in others if one.status is NodeStatus.READY}
+    others = [other for other in call.state.nodes.values() if other.id != node.id]
+    ready = {other.facts.member for other in others if other.status is NodeStatus.READY}
     if len(voters & ready) <= len(voters) // 2:
         raise Problem(
             "refused",
@@ -137,13 +141,17 @@ async def _prepare_expulsion(call: Call, node: Node) -> None:
             hint=f"start or add nodes; or disconnect {node.name} and use cube cluster recover",
         )
     if status.leader == node.facts.member:
-        # Only to spare an election: the other voters elect a leader once they refuse this one.
+        # This only avoids an election. The other voters elect a new leader anyway once they reject
+        # this node.
         with contextlib.suppress(Unavailable, OutcomeUnknown):
             await cluster.transfer_leadership(None)
 
 
-def _expect_ended(call: Call, node: Node) -> None:
-    """Before its vote is taken. Apply has the last word: this node may be behind."""
+def _check_removable(call: Call, node: Node) -> None:
+    """Raise Problem if the node's tasks still block its removal, before its vote is taken away.
+
+    This node may be behind, so `apply` makes the final decision.
+    """
     state = call.state
     if node.may_be_removed:
         why = why_kept(node, state.tasks_of_node(node.id), state.jobs.get, call.api.now_ms())
@@ -152,9 +160,9 @@ def _expect_ended(call: Call, node: Node) -> None:
 
 
 async def drain_node(call: Call) -> Reply[NodeChanged]:
-    """Move a node's tasks to other nodes, and place no new ones on it. The body `null` cancels that.
+    """Move a node's tasks to other nodes and stop placing new ones on it.
 
-    `{"deadline": null}` is refused: it could mean either.
+    A body of `null` cancels the drain. `{"deadline": null}` is rejected as ambiguous.
     """
     node = await call.find(find_node, call.path("node"))
     check_media_type(call, JSON)
@@ -178,7 +186,7 @@ async def set_eligibility(call: Call) -> Reply[NodeChanged]:
 
 
 async def set_labels(call: Call) -> Reply[NodeChanged]:
-    """Replace the labels of a node that were set on request; those of its configuration stay."""
+    """Replace the node's labels that were set through the API. Labels from its configuration remain."""
     node = await call.find(find_node, call.path("node"))
     labels, data = await read_json(call, dict[str, str])
     if len(labels) > LABELS_MAX:

@@ -1,5 +1,8 @@
-"""/v1/secrets and /v1/configs. A secret's value comes in and never goes out: not in an answer, not in an
-error, and what remembers the request has its fingerprint only."""
+"""Handlers for /v1/secrets and /v1/configs.
+
+Secret values are write-only. They never appear in a response or an error, and the idempotency
+record holds only a fingerprint.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ import msgspec
 from aiohttp import web
 
 from cube.api import query
-from cube.api.bodies import check_media_type, decode_json, read_body, read_nothing
+from cube.api.bodies import check_media_type, decode_json, read_body, read_empty_body
 from cube.api.call import JSON, Answer, Call, Reply, named
 from cube.api.errors import Problem, invalid
 from cube.api.render import rfc3339
@@ -29,7 +32,7 @@ BYTES = "application/octet-stream"
 
 
 class ValueBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One of the two. `data` is Base64, for what is no text."""
+    """A value given either as text in `value` or as Base64 in `data`, but not both."""
 
     value: str | None = None
     data: bytes | None = None
@@ -69,13 +72,13 @@ def show(kind: StoredKind) -> Answer:
 
 
 async def show_config_value(call: Call) -> web.StreamResponse:
-    """Return the value of a config as it was given."""
+    """Return a config's value exactly as it was stored."""
     stored = _find(call, StoredKind.CONFIG)
     number = query.integer(call.query, "version", 0, 0)
     version = stored.at(number) if number else stored.newest
     if version is None:
-        kept = ", ".join(str(one.version) for one in stored.versions)
-        raise Problem("not_found", f"{stored.ref} has no version {number}; it has {kept}")
+        available = ", ".join(str(one.version) for one in stored.versions)
+        raise Problem("not_found", f"{stored.ref} has no version {number}; it has {available}")
     return web.Response(
         body=version.data,
         content_type=BYTES,
@@ -89,7 +92,7 @@ async def compare_secret(call: Call) -> Reply[SecretCompared]:
     value = await read_body(call)
     if is_json:
         body = decode_json(value, ValueBody)
-        value = _given(body.value, body.data)
+        value = _value_bytes(body.value, body.data)
     await call.catch_up()
     stored = _find(call, StoredKind.SECRET)
     try:
@@ -102,19 +105,19 @@ async def compare_secret(call: Call) -> Reply[SecretCompared]:
 
 
 def make(kind: StoredKind) -> Answer:
-    """POST, with the name in the body."""
+    """Return the POST handler, which takes the name from the body."""
 
     async def answer(call: Call) -> Reply[StoredChanged]:
         _ = check_media_type(call, JSON)
         data = await read_body(call)
         body = decode_json(data, NamedBody)
-        return await _store(call, kind, body.name, _given(body.value, body.data), data)
+        return await _store(call, kind, body.name, _value_bytes(body.value, body.data), data)
 
     return named(answer, f"create_{kind.value}", f"Create a {kind.value}, or a new version of it.")
 
 
 def put(kind: StoredKind) -> Answer:
-    """PUT: the body is JSON, or the value itself."""
+    """Return the PUT handler, whose body is either JSON or the raw value."""
 
     async def answer(call: Call) -> Reply[StoredChanged]:
         is_json = check_media_type(call, BYTES, JSON) == JSON
@@ -122,7 +125,7 @@ def put(kind: StoredKind) -> Answer:
         value = data
         if is_json:
             body = decode_json(data, ValueBody)
-            value = _given(body.value, body.data)
+            value = _value_bytes(body.value, body.data)
         return await _store(call, kind, call.path("name"), value, data)
 
     return named(
@@ -132,7 +135,7 @@ def put(kind: StoredKind) -> Answer:
     )
 
 
-def _given(value: str | None, data: bytes | None) -> bytes:
+def _value_bytes(value: str | None, data: bytes | None) -> bytes:
     if (value is None) == (data is None):
         raise Problem("invalid", "send either value (text) or data (Base64)")
     if data is not None:
@@ -160,7 +163,7 @@ async def _store(
             data, fingerprint = call.api.seal(name, value)
         except BadPacket as error:
             raise invalid("value", str(error)) from None
-        sent = fingerprint  # a digest of what was sent would be a way to guess it
+        sent = fingerprint  # a plain digest of the body would let an attacker guess the secret
     spared = call.query.get("except", "")
     command = StoreVersion(kind, name, data, len(value), fingerprint, expected, spared)
     proposed = await call.propose(command, sent)
@@ -179,10 +182,10 @@ async def _store(
 
 
 def remove(kind: StoredKind) -> Answer:
-    """DELETE: nothing is kept of it, unless a job needs it."""
+    """Return the DELETE handler, which removes all versions unless a job still needs them."""
 
     async def answer(call: Call) -> Reply[StoredRemoved]:
-        sent = await read_nothing(call)
+        sent = await read_empty_body(call)
         name = call.path("name")
         if not call.is_repeatable:
             await call.find(lambda _: _find(call, kind))
@@ -203,7 +206,7 @@ def _find(call: Call, kind: StoredKind) -> Stored:
 
 
 def _users(state: ClusterState) -> dict[str, list[str]]:
-    """Who has it in its newest version, by key; sorted."""
+    """Map each secret and config key to the sorted names of the jobs whose newest version uses it."""
     users: dict[str, list[str]] = {}
     for name in sorted(state.job_names):
         job = state.jobs[state.job_names[name]]

@@ -1,4 +1,4 @@
-"""/v1/services: where the healthy tasks of job.group.port answer."""
+"""Handlers for /v1/services, which list the addresses of the healthy tasks behind each job.group.port."""
 
 from __future__ import annotations
 
@@ -26,21 +26,23 @@ from cube.network.core.external import ExternalAddress, external_addresses
 from cube.network.core.job_plan import names_of, networks_of
 from cube.sites.core.certificate_status import site_view
 
-NOBODY = NodeId("")
+NO_NODE = NodeId("")
 
 
 class TargetGroup(msgspec.Struct, frozen=True):
-    """As Prometheus reads it (http_sd_configs)."""
+    """A group of scrape targets in the format of Prometheus's http_sd_configs."""
 
     targets: tuple[str, ...]
     labels: dict[str, str]
 
 
 def services_of(
-    state: ClusterState, now_ms: int, job_name: str | None = None, asked: NodeId = NOBODY
+    state: ClusterState, now_ms: int, job_name: str | None = None, asked: NodeId = NO_NODE
 ) -> list[ServiceView]:
-    """By name. A port of a group that nothing serves is a service without endpoints. `asked`: as of
-    external_addresses()."""
+    """Return the services sorted by name, including those that have no endpoints.
+
+    For `asked`, see external_addresses().
+    """
     has_network = any(in_mesh(state.settings, node) for node in state.nodes.values())
     found: list[ServiceView] = []
     for job in state.jobs.values():
@@ -50,7 +52,7 @@ def services_of(
 
 
 class _Services:
-    """Of one job."""
+    """A builder for the service views of one job."""
 
     def __init__(self, state: ClusterState, job: Job, has_network: bool, asked: NodeId) -> None:
         self._state = state
@@ -61,18 +63,18 @@ class _Services:
             if task.live:
                 self._live.setdefault(task.group, []).append(task)
         self._answers: dict[tuple[str, str], list[ExternalAddress]] = {}
-        for one in external_addresses(state, job, asked):
-            self._answers.setdefault((one.group, one.port), []).append(one)
+        for external in external_addresses(state, job, asked):
+            self._answers.setdefault((external.group, external.port), []).append(external)
 
     def views(self, now_ms: int) -> Iterator[ServiceView]:
         job, range_ = self._job, self._state.settings.network.range
-        groups = {**job.spec.groups, **self._leaving()}
+        groups = {**job.spec.groups, **self._dropped_groups()}
         names = names_of(job, groups)
         for group, spec in groups.items():
             live = self._live.get(group, [])
             serving = [task for task in live if task.serving]
             number = job.addresses.get(group, 0)
-            whole = ServiceView(
+            base_view = ServiceView(
                 name=f"{job.name}.{group}",
                 job=job.name,
                 group=group,
@@ -87,11 +89,11 @@ class _Services:
             )
             if (
                 number and not spec.ports
-            ):  # others reach it by its name, on whatever port it listens
-                yield replace(whole, endpoints=self._by_address(serving))
+            ):  # a group without ports is still reachable by name, on any port
+                yield replace(base_view, endpoints=self._by_address(serving))
             for port, port_spec in spec.ports.items():
                 yield replace(
-                    whole,
+                    base_view,
                     name=f"{job.name}.{group}.{port}",
                     port=port,
                     protocol=port_spec.protocol.value,
@@ -100,13 +102,19 @@ class _Services:
                     published=port_spec.publish,
                     sites=site_views(self._state, spec, now_ms) if port == site_port(spec) else (),
                     answers=tuple(
-                        AnswerView(one.url, one.node, one.is_everywhere, one.missing, one.is_local)
-                        for one in self._answers.get((group, port), ())
+                        AnswerView(
+                            external.url,
+                            external.node,
+                            external.is_everywhere,
+                            external.missing,
+                            external.is_local,
+                        )
+                        for external in self._answers.get((group, port), ())
                     ),
                 )
 
-    def _leaving(self) -> dict[str, GroupSpec]:
-        """Groups that the newest version does not have, and that serve until it is healthy."""
+    def _dropped_groups(self) -> dict[str, GroupSpec]:
+        """Return the groups that the newest version dropped, which keep serving until it is healthy."""
         found = {}
         for name, tasks in self._live.items():
             spec = self._state.group_of(tasks[-1])
@@ -154,7 +162,10 @@ def _site_view(state: ClusterState, site: str, now_ms: int) -> SiteView:
 
 
 async def list_services(call: Call) -> Reply[Page[ServiceView]] | Reply[list[TargetGroup]]:
-    """List services and the addresses of their healthy tasks. For Prometheus: `format=prometheus`."""
+    """List services and the addresses of their healthy tasks.
+
+    With `format=prometheus`, return Prometheus scrape targets.
+    """
     formats = query.words(call.query, "format", query.LIST_FORMATS) or frozenset({"json"})
     state, job, asked = call.state, call.query.get("job"), call.api.cluster.node_id()
     now_ms = call.api.now_ms()
@@ -167,7 +178,7 @@ async def list_services(call: Call) -> Reply[Page[ServiceView]] | Reply[list[Tar
 
 
 def _http_sd(service: ServiceView, cluster: str) -> list[TargetGroup]:
-    """Of one service: a target group for each task, so that its labels are its own."""
+    """Return a service's Prometheus targets, one group per task so that each has its own labels."""
     return [
         TargetGroup(
             (endpoint.address,),

@@ -1,14 +1,14 @@
-"""How a browser signs in with a code of `cube ui`: see sign_in_codes."""
+"""Handlers that sign a browser in with a one-time code from `cube ui`. See sign_in_codes."""
 
 from __future__ import annotations
 
 import msgspec
 
-from cube.api.bodies import read_json, read_nothing
+from cube.api.bodies import read_empty_body, read_json
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem
 from cube.api.security.auth import CallerKind, identify, token_of
-from cube.api.security.sign_in_codes import CODE_MS
+from cube.api.security.sign_in_codes import CODE_LIFETIME_MS
 from cube.model.security.trust import format_api_token
 from cube.model.views.access import SignedIn, SignInCode
 
@@ -18,15 +18,15 @@ class SignInBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 async def make_code(call: Call) -> Reply[SignInCode]:
-    """Create a one-time code that signs in a browser. It is empty where nobody is asked for a token."""
-    _ = await read_nothing(call)
+    """Create a one-time code that signs in a browser. The code is empty if no token is required."""
+    _ = await read_empty_body(call)
     if call.identity.kind is CallerKind.TRUSTED:
         return call.json(SignInCode("", 0))
-    shown = call.request.headers.get("Authorization")
-    if call.identity.kind is CallerKind.NODE or shown is None:
+    authorization = call.request.headers.get("Authorization")
+    if call.identity.kind is CallerKind.NODE or authorization is None:
         raise Problem("refused", "only who has an API token can sign in a browser")
-    code = call.api.sign_ins.make(format_api_token(token_of(shown)), call.api.now_ms())
-    return call.json(SignInCode(code, CODE_MS / 1000))
+    code = call.api.sign_ins.make(format_api_token(token_of(authorization)), call.api.now_ms())
+    return call.json(SignInCode(code, CODE_LIFETIME_MS / 1000))
 
 
 async def sign_in(call: Call) -> Reply[SignedIn]:

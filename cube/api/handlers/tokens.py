@@ -1,11 +1,11 @@
-"""/v1/tokens, and the cluster's gossip keys. Secrets are shown when they are made."""
+"""Handlers for /v1/tokens, which manage API tokens. A token's secret is shown only on creation."""
 
 from __future__ import annotations
 
 import msgspec
 
 from cube.api import query
-from cube.api.bodies import Duration, read_json, read_nothing
+from cube.api.bodies import Duration, read_empty_body, read_json
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem, invalid
 from cube.api.render import rfc3339
@@ -25,7 +25,7 @@ from cube.model.views.answers import Page
 
 
 class TokenBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """`lifetime` None: until it is removed."""
+    """A request to create an API token. Without a `lifetime`, the token is valid until it is removed."""
 
     role: TokenRole
     lifetime: Duration | None = None
@@ -34,7 +34,7 @@ class TokenBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RevokeBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """`keep`: ids of the API tokens that stay valid, besides the caller's."""
+    """A request to revoke tokens. `keep` lists the API token ids that stay valid besides the caller's."""
 
     keep: tuple[str, ...] = ()
 
@@ -66,7 +66,7 @@ async def show_token(call: Call) -> Reply[TokenView]:
 
 
 async def create_token(call: Call) -> Reply[TokenMade]:
-    """Create an API token. No other answer shows its secret."""
+    """Create an API token. Its secret appears only in this response."""
     body, data = await read_json(call, TokenBody)
     check_description(body.description)
     token = call.api.tokens.api_token(call.secret_seed)
@@ -80,13 +80,13 @@ async def create_token(call: Call) -> Reply[TokenMade]:
         body.app,
     )
     proposed = await call.propose(command, data)
-    made = call.state.trust.tokens.get(token.id)
+    record = call.state.trust.tokens.get(token.id)
     view = TokenMade(
         id=token.id,
         token=format_api_token(token),
         role=body.role.value,
         description=body.description,
-        expires_at=None if made is None else rfc3339(made.expires_at_ms),
+        expires_at=None if record is None else rfc3339(record.expires_at_ms),
         index=proposed.index,
     )
     return call.json(view, 201)
@@ -94,7 +94,7 @@ async def create_token(call: Call) -> Reply[TokenMade]:
 
 async def remove_token(call: Call) -> Reply[TokenChanged]:
     """Remove an API token."""
-    data = await read_nothing(call)
+    data = await read_empty_body(call)
     id_ = call.path("name")
     proposed = await call.propose(commands.RemoveToken(id_), data)
     assert isinstance(proposed.outcome, Done), proposed.outcome
@@ -113,7 +113,7 @@ async def revoke_tokens(call: Call) -> Reply[TokenChanged]:
 
 
 def check_description(text: str) -> None:
-    """Raises Problem."""
+    """Raise Problem if a token's description is too long or not printable."""
     if len(text) > DESCRIPTION_CHARS_MAX or not text.isprintable():
         raise invalid(
             "description", f"must be at most {DESCRIPTION_CHARS_MAX} printable characters"
@@ -121,7 +121,7 @@ def check_description(text: str) -> None:
 
 
 def lifetime_ms(given: str | float | None) -> int | None:
-    """None stays None: until it is removed. Raises Problem."""
+    """Parse a token's lifetime, where None means no expiry. Raise Problem if it is invalid."""
     if given is None:
         return None
     try:

@@ -1,6 +1,6 @@
-"""/v1/volumes: where the volumes of slots are. /v1/nodes/{node}/volumes: what is on a node's disk.
+"""Handlers for /v1/volumes (each slot's volumes) and /v1/nodes/{node}/volumes (volumes on a disk).
 
-A volume is deleted from its node's disk only on request, and only if no job has it.
+A volume is deleted from its node's disk only on request, and only if no job uses it.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from urllib.parse import quote
 import msgspec
 
 from cube.api import forwarding, query
-from cube.api.bodies import read_json, read_nothing
+from cube.api.bodies import read_empty_body, read_json
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem, invalid
 from cube.api.lookup import find_node, shown
@@ -36,11 +36,11 @@ NAME_CHARS_MAX = 255
 
 
 async def list_volumes(call: Call) -> Reply[Page[VolumeView]]:
-    """List the volumes that tasks have, and on which nodes they are."""
+    """List the volumes of tasks and the nodes that store them."""
     state = call.state
     volumes = all_volumes(state, retired=query.flag(call.query, "retired"))
     page, following = query.sorted_page(volumes, _key, call.query)
-    return call.json(Page(tuple(_view(state, one) for one in page), following, state.index))
+    return call.json(Page(tuple(_view(state, volume) for volume in page), following, state.index))
 
 
 def _key(volume: Volume) -> str:
@@ -70,8 +70,11 @@ def _view(state: ClusterState, volume: Volume) -> VolumeView:
 
 
 class RecoverBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Either `node`, which has the data now, or `empty`. `lost_with` names the removed node, and is
-    required if volumes of this name were lost with several nodes."""
+    """A request to recover a lost volume.
+
+    Give either `node`, the node that now has the data, or `empty`. `lost_with` names the removed
+    node, and is required if volumes of this name were lost with several nodes.
+    """
 
     name: str
     node: str = ""
@@ -89,28 +92,31 @@ async def recover_volume(call: Call) -> Reply[VolumeRecovered]:
     node = find_node(call.state, body.node) if body.node else None
     command = RelocateVolume(body.name, lost[0].node_id, NodeId("") if node is None else node.id)
     proposed = await call.propose(command, data)
-    jobs = tuple(sorted({one.job for one in lost if not one.is_retired}))
+    jobs = tuple(sorted({volume.job for volume in lost if not volume.is_retired}))
     name = None if node is None else node.name
     return call.json(VolumeRecovered(name=body.name, node=name, jobs=jobs, index=proposed.index))
 
 
 def _find_lost(state: ClusterState, body: RecoverBody) -> list[Volume]:
-    """Return the records of the one lost volume that the request names. Raises Problem."""
+    """Return the records of the lost volume that the request names.
+
+    Raise Problem if there is no such volume or the name is ambiguous.
+    """
     lost = [
-        one
-        for one in records_named(state, body.name)
-        if one.lost_with and body.lost_with in ("", one.lost_with, one.node_id)
+        volume
+        for volume in records_named(state, body.name)
+        if volume.lost_with and body.lost_with in ("", volume.lost_with, volume.node_id)
     ]
-    # A retired record does not make a volume that a job is waiting for ambiguous.
-    lost = [one for one in lost if not one.is_retired] or lost
-    nodes = {one.node_id: one.lost_with for one in lost}
+    # Prefer active records, so that a retired record does not make the name ambiguous.
+    lost = [volume for volume in lost if not volume.is_retired] or lost
+    nodes = {volume.node_id: volume.lost_with for volume in lost}
     if not nodes:
         raise Problem(
             "not_found", f"there is no lost volume {shown(body.name)}", hint="cube volume ls"
         )
     if len(nodes) > 1:
-        each = ", ".join(sorted(f"{name} ({node_id})" for node_id, name in nodes.items()))
-        raise invalid("lost_with", f"is required: {body.name} was lost with {each}")
+        choices = ", ".join(sorted(f"{name} ({node_id})" for node_id, name in nodes.items()))
+        raise invalid("lost_with", f"is required: {body.name} was lost with {choices}")
     return lost
 
 
@@ -127,9 +133,10 @@ async def list_node_volumes(call: Call) -> Reply[NodeVolumes]:
 
 
 async def remove_volume(call: Call) -> Reply[VolumeRemoved]:
-    """Permanently delete a volume that no job has, with all its contents."""
-    _ = await read_nothing(call)
-    if not call.request.get(PASSED_ON):  # whoever did has looked; and this node's disk may be full
+    """Permanently delete a volume that no job uses, with all its contents."""
+    _ = await read_empty_body(call)
+    # a forwarding node has already caught up, and this node's disk may be full
+    if not call.request.get(PASSED_ON):
         await call.catch_up()
     node, name = find_node(call.state, call.path("node")), call.path("name")
     if not name or len(name) > NAME_CHARS_MAX or "/" in name:
@@ -146,9 +153,10 @@ async def remove_volume(call: Call) -> Reply[VolumeRemoved]:
     else:
         path = f"/v1/nodes/{node.id}/volumes/{quote(name, safe='')}"
         reply = await forwarding.ask(call, node, path, "DELETE", doing=f"remove volume {name}")
-    is_recorded = any(one.node_id == node.id for one in records_named(call.state, name))
+    is_recorded = any(volume.node_id == node.id for volume in records_named(call.state, name))
     if is_recorded and reply.status == HTTPStatus.OK and not call.request.get(PASSED_ON):
-        # Without a leader the record stays, and only keeps a later job of that name on this node.
+        # Without a leader the record remains. Its only effect is to pin a later job of that name to
+        # this node.
         with contextlib.suppress(Unavailable, OutcomeUnknown):
             await call.api.cluster.propose(RelocateVolume(name, node.id), actor=call.actor)
     return reply

@@ -1,5 +1,7 @@
-"""One connection to the API, between its socket and aiohttp's handler, which bounds how long it may be
-idle, and not how long a header may take to come.
+"""Enforce a deadline for request headers on each API connection.
+
+The guard sits between the socket and aiohttp's handler, which limits idle time but not the time
+that a header takes to arrive.
 """
 
 from __future__ import annotations
@@ -13,13 +15,13 @@ from aiohttp import web
 
 from cube.api.limits.connection_limits import ConnectionLimits
 
-# From accept(), or the first byte of a later request, to the end of its header. With a handshake before
-# it that is four ways between client and node.
+# Time from accept(), or from the first byte of a later request, to the end of the header. Including
+# the TLS handshake, this covers four trips between client and node.
 HEADER_S = 10.0
 
 
 class ConnectionGuard(asyncio.Protocol):
-    """Passes everything on to `handler`, and ends when a header is not there within HEADER_S."""
+    """A protocol that forwards events to `handler` and disconnects if a header takes over `HEADER_S`."""
 
     def __init__(
         self,
@@ -30,8 +32,11 @@ class ConnectionGuard(asyncio.Protocol):
         on_late: Callable[[], None],
         on_gone: Callable[[], None],
     ) -> None:
-        """`number`: its own in `limits`. `on_late` is called before it ends by itself, `on_gone` once its
-        socket is closed, maybe more than once."""
+        """Start the header deadline for a connection whose id in `limits` is `number`.
+
+        `on_late` is called just before a timeout closes the connection. `on_gone` is called after
+        the socket closes, possibly more than once.
+        """
         self._number = number
         self._connection = connection
         self._limits = limits
@@ -39,40 +44,41 @@ class ConnectionGuard(asyncio.Protocol):
         self._on_late = on_late
         self._on_gone = on_gone
         self._transport: asyncio.Transport | None = None
-        self._is_resting = False  # between an answer and the first byte of the next request
-        self._patience: asyncio.TimerHandle | None = None
-        self._wait()
+        self._is_idle = False  # True between a response and the first byte of the next request
+        self._deadline: asyncio.TimerHandle | None = None
+        self._start_deadline()
 
     @property
-    def is_shaking(self) -> bool:
-        """Its handshake is not over."""
+    def is_handshaking(self) -> bool:
+        """Return True while the TLS handshake is still in progress."""
         return self._transport is None
 
     def end(self) -> None:
-        """At once, in whatever state it is."""
+        """Close the connection immediately, whatever state it is in."""
         if self._transport is not None:
             self._transport.abort()
             return
-        with contextlib.suppress(OSError):  # in its handshake, which fails of this
+        # shutting down the socket makes the pending handshake fail
+        with contextlib.suppress(OSError):
             self._connection.shutdown(socket.SHUT_RDWR)
 
-    # What the API says of its requests
+    # Notifications from the API
 
     def on_asked(self) -> None:
-        """The whole header of a request is there."""
-        self._wake()
-        self._stop_waiting()
+        """Cancel the deadline, because a request's header has arrived in full."""
+        self._mark_busy()
+        self._cancel_deadline()
 
-    def on_proved(self, who: str) -> None:
-        """The request is `who`'s."""
-        self._limits.identified(self._number, who)
+    def on_authenticated(self, actor: str) -> None:
+        """Attribute the connection to the authenticated caller `actor`."""
+        self._limits.identified(self._number, actor)
 
     def on_answered(self) -> None:
-        """What comes next is another request."""
-        self._is_resting = True
+        """Mark the connection as idle until the next request begins."""
+        self._is_idle = True
         self._limits.idle(self._number)
 
-    # What the socket says
+    # asyncio.Protocol callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
@@ -80,9 +86,9 @@ class ConnectionGuard(asyncio.Protocol):
         self._handler.connection_made(transport)
 
     def data_received(self, data: bytes) -> None:
-        if self._is_resting:
-            self._wake()
-            self._wait()
+        if self._is_idle:
+            self._mark_busy()
+            self._start_deadline()
         self._handler.data_received(data)
 
     def eof_received(self) -> bool | None:
@@ -99,29 +105,29 @@ class ConnectionGuard(asyncio.Protocol):
         self._handler.connection_lost(exc)
 
     def stop(self) -> None:
-        """Its connection has gone."""
-        self._stop_waiting()
+        """Clean up after the connection has closed."""
+        self._cancel_deadline()
         self._on_gone()
 
-    def _wake(self) -> None:
-        self._is_resting = False
+    def _mark_busy(self) -> None:
+        self._is_idle = False
         self._limits.busy(self._number)
 
-    def _wait(self) -> None:
-        self._patience = asyncio.get_running_loop().call_later(HEADER_S, self._be_late)
+    def _start_deadline(self) -> None:
+        self._deadline = asyncio.get_running_loop().call_later(HEADER_S, self._on_timeout)
 
-    def _stop_waiting(self) -> None:
-        if self._patience is not None:
-            self._patience.cancel()
-            self._patience = None
+    def _cancel_deadline(self) -> None:
+        if self._deadline is not None:
+            self._deadline.cancel()
+            self._deadline = None
 
-    def _be_late(self) -> None:
+    def _on_timeout(self) -> None:
         self._on_late()
         self.end()
 
 
 def guard_of(request: web.BaseRequest) -> ConnectionGuard | None:
-    """None: the connection has gone, or somebody else has opened the door (tests)."""
+    """Return the request's guard, or None if the connection is closed or unguarded (as in tests)."""
     transport = request.transport
     found = None if transport is None else transport.get_protocol()
     return found if isinstance(found, ConnectionGuard) else None

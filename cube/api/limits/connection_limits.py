@@ -1,12 +1,12 @@
-"""Who may stay connected to the API. Decisions only: no socket, no clock.
+"""Decide which API connections to close when there are too many. This module uses no sockets or clocks.
 
-A connection belongs to a stranger until a request on it has shown a valid token or a node's certificate;
-from then on to whoever that was. Where it is too crowded the oldest of the crowd makes way, and not who
-comes: whoever means well has asked within a moment, and would else never get in while somebody holds
-every place.
+A connection is unauthenticated until one of its requests presents a valid token or node
+certificate, and then belongs to that caller. When a limit is exceeded, the oldest connection of the
+largest holder is closed instead of the new one. A legitimate client sends its request promptly, and
+could otherwise never connect while an attacker holds every slot.
 
-Cost: someone who opens 384 connections within one handshake keeps other strangers at the same address
-out.
+The drawback is that an attacker who opens 384 connections within the time of one handshake locks
+out other unauthenticated clients at the same address.
 """
 
 from __future__ import annotations
@@ -15,19 +15,24 @@ import ipaddress
 
 import msgspec
 
-# Each costs 90 KiB while nothing is asked. More than all requests and streams that are answered at once
-# (ApiSettings), and the idle ones of some hundred browsers.
+# An idle connection costs 90 KiB. The limit covers all concurrent requests and streams (see
+# ApiSettings), plus the idle connections of a few hundred browsers.
 CONNECTIONS_MAX = 2_048
-# Some 45 MiB. A handshake and a header take a few ms here, so hundreds a second pass through; as many may
-# begin at the same moment.
-STRANGERS_MAX = 512
-# While the process is short of files, whoever has them: as many are still answered, from its reserve.
+# This many unauthenticated connections take about 45 MiB. A handshake and header take a few
+# milliseconds, so hundreds of clients can connect per second, or even simultaneously.
+UNAUTHENTICATED_MAX = 512
+# When the process is short of file descriptors for any reason, it still serves this many
+# connections from its reserve.
 TIGHT_MAX = 16
 
 
 class Bounds(msgspec.Struct, frozen=True):
-    """Of connections: in all, of all strangers, of strangers at one address; in all while the process is
-    short of files."""
+    """The limits on open connections.
+
+    `total` covers all connections, `strangers` the unauthenticated ones, and `per_address` the
+    unauthenticated ones from one address. `tight` replaces `total` while file descriptors are
+    scarce.
+    """
 
     total: int
     strangers: int
@@ -36,15 +41,22 @@ class Bounds(msgspec.Struct, frozen=True):
 
 
 def bounds_of(files_max: int) -> Bounds:
-    """For a process that may open so many files: half of them are for other things. One address gets
-    three quarters of the strangers' places: a whole office may be behind it."""
+    """Return connection limits that use at most half of the process's `files_max` descriptors.
+
+    One address may take three quarters of the unauthenticated slots, because a whole office may
+    share it.
+    """
     total = max(4, min(CONNECTIONS_MAX, files_max // 2))
-    strangers = min(STRANGERS_MAX, total // 2)
+    strangers = min(UNAUTHENTICATED_MAX, total // 2)
     return Bounds(total, strangers, strangers * 3 // 4, min(TIGHT_MAX, max(1, total // 8)))
 
 
-def place_of(address: str) -> str:
-    """What one stranger has many addresses of counts as one: this host's loopback, a network of IPv6."""
+def address_key(address: str) -> str:
+    """Return the key under which an address is counted.
+
+    All of loopback and each IPv6 /64 count as one address, because a single client may control
+    them.
+    """
     try:
         found = ipaddress.ip_address(address.partition("%")[0])
     except ValueError:
@@ -58,56 +70,61 @@ def place_of(address: str) -> str:
     return str(found)
 
 
-_Holder = tuple[bool, str]  # whether it has proved who it is, and who or where it is
+_Holder = tuple[bool, str]  # (is authenticated, actor or address)
 
 
 class ConnectionLimits:
-    """Connections are numbers that their owner chooses, each once."""
+    """A tracker of open connections, each identified by a unique number that the caller chooses."""
 
     def __init__(self, bounds: Bounds) -> None:
         self.bounds = bounds
-        self._held: dict[_Holder, dict[int, None]] = {}  # in the order they came
+        self._held: dict[_Holder, dict[int, None]] = {}  # each holder's connections, oldest first
         self._holders: dict[int, _Holder] = {}
-        self._resting: set[int] = set()
+        self._idle: set[int] = set()
         self.strangers = 0
 
     def __len__(self) -> int:
         return len(self._holders)
 
     def opened(self, number: int, address: str, *, is_tight: bool = False) -> int | None:
-        """Count a new connection, and return the one to close for it: None, another one, or itself.
-        `is_tight`: the process is short of files."""
-        holder, bounds = (False, place_of(address)), self.bounds
+        """Count a new connection, and return the connection to close to make room, if any.
+
+        The result may be the new connection itself. `is_tight` means that file descriptors are
+        scarce.
+        """
+        holder, bounds = (False, address_key(address)), self.bounds
         self._put(number, holder)
         if len(self._held[holder]) > bounds.per_address:
             return next(iter(self._held[holder]))
         if self.strangers > bounds.strangers:
-            return next(iter(self._crowd(strangers_only=True)))
+            return next(iter(self._largest_holding(strangers_only=True)))
         if len(self) <= (bounds.tight if is_tight else bounds.total):
             return None
-        crowd = self._crowd(strangers_only=False)
-        if len(crowd) == 1:  # nobody has more than one: what is there goes on
+        largest = self._largest_holding(strangers_only=False)
+        if len(largest) == 1:  # no holder has more than one connection, so keep the existing ones
             return number
-        return next((one for one in crowd if one in self._resting), next(iter(crowd)))
+        return next(
+            (candidate for candidate in largest if candidate in self._idle), next(iter(largest))
+        )
 
-    def identified(self, number: int, who: str) -> None:
-        """Count the connection as `who`'s, who has made a request on it."""
-        if number in self._holders and self._holders[number] != (True, who):
+    def identified(self, number: int, actor: str) -> None:
+        """Attribute the connection to `actor`, which has made an authenticated request on it."""
+        if number in self._holders and self._holders[number] != (True, actor):
             self._remove(number)
-            self._put(number, (True, who))
+            self._put(number, (True, actor))
 
     def idle(self, number: int) -> None:
-        """The connection waits for its next request: closing it now costs nobody anything."""
+        """Mark the connection as idle, which makes it the preferred one to close."""
         if number in self._holders:
-            self._resting.add(number)
+            self._idle.add(number)
 
     def busy(self, number: int) -> None:
-        """The connection has a request."""
-        self._resting.discard(number)
+        """Mark the connection as serving a request."""
+        self._idle.discard(number)
 
     def closed(self, number: int) -> None:
-        """Forget the connection. Idempotent."""
-        self._resting.discard(number)
+        """Forget the connection. Calling this more than once is harmless."""
+        self._idle.discard(number)
         if number in self._holders:
             self._remove(number)
 
@@ -123,7 +140,10 @@ class ConnectionLimits:
             del self._held[holder]
         self.strangers -= not holder[0]
 
-    def _crowd(self, *, strangers_only: bool) -> dict[int, None]:
-        """All of whoever has the most."""
+    def _largest_holding(self, *, strangers_only: bool) -> dict[int, None]:
+        """Return the connections of the holder that has the most."""
         held = self._held.items()
-        return max((ones for (known, _), ones in held if not (known and strangers_only)), key=len)
+        return max(
+            (connections for (known, _), connections in held if not (known and strangers_only)),
+            key=len,
+        )

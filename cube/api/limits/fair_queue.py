@@ -1,10 +1,11 @@
-"""Work beside the event loop that requests ask for: one piece at a time, and nobody's queue is endless.
+"""Run requests' off-loop work one item at a time, with a bounded queue for each caller.
 
-Threads of one process take turns: two pieces at once would take twice as long each, and leave the loop
-half as many turns.
+Threads in one process share the GIL, so two concurrent items would each take twice as long and
+halve the event loop's share of the CPU.
 
-A caller who already waits for enough is refused with 503. Cost: with --insecure everybody is one caller.
-`scripts/bench doors_loop` measures what a viewer's worst requests do to the event loop.
+A caller whose queue is full gets a 503. The drawback is that with --insecure all clients count as
+one caller. `scripts/bench doors_loop` measures how a viewer's most expensive requests affect the
+event loop.
 """
 
 from __future__ import annotations
@@ -17,37 +18,40 @@ from cube.api.errors import Problem
 
 READING_BYTES_MAX = (
     2 << 20
-)  # of one caller's texts: four of the longest, or a thousand ordinary jobs
-THINKING_MAX = 8  # plans, explanations and the like that one caller waits for
+)  # queued input per caller: four jobs of the maximum size, or a thousand typical ones
+QUEUED_PLANS_MAX = 8  # queued plans, explanations and similar work per caller
 
 
 class FairQueue:
-    """Callers have turns: who asks for much waits for himself, and others for one piece of his."""
+    """A round-robin queue in which a busy caller delays each other caller by at most one item."""
 
     def __init__(self, own_max: int) -> None:
         self._own_max = own_max
         self._turn = asyncio.Lock()
-        self._own: dict[str, _Own] = {}
+        self._own: dict[str, _CallerQueue] = {}
 
     @contextlib.asynccontextmanager
     async def turn(self, caller: str, size: int = 1) -> AsyncIterator[None]:
-        """Nobody else's work goes on inside. `size` is in the unit of `own_max`. Raises Problem at once
-        when the caller waits for enough already."""
-        own = self._own.setdefault(caller, _Own())
-        if own.size and own.size + size > self._own_max:
+        """Wait for the caller's turn, and keep other work out for the duration of the block.
+
+        `size` has the same unit as `own_max`. Raise Problem immediately if the caller's queue is
+        full.
+        """
+        queue = self._own.setdefault(caller, _CallerQueue())
+        if queue.size and queue.size + size > self._own_max:
             raise Problem("overloaded", "this node is still busy with your earlier requests")
-        own.size += size
+        queue.size += size
         try:
-            async with own.turn, self._turn:
+            async with queue.turn, self._turn:
                 yield
         finally:
-            own.size -= size
-            if not own.size:
+            queue.size -= size
+            if not queue.size:
                 del self._own[caller]
 
 
-class _Own:
-    """What one caller waits for."""
+class _CallerQueue:
+    """The queued work of one caller."""
 
     def __init__(self) -> None:
         self.size = 0

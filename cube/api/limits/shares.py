@@ -1,6 +1,7 @@
-"""How much of what a node answers at once each user may take. Decisions only.
+"""Limit each user's share of a node's concurrent requests. This module does no I/O.
 
-Each kind of answer has places of its own: who follows logs takes none from who waits for a deployment.
+Each kind of request has its own slots, so log followers cannot starve clients that wait for a
+deployment.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from collections.abc import Mapping
 
 
 class Lane(enum.StrEnum):
-    """Kinds of answers; the word is what people are told."""
+    """A class of requests with its own concurrency limit. The value appears in error messages."""
 
     REQUESTS = "requests"
     WAITS = "blocking queries"
@@ -23,14 +24,16 @@ class Lane(enum.StrEnum):
     IMAGES = "image transfers"
 
 
-# One token gets half of the places: a team and its pipelines may share one, and others are still served.
-PART_OF_ONE = 2
-# The last sixteenth is for operators: they can remove the token that has all the rest.
-PART_OF_OPERATORS = 16
+# One token may use half of the slots. That is enough for a team and its pipelines, and leaves room
+# for others.
+TOKEN_SHARE_DIVISOR = 2
+# The last sixteenth is reserved for operators, so that they can revoke a token that is using up the
+# rest.
+OPERATOR_RESERVE_DIVISOR = 16
 
 
 class Shares:
-    """Counts what is being answered. `places`: of each lane."""
+    """A counter of the requests in progress. `places` is the number of slots in each lane."""
 
     def __init__(self, places: Mapping[Lane, int]) -> None:
         self._places = places
@@ -41,15 +44,17 @@ class Shares:
         return self._taken[lane]
 
     def take(self, lane: Lane, token: str, *, is_operator: bool) -> str | None:
-        """One more is answered, until give_back(). Or why not, and nothing has changed. `token`: whose it
-        is; empty where there are none."""
+        """Take a slot until give_back() and return None, or return the reason why none is available.
+
+        `token` identifies the caller, and is empty if the cluster has no tokens.
+        """
         places = self._places[lane]
         if not is_operator:
-            if self._taken_by[lane, token] >= max(1, places // PART_OF_ONE):
+            if self._taken_by[lane, token] >= max(1, places // TOKEN_SHARE_DIVISOR):
                 return (
                     f"this token already has {self._taken_by[lane, token]} open {lane} on this node"
                 )
-            places -= places // PART_OF_OPERATORS
+            places -= places // OPERATOR_RESERVE_DIVISOR
         if self._taken[lane] >= places:
             return f"this node already has {self._taken[lane]} open {lane}"
         self._taken[lane] += 1

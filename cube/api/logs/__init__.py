@@ -1,1 +1,1 @@
-"""Output of tasks: of one, and of all tasks of a job as one stream."""
+"""Serve the output of a single task, or of all tasks of a job as one stream."""

@@ -1,6 +1,7 @@
-"""/v1/jobs/{job}/logs: the output of all tasks of a job as one stream, through any node.
+"""The handler for /v1/jobs/{job}/logs, which merges the output of all of a job's tasks on any node.
 
-The node that is asked reads its own tasks, and asks each other node once for all of that node's.
+The node that receives the request reads its own tasks, and sends one request to each other node for
+that node's tasks.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from cube.api.call import Call
 from cube.api.errors import Problem, did_you_mean
 from cube.api.limits.shares import Lane
 from cube.api.logs.lines import CUBE, LINE_BYTES_MAX, Newest, encode
-from cube.api.logs.merge import LINES_AT_ONCE, MergedLines
+from cube.api.logs.merge import LINES_PER_CHUNK, MergedLines
 from cube.api.logs.task_logs import (
     HEARTBEAT,
     NDJSON,
@@ -44,20 +45,27 @@ from cube.model.task_ids import JobTaskIds
 from cube.model.views.answers import ProblemView
 from cube.model.views.tasks import LogLine
 
-TASKS_MAX = 50  # of one node, read at once: each holds a thread or open files there
-LINES_MAX = 10_000  # of the past; /v1/tasks/{task}/logs has all of a task
+TASKS_MAX = 50  # tasks read concurrently on one node; each holds a thread or open files
+LINES_MAX = 10_000  # limit on past lines; /v1/tasks/{task}/logs serves a task's full output
 TAIL_DEFAULT = 100
-JSON_LINE_BYTES_MAX = 8 * LINE_BYTES_MAX  # a control character takes six bytes
-PATIENCE_S = 2.0  # of who follows, for the past of a slow engine
-LONG_PATIENCE_S = 20.0  # of others, who want all of it in order
-FOR_NODES = 1.25  # more of it: another node has the same patience
-ANSWER_S = 30.0  # to the first line of another node, which may wait for its state and its engine
+JSON_LINE_BYTES_MAX = 8 * LINE_BYTES_MAX  # a control character takes six bytes in JSON
+PATIENCE_S = 2.0  # how long a follower waits for a slow engine's past output
+# the wait when not following, where complete and ordered output matters more
+HISTORY_TIMEOUT_S = 20.0
+# wait longer for other nodes, since they apply the same timeout themselves
+REMOTE_TIMEOUT_FACTOR = 1.25
+# for another node's first line; that node may be waiting for its state and its engine
+ANSWER_S = 30.0
 _LINE = msgspec.json.Decoder(LogLine)
 _PROBLEM = msgspec.json.Decoder(ProblemView)
 
 
 class Wanted(msgspec.Struct, frozen=True):
-    """`is_all`: all lines of the past, as far as they can be held. `group` empty, `version` 0: any."""
+    """The selection of a job's output that a request asks for.
+
+    `is_all` requests as many past lines as fit in memory. An empty `group` or a `version` of 0
+    matches any task.
+    """
 
     log: LogQuery
     is_all: bool
@@ -69,7 +77,7 @@ class Wanted(msgspec.Struct, frozen=True):
 
 
 async def show_job_logs(call: Call) -> web.StreamResponse:
-    """Return the output of all tasks of a job, a JSON object for each line."""
+    """Return the output of all tasks of a job, as one JSON object per line."""
     job = find_job(call.state, call.path("job"))
     wanted = _read_wanted(call, job)
     output = _Output(call, job, wanted).pieces()
@@ -79,33 +87,34 @@ async def show_job_logs(call: Call) -> web.StreamResponse:
 
 
 def _read_wanted(call: Call, job: Job) -> Wanted:
-    """Raises Problem."""
-    asked, log = call.query, read_query(call, LINES_MAX)
-    is_all = log.tail is None and bool(asked.get("tail") or asked.get("since"))
+    """Parse the query of a job log request. Raise Problem if it is invalid."""
+    parameters, log = call.query, read_query(call, LINES_MAX)
+    is_all = log.tail is None and bool(parameters.get("tail") or parameters.get("since"))
     if log.tail is None:
         log = msgspec.structs.replace(log, tail=LINES_MAX if is_all else TAIL_DEFAULT)
-    group = asked.get("group", "")
+    group = parameters.get("group", "")
     groups = {*job.spec.groups, *(task.group for task in call.state.tasks_under(job))}
     if group and group not in groups:
         hint = did_you_mean(group, groups) or f"groups: {', '.join(sorted(groups))}"
         raise Problem("not_found", f"job {job.name} has no group {shown(group)}", hint=hint)
-    version = query.integer(asked, "version", 0, 1) if asked.get("version") else 0
+    version = query.integer(parameters, "version", 0, 1) if parameters.get("version") else 0
     return Wanted(log, is_all, group, version)
 
 
 class _Output:
-    """One answer. Asked by another node, it is of this node's tasks only."""
+    """The merged output for one request. A request from another node covers only local tasks."""
 
     def __init__(self, call: Call, job: Job, wanted: Wanted) -> None:
         self._call, self._job, self._wanted = call, job, wanted
         self._cluster = call.api.cluster
         self._here = self._cluster.node_id()
         self._is_for_node = FORWARDED in call.request.headers
-        self._sources = MergedLines(self._say)
-        self._known: set[str] = set()  # tasks of this node and other nodes that are read, or were
-        self._has_told = False  # that some are left out
+        self._sources = MergedLines(self._notice)
+        # local tasks and other nodes that are being read or have been read
+        self._known: set[str] = set()
+        self._has_warned = False  # whether the client was warned that some tasks are omitted
 
-    def _say(self, node: str, text: str) -> LogLine:
+    def _notice(self, node: str, text: str) -> LogLine:
         return LogLine(rfc3339(self._call.api.host_clock.now_ms()), "", "", node, CUBE, text)
 
     async def pieces(self) -> AsyncGenerator[bytes, None]:
@@ -113,12 +122,12 @@ class _Output:
         try:
             self._look(log, is_first=True)
             past = await self._past()
-            for start in range(0, len(past), LINES_AT_ONCE):
-                yield encode(past[start : start + LINES_AT_ONCE])
+            for start in range(0, len(past), LINES_PER_CHUNK):
+                yield encode(past[start : start + LINES_PER_CHUNK])
             past.clear()
             if log.follow:
                 yield HEARTBEAT
-                sources.run("", self._keep_looking())
+                sources.run("", self._watch_for_new_tasks())
             sources.go_on()
             while (lines := await sources.next()) is not None:
                 yield encode(lines)
@@ -127,39 +136,45 @@ class _Output:
 
     async def _past(self) -> list[LogLine]:
         newest = Newest(self._wanted.log.tail or 0)
-        patience_s = PATIENCE_S if self._wanted.log.follow else LONG_PATIENCE_S
-        await self._sources.read_past(newest, patience_s * (1 if self._is_for_node else FOR_NODES))
+        timeout_s = PATIENCE_S if self._wanted.log.follow else HISTORY_TIMEOUT_S
+        await self._sources.read_past(
+            newest, timeout_s * (1 if self._is_for_node else REMOTE_TIMEOUT_FACTOR)
+        )
         lines = newest.in_order()
         if self._wanted.is_all and newest.left_out:
             text = f"older lines are left out: only the last {len(lines)} could be put in order"
-            note = self._say(self._cluster.state().name_of_node(self._here), text)
+            note = self._notice(self._cluster.state().name_of_node(self._here), text)
             lines.insert(0, msgspec.structs.replace(note, at=lines[0].at))
         return lines
 
-    async def _keep_looking(self) -> None:
-        """For tasks that come later, which are read from their beginning; until there can be none."""
-        ask = msgspec.structs.replace(self._wanted.log, tail=None, since_ms=0)
-        seen: object = None
+    async def _watch_for_new_tasks(self) -> None:
+        """Watch for new tasks and read them from the beginning, until the job is removed."""
+        log_query = msgspec.structs.replace(self._wanted.log, tail=None, since_ms=0)
+        previous: object = None
         while not self._is_over():
-            # Tasks change all the time, and which there are does not: a look takes milliseconds.
+            # Rescan only when the set of tasks or nodes changes. A scan takes milliseconds, and
+            # task states change constantly.
             state = self._cluster.state()
-            there = self._ids(state), state.nodes
-            if there != seen or self._wanted.version:  # which a task may get where it is
-                seen = there if self._look(ask) else None
+            current = self._ids(state), state.nodes
+            if current != previous or self._wanted.version:  # a task's version can change in place
+                previous = current if self._look(log_query) else None
             await asyncio.sleep(self._call.api.settings.stream_poll_ms / 1000)
 
     def _ids(self, state: ClusterState) -> dict[JobId, JobTaskIds]:
-        """Of the tasks of the job and its runs."""
+        """Return the task ids of the job and of its runs, by job id."""
         job = state.jobs.get(self._job.id, self._job)
-        return {one.id: state.ids_of_job(one.id) for one in (job, *state.runs_of(job))}
+        return {run.id: state.ids_of_job(run.id) for run in (job, *state.runs_of(job))}
 
     def _is_over(self) -> bool:
         job = self._cluster.state().jobs.get(self._job.id)
         return job is None or job.deleted
 
-    def _look(self, ask: LogQuery, *, is_first: bool = False) -> bool:
-        """Begin to read what is not read yet. False: some of it has no place now. Tasks that have not ended
-        come first, then the newest: in a job in trouble, those that failed last."""
+    def _look(self, log_query: LogQuery, *, is_first: bool = False) -> bool:
+        """Start reading any new sources. Return False if some must wait for a free slot.
+
+        Unfinished tasks have priority, followed by the newest tasks, which in a failing job are the
+        latest failures.
+        """
         state, sources = self._cluster.state(), self._sources
         ids = self._ids(state)
         nodes = () if self._is_for_node else self._other_nodes(state, ids.values())
@@ -169,38 +184,42 @@ class _Output:
             if task.job_id in ids and self._wanted.takes(task)
         ]
         tasks.sort(key=lambda task: (task.ended, -task.created_at_ms))
-        there = {*nodes, *(task.id for task in tasks)}
-        self._known = {name for name in self._known if name in there or sources.is_reading(name)}
+        current = {*nodes, *(task.id for task in tasks)}
+        self._known = {name for name in self._known if name in current or sources.is_reading(name)}
         for node_id in nodes:
             if node_id not in self._known and _may_answer(state.nodes.get(node_id)):
                 self._known.add(node_id)
                 name = state.name_of_node(node_id)
-                sources.add(node_id, name, partial(self._read_node, node_id), ask)
+                sources.add(node_id, name, partial(self._read_node, node_id), log_query)
         fresh = [task for task in tasks if task.id not in self._known]
         here = state.name_of_node(self._here)
-        room = max(0, TASKS_MAX - sum(sources.is_reading(task.id) for task in tasks))
-        for task in fresh[:room]:
+        free_slots = max(0, TASKS_MAX - sum(sources.is_reading(task.id) for task in tasks))
+        for task in fresh[:free_slots]:
             self._known.add(task.id)
-            sources.add(task.id, here, partial(read_lines, self._call, task), ask)
-        left_out = fresh[room:]
-        if left_out and not self._has_told:
-            self._has_told = True
+            sources.add(task.id, here, partial(read_lines, self._call, task), log_query)
+        left_out = fresh[free_slots:]
+        if left_out and not self._has_warned:
+            self._has_warned = True
             sources.tell(
                 here,
                 f"{len(left_out)} older tasks are left out: at most {TASKS_MAX} of a node are read at "
                 "once; choose a group or a version",
             )
-        if is_first:  # what they said before is not said among what comes
+        # skip these tasks permanently, so that their old output never appears among live lines
+        if is_first:
             self._known.update(task.id for task in left_out)
         return is_first or not left_out
 
     def _other_nodes(self, state: ClusterState, jobs: Iterable[JobTaskIds]) -> set[NodeId]:
-        """Those that have tasks which are wanted."""
+        """Return the other nodes that have tasks matching the request."""
         tasks = (state.tasks[task_id] for ids in jobs for task_id in ids)
         return {task.node_id for task in tasks if self._wanted.takes(task)} - {self._here}
 
-    async def _read_node(self, node_id: NodeId, ask: LogQuery) -> AsyncGenerator[Batch, None]:
-        """All of the job's tasks there. Raises Problem, Unavailable, ClientError."""
+    async def _read_node(self, node_id: NodeId, log_query: LogQuery) -> AsyncGenerator[Batch, None]:
+        """Yield the output of the job's tasks on another node.
+
+        May raise Problem, Unavailable or ClientError.
+        """
         node = self._cluster.state().nodes.get(node_id)
         if node is None or self._is_over():
             return
@@ -208,31 +227,31 @@ class _Output:
             raise Unavailable("the node is down; the output of its tasks cannot be read")
         path = f"/v1/jobs/{quote(self._job.name, safe='')}/logs"
         opening = forwarding.opened(
-            self._call, node, path, parameters=self._parameters(ask), lasts=ask.follow
+            self._call, node, path, parameters=self._parameters(log_query), lasts=log_query.follow
         )
         async with contextlib.AsyncExitStack() as stack:
             stack.enter_context(_hop(self._call))
             try:
                 async with asyncio.timeout(ANSWER_S):
                     upstream = await stack.enter_async_context(opening)
-            except TimeoutError:  # a frozen agent accepts, too
+            except TimeoutError:  # the kernel accepts connections even for a frozen agent
                 raise Unavailable("the node is not responding") from None
             if upstream.status != 200:
-                await _raise_refusal(node, upstream)
+                await _raise_remote_error(node, upstream)
                 return
             pieces = read_remote(self._call, node, upstream)
             async with contextlib.aclosing(_lines_of(pieces)) as batches:
                 async for lines in batches:
                     yield lines
 
-    def _parameters(self, ask: LogQuery) -> dict[str, str]:
+    def _parameters(self, log_query: LogQuery) -> dict[str, str]:
         found = {
-            "stream": ",".join(ask.streams),
-            "tail": "all" if ask.tail is None or self._wanted.is_all else str(ask.tail),
-            "follow": str(int(ask.follow)),
+            "stream": ",".join(log_query.streams),
+            "tail": "all" if log_query.tail is None or self._wanted.is_all else str(log_query.tail),
+            "follow": str(int(log_query.follow)),
         }
-        if ask.since_ms:
-            found["since"] = f"{ask.since_ms / 1000:.3f}"
+        if log_query.since_ms:
+            found["since"] = f"{log_query.since_ms / 1000:.3f}"
         if self._wanted.group:
             found["group"] = self._wanted.group
         if self._wanted.version:
@@ -246,7 +265,7 @@ def _may_answer(node: Node | None) -> bool:
 
 @contextlib.contextmanager
 def _hop(call: Call) -> Iterator[None]:
-    """A connection to another node, counted. Raises Problem."""
+    """Count a connection to another node against the limit. Raise Problem if the limit is reached."""
     shares = call.api.shares
     trust = call.api.cluster.state().trust
     token, is_operator = share_of(call.identity, call.request.headers, trust)
@@ -259,31 +278,31 @@ def _hop(call: Call) -> Iterator[None]:
         shares.give_back(Lane.HOPS, token)
 
 
-async def _raise_refusal(node: Node, upstream: aiohttp.ClientResponse) -> None:
-    """Nothing is raised where the job is gone there."""
+async def _raise_remote_error(node: Node, upstream: aiohttp.ClientResponse) -> None:
+    """Raise Unavailable for another node's error response, unless the job no longer exists there."""
     answer = await forwarding.pass_on(upstream)
     assert isinstance(answer.body, bytes)
     try:
-        told = _PROBLEM.decode(answer.body)
+        problem = _PROBLEM.decode(answer.body)
     except msgspec.MsgspecError:
         raise Unavailable(f"the node answered with HTTP status {upstream.status}") from None
-    if told.code == "no_route":
+    if problem.code == "no_route":
         raise Unavailable(
             f"the node runs Cube {node.facts.version}, which cannot send the output of a job; "
             "`cube logs` reads it task by task"
         )
-    if told.code != "not_found":
-        raise Unavailable(told.detail)
+    if problem.code != "not_found":
+        raise Unavailable(problem.detail)
 
 
 async def _lines_of(pieces: AsyncIterator[bytes]) -> AsyncGenerator[Batch, None]:
-    """What another node sends. Raises Unavailable."""
+    """Decode another node's NDJSON stream into batches of lines. Raise Unavailable if it is malformed."""
     rest = b""
     async for piece in pieces:
-        *whole, rest = (rest + piece).split(b"\n")
+        *complete, rest = (rest + piece).split(b"\n")
         lines: list[LogLine] = []
         try:
-            for data in whole:
+            for data in complete:
                 if data:
                     lines.append(_LINE.decode(data))
                     continue

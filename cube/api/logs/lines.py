@@ -1,4 +1,4 @@
-"""Lines of tasks' output as values: made of a driver's chunks, put in order, written as JSON. Pure."""
+"""Split a driver's output chunks into lines, order them and encode them as JSON, without any I/O."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from cube.model.launch import LogChunk
 from cube.model.units import format_size
 from cube.model.views.tasks import LogLine
 
-CUBE = "cube"  # the stream of what Cube says about the output
-LINE_BYTES_MAX = 64 * 1024  # a longer line comes in pieces, as `cube logs` prints it
-HELD_BYTES_MAX = 2 << 20  # of past lines that are put in order: some 10,000 of usual length
-LINE_COST_BYTES = 200  # of a line beside its text
+CUBE = "cube"  # the stream name for Cube's own notices about the output
+LINE_BYTES_MAX = 64 * 1024  # longer lines are split, as `cube logs` does
+HELD_BYTES_MAX = 2 << 20  # memory for sorting past lines; about 10,000 typical lines
+LINE_COST_BYTES = 200  # memory overhead of a line in addition to its text
 _ENCODER = msgspec.json.Encoder()
 
 
@@ -31,34 +31,32 @@ def gap_text(chunk: LogChunk) -> str:
 
 
 class Lines:
-    """Puts one task's chunks together to lines. A line's time is that of the chunk that begins it."""
+    """An assembler of one task's chunks into lines, each timestamped by the chunk that starts it."""
 
     def __init__(self, task: str, task_id: str, node: str) -> None:
         self._task, self._task_id, self._node = task, task_id, node
-        self._open: dict[
-            str, tuple[str | None, bytes]
-        ] = {}  # by stream: a line that is not whole yet
+        self._open: dict[str, tuple[str | None, bytes]] = {}  # the incomplete last line, by stream
 
     def of(self, chunk: LogChunk) -> list[LogLine]:
-        """The lines that are whole now."""
+        """Add a chunk and return the lines that it completes."""
         at, found = rfc3339(chunk.at_ms), []
         if chunk.dropped_bytes:
             found = [*self._end(chunk.stream), self._line(at, CUBE, gap_text(chunk).encode())]
         began_at, start = self._open.pop(chunk.stream, (at, b""))
-        *whole, rest = (start + chunk.data).split(b"\n")
+        *complete, rest = (start + chunk.data).split(b"\n")
         while len(rest) > LINE_BYTES_MAX:
-            whole.append(rest[:LINE_BYTES_MAX])
+            complete.append(rest[:LINE_BYTES_MAX])
             rest = rest[LINE_BYTES_MAX:]
-        if whole:
-            found.append(self._line(began_at, chunk.stream, whole[0]))
-            found += [self._line(at, chunk.stream, data) for data in whole[1:]]
+        if complete:
+            found.append(self._line(began_at, chunk.stream, complete[0]))
+            found += [self._line(at, chunk.stream, data) for data in complete[1:]]
             began_at = at
         if rest:
             self._open[chunk.stream] = (began_at, rest)
         return found
 
     def end(self) -> list[LogLine]:
-        """What was written last, and is not a whole line."""
+        """Flush and return any incomplete final lines."""
         return [line for stream in list(self._open) for line in self._end(stream)]
 
     def _end(self, stream: str) -> list[LogLine]:
@@ -71,14 +69,18 @@ class Lines:
 
 
 class Newest:
-    """The newest lines of several sources, each of which comes in order; older ones are not held. What is
-    said of nodes is no output: it comes last, and is not counted."""
+    """A bounded buffer that keeps the newest lines from several ordered sources.
+
+    Notices about nodes are not task output, so they come last and do not count towards the limit.
+    """
 
     def __init__(self, count: int) -> None:
         self._count = count
-        self._lines: list[tuple[str, int, LogLine]] = []  # a heap, by time and arrival
-        self._latest: dict[str, str] = {}  # a line never sorts before an earlier one of its source
-        self._of_nodes: list[LogLine] = []
+        # a heap, ordered by time and then by arrival
+        self._lines: list[tuple[str, int, LogLine]] = []
+        # latest time by source, to keep each source's lines in order
+        self._latest: dict[str, str] = {}
+        self._node_notices: list[LogLine] = []
         self._bytes = self._number = 0
         self.left_out = 0
 
@@ -86,7 +88,7 @@ class Newest:
         latest = self._latest.get(source, "")
         for line in lines:
             if not line.task:
-                self._of_nodes.append(line)
+                self._node_notices.append(line)
                 continue
             latest = max(latest, line.at or "")
             self._number += 1
@@ -98,4 +100,4 @@ class Newest:
         self._latest[source] = latest
 
     def in_order(self) -> list[LogLine]:
-        return [line for _, _, line in sorted(self._lines)] + self._of_nodes
+        return [line for _, _, line in sorted(self._lines)] + self._node_notices

@@ -1,6 +1,7 @@
-"""Lines of several sources as one stream: the past in order of time, then what comes, as it comes.
+"""Merge lines from several sources, with past lines in time order and new lines as they arrive.
 
-A source that fails is one line, and is gone on with where it was. It may be a task or a whole node.
+A source is a task or a whole node. If a source fails, one notice is emitted and reading resumes
+where it stopped.
 """
 
 from __future__ import annotations
@@ -19,25 +20,30 @@ from cube.api.logs.task_logs import Batch, LogQuery, read_since_ms
 from cube.model.errors import CubeError
 from cube.model.views.tasks import LogLine
 
-BATCHES_WAITING_MAX = 16  # then no source is read any further
-LINES_AT_ONCE = 500  # are one piece of the answer
+BATCHES_WAITING_MAX = 16  # when the queue is full, all sources pause
+LINES_PER_CHUNK = 500  # lines per chunk of the response
 RETRY_S, RETRY_S_MAX = 1.0, 15.0
 
 Source = Callable[[LogQuery], AsyncGenerator[Batch, None]]
 
 
 class MergedLines:
-    """Each source is read on a task of its own, into one short queue: who reads slowly makes all of them
-    wait. `tell` makes a line of a node's name and a sentence."""
+    """A merger that reads each source in its own asyncio task, into one short queue.
+
+    A slow consumer therefore slows down all sources. `tell` builds a notice line from a node's name
+    and a message.
+    """
 
     def __init__(self, tell: Callable[[str, str], LogLine]) -> None:
-        self._tell = tell
+        self._make_notice = tell
         self._queue: asyncio.Queue[tuple[str, Batch]] = asyncio.Queue(BATCHES_WAITING_MAX)
         self._reading: dict[str, asyncio.Task[None]] = {}
-        self._behind: dict[str, str] = {}  # sources whose past has not come yet, with their nodes
-        self._is_live = asyncio.Event()  # the past is out
-        self._told: list[LogLine] = []  # and not taken yet
-        self._failing: dict[str, tuple[str, str]] = {}  # sources, with what was told of them
+        # node name of each source whose past lines are still outstanding
+        self._behind: dict[str, str] = {}
+        self._is_live = asyncio.Event()  # set once the past lines have been sent
+        self._notices: list[LogLine] = []  # notices that have not been delivered yet
+        # the reported (node, message) of each failing source
+        self._failing: dict[str, tuple[str, str]] = {}
         self._bug: BaseException | None = None
 
     def add(self, name: str, node: str, source: Source, ask: LogQuery) -> None:
@@ -45,7 +51,7 @@ class MergedLines:
         self.run(name, self._read(name, node, source, ask))
 
     def run(self, name: str, work: Coroutine[object, object, None]) -> None:
-        """There may be more lines until it has ended."""
+        """Run `work` in the background, and keep the stream open until it finishes."""
         task = self._reading[name] = asyncio.create_task(work)
         task.add_done_callback(lambda _: self._on_done(name, task))
 
@@ -59,17 +65,18 @@ class MergedLines:
         return name in self._reading
 
     def tell(self, node: str, text: str) -> None:
-        self._told.append(self._tell(node, text))
+        self._notices.append(self._make_notice(node, text))
         self._wake()
 
     def _wake(self) -> None:
-        with contextlib.suppress(asyncio.QueueFull):  # then nobody sleeps
+        # if the queue is full, the consumer is not waiting
+        with contextlib.suppress(asyncio.QueueFull):
             self._queue.put_nowait(("", []))
 
-    async def read_past(self, newest: Newest, patience_s: float) -> None:
-        """Of all sources; of one that is too slow it comes later."""
+    async def read_past(self, newest: Newest, timeout_s: float) -> None:
+        """Collect the past lines of all sources into `newest`. Lines of a slow source arrive later."""
         try:
-            async with asyncio.timeout(patience_s):
+            async with asyncio.timeout(timeout_s):
                 while self._behind:
                     name, lines = await self._take()
                     if lines is None:
@@ -78,24 +85,24 @@ class MergedLines:
                         newest.add(name, lines)
         except TimeoutError:
             for name, node in self._behind.items():
-                text = f"no response within {patience_s:g}s; older lines may come later"
-                self._tell_failure(name, node, text)
+                text = f"no response within {timeout_s:g}s; older lines may come later"
+                self._report_failure(name, node, text)
 
     def go_on(self) -> None:
-        """The past has been sent."""
+        """Let the sources continue with live output, now that the past lines have been sent."""
         self._is_live.set()
 
     async def next(self) -> list[LogLine] | None:
-        """All that waits; None: nothing can come any more."""
+        """Return the next available lines, or None once all sources have finished."""
         found: list[LogLine] = []
-        while len(found) < LINES_AT_ONCE:
-            if self._queue.empty() and (found or self._told or not self._reading):
+        while len(found) < LINES_PER_CHUNK:
+            if self._queue.empty() and (found or self._notices or not self._reading):
                 break
             _, lines = await self._take()
             found += lines or ()
         self._raise_bug()
-        found += self._told
-        self._told.clear()
+        found += self._notices
+        self._notices.clear()
         return found or None
 
     async def _take(self) -> tuple[str, Batch]:
@@ -114,37 +121,42 @@ class MergedLines:
         if reading:
             await asyncio.wait(reading)
 
-    async def _read(self, name: str, node: str, source: Source, ask: LogQuery) -> None:
-        """A break is told only if the next try fails, too: that says why, and a restarted agent is soon
-        back."""
-        place, pause_s, is_over, is_well = Place(), RETRY_S, False, False
+    async def _read(self, name: str, node: str, source: Source, log_query: LogQuery) -> None:
+        """Read a source into the queue, reconnecting after failures when following.
+
+        A failure is reported only if the retry also fails. The second error is more informative,
+        and a restarted agent comes back quickly.
+        """
+        position, pause_s, is_over, is_healthy = Place(), RETRY_S, False, False
         while not is_over:
             try:
-                async with contextlib.aclosing(source(ask)) as batches:
+                async with contextlib.aclosing(source(log_query)) as batches:
                     async for lines in batches:
                         self._failing.pop(name, None)
-                        pause_s, is_well = RETRY_S, True
-                        await self._put(name, lines and place.fresh(lines))
+                        pause_s, is_healthy = RETRY_S, True
+                        await self._put(name, lines and position.fresh(lines))
                 is_over = True
             except (CubeError, Problem, aiohttp.ClientError) as error:
-                is_over = not ask.follow
-                if is_over or not is_well:
-                    self._tell_failure(name, node, str(error) or type(error).__name__)
-                is_well = False
+                is_over = not log_query.follow
+                if is_over or not is_healthy:
+                    self._report_failure(name, node, str(error) or type(error).__name__)
+                is_healthy = False
             await self._put(name, None)
             if not is_over:
                 await asyncio.sleep(pause_s)
                 pause_s = min(2 * pause_s, RETRY_S_MAX)
-                if since := place.resume():
-                    ask = msgspec.structs.replace(ask, tail=None, since_ms=read_since_ms(since, 0))
+                if since := position.resume():
+                    log_query = msgspec.structs.replace(
+                        log_query, tail=None, since_ms=read_since_ms(since, 0)
+                    )
 
     async def _put(self, name: str, lines: Batch) -> None:
         await self._queue.put((name, lines))
         if lines is None:
             await self._is_live.wait()
 
-    def _tell_failure(self, name: str, node: str, text: str) -> None:
-        """Once, until it is well again; and once for all tasks of an engine."""
+    def _report_failure(self, name: str, node: str, text: str) -> None:
+        """Report a source's failure once until it recovers, and only once for all tasks of an engine."""
         if name in self._failing:
             return
         if (node, text) not in self._failing.values():
@@ -153,30 +165,36 @@ class MergedLines:
 
 
 class Place:
-    """Where a source is: what it said in its latest millisecond. Asked to go on from there, it says that
-    again."""
+    """A source's read position, including the lines that it sent in its latest millisecond.
+
+    A resumed source repeats those lines, so they must be filtered out.
+    """
 
     def __init__(self) -> None:
         self._at = ""
-        self._said: Counter[LogLine] = Counter()
-        self._again: Counter[LogLine] = Counter()
+        self._delivered: Counter[LogLine] = Counter()
+        self._expected_repeats: Counter[LogLine] = Counter()
 
     def resume(self) -> str:
-        """Since when to ask; empty: nothing was said yet."""
-        self._again = Counter(self._said)
+        """Return the timestamp to resume from, or "" if no line has been read yet."""
+        self._expected_repeats = Counter(self._delivered)
         return self._at
 
     def fresh(self, lines: Sequence[LogLine]) -> list[LogLine]:
-        """Those that were not there before."""
-        found = [line for line in lines if not self._is_again(line)] if self._again else list(lines)
+        """Return the lines that were not delivered before, and advance the position."""
+        found = (
+            [line for line in lines if not self._is_repeat(line)]
+            if self._expected_repeats
+            else list(lines)
+        )
         latest = max((line.at or "" for line in found), default="")
         if latest > self._at:
-            self._at, self._said = latest, Counter()
-        self._said.update(line for line in found if line.at == self._at)
+            self._at, self._delivered = latest, Counter()
+        self._delivered.update(line for line in found if line.at == self._at)
         return found
 
-    def _is_again(self, line: LogLine) -> bool:
-        if not self._again[line]:
+    def _is_repeat(self, line: LogLine) -> bool:
+        if not self._expected_repeats[line]:
             return False
-        self._again[line] -= 1
+        self._expected_repeats[line] -= 1
         return True

@@ -1,4 +1,4 @@
-"""/v1/tasks/{task}/logs: from the node that has the task, through any node."""
+"""The handler for /v1/tasks/{task}/logs, which fetches output from the task's node through any node."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ from cube.model.units import parse_duration_ms
 from cube.model.views.tasks import LogLine
 
 STREAMS = ("stdout", "stderr")
-TAIL_MAX = 1_000_000  # lines; what a node keeps is less
+TAIL_MAX = 1_000_000  # lines; more than a node keeps
 FORMATS = ("text", "json")
 TEXT, NDJSON = "text/plain; charset=utf-8", "application/x-ndjson"
-HEARTBEAT = b"\n"  # between lines of JSON; the first says that all there was before has been sent
+HEARTBEAT = b"\n"  # an empty line between JSON lines; the first one marks the end of past output
 _SECONDS = re.compile(r"\d{1,12}(\.\d{1,3})?")
 
 
@@ -44,11 +44,11 @@ class LogQuery(msgspec.Struct, frozen=True):
     timestamps: bool = False
 
 
-Batch = list[LogLine] | None  # None: all that there was before has come
+Batch = list[LogLine] | None  # None marks the end of past output
 
 
 async def show_logs(call: Call) -> web.StreamResponse:
-    """Return the output of a task; with `follow=1`, new output too, until the task has finished."""
+    """Return the output of a task. With `follow=1`, keep streaming until the task has finished."""
     wanted = read_query(call)
     is_json = "json" in (query.words(call.query, "format", FORMATS) or ())
     if is_json and wanted.timestamps:
@@ -82,7 +82,7 @@ def new_response(content_type: str) -> web.StreamResponse:
 
 
 def read_query(call: Call, tail_max: int = TAIL_MAX) -> LogQuery:
-    """Raises Problem."""
+    """Parse the query of a log request. Raise Problem if it is invalid."""
     found = call.query
     tail_text = found.get("tail", "all")
     streams = query.words(found, "stream", STREAMS)
@@ -96,14 +96,15 @@ def read_query(call: Call, tail_max: int = TAIL_MAX) -> LogQuery:
 
 
 def read_since_ms(text: str, now_ms: int) -> int:
-    """`10m` ago, seconds since the epoch, or RFC 3339. 0: from the beginning."""
+    """Parse `since` as an age (`10m`), Unix seconds or RFC 3339. Return 0 if it is empty."""
     if not text:
         return 0
     if _SECONDS.fullmatch(text):
         return round(float(text) * 1000)
     try:
         if "T" in text or "-" in text:
-            at = datetime.datetime.fromisoformat(text.replace(" ", "+"))  # an unquoted +02:00
+            # an unescaped + in +02:00 arrives as a space
+            at = datetime.datetime.fromisoformat(text.replace(" ", "+"))
             return round(at.timestamp() * 1000) if at.tzinfo else _no_zone()
         return max(0, now_ms - parse_duration_ms(text))
     except (ValueError, OverflowError) as error:
@@ -134,7 +135,7 @@ async def _json(call: Call, task: Task, wanted: LogQuery) -> AsyncIterator[bytes
 
 
 async def read_lines(call: Call, task: Task, wanted: LogQuery) -> AsyncGenerator[Batch, None]:
-    """Of a task of this node. Raises DriverFailed."""
+    """Yield batches of output lines of a task on this node. May raise DriverFailed."""
     lines = Lines(task.name, task.id, call.api.cluster.state().name_of_node(task.node_id))
     async with contextlib.aclosing(_chunks(call, task, wanted)) as chunks:
         async for chunk in chunks:
@@ -148,12 +149,14 @@ async def read_lines(call: Call, task: Task, wanted: LogQuery) -> AsyncGenerator
 async def _chunks(
     call: Call, task: Task, wanted: LogQuery
 ) -> AsyncGenerator[LogChunk | None, None]:
-    """Of all attempts; when following, until the task has ended: a driver knows attempts only. None: its
-    driver has no more for now."""
-    # What comes after nothing was wanted is new.
+    """Yield the output chunks of all of a task's attempts, and None when the driver runs dry.
+
+    A driver follows only one attempt, so this function keeps following until the task has ended.
+    """
+    # With tail=0, skip all past output, also when reading resumes.
     latest_ms = call.api.host_clock.now_ms() if wanted.tail == 0 else wanted.since_ms
     while True:
-        seen = _reached(call, task)
+        last_progress = _progress_of(call, task)
         chunks = call.api.cluster.local_tasks.logs(
             task, streams=wanted.streams, tail=wanted.tail, since_ms=wanted.since_ms,
             follow=wanted.follow,
@@ -167,35 +170,39 @@ async def _chunks(
             if close is not None:
                 await close()
         yield None
-        if not wanted.follow or seen is None:
+        if not wanted.follow or last_progress is None:
             return
-        await _until_it_goes_on(call, task, seen)
+        await _wait_for_more_output(call, task, last_progress)
         wanted = msgspec.structs.replace(wanted, tail=None, since_ms=latest_ms)
 
 
-Reached = tuple[int, TaskState]
+TaskProgress = tuple[int, TaskState]
 
 
-def _reached(call: Call, task: Task) -> Reached | None:
-    """Attempt and state by this node's state; None once the task has ended."""
+def _progress_of(call: Call, task: Task) -> TaskProgress | None:
+    """Return the task's attempt and state as this node knows them, or None if it has ended."""
     now = call.api.cluster.state().tasks.get(task.id)
     return None if now is None or now.ended else (now.attempt, now.state)
 
 
-async def _until_it_goes_on(call: Call, task: Task, seen: Reached) -> None:
-    """There may be more output than there was: another attempt, or the first one at last."""
+async def _wait_for_more_output(call: Call, task: Task, last_progress: TaskProgress) -> None:
+    """Wait until the task ends or may have new output, because an attempt has started."""
     while True:
-        now = _reached(call, task)
-        if now is None or now[0] != seen[0] or (now != seen and now[1] is TaskState.RUNNING):
+        now = _progress_of(call, task)
+        if (
+            now is None
+            or now[0] != last_progress[0]
+            or (now != last_progress and now[1] is TaskState.RUNNING)
+        ):
             return
         await asyncio.sleep(call.api.settings.stream_poll_ms / 1000)
 
 
 class Gaps:
-    """Says in the output itself, on a line of its own, where some of it is missing."""
+    """A filter that inserts a notice line wherever output was dropped."""
 
     def __init__(self) -> None:
-        self._ends_open = False  # what was sent last was not the end of a line
+        self._ends_open = False  # True if the last chunk did not end with a newline
 
     def told(self, chunk: LogChunk) -> Iterator[LogChunk]:
         if chunk.dropped_bytes:
@@ -209,11 +216,13 @@ class Gaps:
 
 
 class Stamps:
-    """Puts the time before each line. A line's time is that of the chunk that begins it. Two streams
-    share no line: one that the other breaks into goes on in a line of its own."""
+    """A filter that prefixes each line with the time of the chunk that starts it.
+
+    Two streams never share a line. A line that the other stream interrupts continues on a new line.
+    """
 
     def __init__(self) -> None:
-        self._open = ""  # the stream whose line is not complete, if what came last began one
+        self._open = ""  # the stream whose last line is incomplete, if any
 
     def of(self, chunk: LogChunk) -> bytes:
         if not chunk.data:
@@ -223,9 +232,9 @@ class Stamps:
         ends_open = bool(lines[-1])
         if not ends_open:
             lines.pop()
-        goes_on = self._open == chunk.stream
-        head = b"" if goes_on else stamp
-        if self._open and not goes_on:
+        continues_line = self._open == chunk.stream
+        head = b"" if continues_line else stamp
+        if self._open and not continues_line:
             head = b"\n" + stamp
         self._open = chunk.stream if ends_open else ""
         return head + (b"\n" + stamp).join(lines) + (b"" if ends_open else b"\n")
@@ -244,22 +253,25 @@ async def _forward(
             return await relay(call, response, chunks, follow=wanted.follow)
     except aiohttp.ClientError as error:
         raise forwarding.unreachable(node, error) from None
-    except Unavailable as error:  # before the first byte
+    except Unavailable as error:  # raised before the first byte was sent
         raise Problem("node_unreachable", str(error)) from None
 
 
 async def read_remote(
     call: Call, node: Node, upstream: aiohttp.ClientResponse
 ) -> AsyncIterator[bytes]:
-    """What the other node sends. Raises Unavailable when it breaks off, or is declared down: a host
-    that vanished sends nothing, not even an end."""
+    """Yield another node's response body. Raise Unavailable if it breaks off or the node goes down.
+
+    The node's status is polled because a host that vanishes never closes the connection.
+    """
     poll_s = 5 * call.api.settings.stream_poll_ms / 1000
     while True:
         try:
             async with asyncio.timeout(poll_s):
                 chunk = await upstream.content.readany()
-        # First: a socket's own timeout is a TimeoutError, too, and would be raised again at once, for ever.
-        except aiohttp.ClientError:  # says no more in other words
+        # Catch ClientError first. A socket timeout is also a TimeoutError, and would otherwise be
+        # retried in an endless loop.
+        except aiohttp.ClientError:  # the original error adds no information
             raise Unavailable(f"lost the connection to node {node.name}") from None
         except TimeoutError:
             now = call.api.cluster.state().nodes.get(node.id)

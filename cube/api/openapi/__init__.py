@@ -1,1 +1,1 @@
-"""The API described for programs, /v1/openapi.json: made of the routes and their handlers."""
+"""Generate /v1/openapi.json from the routes and their handlers."""

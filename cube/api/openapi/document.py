@@ -1,4 +1,4 @@
-"""The API described for programs (OpenAPI 3.1), made of the routes and of what handlers declare."""
+"""Build the OpenAPI 3.1 document from the routes and their handlers' types and docstrings."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ the dashboard; `/v2/`, the image registry, which follows the OCI distribution sp
 `/nodes` and `/stats` are the API of the book on Cube, in its spelling.
 """
 EXAMPLES = Path(__file__).parent / "examples.json"  # written by scripts/tools/api-examples
-_OTHERS = ("/v1/internal/", "/v2/", "/ui", "/.well-known/")
+_UNDOCUMENTED_PREFIXES = ("/v1/internal/", "/v2/", "/ui", "/.well-known/")
 EVENTS = "text/event-stream"
 _RESET: Schema = {
     "description": "of `reset`: earlier events are forgotten, so read the state again",
@@ -45,7 +45,7 @@ _RESET: Schema = {
     "required": ["index"],
     "additionalProperties": False,
 }
-# Of each event, as tools that know Server-Sent Events read them.
+# The schema of one event, in the form that tools with Server-Sent Events support expect.
 _SSE: Schema = {
     "type": "object",
     "properties": {
@@ -74,38 +74,42 @@ _TAGS = {
     "cluster": "Status, events, settings, keys, Raft, gossip",
     _BOOK: "The API of the book on Cube",
 }
-# Statuses of refusals that a route of this kind can give, beside those of every route.
+# Error statuses that each kind of route can return, in addition to those common to all routes.
 _READ = frozenset({429, 503})
-_REFUSALS = {
+_ERROR_STATUSES = {
     Kind.PLAIN: frozenset({503}),
     Kind.READ: _READ,
     Kind.PAGE: _READ,
     Kind.STREAM: _READ,
     Kind.WRITE: frozenset({409, 503, 504}),
 }
-_ELSEWHERE = re.compile(
+_FORWARDED_ROUTES = re.compile(
     r"/v1/(tasks|nodes)/{\w+}/(logs|stats|exec|signal|volumes.*|gc|debug)|/v1/jobs/{job}/tags"
 )
 
 
 def described(routes: Iterable[Route]) -> list[Route]:
-    """Those that are for users' programs."""
-    return [route for route in routes if route.path != "/" and not route.path.startswith(_OTHERS)]
+    """Return the routes that belong to the public API."""
+    return [
+        route
+        for route in routes
+        if route.path != "/" and not route.path.startswith(_UNDOCUMENTED_PREFIXES)
+    ]
 
 
 def document(routes: Iterable[Route]) -> Schema:
-    """Raises TypeError, which says what a route lacks."""
-    told = described(routes)
+    """Build the OpenAPI document. Raise TypeError if a route lacks a required declaration."""
+    public_routes = described(routes)
     shapes: list[object] = [ProblemView]
-    for route in told:
+    for route in public_routes:
         shapes += [*bodies_of(route).values(), *answers_of(route)]
     schemas, components = schemas_of(shapes)
     examples = msgspec.json.decode(EXAMPLES.read_bytes()) if EXAMPLES.exists() else {}
-    left = iter(schemas[1:])
+    remaining = iter(schemas[1:])
     paths: dict[str, Schema] = {}
-    for route in told:
+    for route in public_routes:
         path = re.sub(r":[^}]+}", "}", route.path)
-        paths.setdefault(path, {})[route.method.lower()] = _operation(route, left, examples)
+        paths.setdefault(path, {})[route.method.lower()] = _operation(route, remaining, examples)
     return {
         "openapi": "3.1.0",
         "info": {
@@ -120,7 +124,8 @@ def document(routes: Iterable[Route]) -> Schema:
         "components": {
             "schemas": components,
             "responses": {
-                str(status): _refusal(status) for status in sorted({s for s, _ in CODES.values()})
+                str(status): _error_response(status)
+                for status in sorted({s for s, _ in CODES.values()})
             },
             "headers": {
                 name: {"description": text, "schema": schema}
@@ -134,7 +139,7 @@ def document(routes: Iterable[Route]) -> Schema:
     }
 
 
-# What a handler declares
+# Handler declarations
 
 
 def name_of(route: Route) -> str:
@@ -142,10 +147,10 @@ def name_of(route: Route) -> str:
 
 
 def answers_of(route: Route) -> list[object]:
-    """The types of its JSON. Raises TypeError."""
-    told = get_type_hints(route.answer)["return"]
-    options = (told,) if get_origin(told) is Reply else get_args(told)
-    found = [get_args(one)[0] for one in options if get_origin(one) is Reply]
+    """Return the JSON response types of a route. Raise TypeError if it declares no response."""
+    return_type = get_type_hints(route.answer)["return"]
+    options = (return_type,) if get_origin(return_type) is Reply else get_args(return_type)
+    found = [get_args(option)[0] for option in options if get_origin(option) is Reply]
     if not found and not route.media and 204 not in route.statuses:
         raise TypeError(
             f"{route.method} {route.path}: let {name_of(route)} return Reply[…], with the type of its "
@@ -155,14 +160,14 @@ def answers_of(route: Route) -> list[object]:
 
 
 def bodies_of(route: Route) -> dict[str, object]:
-    """Types by media type."""
+    """Return a route's request body types, by media type."""
     if route.body is None or isinstance(route.body, dict):
         return dict(route.body or {})
     return {JSON: route.body}
 
 
 def sentences_of(route: Route) -> tuple[str, str]:
-    """The first sentence of the handler's docstring, and the rest. Raises TypeError."""
+    """Split the handler's docstring into its first sentence and the rest. Raise TypeError if missing."""
     text = inspect.getdoc(route.answer)
     if not text:
         raise TypeError(
@@ -173,11 +178,11 @@ def sentences_of(route: Route) -> tuple[str, str]:
     return first.removesuffix("."), rest.strip()
 
 
-# The document's parts
+# Parts of the document
 
 
 def _operation(route: Route, schemas: Iterator[Schema], examples: dict[str, Any]) -> Schema:
-    """Takes its schemas from the front of `schemas`."""
+    """Build a route's operation object, consuming its schemas from the front of `schemas`."""
     summary, more = sentences_of(route)
     example = examples.get(name_of(route), {})
     bodies = {media: {"schema": next(schemas)} for media in bodies_of(route)}
@@ -202,7 +207,7 @@ def _operation(route: Route, schemas: Iterator[Schema], examples: dict[str, Any]
     }
     found["responses"] |= {
         str(status): {"$ref": f"#/components/responses/{status}"}
-        for status in sorted(_refusals(route))
+        for status in sorted(_error_statuses(route))
     }
     return {key: value for key, value in found.items() if value or key == "security"}
 
@@ -243,9 +248,11 @@ def _shared_parameters() -> Schema:
         name: _parameter("query", name, *query_parameter("", name))
         for name in READ_PARAMETERS | PAGE_PARAMETERS
     }
-    shared |= {name: _parameter("header", name, *told) for name, told in HEADERS.items()}
-    for key, told in PATHS.items():
-        shared[f"path.{key}"] = _parameter("path", key.rpartition(".")[2], *told)
+    shared |= {
+        name: _parameter("header", name, *definition) for name, definition in HEADERS.items()
+    }
+    for key, definition in PATHS.items():
+        shared[f"path.{key}"] = _parameter("path", key.rpartition(".")[2], *definition)
     return dict(sorted(shared.items()))
 
 
@@ -268,23 +275,23 @@ def _success(route: Route, status: int, answers: list[Schema], example: dict[str
     return found
 
 
-def _refusals(route: Route) -> set[int]:
-    found = {400, 403, 421, 500, *_REFUSALS[route.kind]}
+def _error_statuses(route: Route) -> set[int]:
+    found = {400, 403, 421, 500, *_ERROR_STATUSES[route.kind]}
     if route.role is not Role.OPEN:
         found.add(401)
-    if "{" in route.path or route.query or route.body:  # which name something
+    if "{" in route.path or route.query or route.body:  # the request may refer to a resource
         found |= {404, 409}
     if route.versioned:
         found.add(412)
-    if route.method != "GET":  # a body, or none where one is sent
+    if route.method != "GET":  # an invalid body, or a body where none is expected
         found |= {408, 413, 415, 422}
-    if _ELSEWHERE.fullmatch(route.path):
+    if _FORWARDED_ROUTES.fullmatch(route.path):
         found.add(502)
     return found
 
 
-def _refusal(status: int) -> Schema:
-    codes = {code: title for code, (its, title) in CODES.items() if its == status}
+def _error_response(status: int) -> Schema:
+    codes = {code: title for code, (code_status, title) in CODES.items() if code_status == status}
     schema = {
         "allOf": [{"$ref": f"{REF}ProblemView"}, {"properties": {"code": {"enum": sorted(codes)}}}]
     }

@@ -1,6 +1,6 @@
-"""What can stand in paths, queries and headers: a sentence and a schema for each name.
+"""The description and schema of every path parameter, query parameter and header.
 
-A name that means something else below one noun is written with it: `logs.since`.
+A parameter whose meaning depends on the resource is prefixed with it, as in `logs.since`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from cube.api.handlers.events import TOPICS
 from cube.api.logs.task_logs import FORMATS as LOG_FORMATS
 from cube.api.logs.task_logs import STREAMS, TAIL_MAX
-from cube.api.openapi.schemas import Schema, words_of
+from cube.api.openapi.schemas import Schema, enum_list_schema
 from cube.api.query import INTEGER_MAX, LIMIT_DEFAULT, LIMIT_MAX, LIST_FORMATS
 from cube.api.slots import JobStatus
 from cube.model.job import JobType
@@ -53,7 +53,7 @@ PATHS: Mapping[str, tuple[str, Schema]] = {
 }  # fmt: skip
 
 QUERIES: Mapping[str, tuple[str, Schema]] = {
-    # Of all reads
+    # Parameters common to all reads
     "consistent": ("1: see every change that was committed before, on any node.", _FLAG),
     "min_index": ("Wait until this node has this index (`X-Cube-Index` of an earlier answer).", _INDEX),
     "index": ("Answer once the state has moved past this index, or `wait` is over.", _INDEX),
@@ -63,16 +63,16 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
         {"type": "integer", "minimum": 1, "maximum": LIMIT_MAX, "default": LIMIT_DEFAULT},
     ),
     "cursor": ("`next` of the page before.", _TEXT),
-    # Of some
+    # Route-specific parameters
     "checks": ("0: without the answers of its health checks.", {**_FLAG, "default": 1}),
     "edit": ("1: a change of the newest version, which keeps its origin and its other images.", _FLAG),
     "except": ("Do not update this job, though it uses the value.", _TEXT),
     "follow": ("1: stay connected for new output.", _FLAG),
     "events.follow": ("0: end after the events that this node remembers.", {**_FLAG, "default": 1}),
-    "services.format": ("`prometheus`: a document for `http_sd_configs`.", words_of(LIST_FORMATS)),
-    "nodes.format": ("`prometheus`: a document for `http_sd_configs`.", words_of(LIST_FORMATS)),
-    "logs.format": ("`json`: an object for each line.", words_of(LOG_FORMATS)),
-    "jobs.format": ("`compose`: the job was written as a compose file.", words_of(["compose"])),
+    "services.format": ("`prometheus`: a document for `http_sd_configs`.", enum_list_schema(LIST_FORMATS)),
+    "nodes.format": ("`prometheus`: a document for `http_sd_configs`.", enum_list_schema(LIST_FORMATS)),
+    "logs.format": ("`json`: an object for each line.", enum_list_schema(LOG_FORMATS)),
+    "jobs.format": ("`compose`: the job was written as a compose file.", enum_list_schema(["compose"])),
     "group": ("Only tasks of this group.", _TEXT),
     "image": ("With `edit`: the image that the change names.", _TEXT),
     "job": ("Only of this job.", _TEXT),
@@ -87,16 +87,16 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
     "retired": ("1: instead, the volumes of removed jobs, and those that no version mounts.", _FLAG),
     "logs.since": ("Only output since then: an age, a time (RFC 3339) or Unix seconds.", _example("10m")),
     "events.since": ("Begin after this event (id or index), or with those of this age.", _example("10m")),
-    "state": ("Only tasks in one of these states.", words_of(TaskState)),
-    "status": ("Only jobs with one of these statuses.", words_of(JobStatus)),
+    "state": ("Only tasks in one of these states.", enum_list_schema(TaskState)),
+    "status": ("Only jobs with one of these statuses.", enum_list_schema(JobStatus)),
     "stored": ("Plan as if these secrets and configs had new values: `secret/NAME,config/NAME`.", _TEXT),
-    "stream": ("Only these streams.", words_of(STREAMS)),
+    "stream": ("Only these streams.", enum_list_schema(STREAMS)),
     "logs.tail": ("Only the last lines: a number or `all`.", _LINES),
     "events.tail": ("Begin with the last events, so many.", _INDEX),
     "logs.version": ("Only of tasks of this version; 0: of all.", {**_INDEX, "default": 0}),
     "timestamps": ("1: begin each line with its time.", _FLAG),
-    "topic": ("Only events of these topics.", words_of(TOPICS)),
-    "type": ("Only jobs of these types.", words_of(JobType)),
+    "topic": ("Only events of these topics.", enum_list_schema(TOPICS)),
+    "type": ("Only jobs of these types.", enum_list_schema(JobType)),
     "version": ("An older version; 0: the newest.", {**_INDEX, "default": 0}),
 }  # fmt: skip
 
@@ -123,10 +123,13 @@ ANSWER_HEADERS: Mapping[str, tuple[str, Schema]] = {
 
 
 def path_key(noun: str, name: str) -> str:
-    """In PATHS. `noun`: the part of the path before it."""
+    """Return a path parameter's key in PATHS. `noun` is the path segment before the parameter."""
     return f"{noun}.{name}" if f"{noun}.{name}" in PATHS else name
 
 
 def query_parameter(noun: str, name: str) -> tuple[str, Schema]:
-    """`noun`: the last part of the path that is no parameter. Raises KeyError."""
+    """Return the description and schema of a query parameter, or raise KeyError.
+
+    `noun` is the last path segment that is not a parameter.
+    """
     return QUERIES.get(f"{noun}.{name}") or QUERIES[name]

@@ -1,4 +1,4 @@
-"""The shapes of bodies and answers as JSON schemas, made of the structs that decode and encode them."""
+"""Generate JSON schemas for request and response bodies from the structs that encode them."""
 
 from __future__ import annotations
 
@@ -25,13 +25,15 @@ from cube.model.sessions import ExecOrder, FromCommand, ToCommand
 from cube.ports.log import RaftRole
 
 Schema = dict[str, Any]
-_THEIRS = {"None": "null", "True": "true", "False": "false"}  # words of JSON for those of Python
-_OURS = re.compile(r"\b(None|True|False)\b")
+# JSON's spelling of Python's literals
+_JSON_LITERALS = {"None": "null", "True": "true", "False": "false"}
+_PYTHON_LITERAL = re.compile(r"\b(None|True|False)\b")
 REF = "#/components/schemas/"
 
-_SPARSE = {FromCommand.__name__}  # without the keys that have their defaults
-# Views have words where the model has enumerations: clients of other releases must be able to read them.
-_WORDS: Mapping[str, Iterable[str]] = {
+_SPARSE = {FromCommand.__name__}  # structs that omit fields with default values
+# Views use plain strings where the model has enums, so that clients of other releases can still
+# decode them.
+_ENUM_VALUES: Mapping[str, Iterable[str]] = {
     "DeploymentView.status": DeploymentStatus,
     "ExplanationView.kind": ExplanationKind,
     "GossipMemberView.state": GossipStatus,
@@ -60,15 +62,15 @@ _WORDS: Mapping[str, Iterable[str]] = {
 
 
 def schemas_of(types: Collection[object]) -> tuple[list[Schema], dict[str, Schema]]:
-    """A schema of each type, and the components that they refer to."""
+    """Return a schema for each type, and the components that those schemas refer to."""
     found, components = msgspec.json.schema_components(
         [*types, Event, ExecOrder, ToCommand, FromCommand],
         ref_template=REF + "{name}",
         schema_hook=_anything,
     )
-    told = {_name(name): _struct(name, schema) for name, schema in components.items()}
-    told |= {"Job": job_schema(), "Duration": DURATION, "Event": _event(found[len(types)])}
-    return [_plain(one) for one in found[: len(types)]], dict(sorted(told.items()))
+    named_schemas = {_name(name): _struct(name, schema) for name, schema in components.items()}
+    named_schemas |= {"Job": job_schema(), "Duration": DURATION, "Event": _event(found[len(types)])}
+    return [_simplify(item) for item in found[: len(types)]], dict(sorted(named_schemas.items()))
 
 
 def _anything(_type: type) -> Schema:
@@ -76,68 +78,68 @@ def _anything(_type: type) -> Schema:
 
 
 def _event(events: Schema) -> Schema:
-    """What every event has beside its own."""
+    """Add the fields that all events share to the events' schema."""
     common = {
         "index": {"type": "integer"},
         "at": {"type": "string", "format": "date-time"},
         "actor": {"type": "string"},
     }
-    return {"properties": common, "required": sorted(common), **_plain(events)}
+    return {"properties": common, "required": sorted(common), **_simplify(events)}
 
 
 def _name(name: str) -> str:
-    """`Page[JobView]` is a JobViewPage."""
+    """Return a component's public name, such as JobViewPage for `Page[JobView]`."""
     return f"{name.removeprefix('Page_').removesuffix('_')}Page" if name[:5] == "Page_" else name
 
 
 def _struct(name: str, schema: Schema) -> Schema:
-    found: Schema = _plain(schema)
+    found: Schema = _simplify(schema)
     properties = found.get("properties", {})
-    for field, told in properties.items():
-        words = _WORDS.get(f"{name}.{field}")
-        is_null = "null" in told.get("type", ())
-        if words is not None:
-            told["enum"] = [*map(str, words), *([None] if is_null else [])]
-        elif (field == "at" or field.endswith("_at")) and "string" in told.get("type", ()):
-            told["format"] = "date-time"
+    for field, field_schema in properties.items():
+        values = _ENUM_VALUES.get(f"{name}.{field}")
+        is_null = "null" in field_schema.get("type", ())
+        if values is not None:
+            field_schema["enum"] = [*map(str, values), *([None] if is_null else [])]
+        elif (field == "at" or field.endswith("_at")) and "string" in field_schema.get("type", ()):
+            field_schema["format"] = "date-time"
     is_answer = found.get("additionalProperties", True) is True
-    if is_answer and name not in _SPARSE:  # nothing is left out of one
+    if is_answer and name not in _SPARSE:  # a response always includes every field
         found["required"] = sorted(
             {
                 *found.get("required", ()),
-                *(key for key, one in properties.items() if "default" in one),
+                *(key for key, item in properties.items() if "default" in item),
             }
         )
-        for told in properties.values():
-            told.pop("default", None)
+        for field_schema in properties.values():
+            field_schema.pop("default", None)
     return found
 
 
-def _plain(schema: Any) -> Any:
-    """In fewer words: one list of types in place of alternatives that are nothing else, no titles."""
+def _simplify(schema: Any) -> Any:
+    """Simplify a schema by dropping titles and turning a plain `anyOf` of types into a type list."""
     if isinstance(schema, list):
-        return [_plain(one) for one in schema]
+        return [_simplify(item) for item in schema]
     if not isinstance(schema, dict):
         return schema
     found = {
-        key: _plain(one)
-        for key, one in schema.items()
-        if key not in ("title", "discriminator") or (isinstance(one, dict) and "type" in one)
+        key: _simplify(item)
+        for key, item in schema.items()
+        if key not in ("title", "discriminator") or (isinstance(item, dict) and "type" in item)
     }
     if isinstance(found.get("description"), str):
         text = " ".join(found["description"].split())
-        found["description"] = _OURS.sub(lambda word: _THEIRS[word[0]], text)
+        found["description"] = _PYTHON_LITERAL.sub(lambda word: _JSON_LITERALS[word[0]], text)
     if found.get("$ref"):
         default = {"default": found["default"]} if "default" in found else {}
         return {"$ref": REF + _name(found["$ref"].removeprefix(REF)), **default}
     options = found.get("anyOf")
-    if options and all(set(one) == {"type"} and isinstance(one["type"], str) for one in options):
+    if options and all(set(item) == {"type"} and isinstance(item["type"], str) for item in options):
         del found["anyOf"]
-        found["type"] = [one["type"] for one in options]
+        found["type"] = [item["type"] for item in options]
     return found
 
 
-def words_of(values: Iterable[enum.StrEnum | str]) -> Schema:
-    """Some of these words, with commas between them."""
+def enum_list_schema(values: Iterable[enum.StrEnum | str]) -> Schema:
+    """Return the schema of a comma-separated list of these values."""
     item = {"type": "string", "enum": [*map(str, values)]}
     return {"type": "array", "minItems": 1, "maxItems": WORDS_MAX, "items": item}

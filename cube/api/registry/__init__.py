@@ -1,1 +1,1 @@
-"""The cluster as a registry of images: the distribution API, /v2/."""
+"""The cluster's image registry, which implements the OCI distribution API at /v2/."""

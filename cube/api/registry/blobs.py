@@ -1,10 +1,11 @@
-"""Blobs of the distribution API: sent from this disk or through this node, and taken in uploads.
+"""Blob downloads and uploads of the distribution API. Downloads come from this disk or another node.
 
-No more than a few pieces of any are in memory, however large it is and whoever waits for whom.
+Only a few chunks of a blob are in memory at a time, regardless of its size or a peer's speed. Blobs
+do not belong to a repository, so a layer that the cluster has is never uploaded again. The
+exception is an application's token, which can read only the blobs of its own images (see
+Call.may_read_blob).
 
-Blobs belong to no repository: a layer that the cluster has is never sent again, except by a token of an
-application, which reads only the blobs of its own images (Call.may_read_blob).
-Cost: HEAD finds a blob in a repository that never had it, which the specification
+As a result, HEAD can find a blob in a repository that never contained it, which the specification
 allows.
 """
 
@@ -23,24 +24,32 @@ from cube.api.call import Call
 from cube.api.errors import Problem
 from cube.api.registry.manifests import DIGEST, blobs_of, check_digest, name_of, sharing_of
 from cube.api.registry_errors import Refusal
-from cube.api.streams import ClientGone, abort, cut_off, lost_right, may_still, relay, write
+from cube.api.streams import (
+    ClientGone,
+    abort,
+    access_problem,
+    cut_off,
+    is_still_authorised,
+    relay,
+    write,
+)
 from cube.model.errors import Unavailable
 from cube.ports.blobs import PIECE_BYTES, ClusterBlobs, FoundBlob
-from cube.sockets import widen
+from cube.sockets import enlarge_receive_buffer
 
 BYTES = "application/octet-stream"
-# Sent by the kernel between two looks at the sender's right and the receiver's patience; whoever takes
-# less in stream_write_ms is dropped, which is 140 KB/s.
+# Bytes per sendfile call; the caller's access is rechecked between calls. A client that reads less
+# than this within stream_write_ms (140 KB/s) is disconnected.
 SLICE_BYTES = 4 << 20
 _RANGE = re.compile(r"bytes=(\d{0,18})-(\d{0,18})")
 _CHUNK = re.compile(r"(\d{1,18})-(\d{1,18})")
 
 
-# Sending
+# Downloads
 
 
 async def show_blob(call: Call) -> web.StreamResponse:
-    """GET and HEAD /v2/{name}/blobs/{digest}."""
+    """Serve a blob or a byte range of it (GET and HEAD /v2/{name}/blobs/{digest})."""
     name, digest, blobs = name_of(call), check_digest(call.path("digest")), blobs_of(call)
     if not call.may_read_blob(digest):
         raise Refusal("BLOB_UNKNOWN", f"this cluster has no blob {digest}")
@@ -54,13 +63,13 @@ async def show_blob(call: Call) -> web.StreamResponse:
     headers = {DIGEST: digest, "Content-Type": BYTES, "Accept-Ranges": "bytes"}
     if call.request.method == "HEAD":
         return web.Response(headers={**headers, "Content-Length": str(size)})
-    asked = byte_range(call.request.headers.get("Range", ""), size)
-    first, end = asked or (0, size)
-    response = web.StreamResponse(status=206 if asked else 200, headers=headers)
-    if asked:
+    requested = byte_range(call.request.headers.get("Range", ""), size)
+    first, end = requested or (0, size)
+    response = web.StreamResponse(status=206 if requested else 200, headers=headers)
+    if requested:
         response.headers["Content-Range"] = f"bytes {first}-{end - 1}/{size}"
     response.content_length = end - first
-    file = await _opened(call, found)
+    file = await _open_for_sendfile(call, found)
     if file is None:
         return await relay(call, response, _read(blobs, digest, first, end), follow=False)
     with file:
@@ -68,15 +77,18 @@ async def show_blob(call: Call) -> web.StreamResponse:
 
 
 def byte_range(header: str, size: int) -> tuple[int, int] | None:
-    """First byte and end that a Range asks for; None: all of it, also for what we do not understand.
-    Raises Refusal (416). Source: RFC 9110, 14.1.2."""
-    asked = _RANGE.fullmatch(header.strip())
-    if asked is None or not (asked[1] or asked[2]):
+    """Parse a Range header into (first, end), or return None to send the whole blob.
+
+    Unsupported ranges also give None. Raise `Refusal` (416) for an unsatisfiable range. See RFC
+    9110, 14.1.2.
+    """
+    match = _RANGE.fullmatch(header.strip())
+    if match is None or not (match[1] or match[2]):
         return None
-    if asked[1]:
-        first, end = int(asked[1]), min(int(asked[2]) + 1 if asked[2] else size, size)
+    if match[1]:
+        first, end = int(match[1]), min(int(match[2]) + 1 if match[2] else size, size)
     else:
-        first, end = max(size - int(asked[2]), 0), size
+        first, end = max(size - int(match[2]), 0), size
     if first >= end:
         raise Refusal(
             "SIZE_INVALID",
@@ -87,14 +99,14 @@ def byte_range(header: str, size: int) -> tuple[int, int] | None:
     return first, end
 
 
-async def _opened(call: Call, found: FoundBlob) -> BinaryIO | None:
-    """The file that the kernel can send by itself; None: it is elsewhere, or must be encrypted."""
+async def _open_for_sendfile(call: Call, found: FoundBlob) -> BinaryIO | None:
+    """Open the blob's file for sendfile, or return None if it is remote or the connection uses TLS."""
     transport = call.request.transport
     if not found.path or transport is None or transport.get_extra_info("sslcontext") is not None:
         return None
     try:
         return await asyncio.to_thread(open, found.path, "rb")
-    except FileNotFoundError:  # dropped since it was found
+    except FileNotFoundError:  # the blob was deleted after the lookup
         return None
 
 
@@ -114,7 +126,7 @@ async def _send_file(
     await response.prepare(call.request)
     try:
         while first < end:
-            if not may_still(call):
+            if not is_still_authorised(call):
                 cut_off(call)
                 return response
             first += await _send_slice(call, response, file, first, min(SLICE_BYTES, end - first))
@@ -127,22 +139,26 @@ async def _send_file(
 async def _send_slice(
     call: Call, response: web.StreamResponse, file: BinaryIO, first: int, count: int
 ) -> int:
-    """How much was sent. Raises ClientGone, also for a file that has become shorter."""
+    """Send part of the file and return the number of bytes sent.
+
+    Raise ClientGone if the client disconnects or the file has been truncated.
+    """
     transport = call.request.transport
     if transport is None:
         raise ClientGone
-    # The loop waits for no disk that reads ahead.
+    # Prefetch the next slice, so that the event loop does not block on the disk.
     os.posix_fadvise(file.fileno(), first + count, SLICE_BYTES, os.POSIX_FADV_WILLNEED)
     try:
         async with asyncio.timeout(call.api.settings.stream_write_ms / 1000):
             sent = await asyncio.get_running_loop().sendfile(
                 transport, file, first, count, fallback=False
             )
-    except asyncio.SendfileNotAvailableError:  # some file systems cannot
+    except asyncio.SendfileNotAvailableError:  # some file systems do not support sendfile
         data = await asyncio.to_thread(os.pread, file.fileno(), min(count, PIECE_BYTES), first)
         await write(call, response, data)
         sent = len(data)
-    except (TimeoutError, OSError, RuntimeError):  # RuntimeError: the transport is closing
+    # RuntimeError means that the transport is closing
+    except (TimeoutError, OSError, RuntimeError):
         raise ClientGone from None
     if not sent:
         raise ClientGone
@@ -153,19 +169,21 @@ async def _send_slice(
 
 
 async def begin_upload(call: Call) -> web.StreamResponse:
-    """POST /v2/{name}/blobs/uploads/: a place to send a blob to; or the blob is here already (`mount`), or
-    comes with the request (`digest`)."""
-    name, blobs, asked = name_of(call), blobs_of(call), call.request.query
-    algorithm = asked.get("digest-algorithm", "sha256")
+    """Start an upload (POST /v2/{name}/blobs/uploads/).
+
+    With `mount`, an existing blob is reused. With `digest`, the request's body is the whole blob.
+    """
+    name, blobs, parameters = name_of(call), blobs_of(call), call.request.query
+    algorithm = parameters.get("digest-algorithm", "sha256")
     if algorithm != "sha256":
         raise Refusal("DIGEST_INVALID", f"unsupported digest algorithm: {algorithm[:30]!r}")
-    if "mount" in asked:
-        mounted = check_digest(asked["mount"])
+    if "mount" in parameters:
+        mounted = check_digest(parameters["mount"])
         if call.may_read_blob(mounted) and await blobs.find(mounted) is not None:
-            return _made(name, mounted)
-    if "digest" not in asked or not call.request.can_read_body:
-        return _begun(name, await blobs.begin(), 0, 202)
-    digest = check_digest(asked["digest"])
+            return _created_response(name, mounted)
+    if "digest" not in parameters or not call.request.can_read_body:
+        return _upload_response(name, await blobs.begin(), 0, 202)
+    digest = check_digest(parameters["digest"])
     upload = await blobs.begin()
     try:
         await blobs.append(upload, received(call))
@@ -175,47 +193,47 @@ async def begin_upload(call: Call) -> web.StreamResponse:
 
 
 async def show_upload(call: Call) -> web.StreamResponse:
-    """GET /v2/{name}/blobs/uploads/{upload}: how much has come."""
+    """Report how many bytes have been received (GET /v2/{name}/blobs/uploads/{upload})."""
     name, (upload, size) = name_of(call), _upload(call)
-    return _begun(name, upload, size, 204)
+    return _upload_response(name, upload, size, 204)
 
 
 async def continue_upload(call: Call) -> web.StreamResponse:
-    """PATCH /v2/{name}/blobs/uploads/{upload}."""
+    """Append a chunk to an upload (PATCH /v2/{name}/blobs/uploads/{upload})."""
     name, (upload, _) = name_of(call), _upload(call)
-    with _alone(call, upload):
+    with _exclusive(call, upload):
         size = await _append(call, upload)
-    return _begun(name, upload, size, 202)
+    return _upload_response(name, upload, size, 202)
 
 
 async def finish_upload(call: Call) -> web.StreamResponse:
-    """PUT /v2/{name}/blobs/uploads/{upload}?digest=…, with the rest of it, or all."""
+    """Append any final data and complete the upload (PUT /v2/{name}/blobs/uploads/{upload})."""
     name, (upload, _) = name_of(call), _upload(call)
     digest = check_digest(call.request.query.get("digest", ""))
-    with _alone(call, upload):
+    with _exclusive(call, upload):
         if call.request.can_read_body:
             await _append(call, upload)
         return await _finish(call, upload, name, digest)
 
 
 async def cancel_upload(call: Call) -> web.StreamResponse:
-    """DELETE /v2/{name}/blobs/uploads/{upload}."""
+    """Cancel an upload (DELETE /v2/{name}/blobs/uploads/{upload})."""
     name_of(call)
     upload, _ = _upload(call)
-    with _alone(call, upload):
+    with _exclusive(call, upload):
         await blobs_of(call).cancel(upload)
     return web.Response(status=204)
 
 
 async def delete_blob(call: Call) -> web.StreamResponse:
-    """DELETE /v2/{name}/blobs/{digest}: never, for others may need it."""
+    """Reject DELETE /v2/{name}/blobs/{digest}, because other images may need the blob."""
     raise Refusal(
         "UNSUPPORTED", "blobs cannot be deleted; they go when no image of the cluster needs them"
     )
 
 
 def _upload(call: Call) -> tuple[str, int]:
-    """It, and how much has come. Raises Refusal."""
+    """Return the upload's id and the number of bytes received. Raise `Refusal` if it is unknown."""
     upload = call.path("upload")
     size = blobs_of(call).uploaded(upload)
     if size is None:
@@ -227,8 +245,8 @@ def _upload(call: Call) -> tuple[str, int]:
 
 
 @contextlib.contextmanager
-def _alone(call: Call, upload: str) -> Iterator[None]:
-    """Nobody else sends to this upload meanwhile. Raises Refusal."""
+def _exclusive(call: Call, upload: str) -> Iterator[None]:
+    """Reserve the upload for this request. Raise `Refusal` if another request is using it."""
     if upload in call.api.uploads:
         raise Refusal("BLOB_UPLOAD_INVALID", "another request is still sending to this upload")
     call.api.uploads.add(upload)
@@ -239,7 +257,7 @@ def _alone(call: Call, upload: str) -> Iterator[None]:
 
 
 async def _append(call: Call, upload: str) -> int:
-    """What the request brings follows what has come. Raises Refusal: it belongs elsewhere."""
+    """Append the body to the upload and return the new size. Raise `Refusal` for a wrong range."""
     size = _upload(call)[1]
     header = call.request.headers.get("Content-Range")
     if header is not None:
@@ -250,7 +268,7 @@ async def _append(call: Call, upload: str) -> int:
             )
         first, last = int(chunk[1]), int(chunk[2])
         if first != size:
-            where = _begun(name_of(call), upload, size, 202).headers
+            where = _upload_response(name_of(call), upload, size, 202).headers
             raise Refusal(
                 "BLOB_UPLOAD_INVALID",
                 f"expected byte {size} next, got {header[:60]}",
@@ -266,22 +284,25 @@ async def _finish(call: Call, upload: str, name: str, digest: str) -> web.Stream
         raise Refusal("DIGEST_INVALID", f"what was sent is not {digest}")
     if call.identity.app:
         call.api.sent_blobs.append((call.identity.app, digest))
-    return _made(name, digest)
+    return _created_response(name, digest)
 
 
 async def received(call: Call) -> AsyncIterator[bytes]:
-    """The body, in pieces of PIECE_BYTES. Raises Problem: its sender is silent, or may send no more."""
-    content, patience_s = call.request.content, call.api.settings.body_timeout_ms / 1000
-    widen(call.request.transport)
+    """Yield the request's body in chunks of PIECE_BYTES.
+
+    Raise Problem if the sender stalls or loses its access.
+    """
+    content, timeout_s = call.request.content, call.api.settings.body_timeout_ms / 1000
+    enlarge_receive_buffer(call.request.transport)
     parts: list[bytes] = []
     missing = PIECE_BYTES
     while True:
         try:
-            async with asyncio.timeout(patience_s):
+            async with asyncio.timeout(timeout_s):
                 part = await content.read(missing)
         except TimeoutError:
             raise Problem(
-                "body_timeout", f"nothing came for {patience_s:g}s", headers={"Connection": "close"}
+                "body_timeout", f"nothing came for {timeout_s:g}s", headers={"Connection": "close"}
             ) from None
         except web.RequestPayloadError as error:
             raise Refusal("SIZE_INVALID", f"the body is incomplete: {error}") from None
@@ -289,7 +310,7 @@ async def received(call: Call) -> AsyncIterator[bytes]:
         missing -= len(part)
         if missing and part:
             continue
-        lost = lost_right(call)
+        lost = access_problem(call)
         if lost is not None:
             raise lost
         if missing < PIECE_BYTES:
@@ -299,8 +320,8 @@ async def received(call: Call) -> AsyncIterator[bytes]:
         parts, missing = [], PIECE_BYTES
 
 
-def _begun(name: str, upload: str, size: int, status: int) -> web.Response:
-    """Of an upload that is not over. For no bytes yet the range is 0-0, as registries have always said."""
+def _upload_response(name: str, upload: str, size: int, status: int) -> web.Response:
+    """Return the response for an unfinished upload. By convention, an empty upload has the range 0-0."""
     headers = {
         "Location": f"/v2/{name}/blobs/uploads/{upload}",
         "Range": f"0-{max(size - 1, 0)}",
@@ -309,6 +330,6 @@ def _begun(name: str, upload: str, size: int, status: int) -> web.Response:
     return web.Response(status=status, headers=headers)
 
 
-def _made(name: str, digest: str) -> web.Response:
+def _created_response(name: str, digest: str) -> web.Response:
     headers = {"Location": f"/v2/{name}/blobs/{digest}", DIGEST: digest}
     return web.Response(status=201, headers=headers)

@@ -1,9 +1,9 @@
-"""The cluster as a registry: what the distribution API (opencontainers/distribution-spec v1.1) reads.
+"""The read side of the distribution API (opencontainers/distribution-spec v1.1).
 
-Names, tags and digests are in the state, their bytes behind ports.blobs: every node answers for all.
-
-A name that is missing here is looked up again after a barrier, because the image may have been pushed to
-another node a moment ago. Cost: without a quorum, a wrong name takes five seconds.
+Names, tags and digests are in the state and their contents are behind ports.blobs, so any node can
+serve any image. A name that is not found is looked up again after a barrier, because the image may
+have just been pushed to another node. The drawback is that without a quorum, a wrong name takes
+five seconds to fail.
 """
 
 from __future__ import annotations
@@ -40,7 +40,8 @@ from cube.ports.blobs import ClusterBlobs
 from cube.ports.sharing import ImageSharing
 
 DIGEST = "Docker-Content-Digest"
-# Of one answer; there is a link to the next. Each is read for it, and may have long annotations.
+# Limit per response, with a link to the next page. Each referrer's manifest must be read, and may
+# have long annotations.
 REFERRERS_MAX = 50
 REFERRERS_BYTES_MAX = MANIFEST_BYTES_MAX
 _COUNT = re.compile(r"\d{1,9}")
@@ -48,14 +49,14 @@ T = TypeVar("T")
 
 
 def blobs_of(call: Call) -> ClusterBlobs:
-    """Raises Problem: this node has none."""
+    """Return the blob store. Raise Problem if this node does not store images."""
     if call.api.blobs is None:
         raise Problem("not_ready", "this node does not store images")
     return call.api.blobs
 
 
 def name_of(call: Call) -> str:
-    """Of the repository. Raises Refusal."""
+    """Return the repository name in the path. Raise `Refusal` if it is invalid."""
     name = call.path("name")
     if not is_repository(name):
         raise Refusal(
@@ -67,14 +68,14 @@ def name_of(call: Call) -> str:
 
 
 def check_digest(digest: str) -> str:
-    """Raises Refusal."""
+    """Return the digest unchanged. Raise `Refusal` if it is malformed."""
     if not BLOB_DIGEST.fullmatch(digest):
         raise Refusal("DIGEST_INVALID", f"expected sha256: and 64 hex digits, got {digest[:100]!r}")
     return digest
 
 
 def reference_of(call: Call) -> str:
-    """A tag or a digest. Raises Refusal."""
+    """Return the tag or digest in the path. Raise `Refusal` if it is invalid."""
     reference = call.path("reference")
     if ":" in reference:
         return check_digest(reference)
@@ -84,13 +85,12 @@ def reference_of(call: Call) -> str:
 
 
 async def answer_version(call: Call) -> web.StreamResponse:
-    """GET /v2/: yes, this is one."""
+    """Confirm that this server is a registry (GET /v2/)."""
     return web.json_response({}, headers=VERSION)
 
 
 async def look(call: Call, find: Callable[[], T | None]) -> T | None:
-    """What `find` sees in the state. What is not there may be new: then once more, when this node has all
-    that was committed before."""
+    """Run `find` on the state. If it returns None, catch up with the log and run it once more."""
     found = find()
     if found is None:
         with contextlib.suppress(Unavailable, OutcomeUnknown):
@@ -101,7 +101,7 @@ async def look(call: Call, find: Callable[[], T | None]) -> T | None:
 
 
 async def repository_of(call: Call) -> Repository:
-    """Raises Refusal."""
+    """Return the repository named in the path. Raise `Refusal` if it does not exist."""
     name = name_of(call)
     found = await look(call, lambda: call.state.repositories.get(name))
     if found is None:
@@ -110,7 +110,10 @@ async def repository_of(call: Call) -> Repository:
 
 
 def _entry(repository: Repository | None, reference: str) -> tuple[Blob, str] | None:
-    """The manifest and its type, which is empty for one that is there as a part of an index only."""
+    """Return a manifest's blob and media type, or None if the repository does not have it.
+
+    The media type is empty for a manifest that exists only as part of an index.
+    """
     if repository is None:
         return None
     image = repository.image(reference)
@@ -122,7 +125,7 @@ def _entry(repository: Repository | None, reference: str) -> tuple[Blob, str] | 
 
 
 async def show_manifest(call: Call) -> web.StreamResponse:
-    """GET and HEAD /v2/{name}/manifests/{reference}."""
+    """Serve a manifest (GET and HEAD /v2/{name}/manifests/{reference})."""
     name, reference, blobs = name_of(call), reference_of(call), blobs_of(call)
     found = await look(call, lambda: _entry(call.state.repositories.get(name), reference))
     if found is None:
@@ -130,25 +133,29 @@ async def show_manifest(call: Call) -> web.StreamResponse:
     blob, type_ = found
     headers = {DIGEST: blob.digest}
     if type_ and call.request.method == "HEAD":
-        if await blobs.find(blob.digest) is None:  # whoever wants to push it has to send it again
+        # report it as missing, so that a push uploads it again
+        if await blobs.find(blob.digest) is None:
             raise unknown_manifest(call, name, reference)
         headers |= {"Content-Type": type_, "Content-Length": str(blob.size_bytes)}
         return web.Response(headers=headers)
     data = await read_manifest(blobs, blob)
     try:
         type_ = type_ or parse_manifest(data, "").media_type
-    except ValueError:  # a layer, or one that does not say what it is
+    except ValueError:  # the blob is a layer, or a manifest without a media type
         raise unknown_manifest(call, name, reference) from None
     return web.Response(body=data, headers={**headers, "Content-Type": type_})
 
 
 def sharing_of(call: Call) -> ImageSharing | None:
-    """For this host's own engine only: others must not have this node ask registries for them."""
+    """Return the image sharing service, but only for requests from this host's engine.
+
+    Other clients must not be able to make this node query public registries.
+    """
     return call.api.sharing if call.request.app.get(IS_LOCAL) else None
 
 
 async def _shared_manifest(call: Call, name: str, reference: str) -> web.StreamResponse:
-    """Of an image of a public registry. Raises Refusal."""
+    """Serve the manifest of an image from a public registry. Raise `Refusal` if it is unknown."""
     sharing = sharing_of(call)
     shared = None if sharing is None else await sharing.manifest(name, reference)
     if shared is None:
@@ -160,12 +167,12 @@ async def _shared_manifest(call: Call, name: str, reference: str) -> web.StreamR
 def unknown_manifest(call: Call, name: str, reference: str) -> Refusal:
     if name not in call.state.repositories:
         return Refusal("NAME_UNKNOWN", f"this cluster has no repository {name}")
-    mark = "@" if ":" in reference else ":"
-    return Refusal("MANIFEST_UNKNOWN", f"this cluster has no image {name}{mark}{reference}")
+    separator = "@" if ":" in reference else ":"
+    return Refusal("MANIFEST_UNKNOWN", f"this cluster has no image {name}{separator}{reference}")
 
 
 async def read_manifest(blobs: ClusterBlobs, blob: Blob) -> bytes:
-    """The whole of a small blob. Raises Unavailable, Refusal."""
+    """Read a whole manifest-sized blob. Raise `Refusal` if it is too large, or Unavailable."""
     if blob.size_bytes > MANIFEST_BYTES_MAX:
         raise Refusal("MANIFEST_INVALID", f"{blob.digest} is too large for a manifest")
     try:
@@ -178,10 +185,12 @@ async def read_manifest(blobs: ClusterBlobs, blob: Blob) -> bytes:
 
 
 def page_of(call: Call, names: Iterable[str]) -> tuple[list[str], dict[str, str]]:
-    """Those that `n` and `last` ask for, in order, and a header with the link to the rest. Raises
-    Refusal."""
-    asked = call.request.query
-    last, count = asked.get("last", ""), asked.get("n")
+    """Return the sorted page selected by `n` and `last`, and a Link header for the next page.
+
+    Raise `Refusal` if `n` is not a number.
+    """
+    parameters = call.request.query
+    last, count = parameters.get("last", ""), parameters.get("n")
     rest = sorted(name for name in names if name > last)
     if count is None:
         return rest, {}
@@ -198,14 +207,14 @@ def next_link(call: Call, query: dict[str, str]) -> dict[str, str]:
 
 
 async def list_tags(call: Call) -> web.StreamResponse:
-    """GET /v2/{name}/tags/list."""
+    """List a repository's tags (GET /v2/{name}/tags/list)."""
     repository = await repository_of(call)
     tags, headers = page_of(call, repository.tags)
     return call.json({"name": repository.name, "tags": tags}, headers=headers)
 
 
 async def list_repositories(call: Call) -> web.StreamResponse:
-    """GET /v2/_catalog."""
+    """List the repositories (GET /v2/_catalog)."""
     names, headers = page_of(call, call.state.repositories)
     return call.json({"repositories": names}, headers=headers)
 
@@ -219,20 +228,20 @@ class _Referrer(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True)
 
 
 async def list_referrers(call: Call) -> web.StreamResponse:
-    """GET /v2/{name}/referrers/{digest}: signatures and the like, an empty list where there are none."""
+    """List signatures and other artifacts that refer to a digest (GET /v2/{name}/referrers/{digest})."""
     name, subject, blobs = name_of(call), check_digest(call.path("digest")), blobs_of(call)
-    asked = call.request.query
-    last, wanted = asked.get("last", ""), asked.get("artifactType", "")
+    parameters = call.request.query
+    last, wanted = parameters.get("last", ""), parameters.get("artifactType", "")
     repository = call.state.repositories.get(name)
     images = sorted(
         (one for one in (repository.images if repository else ()) if one.subject == subject),
         key=lambda one: one.digest,
     )
     rest = [one for one in images if one.digest > last]
-    found, seen = await _referrers(blobs, rest, wanted)
+    found, examined = await _referrers(blobs, rest, wanted)
     headers = {"OCI-Filters-Applied": "artifactType"} if wanted else {}
-    if seen < len(rest):
-        query = {"last": rest[seen - 1].digest} | ({"artifactType": wanted} if wanted else {})
+    if examined < len(rest):
+        query = {"last": rest[examined - 1].digest} | ({"artifactType": wanted} if wanted else {})
         headers |= next_link(call, query)
     index = {"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": found}
     return web.Response(
@@ -243,7 +252,10 @@ async def list_referrers(call: Call) -> web.StreamResponse:
 async def _referrers(
     blobs: ClusterBlobs, images: Sequence[PushedImage], wanted: str
 ) -> tuple[list[_Referrer], int]:
-    """As many as one answer has, and how many were looked at for it: one at least."""
+    """Return one page of referrers and the number of images examined for it.
+
+    At least one image is examined if there are any, so that paging always advances.
+    """
     found: list[_Referrer] = []
     read_bytes = 0
     for number, image in enumerate(images[:REFERRERS_MAX]):

@@ -1,4 +1,4 @@
-"""Manifests of the distribution API: one is accepted when all that it names is there and safe."""
+"""Push and delete manifests. A push succeeds only once all referenced blobs are safely stored."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ from cube.model.images.manifests import (
 from cube.model.images.repository import BLOBS_MAX, Blob, PushedImage, digest_of
 from cube.ports.blobs import ClusterBlobs, Secured
 
-DEPTH_MAX = 3  # an index of indexes; nobody has been seen to go deeper
-CONFIG_BYTES_MAX = 1 << 20  # is read for the platform; real ones have some KiB
+DEPTH_MAX = 3  # allows an index of indexes; deeper nesting has not been seen in practice
+CONFIG_BYTES_MAX = 1 << 20  # the config is read to find the platform; real configs are a few KiB
 
 
 async def put_manifest(call: Call) -> web.StreamResponse:
-    """PUT /v2/{name}/manifests/{reference}: the cluster has the image."""
+    """Store a manifest and add its image to the cluster (PUT /v2/{name}/manifests/{reference})."""
     name, reference, blobs = name_of(call), reference_of(call), blobs_of(call)
     data = await read_body(call, MANIFEST_BYTES_MAX)
     digest = digest_of(data)
@@ -48,9 +48,9 @@ async def put_manifest(call: Call) -> web.StreamResponse:
     await parts.add(manifest)
     parts.keep(Blob(digest, len(data)))
     await blobs.put(data)
-    taken = tuple(parts.found[one] for one in sorted(parts.found))
+    taken = tuple(parts.found[blob_digest] for blob_digest in sorted(parts.found))
     secured = await blobs.secure(taken)
-    call.check_still_good()  # copying may have taken long
+    call.recheck_access()  # the token may have expired while the blobs were being replicated
     image = PushedImage(
         digest=digest,
         media_type=manifest.media_type,
@@ -67,7 +67,7 @@ async def put_manifest(call: Call) -> web.StreamResponse:
 
 
 async def delete_manifest(call: Call) -> web.StreamResponse:
-    """DELETE /v2/{name}/manifests/{reference}: a tag, or an image with all its tags."""
+    """Remove a tag, or an image with all its tags (DELETE /v2/{name}/manifests/{reference})."""
     name, reference = name_of(call), reference_of(call)
     try:
         await call.propose(c.RemoveImage(name, reference))
@@ -79,7 +79,7 @@ async def delete_manifest(call: Call) -> web.StreamResponse:
 
 
 def _parsed(data: bytes, type_: str) -> Manifest:
-    """Raises Refusal."""
+    """Parse a manifest. Raise `Refusal` if it is invalid."""
     try:
         return parse_manifest(data, type_)
     except ValueError as error:
@@ -87,7 +87,10 @@ def _parsed(data: bytes, type_: str) -> Manifest:
 
 
 def _warning(secured: Secured) -> dict[str, str]:
-    """A header that tools show their users. It is ASCII, and has no quotes inside."""
+    """Return a Warning header, which tools show to users, if the image has too few copies.
+
+    The text is reduced to ASCII without double quotes.
+    """
     if secured.copies >= COPIES:
         return {}
     text = f"the image is on one node only: {secured.why}".replace('"', "'")
@@ -95,12 +98,13 @@ def _warning(secured: Secured) -> dict[str, str]:
 
 
 class _Parts:
-    """All blobs below a manifest, each once, and the platforms that it is for."""
+    """A collector of the distinct blobs and the platforms that a manifest refers to."""
 
     def __init__(
         self, blobs: ClusterBlobs, may_read: Callable[[str], bool], *, allows_urls: bool
     ) -> None:
-        # An engine takes a layer with URLs from its cache, whichever image brought it there.
+        # For a layer with URLs, an engine uses its cached copy, even if that came from another
+        # image.
         self._allows_urls = allows_urls
         self._may_read = may_read
         self._blobs = blobs
@@ -109,16 +113,19 @@ class _Parts:
         self._walked: set[str] = set()
 
     def keep(self, blob: Blob) -> None:
-        """Raises Refusal."""
+        """Record a blob. Raise `Refusal` if the image has too many blobs."""
         self.found[blob.digest] = blob
         if len(self.found) > BLOBS_MAX:
             raise Refusal("MANIFEST_INVALID", f"an image has at most {BLOBS_MAX} blobs")
 
     async def add(self, manifest: Manifest, platform: str = "", depth: int = 1) -> None:
-        """`platform`: as an index says. Raises Refusal, Unavailable."""
-        for one in manifest.blobs:
-            if await self._is_there(one):
-                self.keep(one.blob)
+        """Collect a manifest's blobs recursively. May raise `Refusal` or Unavailable.
+
+        `platform` is the platform that the parent index declares, if any.
+        """
+        for descriptor in manifest.blobs:
+            if await self._is_stored(descriptor):
+                self.keep(descriptor.blob)
         config = manifest.config
         if not platform and config is not None and config.digest in self.found:
             platform = await self._platform(config)
@@ -126,8 +133,8 @@ class _Parts:
             self.platforms.add(platform)
         if manifest.manifests and depth == DEPTH_MAX:
             raise Refusal("MANIFEST_INVALID", f"indexes are nested more than {DEPTH_MAX} deep")
-        for one in manifest.manifests:
-            await self._add_part(one, depth)
+        for descriptor in manifest.manifests:
+            await self._add_part(descriptor, depth)
 
     async def _platform(self, config: Descriptor) -> str:
         if config.size > CONFIG_BYTES_MAX:
@@ -135,17 +142,20 @@ class _Parts:
         return platform_of(await read_manifest(self._blobs, config.blob), config.media_type)
 
     async def _add_part(self, one: Descriptor, depth: int) -> None:
-        if one.digest in self._walked or not await self._is_there(one):
+        if one.digest in self._walked or not await self._is_stored(one):
             return
         self._walked.add(one.digest)
         self.keep(one.blob)
-        if one.media_type in MANIFESTS:  # caches of builds have layers here
+        if one.media_type in MANIFESTS:  # build caches list layers directly in an index
             data = await read_manifest(self._blobs, one.blob)
             platform = one.platform.text if one.platform else ""
             await self.add(_parsed(data, one.media_type), platform, depth + 1)
 
-    async def _is_there(self, one: Descriptor) -> bool:
-        """False: others have it, as they have what may not be passed on. Raises Refusal."""
+    async def _is_stored(self, one: Descriptor) -> bool:
+        """Return True if the cluster has the blob, or False for a foreign layer hosted elsewhere.
+
+        Raise `Refusal` if the blob is missing or has the wrong size.
+        """
         if one.digest in self.found:
             return True
         found = await self._blobs.find(one.digest) if self._may_read(one.digest) else None

@@ -1,11 +1,11 @@
-"""The routes of the distribution API, in two tables: on the API's port, and on this host's loopback, where
-engines read without a login.
+"""The distribution API's routes, for the API port and for loopback, where engines pull without a login.
 
-In a path, `{name}` has slashes.
+The `{name}` in a path may contain slashes.
 
-On loopback `GET /v2/` asks for a Bearer token although reading needs none. From this one answer an engine
-decides whether it ever sends a login: after a 200 it could not push, and if asked for Basic it would
-refuse to pull without one. The token that it then fetches is the user's own, or the word `anonymous`.
+On loopback, `GET /v2/` asks for a Bearer token even though reading needs none. An engine decides
+from this one response whether it will ever send credentials. After a 200 it could not push, and
+after a Basic challenge it would not pull without a login. The token that the engine then fetches is
+the user's own API token, or the string `anonymous`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from cube.api.registry import blobs, manifests, push
 from cube.api.registry_errors import ANONYMOUS, ROOT
 from cube.api.security.auth import Role, authorization_of, identify
 
-TOKEN_S = 300  # an engine asks again after that, in one push
+TOKEN_LIFETIME_S = 300  # an engine renews its token after this time, even during a push
 _MANIFEST = "/v2/{name}/manifests/{reference}"
 _BLOB = "/v2/{name}/blobs/{digest}"
 _UPLOADS = "/v2/{name}/blobs/uploads/"
@@ -27,7 +27,7 @@ _UPLOAD = "/v2/{name}/blobs/uploads/{upload}"
 
 
 def _route(method: str, path: str, role: Role, answer: Answer, lane: Lane = Lane.REQUESTS) -> Route:
-    """Parameters that the specification does not have are passed over, as it wants."""
+    """Return a registry route, which ignores unknown parameters as the specification requires."""
     kind = Kind.READ if role is Role.VIEWER else Kind.WRITE
     return Route(method, path, role, kind, answer, lane=lane, any_query=True)
 
@@ -54,14 +54,16 @@ REGISTRY_ROUTES = (
 
 
 async def give_token(call: Call) -> web.StreamResponse:
-    """GET /v2/token, on loopback: for an API token itself, for nobody one that opens what needs none. See
-    registry_errors.IS_LOCAL."""
-    shown = authorization_of(call.request)
+    """Return the caller's API token, or an anonymous token without a login (GET /v2/token).
+
+    This route exists only on loopback. See registry_errors.IS_LOCAL.
+    """
+    authorization = authorization_of(call.request)
     token = ANONYMOUS
-    if shown is not None and call.api.access.tokens:
-        identify(shown, None, call.api.cluster.state().trust, call.api.now_ms())
-        token = shown.partition(" ")[2].strip()
-    return call.json({"token": token, "access_token": token, "expires_in": TOKEN_S})
+    if authorization is not None and call.api.access.tokens:
+        identify(authorization, None, call.api.cluster.state().trust, call.api.now_ms())
+        token = authorization.partition(" ")[2].strip()
+    return call.json({"token": token, "access_token": token, "expires_in": TOKEN_LIFETIME_S})
 
 
 def _local(route: Route) -> Route:
@@ -69,7 +71,7 @@ def _local(route: Route) -> Route:
     return msgspec.structs.replace(route, role=Role.OPEN) if is_free else route
 
 
-# Asked for its version it wants a login, or engines would send none when they push.
+# The version check still requires a login, or engines would not send credentials when they push.
 LOCAL_ROUTES = (
     Route("GET", f"{ROOT}token", Role.OPEN, Kind.PLAIN, give_token, any_query=True),
     *map(_local, REGISTRY_ROUTES),

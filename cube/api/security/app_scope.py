@@ -1,6 +1,6 @@
-"""What a token of one application may ask, and the part of the state that it sees.
+"""Restrict an application's token to certain routes and to that application's part of the state.
 
-Handlers read `Call.state`, which is `view_for` of the state for such a token. Writes are decided by
+For such a token, `Call.state` returns the result of `view_for`. Writes are authorised in
 cube.statemachine.handlers.apps.
 """
 
@@ -24,8 +24,8 @@ V = TypeVar("V")
 Outer = TypeVar("Outer")
 
 EXEC = "GET /v1/tasks/{task}/exec"
-# Every other route is refused. A route may be listed only if it finds its objects in `Call.state` before
-# it forwards the request or asks a driver: other nodes answer forwarded reads without a filter.
+# All other routes are rejected. List a route only if it looks up its objects in `Call.state` before
+# it forwards the request or calls a driver, because other nodes do not filter forwarded reads.
 _OPEN_TO_APPS = """
     GET /v1/status, GET /v1/events, GET /v1/services, GET /v1/services/{service}, GET /v1/cluster/settings,
     GET /v1/cluster/ca, POST /v1/sign-in/codes, GET /v1/nodes, GET /v1/nodes/{node}, GET /v1/volumes,
@@ -62,7 +62,7 @@ def role_for_apps(method: str, path: str, role: Role) -> Role | None:
 
 
 def view_for(state: ClusterState, app: str) -> ClusterState:
-    """Return the state with only the application's objects, what it was granted, and the nodes.
+    """Return a copy of the state with only the application's own and granted objects, and the nodes.
 
     The result is built up from an empty state, so a new field stays hidden until it is added here.
     """
@@ -98,11 +98,11 @@ def view_for(state: ClusterState, app: str) -> ClusterState:
         tasks=tasks,
         tasks_by_job=_where(state.tasks_by_job, lambda id_, _: id_ in jobs),
         tasks_by_node=immutables.Map((node, TaskIdSet(ids)) for node, ids in by_node.items()),
-        tasks_by_state=_inner(state.tasks_by_state, lambda id_, _: id_ in tasks),
+        tasks_by_state=_where_nested(state.tasks_by_state, lambda id_, _: id_ in tasks),
         preempted=_where(state.preempted, lambda id_, _: id_ in tasks),
-        ports=_inner(state.ports, lambda _, id_: id_ in tasks),
-        ending=_inner(state.ending, lambda id_, _: id_ in tasks),
-        volumes=_inner(state.volumes, lambda _, one: NameKind.JOB.of(one.job) in owned),
+        ports=_where_nested(state.ports, lambda _, id_: id_ in tasks),
+        ending=_where_nested(state.ending, lambda id_, _: id_ in tasks),
+        volumes=_where_nested(state.volumes, lambda _, one: NameKind.JOB.of(one.job) in owned),
         stored=_where(state.stored, lambda _, one: f"{one.kind.value}={one.name}" in usable),
         repositories=_where(state.repositories, lambda name, _: NameKind.IMAGE.of(name) in usable),
         certificates=_where(state.certificates, lambda host, _: NameKind.SITE.of(host) in usable),
@@ -113,15 +113,15 @@ def _where(items: Mapping[K, V], keep: Callable[[K, V], bool]) -> immutables.Map
     return immutables.Map((key, value) for key, value in items.items() if keep(key, value))
 
 
-def _inner(
+def _where_nested(
     maps: Mapping[Outer, immutables.Map[K, V]], keep: Callable[[K, V], bool]
 ) -> immutables.Map[Outer, immutables.Map[K, V]]:
-    kept = ((key, _where(inner, keep)) for key, inner in maps.items())
-    return immutables.Map((key, inner) for key, inner in kept if inner)
+    filtered = ((key, _where(inner, keep)) for key, inner in maps.items())
+    return immutables.Map((key, inner) for key, inner in filtered if inner)
 
 
 def shows_event(state: ClusterState, app: str, event: e.Event) -> bool:
-    """Return whether a token of the application sees the event. An empty `app` sees all events."""
+    """Return True if the application's tokens may see the event. An empty `app` sees all events."""
     if not app:
         return True
     owned = state.apps.get(app, App()).owned

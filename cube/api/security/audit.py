@@ -1,8 +1,9 @@
-"""Who writes through this API: each write becomes an event of topic `audit`, refused ones too.
+"""Record every API write, including rejected ones, as an event with the topic `audit`.
 
-A write that is a command carries its note into the log (Call.propose). All others, which are refusals and
-what a node does without the log, go to `Api.note`, which bounds them. Told is what was done to what, never
-what was sent: a job's text may have passwords in it, and a refusal may quote it.
+A write that becomes a command carries its note into the log (see Call.propose). Rejections and
+writes that bypass the log go to `Api.note`, which limits their number. A note records the action
+and its target but never the body, because a job may contain passwords and an error message may
+quote them.
 """
 
 from __future__ import annotations
@@ -20,8 +21,9 @@ from cube.model.security.audit import TEXT_CHARS_MAX, AuditNote
 from cube.model.sessions import one_line
 from cube.statemachine.handlers.audit import DONE, REFUSED, UNKNOWN
 
-# By method and path; a test compares them with the routes. Empty: it changes nothing, or is a part of what
-# another request completes.
+# Audit actions by method and path; a test checks this table against the routes. An empty action
+# means that the request changes nothing, or is one step of an operation that another request
+# completes.
 ACTIONS: Mapping[tuple[str, str], str] = {
     ("POST", "/v1/raft/transfer"): "transfer leadership",
     ("POST", "/v1/raft/snapshot"): "save the state",
@@ -54,7 +56,7 @@ ACTIONS: Mapping[tuple[str, str], str] = {
     ("POST", "/v1/tokens"): "create token",
     ("DELETE", "/v1/tokens/{name}"): "remove token",
     ("POST", "/v1/sign-in/codes"): "sign in to the dashboard",
-    ("POST", "/v1/sign-in"): "",  # by the code above
+    ("POST", "/v1/sign-in"): "",  # audited when the sign-in code is created
     ("POST", "/v1/cluster/join-tokens"): "create join token",
     ("DELETE", "/v1/cluster/join-tokens/{name}"): "remove join token",
     ("POST", "/v1/cluster/rotate-keys"): "rotate gossip keys",
@@ -78,32 +80,34 @@ ACTIONS: Mapping[tuple[str, str], str] = {
     ("DELETE", "/v2/{name}/blobs/uploads/{upload}"): "",
 }
 
-NOTED = web.RequestKey("noted", AuditNote)  # of a command
-IN_LOG = web.RequestKey("in_log", bool)  # the command has taken it along
-ACTOR = web.RequestKey("actor", str)  # once it is known
-PASSED_ON = web.RequestKey("passed_on", bool)  # by a node, which tells of it
-NOBODY = "anonymous"
-_QUOTING = frozenset({400, 413, 415, 422})  # details of these may say what was sent
-# Somebody may send a whole token where its id belongs.
-_OF_TOKENS = ("/v1/tokens/", "/v1/cluster/join-tokens/")
+NOTED = web.RequestKey("noted", AuditNote)  # the note of the request's command
+IN_LOG = web.RequestKey("in_log", bool)  # True if the note entered the log with its command
+ACTOR = web.RequestKey("actor", str)  # set once the caller has been identified
+# True if forwarded by another node, which audits the request
+PASSED_ON = web.RequestKey("passed_on", bool)
+ANONYMOUS_ACTOR = "anonymous"
+# the details of these errors may quote the request's body
+_QUOTING = frozenset({400, 413, 415, 422})
+# On these paths, a user might send a whole token instead of its id.
+_TOKEN_PATHS = ("/v1/tokens/", "/v1/cluster/join-tokens/")
 ID_CHARS = 8
 
 
-class _Told(msgspec.Struct):
-    """Of a problem that another node has answered."""
+class _ProblemText(msgspec.Struct):
+    """The fields that the audit reads from another node's problem response."""
 
     title: str = ""
     detail: str = ""
 
 
 def path_of(request: web.Request) -> str:
-    """The route's, never the user's: labels must not grow with what people ask for."""
+    """Return the route's path template instead of the actual path, to keep metric labels bounded."""
     resource = request.match_info.route.resource
     return "none" if resource is None else resource.canonical
 
 
 def note_of(request: web.Request, here: str) -> AuditNote:
-    """Of a write that this node, `here`, was asked for. Without an action: it is none."""
+    """Return the audit note for a request to the node `here`. Its action is empty for a non-write."""
     action = ACTIONS.get((request.method, path_of(request)), "")
     if not action:
         return AuditNote()
@@ -117,7 +121,7 @@ def note_of(request: web.Request, here: str) -> AuditNote:
 
 
 def with_command(note: AuditNote, body: c.Body) -> AuditNote:
-    """What only the request's body says."""
+    """Add details to the note that are available only from the request's command."""
     match body:
         case c.SubmitJob():
             return replace(note, target=body.spec.name)
@@ -134,7 +138,7 @@ def with_command(note: AuditNote, body: c.Body) -> AuditNote:
 
 
 def outcome_of(status: int) -> str:
-    """Empty: nothing came of it, and nobody refused it."""
+    """Return the audit outcome for an HTTP status, or "" for a server error that changed nothing."""
     if status < 400:
         return DONE
     if status < 500:
@@ -142,11 +146,13 @@ def outcome_of(status: int) -> str:
     return UNKNOWN if status == 504 else ""
 
 
-def concluded(
+def final_note(
     request: web.Request, response: web.StreamResponse, problem: Problem | None, here: str
 ) -> AuditNote | None:
-    """The note of a request that has been answered. None: there is nothing to tell, or the node that has
-    passed the request on tells it."""
+    """Return the final audit note for a completed request.
+
+    Return None if there is nothing to record, or if the forwarding node records the request.
+    """
     outcome = outcome_of(response.status)
     if not outcome or request.get(PASSED_ON):
         return None
@@ -155,28 +161,32 @@ def concluded(
         return None
     reason = ""
     if response.status >= 400:
-        told = _told(response) if problem is None else _Told(problem.title, problem.detail)
+        text = (
+            _problem_text(response)
+            if problem is None
+            else _ProblemText(problem.title, problem.detail)
+        )
         quotes = response.status in _QUOTING or _names_token(request)
-        reason = told.title if quotes else told.detail
-    actor = request.get(ACTOR) or (problem.actor if problem is not None else "") or NOBODY
+        reason = text.title if quotes else text.detail
+    actor = request.get(ACTOR) or (problem.actor if problem is not None else "") or ANONYMOUS_ACTOR
     return replace(note, actor=actor, outcome=outcome, reason=_short(reason))
 
 
 def _names_token(request: web.Request) -> bool:
-    return request.path.startswith(_OF_TOKENS)
+    return request.path.startswith(_TOKEN_PATHS)
 
 
 def _request_id() -> str:
-    asked = REQUEST.get()
-    return "" if asked is None else asked.request_id
+    context = REQUEST.get()
+    return "" if context is None else context.request_id
 
 
-def _told(response: web.StreamResponse) -> _Told:
+def _problem_text(response: web.StreamResponse) -> _ProblemText:
     body = response.body if isinstance(response, web.Response) else None
     try:
-        return msgspec.json.decode(body if isinstance(body, bytes) else b"", type=_Told)
+        return msgspec.json.decode(body if isinstance(body, bytes) else b"", type=_ProblemText)
     except (msgspec.MsgspecError, RecursionError):
-        return _Told()
+        return _ProblemText()
 
 
 def _target(names: Mapping[str, str]) -> str:

@@ -1,8 +1,8 @@
-"""Who asks, and whether they may. Decisions only: values in, an Identity or a Problem out;
-cube.api.boundary calls them.
+"""Authenticate and authorise API requests.
 
-A token is taken from the Authorization header, and of a page's WebSocket from its protocols: what a browser
-adds by itself proves nothing.
+These functions do no I/O. They return an Identity or raise a Problem, and cube.api.boundary calls
+them. A token is read from the Authorization header or, for a browser's WebSocket, from the offered
+protocols. Credentials that a browser adds automatically are never trusted.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from aiohttp import web
 from cube.api.errors import Problem
 from cube.api.registry_errors import ANONYMOUS, is_registrys
 from cube.api.security.browsers import token_offered
-from cube.api.security.tickets import TICKET, TICKET_MS, read_ticket
+from cube.api.security.tickets import TICKET, TICKET_LIFETIME_MS, read_ticket
 from cube.model.errors import BadPacket
 from cube.model.ids import NodeId
 from cube.model.security.trust import (
@@ -32,17 +32,18 @@ from cube.model.security.trust import (
 )
 from cube.ports.trust import TicketSigner
 
-FORWARDED = "X-Cube-Forwarded"  # the node that passed the request on: nobody passes it on twice
-# The id of the token whose request a node passes on in its own name: it is counted, and proves nothing.
+FORWARDED = "X-Cube-Forwarded"  # names the forwarding node, and prevents a second forward
+# The id of the token behind a request that a node forwards in its own name. It is used for load
+# accounting, never for authentication.
 ASKED_BY = "X-Cube-Asked-By"
-HEADER_CHARS_MAX = 256  # of Authorization: a token has 78
+HEADER_CHARS_MAX = 256  # limit for the Authorization header; a token has 78 characters
 CHALLENGE = {"WWW-Authenticate": 'Bearer realm="cube"'}
 _UNKNOWN_TOKEN = "unknown API token: it was removed, or belongs to another cluster"
 _TOKEN_HINT = "create one with `cube token create` and send it as Authorization: Bearer TOKEN"
 
 
 class Role(enum.StrEnum):
-    """Who may use a route. Every route declares one."""
+    """The role that a caller needs to use a route. Every route declares one."""
 
     OPEN = "open"
     VIEWER = "viewer"
@@ -52,19 +53,19 @@ class Role(enum.StrEnum):
 
 
 class CallerKind(enum.StrEnum):
-    """What a request has proved about its sender."""
+    """The kind of caller that a request has authenticated as."""
 
     NOBODY = "nobody"
     VIEWER = "viewer"
     DEPLOYER = "deployer"
     OPERATOR = "operator"
     NODE = "node"
-    TRUSTED = "trusted"  # there are no tokens: everyone who can reach the socket
+    TRUSTED = "trusted"  # any client that can connect, if the cluster has no tokens
 
 
 _USERS = frozenset({CallerKind.VIEWER, CallerKind.DEPLOYER, CallerKind.OPERATOR})
 
-# A node may read: it has the whole state anyway, and passes on what others ask it.
+# Nodes may read, because they have the whole state anyway and forward other callers' requests.
 MAY_USE: Mapping[Role, frozenset[CallerKind]] = {
     Role.OPEN: frozenset(CallerKind),
     Role.VIEWER: _USERS | {CallerKind.NODE, CallerKind.TRUSTED},
@@ -84,8 +85,12 @@ _NO_NODE = NodeId("")
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """`actor` is what the cluster's history says of who did it. `token_id`: whose right it is, where it
-    is a token's. `node_id`: the node that asks, or passes on what a user asks from `remote`."""
+    """The authenticated caller of a request.
+
+    `actor` is the name recorded in the cluster's history. `token_id` is the token that grants
+    access, if any. `node_id` is the node that sent the request, either for itself or for a user at
+    `remote`.
+    """
 
     kind: CallerKind
     actor: str
@@ -104,11 +109,15 @@ def _no_certificate(_request: web.BaseRequest) -> CertificateIdentity | None:
 
 
 class Access(msgspec.Struct, frozen=True, kw_only=True):
-    """`tokens` False: nobody is asked who they are (--insecure). `hosts`: names under which this
-    node is asked, beside its loopback names and any IP address. `node_of`: whose certificate the
-    connection has shown, None without one; raises BadPacket for one that is worth nothing.
-    `node_tls`: how to reach other nodes, showing this node's certificate, and `peer`: whose the other
-    end has shown, which raises BadPacket; None: by plain HTTP. `signer`: of tickets."""
+    """The API's access control settings.
+
+    `tokens` is False under --insecure, where callers are not authenticated. `hosts` are the
+    accepted host names in addition to loopback names and IP addresses. `node_of` returns the
+    identity in a client's certificate, or None if there is no certificate. `node_tls` is the TLS
+    context for calling other nodes, or None for plain HTTP, and `peer` returns the called node's
+    identity. `node_of` and `peer` raise BadPacket for an invalid certificate. `signer` signs and
+    verifies tickets.
+    """
 
     tokens: bool = False
     node_tls: ssl.SSLContext | None = None
@@ -121,8 +130,10 @@ class Access(msgspec.Struct, frozen=True, kw_only=True):
 def identify(
     authorization: str | None, node: CertificateIdentity | None, trust: TrustState, now_ms: int
 ) -> Identity:
-    """Whom the request proves to come from. A certificate counts before a token. Raises Problem
-    (401) for a token that opens nothing: that is an error of the sender, not a visit of nobody."""
+    """Return the identity that a request proves, preferring a certificate over a token.
+
+    An invalid token raises Problem (401) instead of being treated as an anonymous request.
+    """
     if node is not None:
         _check_not_removed(node.node_id, trust)
         return Identity(CallerKind.NODE, f"node:{node.node_id}", node_id=node.node_id)
@@ -131,26 +142,29 @@ def identify(
     token = token_of(authorization)
     record = _record(token.id, trust, now_ms)
     if not secret_matches(token.secret, record.hash):
-        raise _refused(_UNKNOWN_TOKEN)
+        raise _unauthenticated(_UNKNOWN_TOKEN)
     return _user(record)
 
 
 def authorization_of(request: web.BaseRequest) -> str | None:
-    """The header; None for nobody. Tools for images send a token as the password of any user, and for
-    nobody what this node has told them to."""
-    shown = request.headers.get("Authorization")
-    if shown is None:
+    """Return the request's credentials as an Authorization value, or None if it is anonymous.
+
+    Registry clients send the token as the Basic password of any user. Without a login, they send
+    the anonymous token that this node issued.
+    """
+    header = request.headers.get("Authorization")
+    if header is None:
         offered = token_offered(request.headers)
         return None if offered is None else f"Bearer {offered}"
     if not is_registrys(request):
-        return shown
-    scheme, _, text = shown.partition(" ")
+        return header
+    scheme, _, text = header.partition(" ")
     if scheme.lower() != "basic":
-        return None if text == ANONYMOUS else shown
+        return None if text == ANONYMOUS else header
     try:
         return f"Bearer {b64decode(text, validate=True).decode().partition(':')[2]}"
     except ValueError:
-        return shown  # is refused as it is
+        return header  # a malformed value is rejected later
 
 
 def _check_not_removed(node_id: NodeId, trust: TrustState) -> None:
@@ -159,23 +173,23 @@ def _check_not_removed(node_id: NodeId, trust: TrustState) -> None:
 
 
 def token_of(authorization: str) -> ApiToken:
-    """What the header shows. Raises Problem."""
+    """Parse the API token in an Authorization header. Raise Problem if it is malformed."""
     scheme, _, text = authorization.partition(" ")
     if len(authorization) > HEADER_CHARS_MAX or scheme.lower() != "bearer":
-        raise _refused("Authorization must be a Bearer token")
+        raise _unauthenticated("Authorization must be a Bearer token")
     try:
         return parse_api_token(text.strip())
     except ValueError as error:
-        raise _refused(str(error)) from None
+        raise _unauthenticated(str(error)) from None
 
 
 def _record(token_id: str, trust: TrustState, now_ms: int) -> TokenRecord:
-    """Raises Problem."""
+    """Return a token's record. Raise Problem if the token is unknown or has expired."""
     record = trust.tokens.get(token_id)
     if record is None:
-        raise _refused(_UNKNOWN_TOKEN)
+        raise _unauthenticated(_UNKNOWN_TOKEN)
     if record.is_expired(now_ms):
-        raise _refused("this token has expired")
+        raise _unauthenticated("this token has expired")
     return record
 
 
@@ -187,17 +201,17 @@ def identify_by_ticket(
     access: Access, text: str, node: CertificateIdentity, request: web.BaseRequest, here: NodeId,
     trust: TrustState, now_ms: int,
 ) -> Identity:  # fmt: skip
-    """The user whose request this node passes on to us. Raises Problem."""
+    """Verify a forwarded request's ticket and return the original user. May raise Problem."""
     _check_not_removed(node.node_id, trust)
     try:
-        shown = read_ticket(text)
+        presented = read_ticket(text)
     except ValueError as error:
         raise Problem("forbidden", str(error)) from None
-    ticket = shown.ticket
-    asked = (node.node_id, here, request.method, request.rel_url.raw_path)
-    if (ticket.by, ticket.to, ticket.method, ticket.path) != asked:
+    ticket = presented.ticket
+    expected = (node.node_id, here, request.method, request.rel_url.raw_path)
+    if (ticket.by, ticket.to, ticket.method, ticket.path) != expected:
         raise Problem("forbidden", "the ticket is for another request")
-    if abs(now_ms - ticket.made_at_ms) > TICKET_MS:
+    if abs(now_ms - ticket.made_at_ms) > TICKET_LIFETIME_MS:
         raise Problem(
             "forbidden",
             f"the clocks of nodes {ticket.by} and {here} differ by "
@@ -207,16 +221,18 @@ def identify_by_ticket(
     record = _record(ticket.token, trust, now_ms)
     if not record.key:
         raise Problem("behind", "this node has not received this token yet", hint="ask again")
-    if access.signer is None or not shown.is_signed(access.signer, record.key):
+    if access.signer is None or not presented.is_signed(access.signer, record.key):
         raise Problem("forbidden", "the ticket is not signed with the token that it names")
     return _user(record, ticket.by, ticket.remote)
 
 
-def check_still_good(
+def recheck_access(
     identity: Identity, role: Role, trust: TrustState, now_ms: int, app_role: Role | None = None
 ) -> None:
-    """Whoever asked could ask again: what lasts may outlast its token, and would be worth as much.
-    Raises Problem."""
+    """Check the caller's credentials again, so that a stream cannot outlive its token.
+
+    Raise Problem if they are no longer valid.
+    """
     if identity.node_id:
         _check_not_removed(identity.node_id, trust)
     if identity.token_id:
@@ -224,9 +240,9 @@ def check_still_good(
 
 
 def authorise(identity: Identity, role: Role, app_role: Role | None = None) -> None:
-    """Check that the identity may use a route of this role. Raises Problem: 401 or 403.
+    """Raise Problem (401 or 403) unless the identity may use a route that requires `role`.
 
-    A token of an application needs `app_role` instead, and is refused if that is None.
+    An application's token needs `app_role` instead, and is rejected if that is None.
     """
     if identity.app:
         if app_role is None:
@@ -241,27 +257,27 @@ def authorise(identity: Identity, role: Role, app_role: Role | None = None) -> N
     if identity.kind in MAY_USE[role]:
         return
     if identity.kind is CallerKind.NOBODY:
-        raise _refused("this cluster requires an API token")
+        raise _unauthenticated("this cluster requires an API token")
     raise Problem(
         "forbidden",
-        _lacking(identity, role),
+        _missing_role_message(identity, role),
         hint="use a token with that role (CUBE_TOKEN or --token-file); `cube token create` creates one",
         actor=identity.actor,
     )
 
 
-_OF_ROLE: Mapping[Role, str] = {
+_ROLE_REQUIREMENTS: Mapping[Role, str] = {
     Role.DEPLOYER: "changing jobs and images requires a deployer's token",
     Role.OPERATOR: "this requires an operator's token",
     Role.NODE: "this is for nodes of the cluster only",
 }
 
 
-def _lacking(identity: Identity, role: Role) -> str:
-    """What somebody known may not do, and what they are."""
+def _missing_role_message(identity: Identity, role: Role) -> str:
+    """Return a message that names the required role and the caller's actual role."""
     if identity.kind is CallerKind.NODE:
-        return f"{_OF_ROLE[role]}; without one, this host may only read"
-    return f"{_OF_ROLE[role]}; {identity.actor} has role {identity.kind}"
+        return f"{_ROLE_REQUIREMENTS[role]}; without one, this host may only read"
+    return f"{_ROLE_REQUIREMENTS[role]}; {identity.actor} has role {identity.kind}"
 
 
 def identity_of(
@@ -273,11 +289,14 @@ def identity_of(
     now_ms: int,
     app_role: Role | None = None,
 ) -> Identity:
-    """The request's identity, which may use a route of this role. `here`: this node. Raises Problem."""
+    """Authenticate and authorise a request to the node `here`, and return its identity.
+
+    Raise Problem if the caller may not use a route that requires `role`.
+    """
     if not access.tokens:
         return TRUSTED
     if role is Role.OPEN:
-        return NOBODY  # a load balancer's question does not fail over a stale token
+        return NOBODY  # a stale token must not fail a load balancer's health check
     node = check_node(access, request)
     ticket = request.headers.get(TICKET)
     if node is not None and ticket is not None:
@@ -289,8 +308,10 @@ def identity_of(
 
 
 def share_of(identity: Identity, headers: Mapping[str, str], trust: TrustState) -> tuple[str, bool]:
-    """The token that the request counts for, and whether an operator asks. Empty where there is none: for a
-    node that asks for itself, where nobody is asked for a token, and for who needs none."""
+    """Return the token that a request's load is charged to, and whether it has operator priority.
+
+    The token is "" for a node's own requests, in clusters without tokens, and on open routes.
+    """
     token_id = identity.token_id
     if identity.kind is CallerKind.NOBODY:
         return "", False
@@ -301,13 +322,16 @@ def share_of(identity: Identity, headers: Mapping[str, str], trust: TrustState) 
 
 
 def check_node(access: Access, request: web.BaseRequest) -> CertificateIdentity | None:
-    """The node whose certificate the connection has shown; None: it showed none. What proved something
-    once may prove nothing now. Raises Problem."""
+    """Return the node identity in the connection's certificate, or None if there is no certificate.
+
+    Raise Problem if the certificate is not valid, even if it was valid when the connection was
+    opened.
+    """
     try:
         return access.node_of(request)
     except BadPacket as error:
         raise Problem("forbidden", str(error)) from None
 
 
-def _refused(detail: str) -> Problem:
+def _unauthenticated(detail: str) -> Problem:
     return Problem("unauthenticated", detail, hint=_TOKEN_HINT, headers=CHALLENGE)

@@ -1,12 +1,11 @@
-"""What a browser may be tricked into, which pages may use this node's API, and how their WebSockets say who
-asks. Decisions only.
+"""Protect the API from other sites' pages, and read tokens from browsers' WebSocket requests.
 
-A page is of whoever served it. Those that may use a node's API are its own and those of the cluster's
-other nodes: so a page goes on with another node when its own has gone.
+Only pages served by this node or by another node of the cluster may use the API. That lets the
+dashboard fail over to another node when its own node goes down.
 
-Any IP address counts as this node's own Host, because no name server can redirect one. So a node behind a
-forwarded port needs no configuration. Cost: only Origin tells apart two pages of one address and two
-ports.
+Any IP address is accepted as the Host, because DNS rebinding cannot forge one. A node behind a
+forwarded port therefore needs no configuration. The drawback is that only Origin distinguishes
+pages on different ports of one address.
 """
 
 from __future__ import annotations
@@ -25,25 +24,27 @@ from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.parsing.addresses import join_address
 
-# Of the WebSocket of handlers/task_exec. A page can set no header there, and a URL is written down in many
-# places: it offers a second protocol, `cube.token.` and its token in Base64 for URLs without padding.
+# The protocol of the exec WebSocket. A page cannot set headers on a WebSocket, and URLs end up in
+# logs. The page therefore offers its token as a second protocol: `cube.token.` followed by unpadded
+# URL-safe Base64.
 EXEC_PROTOCOL = "cube.exec"
 _TOKEN = "cube.token."
 _SCHEMES = {"http": 80, "https": 443}
 PORT_DIGITS_MAX = 5
-# Other nodes that a page may turn to: with more, the header would be too long for some proxies.
+# Limit on a page's failover nodes. More would make the header too long for some proxies.
 PAGE_NODES_MAX = 16
-# Where nobody is asked for a token, whoever listens at a dead node's port could have a browser of that host
-# use the API. A page that is open goes on for so long.
-HEIR_MS = 3_600_000
-# What a policy can name: browsers ignore addresses of IPv6 there.
+# How long a dead node's pages stay trusted in a cluster without tokens. An open page can keep
+# working, but a process that takes over the node's port must not gain lasting access through a
+# browser.
+DEAD_NODE_ORIGIN_GRACE_MS = 3_600_000
+# Addresses that a Content-Security-Policy can list. Browsers ignore IPv6 addresses there.
 _NAMEABLE = re.compile(r"[a-zA-Z0-9.-]{1,253}:\d{1,5}")
-# Headers of answers that a page of another node may read.
+# The response headers that another node's page may read.
 _EXPOSED = (
     "X-Cube-Index, X-Cube-Time, X-Cube-Node, X-Cube-Quorum, X-Cube-CA, X-Request-Id, Date, ETag, "
     "Retry-After"
 )
-# Of the answer to the question that a browser asks before a request of a page of another node.
+# The headers of the response to a CORS preflight request from another node's page.
 PREFLIGHT = {
     "Access-Control-Allow-Methods": "GET, POST, PUT, DELETE",
     "Access-Control-Allow-Headers": (
@@ -54,14 +55,21 @@ PREFLIGHT = {
 
 
 def protocols_of(headers: Mapping[str, str]) -> list[str]:
-    """Those that a WebSocket's client offers."""
+    """Return the protocols that a WebSocket client offers."""
     offered = headers.get("Sec-WebSocket-Protocol", "")
-    return [one.strip() for one in offered.split(",") if one.strip()]
+    return [protocol.strip() for protocol in offered.split(",") if protocol.strip()]
 
 
 def token_offered(headers: Mapping[str, str]) -> str | None:
-    """Among the protocols; None: there is none. What is not Base64 comes back empty, which is no token."""
-    found = [one.removeprefix(_TOKEN) for one in protocols_of(headers) if one.startswith(_TOKEN)]
+    """Return the token among the offered WebSocket protocols, or None if there is none.
+
+    Invalid Base64 gives "", which is later rejected as an invalid token.
+    """
+    found = [
+        protocol.removeprefix(_TOKEN)
+        for protocol in protocols_of(headers)
+        if protocol.startswith(_TOKEN)
+    ]
     if not found:
         return None
     try:
@@ -71,8 +79,11 @@ def token_offered(headers: Mapping[str, str]) -> str | None:
 
 
 class NodePages:
-    """Pages that the nodes of the cluster have served, by the state: of no node that was removed or that is
-    elsewhere now. They bring their tokens themselves, so that an address is worth nothing without one."""
+    """The origins of the dashboard pages that the cluster's current nodes serve.
+
+    Removed nodes and former addresses are excluded. Pages send their own tokens, so an origin alone
+    grants no access.
+    """
 
     def __init__(
         self,
@@ -83,7 +94,10 @@ class NodePages:
         *,
         tokens: bool,
     ) -> None:
-        """`nodes_at`: by `host:port` of their API. `tokens` False: nobody is asked for one."""
+        """Create the lookup. `nodes_at` maps an API's `host:port` to its nodes.
+
+        `tokens` is False if the cluster does not require tokens.
+        """
         self._state = state
         self._nodes_at = nodes_at
         self._scheme = scheme
@@ -91,7 +105,7 @@ class NodePages:
         self._tokens = tokens
 
     def has(self, origin: str) -> bool:
-        """`origin`: as a browser writes it."""
+        """Return True if an Origin header's value belongs to a node of the cluster."""
         scheme, _, authority = origin.partition("://")
         parts = _host_and_port(authority)
         if scheme != self._scheme or parts is None or len(parts[1]) > PORT_DIGITS_MAX:
@@ -103,10 +117,14 @@ class NodePages:
 
     def _is_open(self, node: Node) -> bool:
         is_gone = node.status in (NodeStatus.DOWN, NodeStatus.LEFT)
-        return self._tokens or not is_gone or self._now_ms() - node.status_at_ms < HEIR_MS
+        return (
+            self._tokens
+            or not is_gone
+            or self._now_ms() - node.status_at_ms < DEAD_NODE_ORIGIN_GRACE_MS
+        )
 
     def others(self, here: NodeId) -> tuple[str, ...]:
-        """Where a page of this node may go on: `https://10.0.0.2:7700`, of PAGE_NODES_MAX nodes at most."""
+        """Return up to PAGE_NODES_MAX failover URLs for this node's pages, like `https://10.0.0.2:7700`."""
         nodes = sorted(self._state().nodes.values(), key=lambda node: node.name)
         found = [
             f"{self._scheme}://{node.facts.http_address}"
@@ -115,18 +133,25 @@ class NodePages:
             and node.status not in (NodeStatus.DOWN, NodeStatus.LEFT)
             and _NAMEABLE.fullmatch(node.facts.http_address)
         ]
-        # Not the first by name: those may be of one room.
+        # Sample evenly, because nodes with adjacent names may be in the same room.
         return tuple(found[:: max(1, math.ceil(len(found) / PAGE_NODES_MAX))])
 
 
 def connect_sources(others: Iterable[str]) -> str:
-    """Of a page's Content-Security-Policy: what may follow `connect-src`. `others`: see NodePages."""
-    return " ".join(["'self'", *(f"{one} {one.replace('http', 'ws', 1)}" for one in others)])
+    """Return the `connect-src` value of a page's Content-Security-Policy.
+
+    `others` is the result of NodePages.others().
+    """
+    return " ".join(
+        ["'self'", *(f"{origin} {origin.replace('http', 'ws', 1)}" for origin in others)]
+    )
 
 
 def cross_origin(page: str) -> dict[str, str]:
-    """Headers by which a browser gives the answer to this page, which is another node's. It sends no
-    cookies, and no certificates."""
+    """Return the CORS headers that let another node's page read a response.
+
+    Cookies and client certificates are not allowed.
+    """
     return {
         "Access-Control-Allow-Origin": page,
         "Access-Control-Expose-Headers": _EXPOSED,
@@ -139,16 +164,18 @@ def check_browser(
     hosts: frozenset[str],
     is_nodes_page: Callable[[str], bool] = lambda _: False,
 ) -> str:
-    """The request was not sent by another site's page in somebody's browser. The Origin where it was a page
-    of another node, else empty. Raises Problem.
+    """Raise Problem if a page of another site sent the request from a user's browser.
 
-    A page of evil.example reaches a loopback port by making its own name mean 127.0.0.1: then the
-    Host header still says evil.example (421). Or it sends a request to us as it may to anyone: then
-    Origin or Sec-Fetch-Site says so (403). Programs send neither; nothing here stops them.
+    Return the Origin if the page belongs to another node, or "" otherwise.
+
+    A page of evil.example can reach a loopback port by resolving its own name to 127.0.0.1, but the
+    Host header then still says evil.example (421). It can also send an ordinary cross-site request,
+    which Origin or Sec-Fetch-Site reveals (403). Other programs send neither header and are not
+    affected.
     """
     host = headers.get("Host")
-    is_one = len(headers.getall("Host", ())) == 1
-    if host is not None and not (is_one and is_own_host(host, hosts)):
+    is_single = len(headers.getall("Host", ())) == 1
+    if host is not None and not (is_single and is_own_host(host, hosts)):
         raise Problem(
             "misdirected",
             f"this node does not answer requests for host {host[:100]!r}",
@@ -169,7 +196,10 @@ def check_browser(
 
 
 def is_own_host(header: str, hosts: frozenset[str]) -> bool:
-    """An address (no name server can bend it), a loopback name, or one of `hosts`."""
+    """Return True if the Host is a loopback name, one of `hosts`, or an IP address.
+
+    IP addresses are safe because DNS rebinding cannot forge them.
+    """
     parts = _host_and_port(header)
     if parts is None:
         return False
@@ -184,7 +214,10 @@ def is_own_host(header: str, hosts: frozenset[str]) -> bool:
 
 
 def _host_and_port(authority: str) -> tuple[str, str] | None:
-    """Lower case, without brackets; None for what is no authority. An absent port is ""."""
+    """Split an authority into a lowercase host without brackets and a port, which may be "".
+
+    Return None if the authority is malformed.
+    """
     text = authority.strip().lower()
     if text.startswith("["):
         host, bracket, rest = text[1:].partition("]")
@@ -200,10 +233,15 @@ def _host_and_port(authority: str) -> tuple[str, str] | None:
 
 
 def _is_same(origin: str, host: str) -> bool:
-    """Host and port agree. The scheme may differ: a proxy before us may speak TLS."""
+    """Return True if the Origin has the same host and port as the Host header.
+
+    The scheme is ignored, because a reverse proxy may terminate TLS.
+    """
     scheme, separator, authority = origin.partition("://")
     default = _SCHEMES.get(scheme)
-    theirs, ours = _host_and_port(authority), _host_and_port(host)
-    if not separator or default is None or theirs is None or ours is None:
+    origin_parts, host_parts = _host_and_port(authority), _host_and_port(host)
+    if not separator or default is None or origin_parts is None or host_parts is None:
         return False
-    return theirs[0] == ours[0] and (theirs[1] or str(default)) == (ours[1] or str(default))
+    return origin_parts[0] == host_parts[0] and (origin_parts[1] or str(default)) == (
+        host_parts[1] or str(default)
+    )

@@ -1,9 +1,9 @@
-"""One-time codes that sign a browser in: `cube ui` fetches one with its token, and the page that it opens
-exchanges it for that token.
+"""One-time codes that sign a browser in.
 
-A code is in the address that is opened, behind `#`: browsers do not send that part, so no log has it. It
-stays in their history, where it is worth nothing: it is good once, and for CODE_MS. This node keeps it in
-memory, so no other node can exchange it.
+`cube ui` requests a code with its token, and the page that it opens exchanges the code for that
+token. The code is passed in the URL's fragment, which browsers never send, so it appears in no log.
+It stays in the browser's history, but works only once and only for `CODE_LIFETIME_MS`. Codes are kept in
+this node's memory, so no other node can redeem them.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from collections import Counter
 
 import msgspec
 
-CODE_MS = 300_000  # a browser may first ask whether the cluster's CA is to be believed
-CODES_MAX = 256  # not exchanged yet
+CODE_LIFETIME_MS = 300_000  # long enough for the user to answer the browser's certificate warning
+CODES_MAX = 256  # limit on unredeemed codes
 
 
 class _Waiting(msgspec.Struct, frozen=True):
@@ -24,22 +24,23 @@ class _Waiting(msgspec.Struct, frozen=True):
 
 
 class SignInCodes:
-    """By the hash of the code: how long a look-up takes must not tell how much of a guess is right."""
+    """The unredeemed sign-in codes, keyed by hash so that lookup timing reveals nothing about a code."""
 
     def __init__(self) -> None:
         self._waiting: dict[bytes, _Waiting] = {}
 
     def make(self, token: str, now_ms: int) -> str:
         if len(self._waiting) >= CODES_MAX:
-            # Drop the oldest code of the token with the most, so that a flood displaces only itself.
-            counts = Counter(one.token for one in self._waiting.values())
+            # Drop the oldest code of the token that has the most codes, so that a flood displaces
+            # only its own.
+            counts = Counter(pending.token for pending in self._waiting.values())
             del self._waiting[max(self._waiting, key=lambda key: counts[self._waiting[key].token])]
         code = secrets.token_urlsafe(32)
-        self._waiting[_hash(code)] = _Waiting(token, now_ms + CODE_MS)
+        self._waiting[_hash(code)] = _Waiting(token, now_ms + CODE_LIFETIME_MS)
         return code
 
     def take(self, code: str, now_ms: int) -> str | None:
-        """The token; None: the code is unknown, was used, or is too old."""
+        """Redeem a code and return its token, or None if the code is unknown, used or expired."""
         found = self._waiting.pop(_hash(code), None)
         return found.token if found is not None and now_ms < found.until_ms else None
 

@@ -1,15 +1,17 @@
-"""Tickets: what a node shows when it passes on what a user asked. The user's token stays at the node that
-was asked; a ticket is signed with it, and good for this one request to this one node only.
+"""Signed tickets that let a node forward a user's request without revealing the user's token.
 
-A node that was broken into gets tickets that only it would take, and can sign only for those who have
-shown it their tokens.
+The token stays on the node that received the request. A ticket is signed with the token, and is
+valid only for one request to one node. A compromised node therefore receives only tickets addressed
+to itself, and can sign only for users who have sent it their tokens. If nodes simply vouched for
+users, a compromised node could impersonate any user.
 
-A node cannot simply vouch for a user: one that was broken into could then name any user. A ticket lives
-for TICKET_MS, the most that two clocks may differ; nobody but the node that made it can use it, so a
-shorter life would gain nothing. Only the path is signed, not the body: whoever has the token could sign
-another body too. Cost: 0.1 ms to sign, 0.15 ms to check. A token from an older release gets its key when
-it is first needed, which takes a quorum. Not covered: root on any node has the cluster's key and can make
-itself a token. That leaves a trace in the log and ends with a new CA.
+A ticket is valid for `TICKET_LIFETIME_MS`, the maximum allowed clock skew. Only its creator can use it, so a
+shorter lifetime would gain nothing. The path is signed but the body is not, because the token's
+holder could sign another body anyway. Signing takes 0.1 ms and verifying 0.15 ms. A token from an
+older release gets its key on first use, which requires a quorum.
+
+Tickets do not protect against root on a node, who has the cluster key and can create a token. Such
+an attack leaves a trace in the log, and ends when the CA is replaced.
 """
 
 from __future__ import annotations
@@ -22,17 +24,20 @@ import msgspec
 from cube.model.ids import NodeId
 from cube.ports.trust import TicketSigner
 
-TICKET = "X-Cube-Ticket"  # the header
-TICKET_CHARS_MAX = 4_096  # a path of the longest names is a third of it
-# How far apart the clocks of two nodes may be, and no shorter: only the node that made a ticket can
-# use it, and only with the node it is for, so that nobody gains by keeping one.
-TICKET_MS = 300_000
-_PURPOSE = b"cube-ticket-1\0"  # what is signed with the same key for something else is no ticket
+TICKET = "X-Cube-Ticket"  # HTTP header name
+TICKET_CHARS_MAX = 4_096  # a path with the longest names takes a third of this
+# The maximum clock skew between two nodes. A shorter lifetime would gain nothing, because only a
+# ticket's creator can use it, and only with its target node.
+TICKET_LIFETIME_MS = 300_000
+# prevents other data signed with the same key from passing as a ticket
+_PURPOSE = b"cube-ticket-1\0"
 
 
 class Ticket(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Node `by` asks node `to` this for whoever has the token with the id `token`, and asked from
-    `remote`."""
+    """A statement that node `by` forwards a request to node `to` on behalf of a user.
+
+    `token` is the id of the user's token, and `remote` is the user's address.
+    """
 
     token: str
     by: NodeId
@@ -47,14 +52,14 @@ _TICKET = msgspec.json.Decoder(Ticket)
 
 
 def write_ticket(signer: TicketSigner, secret: bytes, ticket: Ticket) -> str:
-    """Of the header. `secret` is the token's."""
-    told = msgspec.json.encode(ticket)
-    parts = (told, signer.sign(secret, _PURPOSE + told))
+    """Sign a ticket with the token's `secret`, and return it as a header value."""
+    payload = msgspec.json.encode(ticket)
+    parts = (payload, signer.sign(secret, _PURPOSE + payload))
     return ".".join(base64.urlsafe_b64encode(part).decode() for part in parts)
 
 
 class ShownTicket(msgspec.Struct, frozen=True):
-    """A ticket as it came: nothing of it is true before is_signed()."""
+    """A received ticket, whose contents must not be trusted until is_signed() succeeds."""
 
     ticket: Ticket
     told: bytes
@@ -65,7 +70,7 @@ class ShownTicket(msgspec.Struct, frozen=True):
 
 
 def read_ticket(text: str) -> ShownTicket:
-    """Raises ValueError with a sentence."""
+    """Parse a ticket header. Raise ValueError with a readable message if it is malformed."""
     if len(text) > TICKET_CHARS_MAX:
         raise ValueError("the ticket is too long")
     try:

@@ -1,1 +1,1 @@
-"""A module for each command, named like it. What only one command needs is beside it: `node_drain`."""
+"""The CLI's commands, one module each. Helpers such as `node_drain` are next to their command."""

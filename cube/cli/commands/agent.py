@@ -1,4 +1,4 @@
-"""`cube agent`."""
+"""The `cube agent` command, which runs the agent on this host."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ from cube.cli.exits import FAILED, OK, USAGE, CommandError
 from cube.cli.inherited import ignore_write_errors
 from cube.cli.tokenfile import read_token
 
-OF_SYSTEMD = {
+SYSTEMD_COMMANDS = {
     **{word: f"systemctl {word} cube" for word in ("start", "stop", "restart", "reload", "status")},
     "logs": "journalctl -u cube",
 }
 
 
 class AgentCommand(GroupWithExamples):
-    """Runs the agent, unless what to do with its service is said."""
+    """A command group that runs the agent unless a service subcommand is given."""
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        if args[0] in OF_SYSTEMD:
+        if args[0] in SYSTEMD_COMMANDS:
             what = f"`cube agent {args[0]}` is for systemd, where the agent is a service"
-            raise CommandError(USAGE, what, hint=OF_SYSTEMD[args[0]])
+            raise CommandError(USAGE, what, hint=SYSTEMD_COMMANDS[args[0]])
         return super().resolve_command(ctx, args)
 
 
@@ -63,14 +63,14 @@ def agent(ctx: click.Context, /, config: str | None, token_file: str | None, **f
     if token_file == "-":
         flags["token"] = read_token(token_file, "join token")
     else:
-        flags["token_file"] = token_file  # not read by a node that has joined
+        flags["token_file"] = token_file  # a node that has already joined never reads the file
     try:
         with _quick_loading():
             from cube.agent.run import run
     except ImportError as error:
-        from cube.cli.exits import complain
+        from cube.cli.exits import print_error
 
-        complain(f"this installation lacks a library: {error.name}", hint="scripts/dev")
+        print_error(f"this installation lacks a library: {error.name}", hint="scripts/dev")
         return FAILED
     ignore_write_errors("stdout")  # a node must not stop because its banner cannot be printed
     return run(config, flags)
@@ -82,11 +82,13 @@ agent.add_command(uninstall)
 
 @contextlib.contextmanager
 def _quick_loading() -> Iterator[None]:
-    """Loading is most of the time until an agent takes its tasks up again; this spares a quarter of it.
+    """Speed up the agent's imports by about a quarter. They dominate its restart time.
 
-    What is loaded stays: it is not looked through for garbage, over and over while it grows. And
-    aiohttp does not read all of the system's CAs, for a context of its own that nothing here uses (an
-    agent trusts its cluster's CA and no other): should anybody come to use it, it trusts nobody."""
+    Garbage collection is disabled, because everything that is imported stays alive. The system's CA
+    certificates are hidden, so that aiohttp does not load them for a default context that Cube
+    never uses. An agent trusts only its cluster's CA, and that default context would now trust no
+    certificate at all.
+    """
     names = ("SSL_CERT_FILE", "SSL_CERT_DIR")
     before = {name: os.environ.get(name) for name in names}
     os.environ.update(dict.fromkeys(names, os.devnull))

@@ -1,5 +1,6 @@
-"""`cube agent install` and `uninstall`. What they do is in cube.cli.install, which `cube agent` does not
-load.
+"""The `cube agent install` and `cube agent uninstall` commands.
+
+They are implemented in cube.cli.install, which `cube agent` itself does not import.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from cube.cli.context import WithExamples
 from cube.cli.exits import OK
 
 F = TypeVar("F", bound=Callable[..., Any])
-_OF_NODE = (
+_NODE_OPTIONS = (
     click.option("--name", metavar="N", help="This node's name (default: the host's)."),
     click.option("--bind", metavar="A", help="Address to listen on."),
     click.option("--advertise", metavar="A", help="Address at which others reach this node."),
@@ -26,8 +27,8 @@ _OF_NODE = (
 
 
 def node_options(command: F) -> F:
-    """Who the node is, and where: said alike to an agent and to its service."""
-    for option in reversed(_OF_NODE):
+    """Add the options for a node's name, addresses and labels, shared by `agent` and `install`."""
+    for option in reversed(_NODE_OPTIONS):
         command = option(command)
     return command
 

@@ -1,11 +1,11 @@
-"""`cube app`: what the tokens and jobs of an application may use."""
+"""The `cube app` commands, which control the resources that an application's tokens and jobs may use."""
 
 from __future__ import annotations
 
 import click
 
 from cube.cli.context import Settings, command, group
-from cube.cli.output import answer, listing, note, table
+from cube.cli.output import listing, note, print_json_result, table
 
 _ACTIONS = {
     "grant": ("Let an application's jobs use sites, ports, secrets and more.", "may use"),
@@ -34,7 +34,7 @@ def _change(action: str, summary: str, result: str) -> click.Command:
     @click.argument("name", metavar="APP")
     @click.argument("names", metavar="KIND=NAME...", nargs=-1, required=True)
     def change(settings: Settings, name: str, names: tuple[str, ...]) -> None:
-        answer(settings, settings.client.change_app(name, action, names))
+        print_json_result(settings, settings.client.change_app(name, action, names))
         note(f"application {name} {result} {' '.join(names)}")
 
     change.__doc__ = summary

@@ -1,4 +1,4 @@
-"""`cube completion`: the script of a shell, and its questions."""
+"""The `cube completion` command, which prints shell completion scripts and answers their queries."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ INSTALL = {
     "fish": "cube completion fish > ~/.config/fish/completions/cube.fish",
 }
 
-# What comes is never evaluated, as `compgen -W` would: names are from the cluster.
+# Candidates come from the cluster, so they must never be evaluated, as `compgen -W` would do.
 _BASH = r"""
 _cube() {
   local kind="" line
@@ -82,7 +82,7 @@ complete -c cube -f -a '(__cube_complete)'
 
 _SCRIPTS = {"bash": _BASH, "zsh": _ZSH, "fish": _FISH}
 _SHELLS = tuple(INSTALL)
-# What bash would read as something else than a letter of a word.
+# Characters that have a special meaning in bash.
 _SPECIAL = re.compile(r"([^\w@%+=:,./-])")
 
 
@@ -94,7 +94,7 @@ def completion(shell: str | None, is_question: bool) -> None:
     shell = shell or os.path.basename(os.environ.get("SHELL", ""))
     if shell not in _SHELLS:
         what = f"unknown shell: {shell}" if shell else "no shell named"
-        hint = "\n".join(f"cube completion {one}" for one in _SHELLS)
+        hint = "\n".join(f"cube completion {name}" for name in _SHELLS)
         raise CommandError(USAGE, what, hint=hint)
     if is_question:
         _answer(shell)
@@ -104,8 +104,11 @@ def completion(shell: str | None, is_question: bool) -> None:
 
 
 def _answer(shell: str) -> None:
-    """A line for what kind of words may follow, then a line for each. Ends the process, quietly whatever
-    happens: it answers to a prompt, and a thread of it may still wait for a cluster."""
+    """Print the kind of completion and then one candidate per line, and exit the process.
+
+    Errors are suppressed because the output goes to a shell prompt. The exit is immediate because a
+    thread may still be waiting for the cluster.
+    """
     with contextlib.suppress(Exception):
         from cube.cli.commands.completion_candidates import answer
 
@@ -125,7 +128,7 @@ def _answer(shell: str) -> None:
 
 
 def split(line: str) -> tuple[list[str], str, str]:
-    """The words of a line that is being typed, the last one, and the quote that it is in."""
+    """Split a partly typed line into its complete words, the current word and any open quote."""
     words, word, quote = [], "", ""
     is_begun = False
     letters = iter(line)
@@ -150,14 +153,17 @@ def split(line: str) -> tuple[list[str], str, str]:
 
 
 def _for_bash(values: list[str], cut: int, quote: str) -> list[str]:
-    """bash takes `=` and `:` for ends of words, and replaces only what follows: `cut` letters stay. What it
-    gets it inserts as it is."""
+    """Trim the first `cut` characters from each candidate, and escape it for bash.
+
+    bash treats `=` and `:` as word breaks and replaces only the text after them. It inserts
+    candidates verbatim.
+    """
     if quote:
         return [value[cut:] for value in values if not _SPECIAL.search(value)]
     return [_SPECIAL.sub(r"\\\1", value[cut:]) for value in values]
 
 
 def script(shell: str) -> str:
-    """The first line says how to install it."""
+    """Return the shell's completion script, headed by a comment on how to install it."""
     head = "#compdef cube\n" if shell == "zsh" else ""
     return f"{head}# To install: {INSTALL[shell]}{_SCRIPTS[shell].rstrip()}"

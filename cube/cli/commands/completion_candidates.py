@@ -1,7 +1,8 @@
-"""What may follow on a command line: commands, options, and the names that the cluster has.
+"""Find completions for a command line, including commands, options and names from the cluster.
 
-Which names an argument takes is read from its metavar (JOB, NODE, TASK …), so a new command has them by
-itself. Nothing here fails aloud or takes long: a prompt waits for it.
+The kind of name that an argument takes is derived from its metavar (JOB, NODE, TASK …), so new
+commands get completion automatically. Lookups are fast and fail silently, because a shell prompt is
+waiting.
 """
 
 from __future__ import annotations
@@ -22,34 +23,39 @@ from cube.cli.root import COMMANDS, make_root
 from cube.client.client import Client
 from cube.client.contexts import Contexts
 
-PATIENCE_S = 0.3  # for the cluster: a person has pressed a key
-PATIENCE = "CUBE_COMPLETION_TIMEOUT"  # another one, in seconds, where the cluster is far away
-NAMES_MAX = 200  # more are not read by anybody; the next letter makes them fewer
+TIMEOUT_S = 0.3  # short, because the user is waiting at the prompt
+# overrides the timeout, in seconds, for a distant cluster
+TIMEOUT_VARIABLE = "CUBE_COMPLETION_TIMEOUT"
+NAMES_MAX = 200  # a longer list is useless; typing another letter narrows it
 
-# A word that may follow, and what it is about.
-Found = list[tuple[str, str]]
+# Completion candidates, as (value, description) pairs.
+Candidates = list[tuple[str, str]]
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """`kind`: `names`, `open` (the word goes on after the name), or `files` of this machine, too."""
+    """The result of a completion query.
+
+    `kind` is `names`, `open` if the word continues after the candidate, or `files` to complete
+    local files.
+    """
 
     kind: str
-    found: Found = []
+    found: Candidates = []
 
 
 class Typed(msgspec.Struct):
-    """A command line up to the word that is being typed. `given`: global options."""
+    """A parsed command line, up to the word that is being typed. `given` holds the global options."""
 
     command: click.Command
     path: list[str]
     words: list[str] = []
     given: dict[str, str] = {}
-    option: click.Option | None = None  # which waits for its value
-    is_foreign: bool = False  # behind `--`: a command of the task
+    option: click.Option | None = None  # the option that is waiting for its value
+    is_foreign: bool = False  # True after `--`, where the task's own command begins
 
 
 def answer(words: Sequence[str], word: str) -> Answer:
-    """`words`: those before the one that is being typed, without the program's name."""
+    """Return the completions for `word`. `words` are the preceding words, without the program's name."""
     typed = _read(words)
     if typed is None:
         return Answer("names")
@@ -57,14 +63,14 @@ def answer(words: Sequence[str], word: str) -> Answer:
         name, equals, begun = word.partition("=")
         typed.option = _option(typed.command, name) if equals else None
         if typed.option is None:
-            return _like(word, Answer("names", _options(typed.command)))
-        inner = _like(begun, _values(typed, begun))
+            return _matching(word, Answer("names", _options(typed.command)))
+        inner = _matching(begun, _values(typed, begun))
         return Answer(inner.kind, [(f"{name}={value}", text) for value, text in inner.found])
-    return _like(word, _values(typed, word))
+    return _matching(word, _values(typed, word))
 
 
-def _like(word: str, found: Answer) -> Answer:
-    """Without what could drive a terminal, or be more than one line of the answer."""
+def _matching(word: str, found: Answer) -> Answer:
+    """Keep the candidates that start with `word`, dropping any that contain control characters."""
     return Answer(
         found.kind,
         [
@@ -76,7 +82,7 @@ def _like(word: str, found: Answer) -> Answer:
 
 
 def _read(words: Sequence[str]) -> Typed | None:
-    """None: it has a command that there is not."""
+    """Parse the words typed so far. Return None if they name an unknown command."""
     root = make_root()
     typed = Typed(root, [])
     ctx = click.Context(root, info_name="cube")
@@ -113,41 +119,41 @@ def _option(command: click.Command, name: str) -> click.Option | None:
     return None
 
 
-def _options(command: click.Command) -> Found:
-    """By their long names."""
-    known = [one for one in command.params if isinstance(one, click.Option) and not one.hidden]
-    return [(max(one.opts, key=len), one.help or "") for one in known] + [("--help", "")]
+def _options(command: click.Command) -> Candidates:
+    """Return a command's visible options by their long names, with their help texts."""
+    known = [item for item in command.params if isinstance(item, click.Option) and not item.hidden]
+    return [(max(item.opts, key=len), item.help or "") for item in known] + [("--help", "")]
 
 
 def _values(typed: Typed, word: str) -> Answer:
     if typed.option is not None:
-        return _of_parameter(typed, typed.option, word)
+        return _complete_parameter(typed, typed.option, word)
     if typed.is_foreign:
         return Answer("files")
     if isinstance(typed.command, click.Group):
         return Answer("names", _commands(typed.command))
-    arguments = [one for one in typed.command.params if isinstance(one, click.Argument)]
+    arguments = [item for item in typed.command.params if isinstance(item, click.Argument)]
     at = min(len(typed.words), len(arguments) - 1)
     if at < 0 or (len(typed.words) > at and arguments[at].nargs == 1):
         return Answer("names")
-    return _of_parameter(typed, arguments[at], word)
+    return _complete_parameter(typed, arguments[at], word)
 
 
-def _commands(group: click.Group) -> Found:
+def _commands(group: click.Group) -> Candidates:
     ctx = click.Context(group)
     if group.name == "cube":
         return [(name, sentence) for name, (_, sentence) in COMMANDS.items()]
     found = [(name, group.get_command(ctx, name)) for name in group.list_commands(ctx)]
-    return [(name, one.get_short_help_str(80)) for name, one in found if one is not None]
+    return [(name, item.get_short_help_str(80)) for name, item in found if item is not None]
 
 
-# Names
+# Names from the cluster
 
 
-def _of_parameter(typed: Typed, parameter: click.Parameter, word: str) -> Answer:
-    """What its metavar says that it takes."""
+def _complete_parameter(typed: Typed, parameter: click.Parameter, word: str) -> Answer:
+    """Return the candidates for a parameter, based on its metavar."""
     if isinstance(parameter.type, click.Choice):
-        return Answer("names", [(str(one), "") for one in parameter.type.choices])
+        return Answer("names", [(str(item), "") for item in parameter.type.choices])
     if parameter.name in ("context", "node"):
         kinds = {str(parameter.name).upper()}
     else:
@@ -157,20 +163,24 @@ def _of_parameter(typed: Typed, parameter: click.Parameter, word: str) -> Answer
             kinds = {"NODE"}
         elif word and ("drain".startswith(word) or "lose".startswith(word)):
             return Answer("names", [("drain", ""), ("lose", "")])
-    if "PATH" in kinds:  # of `cube cp`
-        found = [] if ":" in word else _in_time(typed, lambda client: _tasks(client, word))
-        mine = [(f"{name}:", text) for name, text in found if name.startswith(word)]
-        return Answer("open", mine) if mine else Answer("files")
+    if "PATH" in kinds:  # used by `cube cp`
+        found = (
+            [] if ":" in word else _query_with_timeout(typed, lambda client: _tasks(client, word))
+        )
+        matches = [(f"{name}:", text) for name, text in found if name.startswith(word)]
+        return Answer("open", matches) if matches else Answer("files")
     if kinds & {"FILE", "LOCAL", "DIR"}:
         return Answer("files")
     if "CONTEXT" in kinds or typed.path[:1] == ["context"]:
         return Answer("names", [(name, "") for name in Contexts(os.environ).names()])
     if {"GROUP", "N"} <= kinds:
-        return Answer("open", _in_time(typed, lambda client: _counts(client, word)))
-    return Answer("names", _in_time(typed, lambda client: _names(client, kinds, typed, word)))
+        return Answer("open", _query_with_timeout(typed, lambda client: _counts(client, word)))
+    return Answer(
+        "names", _query_with_timeout(typed, lambda client: _names(client, kinds, typed, word))
+    )
 
 
-def _names(client: Client, kinds: set[str], typed: Typed, word: str) -> Found:
+def _names(client: Client, kinds: set[str], typed: Typed, word: str) -> Candidates:
     noun = typed.path[0] if typed.path else ""
     if "TASK" in kinds and ("." in word or "JOB" not in kinds):
         return _tasks(client, word)
@@ -182,64 +192,65 @@ def _names(client: Client, kinds: set[str], typed: Typed, word: str) -> Found:
         return [(job, text) for job, _, text in _jobs(client, word)]
     if "VERSION" in kinds and typed.words:
         found = _items(client, f"/v1/jobs/{typed.words[0]}/versions")
-        return [(str(one["version"]), str(one["actor"])) for one in found]
+        return [(str(item["version"]), str(item["actor"])) for item in found]
     if "NODE" in kinds:
-        return [(one["name"], one["status"]) for one in _items(client, "/v1/nodes")]
+        return [(item["name"], item["status"]) for item in _items(client, "/v1/nodes")]
     if "VOLUME" in kinds:
-        return [(one["name"], str(one["node_name"])) for one in _items(client, "/v1/volumes")]
+        return [(item["name"], str(item["node_name"])) for item in _items(client, "/v1/volumes")]
     if noun == "image":
         images = _items(client, "/v1/images")
-        return [(f"{one['repository']}:{tag}", "") for one in images for tag in one["tags"]]
+        return [(f"{item['repository']}:{tag}", "") for item in images for tag in item["tags"]]
     if noun == "cluster":
         return [
-            (one["id"], one["description"]) for one in _items(client, "/v1/cluster/join-tokens")
+            (item["id"], item["description"]) for item in _items(client, "/v1/cluster/join-tokens")
         ]
     if noun in ("token", "deployment"):
-        return [(one["id"], "") for one in _items(client, f"/v1/{noun}s")]
+        return [(item["id"], "") for item in _items(client, f"/v1/{noun}s")]
     if noun in ("secret", "config", "service"):
-        return [(one["name"], "") for one in _items(client, f"/v1/{noun}s")]
+        return [(item["name"], "") for item in _items(client, f"/v1/{noun}s")]
     return []
 
 
 def _jobs(client: Client, word: str) -> list[tuple[str, list[str], str]]:
-    """Name, groups, and how each is."""
+    """Return the name, groups and description of each job that matches `word`."""
     found = _items(client, "/v1/jobs", prefix=word.partition("/")[0])
     return [
-        (one["name"], sorted(one["groups"]), f"{one['type']}, {one['status']}") for one in found
+        (item["name"], sorted(item["groups"]), f"{item['type']}, {item['status']}")
+        for item in found
     ]
 
 
-def _counts(client: Client, word: str) -> Found:
-    """`shop/web=`, for `cube scale`."""
+def _counts(client: Client, word: str) -> Candidates:
+    """Return candidates of the form `shop/web=`, for `cube scale`."""
     found = []
     for job, groups, _ in _jobs(client, word.partition("=")[0]):
         found += [(f"{job}/{group}=", "") for group in groups]
     return found
 
 
-def _tasks(client: Client, word: str) -> Found:
+def _tasks(client: Client, word: str) -> Candidates:
     job, dot, _ = word.partition(".")
     found = _items(client, "/v1/tasks", job=job if dot else "")
     return [
-        (one["name"], f"{one['state']} on {one['node_name'] or 'no node'}")
-        for one in found
-        if one["desired"] == "run" and one["node_id"] is not None
+        (item["name"], f"{item['state']} on {item['node_name'] or 'no node'}")
+        for item in found
+        if item["desired"] == "run" and item["node_id"] is not None
     ]
 
 
 def _items(client: Client, path: str, **query: str) -> list[dict[str, Any]]:
-    """A page of a list of the API."""
+    """Return the first page of an API list."""
     if not path.endswith("/versions"):
         query["limit"] = str(NAMES_MAX)
     found: list[dict[str, Any]] = json.loads(client.read_raw(path, **query))["items"]
     return found
 
 
-def _in_time(typed: Typed, source: Callable[[Client], Found]) -> Found:
-    """What the cluster says, if it does so soon; the thread ends with the process."""
-    found: Found = []
+def _query_with_timeout(typed: Typed, source: Callable[[Client], Candidates]) -> Candidates:
+    """Query the cluster on a daemon thread, and return the candidates that arrive before the timeout."""
+    found: Candidates = []
 
-    def ask() -> None:
+    def query_cluster() -> None:
         with contextlib.suppress(Exception):
             settings = Settings()
             given = {name: value for name, value in typed.given.items() if value != "-"}
@@ -247,7 +258,7 @@ def _in_time(typed: Typed, source: Callable[[Client], Found]) -> Found:
             with settings.another_client() as client:
                 found.extend(source(client))
 
-    asking = threading.Thread(target=ask, daemon=True)
-    asking.start()
-    asking.join(float(os.environ.get(PATIENCE) or PATIENCE_S))
-    return list(dict(found).items())  # a name once
+    thread = threading.Thread(target=query_cluster, daemon=True)
+    thread.start()
+    thread.join(float(os.environ.get(TIMEOUT_VARIABLE) or TIMEOUT_S))
+    return list(dict(found).items())  # remove duplicate names

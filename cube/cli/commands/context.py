@@ -1,4 +1,4 @@
-"""`cube context`: the clusters that this user has logged in to."""
+"""The `cube context` commands, which manage the clusters that the user has logged in to."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from cube.cli.context import Settings, command, group
 from cube.cli.exits import FAILED, NOT_FOUND, CommandError
 from cube.cli.output import note, out, table
 from cube.client.contexts import Context, Contexts
-from cube.client.introduction import fingerprint, shown
+from cube.client.introduction import fingerprint, format_fingerprint
 
 
 @group("context")
@@ -25,31 +25,32 @@ def context() -> None:
 def context_ls(settings: Settings) -> None:
     """List contexts; * is the one that commands use."""
     contexts = Contexts(os.environ)
-    found = [known for name in contexts.names() if (known := contexts.get(name)) is not None]
+    entries = [known for name in contexts.names() if (known := contexts.get(name)) is not None]
     target = settings.target
     used = target.context.name if target.context is not None else ""
     if settings.output == "json":
         items = [
-            {"name": one.name, "addresses": one.addresses, "cluster_id": one.cluster_id,
-             "cluster_name": one.cluster_name, "in_use": one.name == used}
-            for one in found
+            {"name": entry.name, "addresses": entry.addresses, "cluster_id": entry.cluster_id,
+             "cluster_name": entry.cluster_name, "in_use": entry.name == used}
+            for entry in entries
         ]  # fmt: skip
         out(json.dumps({"items": items}))
         return
     if settings.output == "name":
-        for one in found:
-            out(one.name)
+        for entry in entries:
+            out(entry.name)
         return
-    if not found:
+    if not entries:
         note("no contexts. next: cube login HOST")
         return
     rows = [
-        ["*" if one.name == used else "", one.name, one.cluster_name, _first(one)] for one in found
+        ["*" if entry.name == used else "", entry.name, entry.cluster_name, _address_summary(entry)]
+        for entry in entries
     ]
     table(["", "NAME", "CLUSTER", "ADDRESS"], rows)
 
 
-def _first(one: Context) -> str:
+def _address_summary(one: Context) -> str:
     others = len(one.addresses) - 1
     return one.addresses[0] + (f" and {others} more" if others else "")
 
@@ -60,7 +61,7 @@ def context_use(settings: Settings, name: str) -> None:
     """Use this cluster from now on; with -, the agent of this machine."""
     contexts = Contexts(os.environ)
     if name != "-":
-        _ = _known(contexts, name)
+        _ = _require_context(contexts, name)
     try:
         contexts.use("" if name == "-" else name)
     except OSError as error:
@@ -68,11 +69,11 @@ def context_use(settings: Settings, name: str) -> None:
     if settings.output == "json":
         out(json.dumps({"name": "" if name == "-" else name, "in_use": name != "-"}))
     note(f"using {name}" if name != "-" else "using no context")
-    note_variables()
+    warn_about_overriding_variables()
 
 
-def note_variables() -> None:
-    """Which of them keep commands from asking the context in use."""
+def warn_about_overriding_variables() -> None:
+    """Warn about environment variables that override the current context."""
     for variable in ("CUBE_ADDR", "CUBE_CONTEXT"):
         if os.environ.get(variable):
             note(f"{variable} is set and comes first: unset {variable}")
@@ -84,7 +85,7 @@ def note_variables() -> None:
 def context_rm(settings: Settings, name: str, yes: bool) -> None:
     """Delete a context: this machine's copy of address, CA and token. The token stays valid."""
     contexts = Contexts(os.environ)
-    _ = _known(contexts, name)
+    _ = _require_context(contexts, name)
     confirm(f"delete context {name} with this machine's copy of its token", yes=yes)
     try:
         contexts.remove(name)
@@ -109,24 +110,24 @@ def context_show(settings: Settings) -> None:
     said_by = target.said_by or "nothing says otherwise"
     used = target.context.name if target.context is not None else ""
     if settings.output == "json":
-        told = {
+        fields = {
             "context": used,
             "addresses": target.addresses,
             "said_by": said_by,
             "ca_file": ca_file,
         }
         more = {"ca_fingerprint": digits, "has_token": bool(credentials.token)}
-        out(json.dumps(told | more))
+        out(json.dumps(fields | more))
         return
     out(f"context      {used or '–'}")
     out(f"addresses    {', '.join(target.addresses)}    ({said_by})")
     out(f"CA           {ca_file or '–'}")
     if digits:
-        out(f"fingerprint  {shown(digits)}")
-    out(f"token        {_token_from(settings)}")
+        out(f"fingerprint  {format_fingerprint(digits)}")
+    out(f"token        {_token_source(settings)}")
 
 
-def _token_from(settings: Settings) -> str:
+def _token_source(settings: Settings) -> str:
     if settings.token:
         return "--token"
     if os.environ.get("CUBE_TOKEN"):
@@ -140,7 +141,7 @@ def _token_from(settings: Settings) -> str:
     )
 
 
-def _known(contexts: Contexts, name: str) -> Context:
+def _require_context(contexts: Contexts, name: str) -> Context:
     found = contexts.get(name)
     if found is None:
         known = ", ".join(contexts.names())

@@ -1,4 +1,4 @@
-"""`cube debug`: what helps others to understand a bug."""
+"""The `cube debug` commands, which collect information for bug reports."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from cube.cli.output import note, out
 from cube.client.clustertime import now
 from cube.model.units import format_size, plural
 
-TIMEOUT_S = 10.0  # for each answer: a node that hangs is one of those that are listed as missing
+TIMEOUT_S = 10.0  # per request; a node that hangs is listed as missing
 MISSING_SHOWN_MAX = 20
 
 ABOUT = """A bug report of Cube, made by `cube debug bundle` of release {version} ({build}) at {at}.
@@ -41,47 +41,51 @@ def bundle(settings: Settings, file: str | None) -> None:
     from cube import BUILD, __version__
     from cube.cli.commands.debug_bundle import Bundle, write
 
-    if file and os.path.lexists(file):  # told before the cluster is asked for everything
-        raise _is_there(file)
-    made = Bundle(lambda: settings.another_client(TIMEOUT_S))
-    made.collect(lambda text: note(f"{text} …"))
+    if file and os.path.lexists(file):  # Fail early, before the slow collection from the cluster.
+        raise _file_exists_error(file)
+    collected = Bundle(lambda: settings.another_client(TIMEOUT_S))
+    collected.collect(lambda text: note(f"{text} …"))
     at = now()
     cluster = re.sub(
         r"[^\w.-]",
         "-",
-        str(json.loads(made.files.get("cluster/status.json", "{}")).get("cluster_name", "")),
+        str(json.loads(collected.files.get("cluster/status.json", "{}")).get("cluster_name", "")),
     )
     name = f"cube-debug-{cluster or 'cluster'}-{at:%Y%m%d-%H%M%S}"
-    missing = "\n  ".join(["", *made.missing]) if made.missing else "nothing"
+    missing = "\n  ".join(["", *collected.missing]) if collected.missing else "nothing"
     about = ABOUT.format(
         version=__version__, build=BUILD, at=f"{at:%Y-%m-%d %H:%M:%S} UTC", missing=missing
     )
     path = file or f"{name}.tar.gz"
-    files = [("README.txt", about), *sorted(made.files.items())]
+    files = [("README.txt", about), *sorted(collected.files.items())]
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with open(descriptor, "wb") as target:
             write(target, name, files, int(at.timestamp()))
     except FileExistsError:
-        raise _is_there(path) from None
+        raise _file_exists_error(path) from None
     except OSError as error:
         raise CommandError(FAILED, f"cannot write {path}: {error.strerror}") from None
-    _tell(settings, path, name, files, made.missing)
+    _print_summary(settings, path, name, files, collected.missing)
 
 
-def _is_there(path: str) -> CommandError:
+def _file_exists_error(path: str) -> CommandError:
     return CommandError(CONFLICT, f"{path} already exists", hint="cube debug bundle OTHER-FILE")
 
 
-def _tell(
+def _print_summary(
     settings: Settings, path: str, name: str, files: list[tuple[str, str]], missing: list[str]
 ) -> None:
     if settings.output == "json":
-        out(json.dumps({"file": path, "files": [one for one, _ in files], "missing": missing}))
+        out(
+            json.dumps(
+                {"file": path, "files": [file_name for file_name, _ in files], "missing": missing}
+            )
+        )
         return
     sizes: dict[str, int] = {}
-    for one, text in files:
-        top = "/".join(one.split("/")[: 2 if one.startswith("nodes/") else 1])
+    for file_name, text in files:
+        top = "/".join(file_name.split("/")[: 2 if file_name.startswith("nodes/") else 1])
         sizes[top] = sizes.get(top, 0) + len(text)
     for top, size in sizes.items():
         note(f"  {top:<24} {format_size(size)}")

@@ -1,5 +1,8 @@
-"""Everything about a cluster that helps to understand a bug, as files of one archive. What cannot be had
-is listed: a cluster that needs a bug report seldom answers all."""
+"""Collect diagnostic information about a cluster into the files of one archive.
+
+Anything that cannot be fetched is listed as missing, because a cluster that needs a bug report
+rarely answers every request.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +15,14 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, BinaryIO
 
 from cube.cli.commands.debug_redaction import Redactor, log_without_output, without_output
-from cube.cli.errors import in_words
+from cube.cli.errors import to_command_error
 from cube.client.client import Client
 
-JOBS_MAX = 100  # with their versions and explanations; those in trouble first
+JOBS_MAX = 100  # jobs whose versions and explanations are fetched, unhealthy jobs first
 EVENTS_MAX = 1_000
-FILE_CHARS_MAX = 16 << 20  # of one file: 10,000 tasks have 8 MB
-AT_ONCE = 8  # nodes and jobs that are asked
-# Of the cluster as a whole: file → path of the API. Names of secrets and configs are no values.
+FILE_CHARS_MAX = 16 << 20  # per file; a list of 10,000 tasks takes 8 MB
+CONCURRENCY = 8  # number of nodes or jobs queried in parallel
+# API paths of cluster-wide data, by file name. The lists of secrets and configs contain no values.
 _LISTS = {
     "status": "/v1/status", "settings": "/v1/cluster/settings", "nodes": "/v1/nodes", "tasks": "/v1/tasks",
     "deployments": "/v1/deployments", "services": "/v1/services", "volumes": "/v1/volumes",
@@ -28,8 +31,11 @@ _LISTS = {
 
 
 class Bundle:
-    """`make_client`: one for each thread. `files`: name → text, redacted; `missing`: why something is not
-    there."""
+    """The diagnostic files collected from a cluster.
+
+    `make_client` is called to give each thread its own client. `files` maps file names to redacted
+    text, and `missing` explains each item that could not be fetched.
+    """
 
     def __init__(self, make_client: Callable[[], Client]) -> None:
         self.files: dict[str, str] = {}
@@ -38,7 +44,10 @@ class Bundle:
         self._redactor = Redactor()
 
     def collect(self, tell: Callable[[str], None]) -> None:
-        """Raises ClientError when no agent responds at all."""
+        """Fetch all diagnostic data from the cluster into `files`.
+
+        Raise ClientError if no agent responds.
+        """
         with self._make_client() as client:
             _ = client.status()
             tell("asking for jobs")
@@ -50,48 +59,50 @@ class Bundle:
                 self.missing.append(f"versions and explanations of {len(chosen) - JOBS_MAX} jobs")
             nodes = self._try("nodes", lambda one: one.read_list("/v1/nodes")) or []
             found = {"cluster/jobs.json": [{**job, "spec": self._spec(job)} for job in jobs]}
-        with ThreadPoolExecutor(AT_ONCE) as pool:
+        with ThreadPoolExecutor(CONCURRENCY) as pool:
             names = [job["name"] for job in chosen[:JOBS_MAX]]
-            for name, told in zip(names, pool.map(self._job, names), strict=True):
-                found[f"jobs/{_safe(name)}.json"] = told
+            for name, data in zip(names, pool.map(self._job, names), strict=True):
+                found[f"jobs/{_safe_path_component(name)}.json"] = data
             tell("asking for the state of the cluster")
-            for name, told in zip(_LISTS, pool.map(self._one_list, _LISTS), strict=True):
-                found[f"cluster/{name}.json"] = told
+            for name, data in zip(_LISTS, pool.map(self._fetch_list, _LISTS), strict=True):
+                found[f"cluster/{name}.json"] = data
             found["cluster/events.json"] = self._try("events", self._events)
             tell(f"asking {len(nodes)} nodes")
-            for node, told in zip(nodes, pool.map(self._node, nodes), strict=True):
-                self._add_node(_safe(node["name"]), told)
-        for name, told in found.items():
-            if told is not None:
-                self._add(name, json.dumps(without_output(told), indent=1, ensure_ascii=False))
+            for node, data in zip(nodes, pool.map(self._node, nodes), strict=True):
+                self._add_node(_safe_path_component(node["name"]), data)
+        for name, data in found.items():
+            if data is not None:
+                self._add(name, json.dumps(without_output(data), indent=1, ensure_ascii=False))
 
-    def _try(self, what: str, ask: Callable[[Client], Any]) -> Any:
-        """None: it could not be had, and `missing` says why."""
+    def _try(self, what: str, request: Callable[[Client], Any]) -> Any:
+        """Return the result of a request, or record its failure in `missing` and return None."""
         try:
             with self._make_client() as client:
-                return ask(client)
+                return request(client)
         except Exception as error:  # noqa: BLE001 - whatever it is, the rest is worth having
-            told = in_words(error)
-            self.missing.append(f"{what}: {told.what if told is not None else repr(error)}")
+            explanation = to_command_error(error)
+            self.missing.append(
+                f"{what}: {explanation.what if explanation is not None else repr(error)}"
+            )
             return None
 
-    def _one_list(self, name: str) -> Any:
+    def _fetch_list(self, name: str) -> Any:
         path = _LISTS[name]
-        ask = _one if name in ("status", "settings") else Client.read_list
-        return self._try(name, lambda client: ask(client, path))
+        request = _read_json if name in ("status", "settings") else Client.read_list
+        return self._try(name, lambda client: request(client, path))
 
     def _spec(self, found: dict[str, Any]) -> object:
         return self._redactor.spec(found["spec"])
 
     def _job(self, name: str) -> Any:
-        def ask(client: Client) -> Any:
-            versions = _one(client, f"/v1/jobs/{name}/versions")["items"]
+        def request(client: Client) -> Any:
+            versions = _read_json(client, f"/v1/jobs/{name}/versions")["items"]
             return {
                 "versions": [{**one, "spec": self._spec(one)} for one in versions],
-                "why": _one(client, f"/v1/jobs/{name}/why"),
+                "why": _read_json(client, f"/v1/jobs/{name}/why"),
             }
 
-        return self._try(f"job {name}", ask)
+        return self._try(f"job {name}", request)
 
     @staticmethod
     def _events(client: Client) -> Any:
@@ -103,19 +114,19 @@ class Bundle:
         if node["status"] in ("down", "left"):
             self.missing.append(f"node {name}, which is {node['status']}")
             return {}
-        use = self._try(f"use of tasks on {name}", lambda one: _one(one, f"{path}/stats"))
-        told = self._try(f"log and host of {name}", lambda one: _one(one, f"{path}/debug"))
-        return {"stats": use, **(told or {})}
+        use = self._try(f"use of tasks on {name}", lambda one: _read_json(one, f"{path}/stats"))
+        data = self._try(f"log and host of {name}", lambda one: _read_json(one, f"{path}/debug"))
+        return {"stats": use, **(data or {})}
 
-    def _add_node(self, name: str, told: dict[str, Any]) -> None:
+    def _add_node(self, name: str, data: dict[str, Any]) -> None:
         for part in ("status", "raft", "gossip", "host", "stats"):
-            if told.get(part) is not None:
+            if data.get(part) is not None:
                 self._add(
-                    f"nodes/{name}/{part}.json", json.dumps(without_output(told[part]), indent=1)
+                    f"nodes/{name}/{part}.json", json.dumps(without_output(data[part]), indent=1)
                 )
-        if "log" in told:
-            self._add(f"nodes/{name}/agent.log", log_without_output("\n".join(told["log"])) + "\n")
-            self._add(f"nodes/{name}/metrics.txt", told["metrics"])
+        if "log" in data:
+            self._add(f"nodes/{name}/agent.log", log_without_output("\n".join(data["log"])) + "\n")
+            self._add(f"nodes/{name}/metrics.txt", data["metrics"])
 
     def _add(self, name: str, text: str) -> None:
         if len(text) > FILE_CHARS_MAX:
@@ -124,17 +135,17 @@ class Bundle:
         self.files[name] = self._redactor.text(text)
 
 
-def _safe(name: str) -> str:
-    """As part of a path: whoever unpacks the archive writes where this says."""
+def _safe_path_component(name: str) -> str:
+    """Sanitize a name for use in an archive path, so that unpacking cannot escape the directory."""
     return re.sub(r"[^\w.-]", "-", name).lstrip(".") or "-"
 
 
-def _one(client: Client, path: str) -> Any:
+def _read_json(client: Client, path: str) -> Any:
     return json.loads(client.read_raw(path))
 
 
 def write(target: BinaryIO, directory: str, files: Sequence[tuple[str, str]], now_s: int) -> None:
-    """A tar.gz with these files in `directory`."""
+    """Write a tar.gz archive that contains `files` under `directory`."""
     with tarfile.open(fileobj=target, mode="w:gz") as archive:
         for name, text in files:
             data = text.encode(errors="replace")

@@ -1,8 +1,8 @@
-"""What leaves a bug report before anybody sees it: values that may be secrets.
+"""Remove values that may be secrets from a bug report.
 
-Of a job's spec only what is known to be harmless stays, so a key that is new is hidden until somebody has
-thought about it. What was hidden there is then looked for in all other texts, too: programs print their
-own arguments, and errors quote them.
+Only the parts of a job spec that are known to be harmless are kept, so a new key stays hidden until
+it has been reviewed. Values hidden in a spec are also removed from all other text, because programs
+print their own arguments and error messages quote them.
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ import re
 
 from cube.model.security.redaction import HIDDEN as HIDDEN
 
-# Keys of a spec whose texts stay: names, kinds and policies.
-_SHOWN = frozenset((
+# Spec keys whose string values are kept, because they hold only names, kinds and policies.
+_SAFE_KEYS = frozenset((
     "name", "type", "schedule", "timezone", "overlap", "driver", "image", "user", "working_dir",
     "stop_signal", "depends_on", "on_partition", "protocol", "address", "source", "target",
     "mode", "port", "policy", "order", "on_failure", "spread_over", "attribute", "operator",
     "value", "network_mode", "cap_add", "cap_drop", "devices", "gpus", "security_opt", "dns",
     "pull", "registry_secret", "pid", "ipc", "aliases", "networks", "ingress",
 ))  # fmt: skip
-# Below these, keys are the user's words, whatever they look like.
-_FREE = frozenset(("meta", "labels", "sysctls", "command", "entrypoint", "healthcheck"))
+# Keys nested under these spec keys are user-defined, even if they look like known keys.
+_FREE_FORM_KEYS = frozenset(("meta", "labels", "sysctls", "command", "entrypoint", "healthcheck"))
 _PATTERNS = tuple(
     (re.compile(pattern), instead)
     for pattern, instead in (
@@ -31,7 +31,7 @@ _PATTERNS = tuple(
         (r"(?s)-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(-----END [A-Z ]*PRIVATE KEY-----|$)", HIDDEN),
         (r"(://[^/@\s:\"]*):[^/@\s\"]+@", rf"\1:{HIDDEN}@"),
         (r"\beyJ[\w-]+\.[\w-]+\.[\w-]+", HIDDEN),  # a JSON Web Token
-        # Of `cube exec`, in a node's log: `mysql -pSECRET` looks like anything.
+        # Arguments of `cube exec` in a node's log. No pattern can recognize `mysql -pSECRET`.
         (r"(?m)\bargv=(['\"])(?:\\.|(?!\1).)*(?:\1|$)", f"argv={HIDDEN}"),
         (
             r"(?i)((?:passw(?:or)?d|pwd|secret|token|api_?key|credentials?)=)[^\s\"&,;\\]+",
@@ -39,15 +39,16 @@ _PATTERNS = tuple(
         ),
     )
 )
-# Where a message quotes a task: after the name of a check, and after an exit code. Other messages quote
-# such messages, and may cut them, so everything up to the end is hidden.
+# Messages quote task output after the name of a check and after an exit code. Other messages quote
+# and may truncate those messages, so the whole rest of the text is hidden.
 _QUOTE = (
     r"(\bcheck [^\s:]+: |\bexit code -?\d+: |(?:exited with code|killed by signal) \d+ (?=\()"
     r"|\[FATAL tini[^\]]*\] )"
 )
 _QUOTED_IN_MESSAGE, _QUOTED_IN_LOG = re.compile(_QUOTE + ".*", re.DOTALL), re.compile(_QUOTE + ".*")
-CHARS_MIN = 6  # of a hidden value that is looked for elsewhere: `sh` and `-c` are everywhere
-# Words, numbers and paths, which say nothing alone, and would take half of a log with them.
+# Shorter hidden values are not removed from other text, because `sh` and `-c` appear everywhere.
+SECRET_CHARS_MIN = 6
+# Plain words, numbers and paths reveal nothing alone, and hiding them would erase half of a log.
 _HARMLESS = re.compile(r"[a-z]{1,11}|[\d.:]+|(/[\w.-]{1,24})+/?")
 
 
@@ -70,36 +71,42 @@ def log_without_output(text: str) -> str:
 
 
 class Redactor:
-    """Has to see all specs before the first text."""
+    """A filter that hides possible secrets in job specs and in text.
+
+    Pass all specs to `spec` before the first call to `text`.
+    """
 
     def __init__(self) -> None:
         self._hidden: set[str] = set()
 
     def spec(self, tree: object, key: str = "", *, is_free: bool = False) -> object:
-        """The tree with its keys and numbers, and without texts that may be secrets."""
+        """Return a copy of a spec with possibly secret strings hidden. Keys and numbers are kept."""
         match tree:
             case dict():
                 if key == "env" and not is_free:
-                    # A variable that names a secret or a service has no value of its own.
+                    # A variable that refers to a secret or a service contains no value to hide.
                     return {
                         name: value if isinstance(value, dict) else self._hide(value)
                         for name, value in tree.items()
                     }
-                free = is_free or key in _FREE
-                return {name: self.spec(one, name, is_free=free) for name, one in tree.items()}
+                free = is_free or key in _FREE_FORM_KEYS
+                return {name: self.spec(child, name, is_free=free) for name, child in tree.items()}
             case list():
-                return [self.spec(one, key, is_free=is_free or key in _FREE) for one in tree]
+                return [
+                    self.spec(child, key, is_free=is_free or key in _FREE_FORM_KEYS)
+                    for child in tree
+                ]
             case str() if key == "path" and not is_free:
-                path, mark, query = tree.partition("?")
-                return path + (f"?{self._hide(query)}" if mark else "")
-            case str() if is_free or key not in _SHOWN:
+                path, separator, query = tree.partition("?")
+                return path + (f"?{self._hide(query)}" if separator else "")
+            case str() if is_free or key not in _SAFE_KEYS:
                 return self._hide(tree)
             case _:
                 return tree
 
     def _hide(self, value: object) -> str:
         text = str(value)
-        if len(text) >= CHARS_MIN and not _HARMLESS.fullmatch(text):
+        if len(text) >= SECRET_CHARS_MIN and not _HARMLESS.fullmatch(text):
             self._hidden |= {
                 text,
                 json.dumps(text)[1:-1],
@@ -108,9 +115,9 @@ class Redactor:
         return HIDDEN
 
     def text(self, text: str) -> str:
-        """Without what looks like a secret, and without what was hidden in a spec."""
-        for pattern, instead in _PATTERNS:
-            text = pattern.sub(instead, text)
+        """Return `text` with likely secrets, and all values hidden in specs, redacted."""
+        for pattern, replacement in _PATTERNS:
+            text = pattern.sub(replacement, text)
         for value in sorted(self._hidden, key=len, reverse=True):
             text = text.replace(value, HIDDEN)
         return text

@@ -1,4 +1,4 @@
-"""`cube dev`: a throw-away cluster of real agents, each a process of its own."""
+"""The `cube dev` command, which runs a temporary local cluster with one process per agent."""
 
 from __future__ import annotations
 
@@ -20,21 +20,21 @@ import click
 from cube.cli.commands.dev_leftovers import (
     LOCK,
     PREFIX,
-    end_agents,
-    end_all,
+    clean_up_abandoned_clusters,
     end_tasks,
     hold,
     remove,
+    stop_agents,
 )
 from cube.cli.context import Count, Settings, command
-from cube.cli.exits import FAILED, CommandError, complain
-from cube.cli.files.compose import words_of
+from cube.cli.exits import FAILED, CommandError, print_error
+from cube.cli.files.compose import advice_translator
 from cube.cli.files.job_files import FORMATS, JobFiles, ReadJob, read_job
 from cube.cli.files.read_gate import allow_read_option
 from cube.cli.files.stored_values import store
 from cube.cli.job_state import serves
 from cube.cli.output import Style, note, out
-from cube.cli.target import HERE, learn
+from cube.cli.target import LOCAL_CONTEXT, learn
 from cube.cli.waiting.rollout import Watch, tasks_gone, wait_until
 from cube.cli.waiting.watching import display
 from cube.client.client import Client
@@ -47,19 +47,23 @@ from cube.model.units import plural
 from cube.model.views.tasks import TaskView
 
 PORT_FIRST = 7700
-PORT_STEP = 10  # http, raft, gossip, and room to see which node a port is of
-PORT_CLAIM = 9  # of a block, bound as long as it is in use: two `cube dev` at once take two blocks
-PORT_BLOCKS = 50  # tried in turn when other agents hold the first ports
-NODES_MAX = 9  # more would share the same few cores to nobody's benefit
-ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-START_S = 60.0
-STOP_S = 15.0
-QUIET_S = 2.0  # a wait that is longer is told
+# A node uses three ports (HTTP, Raft, gossip). A step of ten makes it easy to see which node owns a
+# port.
+PORT_STEP = 10
+# Offset of the port that is bound to reserve a block, so that concurrent runs of `cube dev` get
+# different blocks.
+PORT_CLAIM = 9
+PORT_BLOCKS = 50  # number of port blocks to try if the first one is in use
+NODES_MAX = 9  # more agents would only compete for the same few cores
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+START_TIMEOUT_S = 60.0
+STOP_TIMEOUT_S = 15.0
+QUIET_S = 2.0  # print a message if a wait takes longer than this
 
 
 @dataclass
 class DevAgent:
-    """One agent of the throw-away cluster: where it listens, what it keeps, and its process."""
+    """An agent of the temporary cluster, with its port, data directory and process."""
 
     name: str
     http: int
@@ -72,7 +76,10 @@ class DevAgent:
 
     @property
     def url(self) -> str:
-        """For the command line, which speaks HTTPS to who has a cluster's CA or a token already."""
+        """Return the agent's URL with an explicit `http://` scheme.
+
+        Without a scheme, the CLI uses HTTPS if the user already has a cluster CA or a token.
+        """
         return f"http://{self.address}"
 
     @property
@@ -82,22 +89,25 @@ class DevAgent:
 
 @dataclass
 class DevCluster:
-    """What one `cube dev` has started, and whether it was asked to end."""
+    """The agents that `cube dev` has started, and whether shutdown was requested."""
 
     directory: Path
     agents: list[DevAgent] = field(default_factory=list)
-    claim: socket.socket | None = None  # of its block of ports
+    claim: socket.socket | None = None  # socket that reserves the cluster's port block
     is_complete: bool = False
-    is_known_here: bool = False  # commands without an address ask it
+    is_known_here: bool = False  # whether commands without an address reach this cluster
     is_ending: bool = False
 
     def interrupt(self, _signal: int, _frame: FrameType | None) -> None:
-        """Python drops what is raised while it cleans an object up: then the flag is left."""
+        """Handle a stop signal by setting `is_ending` and raising KeyboardInterrupt.
+
+        The flag is needed because Python discards exceptions raised while it finalizes an object.
+        """
         self.is_ending = True
         raise KeyboardInterrupt
 
     def client(self) -> Client:
-        """Of those that still run: the user may kill some."""
+        """Return a client for the agents that still run, since the user may have killed some."""
         alive = [agent.url for agent in self.agents if agent.is_running]
         return Client(alive or [self.agents[0].url])
 
@@ -113,11 +123,12 @@ def dev(settings: Settings, nodes: int, job: str | None, keep: bool) -> int:
     """Start a temporary cluster on this machine, with real agents and real failures. Ctrl-C stops
     everything it started."""
     first = _first_job(job)
-    end_all()
+    clean_up_abandoned_clusters()
     cluster = DevCluster(Path(tempfile.mkdtemp(prefix=PREFIX)))
-    cluster.directory.chmod(0o711)  # tasks pass to their own directories below
+    cluster.directory.chmod(0o711)  # Tasks must traverse this directory to reach their own.
     hold(cluster.directory)
-    for number in ENDING:  # SIGINT is ignored at first in a script's `&`
+    # A script that runs a command with `&` starts it with SIGINT ignored.
+    for number in STOP_SIGNALS:
         signal.signal(number, cluster.interrupt)
     code = 0
     try:
@@ -127,13 +138,14 @@ def dev(settings: Settings, nodes: int, job: str | None, keep: bool) -> int:
         if first is not None:
             _run_job(settings, cluster.client(), first)
         _print_cluster(settings, cluster)
-        _sleep_until_all_ended(cluster)
+        _wait_for_agents_to_exit(cluster)
         note("all agents have stopped")
         code = FAILED
     except KeyboardInterrupt:
         note("\nStopping everything …")
     finally:
-        for number in ENDING:  # a second Ctrl-C must not leave tasks behind
+        # A second Ctrl-C must not interrupt the cleanup and leave tasks running.
+        for number in STOP_SIGNALS:
             signal.signal(number, signal.SIG_IGN)
         _stop(cluster)
         if keep:
@@ -145,7 +157,10 @@ def dev(settings: Settings, nodes: int, job: str | None, keep: bool) -> int:
 
 
 def _first_job(job: str | None) -> ReadJob | None:
-    """The example of that name, or the file. Raises CommandError."""
+    """Load the packaged example named `job`, or else the job file at that path.
+
+    Raise CommandError if the file cannot be read.
+    """
     if job is None:
         return None
     from importlib.resources import files
@@ -153,13 +168,14 @@ def _first_job(job: str | None) -> ReadJob | None:
     packaged = files("cube") / "examples" / f"{job}.toml"
     if packaged.is_file():
         text = packaged.read_text()
-        if shutil.which("python3") is None:  # a host may have none but Cube's own
+        # The host may have no Python other than the one bundled with Cube.
+        if shutil.which("python3") is None:
             text = text.replace('"python3"', f'"{sys.executable}"')
         return ReadJob(text.encode(), FORMATS["toml"])
     return read_job(JobFiles((job,)))
 
 
-# Start
+# Startup
 
 
 def _start(cluster: DevCluster, nodes: int) -> None:
@@ -171,7 +187,7 @@ def _start(cluster: DevCluster, nodes: int) -> None:
         agent = DevAgent(f"n{number + 1}", http, cluster.directory / f"n{number + 1}")
         cluster.agents.append(agent)
         agent.process = _spawn(agent, nodes, join=cluster.agents[0] if number else None)
-    deadline = time.monotonic() + START_S
+    deadline = time.monotonic() + START_TIMEOUT_S
     while not _is_complete(cluster):
         dead = [agent for agent in cluster.agents if not agent.is_running]
         if dead:
@@ -179,7 +195,7 @@ def _start(cluster: DevCluster, nodes: int) -> None:
         if time.monotonic() > deadline:
             raise CommandError(
                 FAILED,
-                f"the cluster is not ready after {START_S:g} s",
+                f"the cluster is not ready after {START_TIMEOUT_S:g} s",
                 _last_lines(cluster.agents[0]),
             )
         time.sleep(0.1)
@@ -187,7 +203,7 @@ def _start(cluster: DevCluster, nodes: int) -> None:
 
 
 def _claim_ports(nodes: int) -> tuple[int, socket.socket]:
-    """The first block of ports of which all are free, and the socket that claims it."""
+    """Reserve the first free block of ports and return its base port and reserving socket."""
     for block in range(PORT_BLOCKS):
         base = PORT_FIRST + 100 * block
         claim = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
@@ -216,20 +232,22 @@ def _is_free(port: int) -> bool:
 
 def _spawn(agent: DevAgent, nodes: int, join: DevAgent | None) -> subprocess.Popen[bytes]:
     agent.directory.mkdir(mode=0o700)
-    # From the one file, agents must not load a `cube` that lies in the current directory.
+    # In the single-file distribution, agents must not import a `cube` package from the current
+    # directory.
     isolated = ("-I", "-S") if sys.flags.isolated else ()
     arguments = [sys.executable, *isolated, "-m", "cube", *_arguments(agent)]
     if join is not None:
         arguments += ["--join", join.address]
-    with open(agent.directory / "agent.log", "ab", opener=_for_us_alone) as log:
-        # A session of its own: the terminal's Ctrl-C is ours to act on, in our order.
+    with open(agent.directory / "agent.log", "ab", opener=_open_private) as log:
+        # Use a new session so that Ctrl-C reaches only `cube dev`, which controls the shutdown
+        # order.
         return subprocess.Popen(
             arguments, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
-            env={**os.environ, **_share(nodes)},
+            env={**os.environ, **_resource_share_env(nodes)},
         )  # fmt: skip
 
 
-def _for_us_alone(path: str, flags: int) -> int:
+def _open_private(path: str, flags: int) -> int:
     return os.open(path, flags, 0o600)
 
 
@@ -240,19 +258,23 @@ def _arguments(agent: DevAgent) -> list[str]:
     ]  # fmt: skip
 
 
-def _share(nodes: int) -> dict[str, str]:
-    """Each node has its part of the host, so that three of them do not promise it three times."""
+def _resource_share_env(nodes: int) -> dict[str, str]:
+    """Return the environment variables that give each node an equal share of the host.
+
+    Otherwise every node would offer the host's full capacity.
+    """
     cores = os.cpu_count() or 1
     pages, page_bytes = os.sysconf("SC_PHYS_PAGES"), os.sysconf("SC_PAGE_SIZE")
     return {
         "CUBE_NODE_CPU": f"{1000 * cores // nodes / 1000:.3f}",
         "CUBE_NODE_MEMORY": str(pages * page_bytes // nodes),
-        "CUBE_CLUSTER_RESTART_GRACE": "0s",  # whoever ends an agent wants to see what becomes of its tasks
+        # A user who stops an agent wants to see right away what happens to its tasks.
+        "CUBE_CLUSTER_RESTART_GRACE": "0s",
     }
 
 
 def _is_complete(cluster: DevCluster) -> bool:
-    """Every node is there, ready, and its process driver works."""
+    """Return True if there is a quorum and all nodes are ready with a healthy process driver."""
     try:
         with cluster.client() as client:
             nodes = client.nodes()
@@ -286,13 +308,13 @@ def _print_drivers(client: Client) -> None:
         note(f"Without root, {' '.join(WITHOUT_ROOT)}.")
 
 
-# The first job, and what to try
+# Running the first job and suggesting commands
 
 
 def _run_job(settings: Settings, client: Client, first: ReadJob) -> None:
     store(client, first.name, first.to_store)
     changed = client.submit(first.data, first.content_type, format_=first.format_, origin=FILES)
-    advice = words_of(client.job(changed.name))
+    advice = advice_translator(client.job(changed.name))
     for warning in changed.warnings:
         note(advice(f"warning: {warning}"))
     note(f"Running {changed.name} …")
@@ -303,8 +325,8 @@ def _run_job(settings: Settings, client: Client, first: ReadJob) -> None:
     watch.advice = advice
     try:
         watch.until_done()
-    except CommandError as error:  # the cluster stays, to look into it
-        complain(error.what, error.why, error.hint)
+    except CommandError as error:  # Keep the cluster running so that the user can investigate.
+        print_error(error.what, error.why, error.hint)
 
 
 def _print_cluster(settings: Settings, cluster: DevCluster) -> None:
@@ -323,37 +345,39 @@ def _print_cluster(settings: Settings, cluster: DevCluster) -> None:
             out(f"  {task.name} on {task.node_name}  http://{address}/")
     survivor = next((a for a in cluster.agents if leader is None or a.name != leader.name), None)
     victim = next((a for a in cluster.agents if leader and a.name == leader.name), None)
-    cluster.is_known_here = cluster.agents[0].http == PORT_FIRST and is_asked(settings)
-    if cluster.is_known_here:  # commands go on with another node once the first is killed
-        learn(Contexts(os.environ), HERE, client)
+    cluster.is_known_here = cluster.agents[0].http == PORT_FIRST and uses_default_address(settings)
+    # Save all addresses, so that commands fail over when the first node is killed.
+    if cluster.is_known_here:
+        learn(Contexts(os.environ), LOCAL_CONTEXT, client)
     here = "" if cluster.is_known_here else f"--addr {cluster.agents[0].url} "
     out("\nTry, in another terminal:")
-    out(f"  {_cube()} {here}ps")
-    out(f"  {_cube()} {here}" + _first_try(tasks))
+    out(f"  {_program_name()} {here}ps")
+    out(f"  {_program_name()} {here}" + _suggested_command(tasks))
     if victim is not None and survivor is not None and victim.process is not None:
         out(f"  kill -9 {victim.process.pid}   # the leader; then:")
-        out(f"  {_cube()} {here and f'--addr {survivor.url} '}node ls")
+        out(f"  {_program_name()} {here and f'--addr {survivor.url} '}node ls")
     out("\nCtrl-C stops everything.")
     sys.stdout.flush()
 
 
-def is_asked(settings: Settings) -> bool:
-    """Commands without --addr ask the agent at the usual port of this machine, without encryption."""
+def uses_default_address(settings: Settings) -> bool:
+    """Return True if commands without --addr use plain HTTP on this machine's default port."""
     try:
         return not settings.target.said_by and not settings.credentials.are_any
-    except CommandError:  # a context that there is not, a token that is none: no reason to end
+    # An unknown context or an invalid token is not a reason to stop the cluster.
+    except CommandError:
         return False
 
 
-def _first_try(tasks: list[TaskView]) -> str:
-    """With what runs, if anything does."""
+def _suggested_command(tasks: list[TaskView]) -> str:
+    """Return a command for the user to try, based on a running task if there is one."""
     if tasks:
         return f"scale {tasks[-1].job}/{tasks[-1].group}=5"
     return "run --name hi -- sleep 1000"
 
 
-def _cube() -> str:
-    """How this program is called here."""
+def _program_name() -> str:
+    """Return the command that invokes this program from the current directory."""
     program = Path(os.environ.get("CUBE_PROGRAM") or Path(sys.executable).parent / "cube")
     if shutil.which("cube") == str(program) or not program.exists():
         return "cube"
@@ -363,30 +387,30 @@ def _cube() -> str:
         return str(program)
 
 
-def _sleep_until_all_ended(cluster: DevCluster) -> None:
-    told: set[str] = set()
+def _wait_for_agents_to_exit(cluster: DevCluster) -> None:
+    reported: set[str] = set()
     while any(agent.is_running for agent in cluster.agents):
         if cluster.is_ending:
             raise KeyboardInterrupt
         for agent in cluster.agents:
-            if not agent.is_running and agent.name not in told:
-                told.add(agent.name)
+            if not agent.is_running and agent.name not in reported:
+                reported.add(agent.name)
                 note(f"{agent.name} has stopped; the others keep running. To start it again:")
-                note(f"  {_cube()} {shlex.join(_arguments(agent))}")
+                note(f"  {_program_name()} {shlex.join(_arguments(agent))}")
         time.sleep(0.2)
 
 
-# Stop
+# Shutdown
 
 
 def _stop(cluster: DevCluster) -> None:
-    """No task, no agent is left: asked first, killed where that does not help."""
+    """Stop all tasks and agents gracefully, and kill any that do not exit."""
     if cluster.is_complete and any(agent.is_running for agent in cluster.agents):
-        _end_jobs(cluster)
+        _stop_jobs(cluster)
     for agent in cluster.agents:
         if agent.is_running and agent.process is not None:
             agent.process.terminate()
-    deadline = time.monotonic() + STOP_S
+    deadline = time.monotonic() + STOP_TIMEOUT_S
     for agent in cluster.agents:
         if agent.process is None:
             continue
@@ -397,12 +421,12 @@ def _stop(cluster: DevCluster) -> None:
             agent.process.wait()
     if cluster.is_known_here:
         Contexts(os.environ).forget_here()
-    end_agents(cluster.directory)  # those that the user started again
+    stop_agents(cluster.directory)  # agents that the user restarted manually
     end_tasks(cluster.directory)
 
 
-def _end_jobs(cluster: DevCluster) -> None:
-    """Politely, through the API: stop signals, time to end. What that misses is ended after."""
+def _stop_jobs(cluster: DevCluster) -> None:
+    """Stop all jobs gracefully through the API. The caller kills any remaining tasks."""
     try:
         with cluster.client() as client:
             if not client.status().quorum:
@@ -412,7 +436,7 @@ def _end_jobs(cluster: DevCluster) -> None:
                 client.stop_job(name)
             is_quick = wait_until(lambda: all(tasks_gone(client, n) for n in names), QUIET_S)
             if not is_quick:
-                note(f"waiting up to {STOP_S:g} s for tasks to stop …")
-                wait_until(lambda: all(tasks_gone(client, n) for n in names), STOP_S)
+                note(f"waiting up to {STOP_TIMEOUT_S:g} s for tasks to stop …")
+                wait_until(lambda: all(tasks_gone(client, n) for n in names), STOP_TIMEOUT_S)
     except ClientError as error:
         note(f"could not stop the jobs cleanly ({error})")

@@ -1,5 +1,7 @@
-"""What a `cube dev` that was killed left behind: its agents and tasks live on, by design. The next
-one ends them."""
+"""Clean up after a `cube dev` process that was killed.
+
+Its agents and tasks keep running by design, so the next `cube dev` stops them.
+"""
 
 from __future__ import annotations
 
@@ -18,31 +20,35 @@ from cube.model.errors import CubeError
 from cube.model.units import plural
 
 PREFIX = "cube-dev-"
-LOCK = "dev.lock"  # held as long as the `cube dev` of the directory lives
-END_S = 5.0  # for an agent to end by itself
+LOCK = "dev.lock"  # locked while the `cube dev` process that owns the directory is alive
+EXIT_TIMEOUT_S = 5.0  # time that an agent has to exit after SIGTERM
 
 
 def hold(directory: Path) -> int:
-    """The directory is in use until the file descriptor is closed, or this process is gone."""
+    """Lock the directory until the returned file descriptor is closed or this process exits."""
     descriptor = os.open(directory / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     return descriptor
 
 
-def end_all() -> None:
-    """No agent, task or directory is left of this user's dev clusters whose `cube dev` is gone."""
+def clean_up_abandoned_clusters() -> None:
+    """Remove the agents, tasks and directories of this user's abandoned dev clusters."""
     for directory in sorted(Path(tempfile.gettempdir()).glob(f"{PREFIX}*")):
         descriptor = _take_abandoned(directory)
         if descriptor is not None:
             note(f"An earlier `cube dev` was killed; removing its leftovers in {directory} …")
-            end_agents(directory)
+            stop_agents(directory)
             end_tasks(directory)
             remove(directory)
             os.close(descriptor)
 
 
 def remove(directory: Path) -> None:
-    """Nothing is left of it. What tasks could write goes first, in a way that they cannot mislead."""
+    """Delete a dev cluster's directory.
+
+    Directories that tasks could write to are removed first, using a method that is safe against
+    tampering.
+    """
     from cube.agent.offline.cleanup import remove_tasks
 
     for data_dir in directory.glob("n*"):
@@ -52,11 +58,14 @@ def remove(directory: Path) -> None:
 
 
 def _take_abandoned(directory: Path) -> int | None:
-    """The lock of a directory that is ours and that nobody holds. One without a lock file was kept
-    on purpose."""
+    """Lock an abandoned directory of this user and return the descriptor, or else None.
+
+    A directory without a lock file was kept on purpose and is not considered abandoned.
+    """
     try:
-        about = directory.lstat()  # once: another account can swap its own entry between two looks
-        if not stat.S_ISDIR(about.st_mode) or about.st_uid != os.getuid():
+        # Call lstat only once, because another user could swap the entry between two calls.
+        info = directory.lstat()
+        if not stat.S_ISDIR(info.st_mode) or info.st_uid != os.getuid():
             return None
         descriptor = os.open(directory / LOCK, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
     except OSError:
@@ -69,35 +78,35 @@ def _take_abandoned(directory: Path) -> int | None:
     return descriptor
 
 
-def end_agents(directory: Path) -> None:
-    """The agents of the directory have ended: asked first, then killed."""
-    deadline = time.monotonic() + END_S
+def stop_agents(directory: Path) -> None:
+    """Stop the agents that use `directory`, first with SIGTERM and then with SIGKILL."""
+    deadline = time.monotonic() + EXIT_TIMEOUT_S
     for number in (signal.SIGTERM, signal.SIGKILL):
-        for pid in _agents(directory):
+        for pid in _agent_pids(directory):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, number)
-        while _agents(directory) and time.monotonic() < deadline:
+        while _agent_pids(directory) and time.monotonic() < deadline:
             time.sleep(0.05)
 
 
-def _agents(directory: Path) -> list[int]:
-    """Processes of this user with a data directory of ours."""
-    found = []
+def _agent_pids(directory: Path) -> list[int]:
+    """Return the pids of this user's agents whose data directory is in `directory`."""
+    pids = []
     for process in Path("/proc").glob("[0-9]*"):
         try:
-            words = (process / "cmdline").read_bytes().split(b"\0")
+            argv = (process / "cmdline").read_bytes().split(b"\0")
             is_ours = process.stat().st_uid == os.getuid()
         except OSError:
             continue
-        if is_ours and b"agent" in words and b"--data-dir" in words[:-1]:
-            data_dir = Path(os.fsdecode(words[words.index(b"--data-dir") + 1]))
+        if is_ours and b"agent" in argv and b"--data-dir" in argv[:-1]:
+            data_dir = Path(os.fsdecode(argv[argv.index(b"--data-dir") + 1]))
             if data_dir.parent == directory:
-                found.append(int(process.name))
-    return found
+                pids.append(int(process.name))
+    return pids
 
 
 def end_tasks(directory: Path) -> None:
-    """The tasks of agents that were killed outlive them, by design: end those too."""
+    """Stop the tasks of killed agents, since tasks outlive their agent by design."""
     from cube.agent.offline.cleanup import end_tasks_now
     from cube.config import load
 

@@ -1,4 +1,4 @@
-"""`cube events`."""
+"""The `cube events` command, which shows and follows cluster events."""
 
 from __future__ import annotations
 
@@ -12,12 +12,13 @@ from cube.cli.exits import clean
 from cube.cli.output import Style, actor_name, note, out, out_beside
 from cube.client.clustertime import now
 
-TAIL = 100  # as of `cube logs`
+TAIL = 100  # same default as `cube logs`
 TOPIC_CHARS = len("deployment")
-NAME_CHARS = 20  # of most tasks; a longer one moves the rest of its line
-# Without --topic. Each event of `audit` is about a change that has an event of its own, or was refused.
-TOPICS = ("cluster", "node", "job", "deployment", "task", "exec", "secret", "config")
-KIND_CHARS = 10  # `registered`, `preparing`
+NAME_CHARS = 20  # fits most task names; a longer name shifts the rest of its line
+# The default topics. `audit` is omitted because each audit event either duplicates another event or
+# records a rejected request.
+DEFAULT_TOPICS = ("cluster", "node", "job", "deployment", "task", "exec", "secret", "config")
+KIND_CHARS = 10  # fits `registered` and `preparing`
 
 
 @command("events")
@@ -44,7 +45,7 @@ def events(
     if tail is None and not since:
         tail = TAIL
     is_silent = True
-    for event in settings.client.events(topic or TOPICS, since, tail=tail, follow=follow):
+    for event in settings.client.events(topic or DEFAULT_TOPICS, since, tail=tail, follow=follow):
         is_silent = False
         if settings.output == "json":
             out(json.dumps({"id": event.id, "event": event.name, "data": event.data}))
@@ -52,34 +53,36 @@ def events(
         if event.name == "reset":
             note("some events are missing" + ("; the following are new" if follow else ""))
             continue
-        told = event.data
-        what = str(
-            told.get("task") or told.get("job") or told.get("node") or told.get("name") or ""
+        data = event.data
+        subject = str(
+            data.get("task") or data.get("job") or data.get("node") or data.get("name") or ""
         )
-        word = str(told.get("state") or told.get("status") or "")
-        why = str(told.get("message") or str(told.get("reason") or "").replace("_", " "))
-        actor = str(told.get("actor") or "")
-        if actor.startswith("token:") and actor not in why:  # a person, or a person's program
-            actor = actor_name(str(told.get("by") or ""), actor)
-            why = f"{why}, by {actor}" if why else f"by {actor}"
-        kind = str(told.get("kind") or "")
+        state = str(data.get("state") or data.get("status") or "")
+        reason = str(data.get("message") or str(data.get("reason") or "").replace("_", " "))
+        actor = str(data.get("actor") or "")
+        # a user or a user's program, rather than Cube itself
+        if actor.startswith("token:") and actor not in reason:
+            actor = actor_name(str(data.get("by") or ""), actor)
+            reason = f"{reason}, by {actor}" if reason else f"by {actor}"
+        kind = str(data.get("kind") or "")
         if kind == "released":
-            why = ""  # said when it ended
-        if kind == "placed" and told.get("node"):
-            why = f"on {told['node']}"
+            reason = ""  # the reason was already printed when the task ended
+        if kind == "placed" and data.get("node"):
+            reason = f"on {data['node']}"
         if kind in ("health", "desired"):
-            word = str(told.get(kind) or word)
-        if kind in ("", "state", "status", "health", "desired"):  # the new one is what happened
-            kind, word = word or kind, ""
+            state = str(data.get(kind) or state)
+        # For these kinds, the new value describes the event best.
+        if kind in ("", "state", "status", "health", "desired"):
+            kind, state = state or kind, ""
         happened = f"{clean(kind):<{KIND_CHARS}}"
-        head = f"{_clock_time(told.get('at'))}  {event.name:<{TOPIC_CHARS}}  {clean(what):<{NAME_CHARS}}"
-        out_beside(f"{head}  {happened.replace(kind, style.state(kind), 1)}", clean(why))
+        head = f"{_clock_time(data.get('at'))}  {event.name:<{TOPIC_CHARS}}  {clean(subject):<{NAME_CHARS}}"
+        out_beside(f"{head}  {happened.replace(kind, style.state(kind), 1)}", clean(reason))
     if is_silent:
         note("no such events; -f waits for new ones")
 
 
 def _clock_time(at: object) -> str:
-    """Of the leader's stamp, in this terminal's time zone."""
+    """Format the leader's timestamp in the local time zone."""
     if not isinstance(at, str):
         return "--:--:--"
     then = datetime.datetime.fromisoformat(at).astimezone()

@@ -1,4 +1,4 @@
-"""`cube image`: the images that the cluster has itself."""
+"""The `cube image` commands, which manage the images stored in the cluster."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ import click
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import FAILED, USAGE, CommandError, clean
-from cube.cli.output import age, answer, note, out, raw, table
+from cube.cli.output import age, note, out, print_json_result, raw, table
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.model.images.repository import short, split
 from cube.model.units import format_size, plural
 from cube.model.views.images import ImageUserView, ImageView
 
-SHOWN_MAX = 3  # tags or jobs in one row
+SHOWN_MAX = 3  # maximum number of tags or jobs shown in one row
 
 
 @group("image")
@@ -36,8 +36,8 @@ def image_ls(settings: Settings, repository: str | None) -> None:
         return
     images = list(client.image(repository).images) if repository else client.images()
     if settings.output == "name":
-        for one in images:
-            for name in _names(one):
+        for item in images:
+            for name in _names(item):
                 out(name)
         return
     if not images:
@@ -50,14 +50,15 @@ def _print(settings: Settings, images: list[ImageView]) -> None:
     is_wide = settings.output == "wide"
     rows = [
         [
-            one.repository,
-            (", ".join(one.tags) if is_wide else _short(one.tags)) or f"@{short(one.digest)}",
-            format_size(one.size_bytes),
-            age(one.pushed_at),
-            _short([user.job for user in one.used_by]) or "–",
-            *([one.digest, ", ".join(one.platforms), one.actor] if is_wide else []),
+            item.repository,
+            (", ".join(item.tags) if is_wide else _abbreviate(item.tags))
+            or f"@{short(item.digest)}",
+            format_size(item.size_bytes),
+            age(item.pushed_at),
+            _abbreviate([user.job for user in item.used_by]) or "–",
+            *([item.digest, ", ".join(item.platforms), item.actor] if is_wide else []),
         ]
-        for one in images
+        for item in images
     ]
     more = ["DIGEST", "PLATFORMS", "PUSHED BY"] if is_wide else []
     header = ["REPOSITORY", "TAGS", "SIZE", "PUSHED", "USED BY", *more]
@@ -75,18 +76,18 @@ def image_show(settings: Settings, name: str) -> None:
         return
     found = client.image(name)
     if settings.output == "name":
-        for one in found.images:
-            out(_names(one)[0])
+        for item in found.images:
+            out(_names(item)[0])
         return
     if not split(name)[1] and len(found.images) > 1:
         out(f"{found.name}   {plural(len(found.images), 'image')}, {format_size(found.size_bytes)}")
         _print(settings, list(found.images))
         return
-    one = found.images[0]
-    _print_one(one, name if split(name)[1] in one.tags else _names(one)[0])
+    item = found.images[0]
+    _print_details(item, name if split(name)[1] in item.tags else _names(item)[0])
 
 
-def _print_one(one: ImageView, name: str) -> None:
+def _print_details(one: ImageView, name: str) -> None:
     by = f" by {clean(one.actor)}" if one.actor else ""
     out(f"{name}   {format_size(one.size_bytes)}   pushed {age(one.pushed_at)} ago{by}")
     rows = [["digest", one.digest]]
@@ -94,7 +95,7 @@ def _print_one(one: ImageView, name: str) -> None:
         rows.append(["tags", ", ".join(one.tags)])
     if one.platforms:
         rows.append(["platforms", clean(", ".join(one.platforms))])
-    rows.append(["used by", "; ".join(map(_user, one.used_by)) or "no job"])
+    rows.append(["used by", "; ".join(map(_format_user, one.used_by)) or "no job"])
     if one.nodes is not None:
         rows.append(["stored on", ", ".join(one.nodes) or "–"])
     for label, text in rows:
@@ -105,8 +106,8 @@ def _print_one(one: ImageView, name: str) -> None:
         note(f"next: cube run --image {name}")
 
 
-def _user(user: ImageUserView) -> str:
-    versions = ", ".join(f"v{one}" for one in user.versions)
+def _format_user(user: ImageUserView) -> str:
+    versions = ", ".join(f"v{item}" for item in user.versions)
     return f"{user.job} {versions} ({plural(user.tasks, 'task')})"
 
 
@@ -117,29 +118,31 @@ def image_rm(settings: Settings, names: tuple[str, ...], yes: bool) -> None:
     """Remove images that no job needs: a tag, or without one all images of that name."""
     client = settings.client
     failed: list[ApiProblem] = []
-    wanted = {name: [name] if split(name)[1] else _all_of(client, name) for name in names}
+    wanted = {
+        name: [name] if split(name)[1] else _repository_references(client, name) for name in names
+    }
     each = [name if split(name)[1] else f"all images of {name}" for name in names]
     confirm(f"remove {', '.join(each)}{settings.at_cluster}", yes=yes)
     for name, images in wanted.items():
-        for one in images:
+        for item in images:
             try:
-                answer(settings, client.remove_image(one))
+                print_json_result(settings, client.remove_image(item))
             except ApiProblem as problem:
-                if len(names) == 1 and one == name:
+                if len(names) == 1 and item == name:
                     problem.hint = problem.hint or "cube image ls"
                     raise
                 failed.append(problem)
                 note(clean(problem.detail))
             else:
-                note(f"removed image {one}")
+                note(f"removed image {item}")
     if failed:
         what = f"{plural(len(failed), 'image')} could not be removed"
         raise CommandError(FAILED, what, hint="cube image ls")
     note("next: cube image ls")
 
 
-def _all_of(client: Client, name: str) -> list[str]:
-    return [f"{name}@{short(one.digest)}" for one in client.image(name).images]
+def _repository_references(client: Client, name: str) -> list[str]:
+    return [f"{name}@{short(item.digest)}" for item in client.image(name).images]
 
 
 def _names(one: ImageView) -> list[str]:
@@ -148,7 +151,7 @@ def _names(one: ImageView) -> list[str]:
     ]
 
 
-def _short(names: Sequence[str]) -> str:
+def _abbreviate(names: Sequence[str]) -> str:
     more = f" +{len(names) - SHOWN_MAX}" if len(names) > SHOWN_MAX else ""
     return ", ".join(names[:SHOWN_MAX]) + more
 

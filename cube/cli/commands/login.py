@@ -1,4 +1,4 @@
-"""`cube login`: a cluster elsewhere becomes a context of this user."""
+"""The `cube login` command, which saves a remote cluster as one of the user's contexts."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ import sys
 
 import click
 
-from cube.cli.commands.context import note_variables
+from cube.cli.commands.context import warn_about_overriding_variables
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command
 from cube.cli.exits import CONFLICT, FAILED, FORBIDDEN, USAGE, CommandError, clean
 from cube.cli.output import note
-from cube.cli.tokenfile import checked, read_token
+from cube.cli.tokenfile import read_token, validate_token
 from cube.client.client import Client
 from cube.client.clustertime import now_ms
 from cube.client.contexts import NAME, Context, Contexts
 from cube.client.credentials import Credentials
 from cube.client.errors import ApiProblem, ClientError
-from cube.client.introduction import fingerprint, introduce, read_fingerprint, shown
+from cube.client.introduction import fingerprint, format_fingerprint, introduce, read_fingerprint
 from cube.client.transport import parse_address
 from cube.model.units import plural
 
@@ -44,20 +44,22 @@ def login(settings: Settings, host: str, expected: str | None, yes: bool) -> Non
     if found.ca_pem:
         _check_ca(found.address, found.ca_pem, expected)
         given = settings.token or os.environ.get("CUBE_TOKEN") or read_token("-", "API token")
-        token = checked(given)
+        token = validate_token(given)
     elif expected:
         raise CommandError(
             FORBIDDEN, f"{found.address} has no CA: it speaks plain HTTP", "nothing was sent to it"
         )
     elif (settings.token or os.environ.get("CUBE_TOKEN")) and not parse_address(host).scheme:
-        # Somebody in between may only pretend it, and the next command would send the token there.
+        # A man in the middle could fake plain HTTP, and the next command would send it the token.
         raise CommandError(
             FORBIDDEN, f"{found.address} speaks plain HTTP, and there is an API token",
             "nothing was sent to it", f"cube login {found.address}    to send it unencrypted",
         )  # fmt: skip
     contexts = Contexts(os.environ)
     try:
-        context = _keep(contexts, found.address, found.ca_pem, token, settings.context, yes=yes)
+        context = _save_context(
+            contexts, found.address, found.ca_pem, token, settings.context, yes=yes
+        )
     except OSError as error:
         where = error.filename or contexts.directory
         raise CommandError(FAILED, f"cannot write {where}: {error.strerror}") from None
@@ -66,12 +68,12 @@ def login(settings: Settings, host: str, expected: str | None, yes: bool) -> Non
     note(f"logged in to {context.name}{known}")
     if not found.ca_pem:
         note("it speaks plain HTTP: whoever is in between can read and change everything")
-    note_variables()
+    warn_about_overriding_variables()
     note("next: cube status")
 
 
 def _check_ca(address: str, ca_pem: str, expected: str | None) -> None:
-    """Somebody vouches for it. Raises CommandError."""
+    """Verify the CA against `expected` or by asking the user. Raise CommandError on failure."""
     digits = fingerprint(ca_pem)
     if expected is not None:
         try:
@@ -81,10 +83,10 @@ def _check_ca(address: str, ca_pem: str, expected: str | None) -> None:
         if wanted != digits:
             raise CommandError(
                 FORBIDDEN, f"{address} has another CA than expected",
-                f"its fingerprint is {shown(digits)}; nothing was sent to it",
+                f"its fingerprint is {format_fingerprint(digits)}; nothing was sent to it",
             )  # fmt: skip
         return
-    note(f"The CA of the cluster at {address} has the fingerprint\n  {shown(digits)}")
+    note(f"The CA of the cluster at {address} has the fingerprint\n  {format_fingerprint(digits)}")
     note("On a node of the cluster, `cube context show` prints the same.")
     if not sys.stdin.isatty():
         raise CommandError(
@@ -95,10 +97,13 @@ def _check_ca(address: str, ca_pem: str, expected: str | None) -> None:
         raise CommandError(FAILED, "nothing was kept, and nothing was sent to it")
 
 
-def _keep(
+def _save_context(
     contexts: Contexts, address: str, ca_pem: str, token: str, name: str | None, *, yes: bool
 ) -> Context:
-    """Raises OSError, CommandError, ClientError."""
+    """Check the token with the cluster, then save the context and make it current.
+
+    May raise OSError, CommandError or ClientError.
+    """
     import tempfile
 
     from cube.cli.target import with_nodes
@@ -117,7 +122,9 @@ def _keep(
                     FORBIDDEN, "unknown API token for this cluster", problem.detail,
                     "cube token create    on a node of the cluster makes one",
                 ) from None  # fmt: skip
-            chosen = _name(contexts, status.cluster_name, status.cluster_id, address, name)
+            chosen = _choose_context_name(
+                contexts, status.cluster_name, status.cluster_id, address, name
+            )
             context = Context(
                 name=chosen, addresses=(address,), cluster_id=status.cluster_id,
                 cluster_name=status.cluster_name, learned_at_ms=now_ms(),
@@ -138,10 +145,14 @@ def _keep(
     return context
 
 
-def _name(
+def _choose_context_name(
     contexts: Contexts, cluster_name: str, cluster_id: str, address: str, name: str | None
 ) -> str:
-    """The given one, else the cluster's, else its host's where another cluster has that name here."""
+    """Choose a name for the context.
+
+    Use `name` if given, else the cluster's name, else the host name if another cluster's context
+    already has that name.
+    """
     if name is not None:
         if not NAME.fullmatch(name):
             raise CommandError(USAGE, f"invalid name of a context: {name}")

@@ -1,4 +1,7 @@
-"""`cube secret` and `cube config`: what the cluster keeps for jobs. A secret is never shown again."""
+"""The `cube secret` and `cube config` commands, which manage the values stored for jobs.
+
+The value of a secret is never shown after it has been stored.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ import click
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import USAGE, CommandError, clean
-from cube.cli.output import age, answer, listing, note, out, raw, table, write
+from cube.cli.output import age, listing, note, out, print_json_result, raw, table, write
 from cube.model.storage.stored_values import CERT, StoredKind
 from cube.model.units import listed, plural
 
@@ -36,9 +39,9 @@ def _set_command(kind: str) -> click.Command:
         help="Fail unless this is the current version (0: does not exist yet).",
     )
     def set_(settings: Settings, name: str, file: str | None, check_version: int | None) -> None:
-        value = _value(kind, name, file)
+        value = _read_value(kind, name, file)
         changed = settings.client.store(kind, name, value, check_version)
-        answer(settings, changed)
+        print_json_result(settings, changed)
         if settings.output == "json":
             return
         if not changed.changed:
@@ -67,7 +70,7 @@ def _set_command(kind: str) -> click.Command:
     return set_
 
 
-def _value(kind: str, name: str, file: str | None) -> bytes:
+def _read_value(kind: str, name: str, file: str | None) -> bytes:
     bytes_max = StoredKind(kind).bytes_max
     try:
         if file is None and sys.stdin.isatty():
@@ -110,8 +113,14 @@ def _ls_command(kind: str) -> click.Command:
         if found is None:
             return
         rows = [
-            [one.name, str(one.version), str(one.size), age(one.modified_at), _short(one.used_by)]
-            for one in found
+            [
+                entry.name,
+                str(entry.version),
+                str(entry.size),
+                age(entry.modified_at),
+                _short(entry.used_by),
+            ]
+            for entry in found
         ]
         table(["NAME", "VERSION", "BYTES", "SET", "USED BY"], rows)
 
@@ -134,8 +143,8 @@ def _show(settings: Settings, kind: str, name: str) -> None:
     out(f"{kind} {shown.name}, version {shown.version}")
     out(f"used by: {', '.join(shown.used_by) or 'no job'}")
     rows = [
-        [str(one.version), str(one.size), age(one.created_at), clean(one.actor)]
-        for one in reversed(shown.versions)
+        [str(entry.version), str(entry.size), age(entry.created_at), clean(entry.actor)]
+        for entry in reversed(shown.versions)
     ]
     table(["VERSION", "BYTES", "SET", "BY"], rows)
 
@@ -174,20 +183,25 @@ def _rm_command(kind: str) -> click.Command:
     @click.argument("name")
     @yes_option
     def rm(settings: Settings, name: str, yes: bool) -> None:
-        if not settings.client.stored_one(kind, name).used_by:  # otherwise the API refuses
+        # Ask only if no job uses the value, because the API rejects the removal otherwise.
+        if not settings.client.stored_one(kind, name).used_by:
             confirm(f"permanently delete {kind} {name}{settings.at_cluster}", yes=yes)
         removed = settings.client.remove_stored(kind, name)
-        answer(settings, removed)
+        print_json_result(settings, removed)
         note(f"removed {kind} {name}")
 
     rm.help = f"Remove a {kind} with all its versions. Fails while a job uses it."
     return rm
 
 
-_MAKERS: tuple[Callable[[str], click.Command], ...] = (_set_command, _ls_command, _rm_command)
+_COMMAND_FACTORIES: tuple[Callable[[str], click.Command], ...] = (
+    _set_command,
+    _ls_command,
+    _rm_command,
+)
 for noun, kind_, more in (
     (secret, "secret", (secret_show,)),
     (config, "config", (config_show, config_versions)),
 ):
-    for item in (*(maker(kind_) for maker in _MAKERS), *more):
+    for item in (*(maker(kind_) for maker in _COMMAND_FACTORIES), *more):
         noun.add_command(item)

@@ -1,4 +1,4 @@
-"""`cube service`: what groups are called, and at which addresses they are reached."""
+"""The `cube service` commands, which show the DNS names and addresses of groups."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from cube.client.client import Client
 from cube.model.units import plural, whole_number
 from cube.model.views.services import ServiceView
 
-NEAR_MAX = 3
+SUGGESTIONS_MAX = 3
 _URL = re.compile(r"(?:[a-z][a-z0-9+.-]*://)?(?:[^@/]*@)?([^:/]+)(?::([0-9]{1,5}))?(?:/.*)?", re.I)
 
 
@@ -32,7 +32,7 @@ def service_ls(settings: Settings, job: str | None) -> None:
     db.shop. ADDRESS stays the same as long as the job exists."""
     client = settings.client
     if job:
-        client.job(job)  # that it does not exist is an error, no empty list
+        client.job(job)  # An unknown job must be an error rather than an empty list.
     name = job or ""
     services = listing(settings, client, "/v1/services", lambda: client.services(name), job=name)
     if services is None:
@@ -49,9 +49,9 @@ def service_ls(settings: Settings, job: str | None) -> None:
 
 def _print_sites(services: Sequence[ServiceView]) -> None:
     sites = [
-        [clean(cell) for cell in (site.name, f"{one.group}.{one.job}", site.certificate)]
-        for one in services
-        for site in one.sites
+        [clean(cell) for cell in (site.name, f"{entry.group}.{entry.job}", site.certificate)]
+        for entry in services
+        for site in entry.sites
     ]
     if sites:
         out("")
@@ -59,19 +59,19 @@ def _print_sites(services: Sequence[ServiceView]) -> None:
 
 
 def by_group(services: Sequence[ServiceView]) -> list[list[ServiceView]]:
-    """The ports of each group, which is one service to others."""
+    """Group the per-port entries by job and group, since each group is one service."""
     found: dict[tuple[str, str], list[ServiceView]] = {}
-    for one in services:
-        found.setdefault((one.job, one.group), []).append(one)
+    for entry in services:
+        found.setdefault((entry.job, entry.group), []).append(entry)
     return list(found.values())
 
 
 def _row(ports: Sequence[ServiceView], *, wide: bool) -> list[str]:
     first = ports[0]
     published = [
-        f"{one.published}/udp" if one.protocol == "udp" else str(one.published)
-        for one in ports
-        if one.published
+        f"{entry.published}/udp" if entry.protocol == "udp" else str(entry.published)
+        for entry in ports
+        if entry.published
     ]
     row = [
         f"{first.group}.{first.job}",
@@ -80,14 +80,17 @@ def _row(ports: Sequence[ServiceView], *, wide: bool) -> list[str]:
         " ".join(published) or "–",
     ]
     if wide:
-        endpoints = [endpoint.address for one in ports for endpoint in one.endpoints]
+        endpoints = [endpoint.address for entry in ports for endpoint in entry.endpoints]
         row += [" ".join(first.networks), " ".join(endpoints) or "–"]
     return [clean(cell) for cell in row]
 
 
 class NameQuery(NamedTuple):
-    """What a name means. `word`: `tasks`, a slot's number, or empty for the service's own address.
-    `job` empty: that of the task that asks. `port` 0: none was named."""
+    """A parsed service name.
+
+    `word` is `tasks`, a slot number, or empty for the service's own address. An empty `job` means
+    the job of the task that does the lookup. `port` is 0 if no port was given.
+    """
 
     word: str
     services: list[ServiceView]
@@ -96,26 +99,33 @@ class NameQuery(NamedTuple):
 
 
 def read_name(text: str, services: Sequence[ServiceView]) -> NameQuery:
-    """Of `db`, `db.shop`, `tasks.db.shop.cube`, `shop.db.5432`, `db:5432` or a URL with one of these."""
+    """Parse a service name and find the services that it refers to.
+
+    Accepted forms are `db`, `db.shop`, `tasks.db.shop.cube`, `shop.db.5432`, `db:5432`, and URLs
+    that contain one of these.
+    """
     match = _URL.fullmatch(text.strip())
     name, port = (match[1], int(match[2] or 0)) if match else (text, 0)
     name = name.lower().removesuffix(".").removesuffix(".cube")
     for word, rest in (("", name), _split(name)):
         job_part = rest.rpartition(".")
-        mine = [one for one in services if rest in one.names]
-        if mine:
-            return NameQuery(word, _one_each(mine), "", port)
-        there = [one for one in services if one.job == job_part[2] and job_part[0] in one.names]
-        if there:
-            return NameQuery(word, _one_each(there), job_part[2], port)
-    job, _, rest = name.partition(".")  # as tasks are called: JOB.GROUP, JOB.GROUP.PORT
+        short_matches = [entry for entry in services if rest in entry.names]
+        if short_matches:
+            return NameQuery(word, _first_port_per_group(short_matches), "", port)
+        matches = [
+            entry for entry in services if entry.job == job_part[2] and job_part[0] in entry.names
+        ]
+        if matches:
+            return NameQuery(word, _first_port_per_group(matches), job_part[2], port)
+    # Fall back to the order used in task names: JOB.GROUP or JOB.GROUP.PORT.
+    job, _, rest = name.partition(".")
     group_name, _, last = rest.partition(".")
-    there = [one for one in services if one.job == job and one.group == group_name]
+    matches = [entry for entry in services if entry.job == job and entry.group == group_name]
     if (number := whole_number(last)) is not None:
         port = number
     elif last:
-        there = []
-    return NameQuery("", _one_each(there), job, port)
+        matches = []
+    return NameQuery("", _first_port_per_group(matches), job, port)
 
 
 def _split(name: str) -> tuple[str, str]:
@@ -123,7 +133,7 @@ def _split(name: str) -> tuple[str, str]:
     return (word, rest) if word == "tasks" or whole_number(word) is not None else ("", name)
 
 
-def _one_each(services: Sequence[ServiceView]) -> list[ServiceView]:
+def _first_port_per_group(services: Sequence[ServiceView]) -> list[ServiceView]:
     return [ports[0] for ports in by_group(services)]
 
 
@@ -134,7 +144,7 @@ def service_resolve(settings: Settings, name: str) -> None:
     such as shop.db.5432, prints where each healthy task has that port, for programs outside."""
     client = settings.client
     services = client.services()
-    exact = next((one for one in services if one.name == name and one.port), None)
+    exact = next((entry for entry in services if entry.name == name and entry.port), None)
     if settings.output == "json":
         raw(client.read_raw(f"/v1/services/{exact.name if exact else name}"))
         return
@@ -143,41 +153,50 @@ def service_resolve(settings: Settings, name: str) -> None:
             out(endpoint.address)
         _explain(exact, exact.job, services)
         return
-    asked = read_name(name, services)
-    if not asked.services:
-        raise _unknown(name, services)
-    for found in asked.services:
-        _resolve(client, found, asked)
-        _explain(found, asked.job, services)
+    query = read_name(name, services)
+    if not query.services:
+        raise _unknown_service_error(name, services)
+    for found in query.services:
+        _resolve(client, found, query)
+        _explain(found, query.job, services)
 
 
-def _resolve(client: Client, found: ServiceView, asked: NameQuery) -> None:
-    """The addresses, a line each."""
+def _resolve(client: Client, found: ServiceView, query: NameQuery) -> None:
+    """Print the addresses that the query resolves to, one per line."""
     addresses = [found.vip] if found.vip else []
-    if asked.word:
-        tasks = [one for one in client.tasks(found.job, found.group) if one.desired == "run"]
-        if asked.word == "tasks":
-            tasks = [one for one in tasks if one.state == "running" and one.health != "unhealthy"]
+    if query.word:
+        tasks = [task for task in client.tasks(found.job, found.group) if task.desired == "run"]
+        if query.word == "tasks":
+            tasks = [
+                task for task in tasks if task.state == "running" and task.health != "unhealthy"
+            ]
         else:
-            tasks = [one for one in tasks if one.slot == int(asked.word)]
-        addresses = [one.ip for one in tasks if one.ip]
+            tasks = [task for task in tasks if task.slot == int(query.word)]
+        addresses = [task.ip for task in tasks if task.ip]
     for address in addresses:
-        out(f"{address}:{asked.port}" if asked.port else address)
-    if asked.word and not addresses and found.vip:
+        out(f"{address}:{query.port}" if query.port else address)
+    if query.word and not addresses and found.vip:
         note(f"no address: {found.group}.{found.job} has no such task; see cube ps {found.job}")
 
 
 def _explain(found: ServiceView, job: str, services: Sequence[ServiceView]) -> None:
-    """Who gets this answer, and why it may be of no use. `job`: the one that was named."""
+    """Print the service's health and which tasks can resolve its name.
+
+    `job` is the job named in the query, if any.
+    """
     full = f"{found.group}.{found.job}"
     if found.healthy:
         note(f"{full}: {found.healthy} of {plural(found.count, 'task')} healthy")
     else:
         note(f"{full}: no healthy task, so connections are refused; see cube why {found.job}")
-    each = _one_each(services)
-    apart = [one.group for one in each if one.job == found.job and not _meet(one, found)]
-    others = sorted({one.job for one in each if one.job != found.job and _meet(one, found)})
-    but = f" (not {', '.join(apart)}: no common network)" if apart else ""
+    each = _first_port_per_group(services)
+    isolated_groups = [
+        entry.group for entry in each if entry.job == found.job and not _share_network(entry, found)
+    ]
+    others = sorted(
+        {entry.job for entry in each if entry.job != found.job and _share_network(entry, found)}
+    )
+    but = f" (not {', '.join(isolated_groups)}: no common network)" if isolated_groups else ""
     too = f", by those of {', '.join(others)} as {full}" if others else ""
     short = found.names[0] if found.names else found.group
     note(f"found by tasks of {found.job} as {short}{but}{too}")
@@ -187,7 +206,7 @@ def _explain(found: ServiceView, job: str, services: Sequence[ServiceView]) -> N
         note("only on the same Docker Engine: the nodes have no network between them")
 
 
-def _meet(one: ServiceView, other: ServiceView) -> bool:
+def _share_network(one: ServiceView, other: ServiceView) -> bool:
     return not set(one.networks).isdisjoint(other.networks)
 
 
@@ -196,14 +215,18 @@ def _networks(found: ServiceView) -> str:
     return f"network {words}" if len(found.networks) == 1 else f"networks {words}"
 
 
-def _unknown(name: str, services: Sequence[ServiceView]) -> CommandError:
-    """With names that were meant, perhaps."""
-    known = {text for one in services for text in (*one.names, f"{one.group}.{one.job}", one.name)}
-    near = difflib.get_close_matches(name, sorted(known), n=NEAR_MAX)
+def _unknown_service_error(name: str, services: Sequence[ServiceView]) -> CommandError:
+    """Return a not-found error that suggests similar service names."""
+    known = {
+        text
+        for entry in services
+        for text in (*entry.names, f"{entry.group}.{entry.job}", entry.name)
+    }
+    near = difflib.get_close_matches(name, sorted(known), n=SUGGESTIONS_MAX)
     why = "no job has a group or an alias of that name, so a task is sent to the host's DNS servers"
     if "." not in name:
         why = "no job has a group or an alias of that name"
-    hints = [f"cube service resolve {one}" for one in near] or ["cube service ls"]
+    hints = [f"cube service resolve {entry}" for entry in near] or ["cube service ls"]
     return CommandError(NOT_FOUND, f"there is no service {clean(name)}", why, "\n".join(hints))
 
 

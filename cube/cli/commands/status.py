@@ -1,4 +1,4 @@
-"""`cube status`."""
+"""The `cube status` command, which summarizes the cluster or one job."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cube.cli.commands.jobs.job_runs import next_run, print_runs
 from cube.cli.commands.tasks.task import present, print_tasks
 from cube.cli.context import Settings, command
 from cube.cli.exits import clean
-from cube.cli.job_state import from_cluster, has_checks, rollout_of
+from cube.cli.job_state import from_cluster, has_checks, rollout_summary
 from cube.cli.output import Style, age, note, out, raw, table
 from cube.cli.waiting.failures import logs_command
 from cube.client.client import Client
@@ -22,7 +22,7 @@ from cube.model.views.nodes import NodeView
 from cube.model.views.tasks import TaskView
 
 BAR_CELLS = 10
-RUNS_SHOWN = 5  # cube job runs shows all
+RUNS_SHOWN = 5  # `cube job runs` shows all runs
 
 
 @command("status")
@@ -34,34 +34,34 @@ def status(settings: Settings, job: str | None) -> None:
         raw(client.read_raw(f"/v1/jobs/{job}" if job else "/v1/status"))
         return
     if job:
-        _job(settings, client, client.job(job))
+        _print_job(settings, client, client.job(job))
     else:
-        _cluster(settings, client)
+        _print_cluster(settings, client)
 
 
-def _cluster(settings: Settings, client: Client) -> None:
+def _print_cluster(settings: Settings, client: Client) -> None:
     style = Style(settings)
-    seen = client.status()
+    cluster = client.status()
     nodes = client.nodes()
     jobs = client.jobs()
     ready = sum(1 for node in nodes if node.status == "ready")
-    leader = seen.leader.name if seen.leader else style.paint("none", "red")
+    leader = cluster.leader.name if cluster.leader else style.paint("none", "red")
     out(
-        f"Cluster {style.paint(seen.cluster_name, 'bold')}   {ready}/{len(nodes)} nodes ready   "
-        f"leader {leader}   raft commit {seen.commit_index}, "
-        f"lag {seen.commit_index - seen.applied_index}"
+        f"Cluster {style.paint(cluster.cluster_name, 'bold')}   {ready}/{len(nodes)} nodes ready   "
+        f"leader {leader}   raft commit {cluster.commit_index}, "
+        f"lag {cluster.commit_index - cluster.applied_index}"
     )
-    _room(nodes)
-    if seen.last_backup_at:
-        out(f"Last backup {age(seen.last_backup_at)} ago")
-    for warning in seen.warnings:
+    _print_reserved_resources(nodes)
+    if cluster.last_backup_at:
+        out(f"Last backup {age(cluster.last_backup_at)} ago")
+    for warning in cluster.warnings:
         out(f"! {warning}")
     if jobs:
         out()
         print_jobs(settings, jobs)
         for rollout in client.deployments(latest=True):
-            if said := rollout_of(rollout):
-                out(f"{rollout.job}: {said}")
+            if summary := rollout_summary(rollout):
+                out(f"{rollout.job}: {summary}")
     for found in jobs:
         waiting = sum(group.pending + group.failed for group in found.groups.values())
         if waiting and found.status in ("pending", "degraded", "failed"):
@@ -73,11 +73,11 @@ def _cluster(settings: Settings, client: Client) -> None:
 
 
 def _out_of_memory(job: JobView) -> int:
-    """Tasks that run while the kernel kills processes of them."""
+    """Return the number of running tasks in which the kernel's OOM killer is killing processes."""
     return sum(group.out_of_memory for group in job.groups.values())
 
 
-def _room(nodes: list[NodeView]) -> None:
+def _print_reserved_resources(nodes: list[NodeView]) -> None:
     cpu = sum(node.capacity.cpu for node in nodes if node.status == "ready")
     memory = sum(node.capacity.memory for node in nodes if node.status == "ready")
     cpu_used = sum(node.reserved.cpu for node in nodes if node.status == "ready")
@@ -94,43 +94,61 @@ def _bar(used: float, whole: float) -> str:
     return "[" + "#" * cells + "-" * (BAR_CELLS - cells) + "]"
 
 
-def _rollout(client: Client, job: JobView) -> None:
-    """How far a new version is, or which one was taken back."""
+def _print_rollout(client: Client, job: JobView) -> None:
+    """Print the progress of the job's latest rollout, and any version that was rolled back."""
     newest = client.deployment(job.name)
     if newest.rolls_back:
         logs = logs_command(job.name, newest.rolls_back)
         out(f"v{newest.rolls_back} failed and is rolled back to v{newest.from_version}: {logs}")
-    if said := rollout_of(newest):
-        out(said)
+    if summary := rollout_summary(newest):
+        out(summary)
 
 
-def _good(job: JobView, name: str, counts: GroupCounts, tasks: Sequence[TaskView]) -> str:
-    """Without checks, its own or its image's, nobody knows whether a task is healthy."""
+def _healthy_or_completed(
+    job: JobView, name: str, counts: GroupCounts, tasks: Sequence[TaskView]
+) -> str:
+    """Return a group's count of completed or healthy tasks, formatted for the status table.
+
+    Return a dash if neither the job nor its image has health checks, because health is unknown
+    then.
+    """
     if job.type in ("batch", "cron"):
         return str(counts.completed)
     is_checked = any(task.health for task in tasks if task.group == name)
     return str(counts.healthy) if is_checked or has_checks(job, name) else "–"
 
 
-def _job(settings: Settings, client: Client, job: JobView) -> None:
+def _print_job(settings: Settings, client: Client, job: JobView) -> None:
     style = Style(settings)
     out(
         f"{style.paint(job.name, 'bold')} v{job.version}   {job.type}   "
         f"{style.state(job.status)}   created {age(job.created_at)} ago"
     )
-    ends = job.type in ("batch", "cron")
+    runs_to_completion = job.type in ("batch", "cron")
     tasks = present(client.tasks(job.name))
-    if not ends:
-        _rollout(client, job)
+    if not runs_to_completion:
+        _print_rollout(client, job)
     rows = [
-        [name, *map(str, (g.count, g.running, _good(job, name, g, tasks), g.pending, g.failed))]
+        [
+            name,
+            *map(
+                str,
+                (
+                    g.count,
+                    g.running,
+                    _healthy_or_completed(job, name, g, tasks),
+                    g.pending,
+                    g.failed,
+                ),
+            ),
+        ]
         for name, g in sorted(job.groups.items())
     ]
-    middle = "COMPLETED" if ends else "HEALTHY"
+    middle = "COMPLETED" if runs_to_completion else "HEALTHY"
     table(["GROUP", "COUNT", "RUNNING", middle, "PENDING", "FAILED"], rows)
     for image, digest in sorted(job.digests.items()):
-        whence = ", from this cluster" if image in job.cluster_images else ""
-        out(f"image {clean(image)} is {clean(digest)}{whence}")
+        source = ", from this cluster" if image in job.cluster_images else ""
+        out(f"image {clean(image)} is {clean(digest)}{source}")
     if named := [image for image in job.cluster_images if image not in job.digests]:
         out(from_cluster(named))
     if job.runs:
@@ -148,5 +166,5 @@ def _job(settings: Settings, client: Client, job: JobView) -> None:
         note(next_run(job))
         return
     waiting = sum(group.pending + group.failed for group in job.groups.values())
-    is_ill = waiting or _out_of_memory(job)
-    note(f"next: cube why {job.name}" if is_ill else f"next: cube logs {job.name}")
+    has_problems = waiting or _out_of_memory(job)
+    note(f"next: cube why {job.name}" if has_problems else f"next: cube logs {job.name}")

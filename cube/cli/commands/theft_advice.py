@@ -1,4 +1,4 @@
-"""Tells the operator what to change and review after the theft of a node's keys."""
+"""Advice for the operator on what to change and review after a node's keys were stolen."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from cube.model.storage.stored_values import CERT
 from cube.model.units import listed
 from cube.model.views.stored import StoredView
 
-NAMED_MAX = 20  # secrets named in a line
+NAMED_MAX = 20  # maximum number of secrets named in one line
 CERTIFICATES_REPLACED = "site certificates that Cube ordered are replaced, and the old ones revoked"
 
 
@@ -19,12 +19,12 @@ def exposed(client: Client, node_id: str) -> list[str]:
     """Return a line for each kind of secret that was readable on a node, except site certificates."""
     jobs = {task.job for task in client.tasks(node=node_id)}
     secrets = [
-        one
-        for one in client.stored("secret")
-        if not one.name.startswith(CERT) and one.name not in (ACCOUNT, ORDER)
+        secret
+        for secret in client.stored("secret")
+        if not secret.name.startswith(CERT) and secret.name not in (ACCOUNT, ORDER)
     ]
-    used = [one.name for one in secrets if jobs.intersection(one.used_by)]
-    others = [one.name for one in secrets if one.name not in used]
+    used = [secret.name for secret in secrets if jobs.intersection(secret.used_by)]
+    others = [secret.name for secret in secrets if secret.name not in used]
     lines = []
     if used:
         lines.append(f"secrets of jobs that ran there: {_names(used)}")
@@ -37,10 +37,10 @@ def exposed(client: Client, node_id: str) -> list[str]:
 
 
 def next_steps(secrets: Sequence[StoredView], *, replaces_certificates: bool) -> list[str]:
-    """Return what happens to site certificates, and how to find the changes that a thief made."""
-    certificates = [one for one in secrets if one.name.startswith(CERT)]
-    ordered = [one.name for one in certificates if one.versions[-1].actor == "cube"]
-    uploaded = [one.name for one in certificates if one.name not in ordered]
+    """Return advice on replacing site certificates and on finding an attacker's changes."""
+    certificates = [secret for secret in secrets if secret.name.startswith(CERT)]
+    ordered = [secret.name for secret in certificates if secret.versions[-1].actor == "cube"]
+    uploaded = [secret.name for secret in certificates if secret.name not in ordered]
     lines = []
     if ordered and replaces_certificates:
         lines += [

@@ -1,4 +1,4 @@
-"""`cube token`: who may use the API."""
+"""The `cube token` commands, which manage API tokens."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import click
 
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
-from cube.cli.output import answer, listing, note, out, table
+from cube.cli.output import listing, note, out, print_json_result, table
 
 ROLES = ("viewer", "deployer", "operator")
 
@@ -28,19 +28,19 @@ def token_create(
     settings: Settings, role: str, lifetime: str | None, description: str, app: str | None
 ) -> None:
     """Create a token and print it. It is shown only once."""
-    if app == "":  # an unset variable must not yield a token for the whole cluster
+    if app == "":  # An unset shell variable must not produce a token for the whole cluster.
         raise click.UsageError("--app needs the name of an application")
-    made = settings.client.create_token(
+    created = settings.client.create_token(
         role, None if lifetime == "never" else lifetime, description, app or ""
     )
-    answer(settings, made)
+    print_json_result(settings, created)
     if settings.output == "json":
         return
-    out(made.token)
-    until = f"until {made.expires_at}" if made.expires_at else "until it is removed"
-    note(f"token {made.id}, {role}, {until}; it is not shown again")
+    out(created.token)
+    until = f"until {created.expires_at}" if created.expires_at else "until it is removed"
+    note(f"token {created.id}, {role}, {until}; it is not shown again")
     note("on another machine: cube login HOST    asks for it; or CUBE_TOKEN, --token-file FILE")
-    note(f"cube token rm {made.id} ends it")
+    note(f"cube token rm {created.id} ends it")
 
 
 @command("ls")

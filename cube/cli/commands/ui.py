@@ -1,4 +1,4 @@
-"""`cube ui`: the dashboard in a browser, signed in."""
+"""The `cube ui` command, which opens the dashboard in a browser and signs the user in."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from cube.client.registry_port import is_trusted
 from cube.model.parsing.addresses import is_loopback, join_address
 from cube.model.views.access import SignInCode
 
-FRAGMENT = "sign-in"  # lib/arrival.js of the dashboard looks for it
+FRAGMENT = "sign-in"  # name of the URL fragment that the dashboard's lib/arrival.js reads
 
 
 @command("ui")
@@ -35,8 +35,8 @@ def ui(settings: Settings, is_printed: bool) -> None:
     Without a browser, print an address that signs in one browser, once.
     """
     client = settings.client
-    code = _code(settings, client)
-    address = client.address  # of the agent that has answered: no other knows the code
+    code = _sign_in_code(settings, client)
+    address = client.address  # only the agent that issued the code knows it
     page = f"{address}/ui/"
     url = f"{page}#{FRAGMENT}={code.code}" if code.code else page
     if settings.output == "json":
@@ -57,17 +57,20 @@ def ui(settings: Settings, is_printed: bool) -> None:
     out(url)
     if code.code:
         note(f"it signs in one browser, within {code.expires_in / 60:.0f} minutes")
-    if is_loopback(address.host) and (host := _reached_by_ssh()):
-        here = join_address(address.host, address.port)
+    if is_loopback(address.host) and (host := _ssh_server_address()):
+        local_address = join_address(address.host, address.port)
         note("only this host reaches it; to open it on your own machine, run there first:")
-        note(f"  ssh -L {address.port}:{here} {host}")
+        note(f"  ssh -L {address.port}:{local_address} {host}")
 
 
-def _code(settings: Settings, client: Client) -> SignInCode:
-    """Empty where there is none to be had: the page then asks for a token, if the cluster wants one."""
+def _sign_in_code(settings: Settings, client: Client) -> SignInCode:
+    """Request a sign-in code, and return an empty code if none is available.
+
+    Without a code, the dashboard asks for a token if the cluster requires one.
+    """
     none = SignInCode("", 0)
     if not settings.credentials.token:
-        _ = client.is_alive()  # finds an agent that responds, and answers everybody
+        _ = client.is_alive()  # finds a responsive agent and needs no token
         if client.scheme == "https":
             note("no API token here; the dashboard asks for one")
         return none
@@ -80,22 +83,22 @@ def _code(settings: Settings, client: Client) -> SignInCode:
         return none
 
 
-def _reached_by_ssh() -> str:
-    """This host as its user has called it, by address; empty: not over ssh."""
-    words = os.environ.get("SSH_CONNECTION", "").split()
-    return words[2] if len(words) == 4 else ""
+def _ssh_server_address() -> str:
+    """Return the address at which the user reached this host over SSH, or "" without SSH."""
+    parts = os.environ.get("SSH_CONNECTION", "").split()
+    return parts[2] if len(parts) == 4 else ""
 
 
-WAIT_S = 20.0  # for a browser that has to start first
-LOOK_S = 0.1
+BROWSER_TIMEOUT_S = 20.0  # long enough for a browser to start
+POLL_INTERVAL_S = 0.1
 
 
 def find_browser(env: Mapping[str, str]) -> list[str] | None:
-    """The command that opens an address. None: nobody would see it, as over ssh."""
+    """Return the command that opens a URL, or None if the user could not see a browser."""
     for text in env.get("BROWSER", "").split(os.pathsep):
-        words = [word for word in shlex.split(text) if word != "%s"]
-        if words and shutil.which(words[0]):
-            return words
+        parts = [word for word in shlex.split(text) if word != "%s"]
+        if parts and shutil.which(parts[0]):
+            return parts
     if "SSH_CONNECTION" in env:
         return None
     if sys.platform == "darwin":
@@ -106,10 +109,11 @@ def find_browser(env: Mapping[str, str]) -> list[str] | None:
 
 
 def open_browser(browser: Sequence[str], url: str) -> bool:
-    """The browser is at `url`; False: none came.
+    """Open `url` in a browser and return True if the browser requested it.
 
-    Every account of a host can read the arguments of all programs, and a browser keeps its first address
-    among them for as long as it runs. So it is given another one, on loopback, which sends it on.
+    Any user of a host can read the arguments of all processes, and a browser keeps its first URL in
+    its arguments while it runs. The browser is therefore given a loopback URL that redirects to
+    `url`.
     """
     with _Redirect(url) as redirect:
         threading.Thread(target=redirect.serve_forever, args=(0.05,), daemon=True).start()
@@ -119,8 +123,8 @@ def open_browser(browser: Sequence[str], url: str) -> bool:
                 stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
                 start_new_session=True,
             )  # fmt: skip
-            deadline = time.monotonic() + WAIT_S
-            while not redirect.was_passed.wait(LOOK_S):
+            deadline = time.monotonic() + BROWSER_TIMEOUT_S
+            while not redirect.was_passed.wait(POLL_INTERVAL_S):
                 if program.poll() or time.monotonic() > deadline:
                     return False
             return True
@@ -131,7 +135,9 @@ def open_browser(browser: Sequence[str], url: str) -> bool:
 
 
 class _Redirect(ThreadingHTTPServer):
-    """`path`: a page of another site cannot guess it."""
+    """A loopback server that redirects to `url`. Its `path` is random so that other sites cannot
+    guess it.
+    """
 
     daemon_threads = True
 
@@ -142,7 +148,7 @@ class _Redirect(ThreadingHTTPServer):
         self.was_passed = threading.Event()
 
     def verify_request(self, request: object, client_address: object) -> bool:
-        """Only a program of this user is sent on."""
+        """Accept connections only from processes of the current user."""
         assert isinstance(client_address, tuple)
         return is_trusted(int(client_address[1]), int(self.server_address[1]))
 
@@ -162,4 +168,4 @@ class _Handler(BaseHTTPRequestHandler):
         self.server.was_passed.set()
 
     def log_message(self, *_: object) -> None:
-        """Nothing."""
+        """Suppress request logging."""

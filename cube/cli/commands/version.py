@@ -1,4 +1,4 @@
-"""`cube version`. Imports nothing of the client: it answers in the time of a Python and click."""
+"""The `cube version` command. It does not import the client, so that it starts quickly."""
 
 from __future__ import annotations
 
@@ -15,5 +15,5 @@ def version(settings: Settings) -> None:
     from cube import BUILD, __version__
 
     is_json = settings.output == "json"
-    told = {"version": __version__, "build": BUILD}
-    click.echo(json.dumps(told) if is_json else f"cube {__version__} ({BUILD})")
+    fields = {"version": __version__, "build": BUILD}
+    click.echo(json.dumps(fields) if is_json else f"cube {__version__} ({BUILD})")

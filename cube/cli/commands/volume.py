@@ -1,4 +1,7 @@
-"""`cube volume`: where data is, who has a right to it, and its end, which only a person can ask for."""
+"""The `cube volume` commands, which list, delete and recover volumes.
+
+A volume is deleted only when a user requests it.
+"""
 
 from __future__ import annotations
 
@@ -7,14 +10,14 @@ import click
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import CONFLICT, NOT_FOUND, USAGE, CommandError
-from cube.cli.output import Style, age, answer, note, out, raw, table
+from cube.cli.output import Style, age, note, out, print_json_result, raw, table
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.model.units import plural
 from cube.model.views.nodes import NodeView
 from cube.model.views.volumes import VolumeView
 
-SHOWN_MAX = 3  # names of tasks in one row
+SHOWN_MAX = 3  # maximum number of task names in one row
 
 
 @group("volume")
@@ -30,49 +33,55 @@ def volume_ls(settings: Settings) -> None:
         raw(client.read_raw("/v1/volumes", limit="1000"))
         return
     volumes = client.volumes()
-    left = left_over(client, client.nodes())
+    unowned = unowned_volumes(client, client.nodes())
     if settings.output == "name":
-        for name in dict.fromkeys([*(one.name for one in volumes), *(name for _, name in left)]):
+        for name in dict.fromkeys(
+            [*(item.name for item in volumes), *(name for _, name in unowned)]
+        ):
             out(name)
         return
     style = Style(settings)
     rows = []
-    for one in volumes:
-        used = ", ".join(one.tasks[:SHOWN_MAX]) or "–"
-        where = one.node_name
-        if one.lost:
+    for item in volumes:
+        used = ", ".join(item.tasks[:SHOWN_MAX]) or "–"
+        where = item.node_name
+        if item.lost:
             where += f" ({style.state('lost')})"
-        elif one.node_status != "ready":
-            where += f" ({style.state(one.node_status)})"
+        elif item.node_status != "ready":
+            where += f" ({style.state(item.node_status)})"
         rows.append(
-            [one.name, where, f"{one.job}.{one.group}.{one.slot}", used, age(one.created_at)]
+            [item.name, where, f"{item.job}.{item.group}.{item.slot}", used, age(item.created_at)]
         )
-    rows += [[name, node.name, "–", "–", "–"] for node, name in left]
+    rows += [[name, node.name, "–", "–", "–"] for node, name in unowned]
     if rows:
         table(["VOLUME", "NODE", "BELONGS TO", "USED BY", "AGE"], rows)
     else:
         note("no volumes")
-    if left:
-        several = "belongs to no job" if len(left) == 1 else "belong to no job"
-        note(f"{plural(len(left), 'volume')} {several}. next: cube volume rm NAME")
+    if unowned:
+        several = "belongs to no job" if len(unowned) == 1 else "belong to no job"
+        note(f"{plural(len(unowned), 'volume')} {several}. next: cube volume rm NAME")
 
 
-def left_over(client: Client, nodes: list[NodeView]) -> list[tuple[NodeView, str]]:
-    """What is on the disks and no slot's; once for each host. Nodes that cannot say are told of."""
+def unowned_volumes(client: Client, nodes: list[NodeView]) -> list[tuple[NodeView, str]]:
+    """Return the volumes on the nodes' disks that belong to no slot, once per host.
+
+    Print a note for each node that cannot list its volumes.
+    """
     found: dict[tuple[str, str], NodeView] = {}
     for node in nodes:
         if node.status in ("down", "left"):
             note(f"note: {node.name} is {node.status}; its volumes are not listed")
             continue
         try:
-            there = client.node_volumes(node.name)
+            response = client.node_volumes(node.name)
         except ApiProblem as problem:
-            if problem.code == "forbidden":  # an application's token sees only its jobs' volumes
+            # An application-scoped token can see only the volumes of its own jobs.
+            if problem.code == "forbidden":
                 return []
             note(f"note: {node.name} did not list its volumes: {problem.detail}")
             continue
         host = node.http_address.rpartition(":")[0]
-        for item in there.items:
+        for item in response.items:
             if not item.claims:
                 found.setdefault((item.name, host), node)
     return [(node, name) for (name, _), node in sorted(found.items())]
@@ -87,29 +96,35 @@ def left_over(client: Client, nodes: list[NodeView]) -> list[tuple[NodeView, str
 def volume_rm(settings: Settings, name: str, node_name: str | None, yes: bool) -> None:
     """Permanently delete a volume that belongs to no job, with its data."""
     client = settings.client
-    node_name = node_name or _where(client, name)
+    node_name = node_name or _node_with_volume(client, name)
     where = f"{node_name}{settings.at_cluster}"
     if not yes and (owner := _owner(client, node_name, name)):
         what = f"volume {name} on {node_name} belongs to {owner}"
         hint = f"remove the job first: cube rm {owner.partition('.')[0]} (this keeps the volume's data)"
         raise CommandError(CONFLICT, what, hint=hint)
     confirm(f"permanently delete volume {name} on {where} with all its contents", yes=yes)
-    answer(settings, client.remove_volume(node_name, name))
+    print_json_result(settings, client.remove_volume(node_name, name))
     note(f"deleted volume {name} on {node_name}. next: cube volume ls")
 
 
 def _owner(client: Client, node: str, name: str) -> str:
-    """Return a slot that has the volume, or ""."""
+    """Return the name of a slot that owns the volume, or "" if no slot does."""
     claims = (
-        claim for one in client.node_volumes(node).items if one.name == name for claim in one.claims
+        claim
+        for item in client.node_volumes(node).items
+        if item.name == name
+        for claim in item.claims
     )
     return next(claims, "")
 
 
-def _where(client: Client, name: str) -> str:
-    """The one node whose disk has it. Raises CommandError: none, several, or slots have it."""
-    owned = [one for one in client.volumes() if one.name == name]
-    places = [node.name for node, found in left_over(client, client.nodes()) if found == name]
+def _node_with_volume(client: Client, name: str) -> str:
+    """Return the name of the node that has the volume.
+
+    Raise CommandError if the volume does not exist, was lost, or exists on several nodes.
+    """
+    owned = [item for item in client.volumes() if item.name == name]
+    places = [node.name for node, found in unowned_volumes(client, client.nodes()) if found == name]
     if len(places) == 1:
         return places[0]
     if len(places) > 1:
@@ -121,7 +136,7 @@ def _where(client: Client, name: str) -> str:
         what = f"volume {name} was lost with node {owned[0].node_name}"
         raise CommandError(NOT_FOUND, what, hint=f"cube volume recover {name} --empty")
     if owned:
-        return owned[0].node_name  # the node says why not
+        return owned[0].node_name  # the node will explain why it cannot be removed
     raise CommandError(NOT_FOUND, f"there is no volume {name}", hint="cube volume ls")
 
 
@@ -151,23 +166,23 @@ def volume_recover(
             USAGE, "pass either --node or --empty", hint=f"{each} --node NODE\n{each} --empty"
         )
     client = settings.client
-    volumes = [one for one in client.volumes() if one.lost]
+    volumes = [item for item in client.volumes() if item.lost]
     lost = [_find_lost(volumes, name, lost_with) for name in dict.fromkeys(names)]
     if node_name:
         _check_data_is_on(client, node_name, names)
     else:
         losses = [
-            f"the data of {one.name}, which was on {one.node_name}, is abandoned" for one in lost
+            f"the data of {item.name}, which was on {item.node_name}, is abandoned" for item in lost
         ]
         confirm(
             f"start with {plural(len(lost), 'empty volume')}{settings.at_cluster}", losses, yes=yes
         )
-    for one in lost:
-        answer(settings, client.recover_volume(one.name, node_name or "", one.node_id))
+    for item in lost:
+        print_json_result(settings, client.recover_volume(item.name, node_name or "", item.node_id))
         note(
-            f"volume {one.name} is on {node_name}"
+            f"volume {item.name} is on {node_name}"
             if node_name
-            else f"volume {one.name} starts empty"
+            else f"volume {item.name} starts empty"
         )
     job = lost[0].job
     note(
@@ -179,22 +194,23 @@ def volume_recover(
 
 def _find_lost(volumes: list[VolumeView], name: str, lost_with: str) -> VolumeView:
     found = {
-        one.node_id: one
-        for one in volumes
-        if one.name == name and lost_with in ("", one.node_name, one.node_id)
+        item.node_id: item
+        for item in volumes
+        if item.name == name and lost_with in ("", item.node_name, item.node_id)
     }
     if not found:
         raise CommandError(NOT_FOUND, f"there is no lost volume {name}", hint="cube volume ls")
     if len(found) > 1:
-        hints = [f"--lost-with {one.node_id}    ({one.node_name})" for one in found.values()]
+        hints = [f"--lost-with {item.node_id}    ({item.node_name})" for item in found.values()]
         what = f"volumes called {name} were lost with {len(found)} nodes; choose one"
         raise CommandError(USAGE, what, hint="\n".join(hints))
     return found.popitem()[1]
 
 
 def _check_data_is_on(client: Client, node: str, names: tuple[str, ...]) -> None:
-    """Raise CommandError if the node lacks a volume, because its engine would create an empty one."""
-    wanted = [name for name in names if not name.startswith("/")]  # directories cannot be listed
+    """Raise CommandError if the node lacks a volume, because Docker would create an empty one."""
+    # host directories cannot be listed
+    wanted = [name for name in names if not name.startswith("/")]
     present = {item.name for item in client.node_volumes(node).items} if wanted else set()
     if missing := [name for name in wanted if name not in present]:
         label = f"cube.cluster={client.status().cluster_id}"

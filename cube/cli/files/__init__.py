@@ -1,1 +1,1 @@
-"""Files of this machine that become a job, or travel with one."""
+"""Handling of local files that define a job or are uploaded with one."""

@@ -1,8 +1,8 @@
-"""Archives of files, as they come through a pipe: packed from this machine, and unpacked onto it.
+"""Pack local files into a streamed tar archive, and safely unpack such an archive.
 
-What is unpacked was made by a task, which may be anybody's: no name leads out of the destination,
-none goes through a link, and nothing but files, directories and links that stay inside is made. A link
-that leads elsewhere is left out, and told; what lay behind it comes if it is asked for by its own name.
+Archives come from tasks and are untrusted. No member may escape the destination or pass through a
+link, and only files, directories and links that stay inside are created. Links that point outside
+are skipped and reported. The user can still copy their targets by name.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ import msgspec
 from cube.model.sessions import FileOwner, one_line
 
 READ_BYTES = 256 * 1024
-# Of what stands before a file: its name, attributes and links. tarfile holds all of it in memory.
-HEADER_BYTES_MAX = 64 * 1024  # an extended attribute of Linux has as much
-GLOBAL_HEADERS_MAX = 64  # that hold for all files that follow
-LINKS_TOLD = 5
-NAME_CHARS_MAX = 200  # of a name that a task made, in a sentence
-PART = ".cube-part"  # of a file that is not whole yet
+# Limits on the headers before a file (name, attributes and links), which tarfile holds in memory.
+HEADER_BYTES_MAX = 64 * 1024  # the maximum size of a Linux extended attribute
+GLOBAL_HEADERS_MAX = 64  # pax headers that apply to all following files
+LINKS_REPORTED_MAX = 5
+NAME_CHARS_MAX = 200  # length limit for a file name from a task in a message
+PARTIAL_SUFFIX = ".cube-part"  # suffix of a partially written file
 
 
 class ArchiveRefused(Exception):
-    """The sentence says what in it cannot be unpacked here."""
+    """Raised when an archive cannot be unpacked safely. The message gives the reason."""
 
 
 _HEADERS = frozenset(
@@ -40,22 +40,25 @@ _HEADERS = frozenset(
 
 
 class BoundedMember(tarfile.TarInfo):
-    """Refuses what tarfile would read into memory, however long it is, before it does. The two methods
-    are those that it calls for each header; nothing else of it looks at a length so early."""
+    """A tar member that rejects oversized and sparse headers before tarfile reads them.
+
+    tarfile would load a header of any length into memory. The two overridden methods are the only
+    hooks that run early enough to check the length.
+    """
 
     def _proc_member(self, tar: tarfile.TarFile) -> tarfile.TarInfo:
         if self.type in _HEADERS and self.size > HEADER_BYTES_MAX:
             raise ArchiveRefused(f"the archive has a header of {self.size} bytes")
         if self.type == tarfile.GNUTYPE_SPARSE:
-            raise _with_holes(self.name)
+            raise _sparse_file_error(self.name)
         found: tarfile.TarInfo = super()._proc_member(tar)  # type: ignore[misc]
         return found
 
     def _proc_gnusparse_10(self, next_: tarfile.TarInfo, *_: object) -> None:
-        raise _with_holes(next_.name)
+        raise _sparse_file_error(next_.name)
 
 
-def _with_holes(name: str) -> ArchiveRefused:
+def _sparse_file_error(name: str) -> ArchiveRefused:
     return ArchiveRefused(f"{name[:200]!r} has holes: a few bytes would fill this disk")
 
 
@@ -63,13 +66,15 @@ class Counts(msgspec.Struct):
     files: int = 0
     bytes: int = 0
     skipped: int = 0  # devices, sockets and pipes
-    links: int = 0  # that lead elsewhere, left out
-    left_out: list[str] = []  # the first LINKS_TOLD of those, as "NAME -> WHERE"
+    links: int = 0  # links that were skipped because they point outside
+    left_out: list[str] = []  # the first `LINKS_REPORTED_MAX` skipped links, as "NAME -> TARGET"
 
 
 def pack(source: Path, name: str, out: IO[bytes], owner: FileOwner | None = None) -> Counts:
-    """An archive in which `source` is called `name`, and all belongs to `owner` (None: whoever unpacks
-    it). Raises OSError."""
+    """Write an archive that contains `source` under the name `name`.
+
+    All files belong to `owner`, or to the unpacking user if `owner` is None. May raise OSError.
+    """
     counts = Counts()
     owner = owner or FileOwner()
 
@@ -89,8 +94,12 @@ def pack(source: Path, name: str, out: IO[bytes], owner: FileOwner | None = None
 
 
 class Place(msgspec.Struct, frozen=True):
-    """Where an archive goes: its top is called `name` in `directory`, empty: is that directory.
-    `has_top`: each name in it begins with that of its top; else it is what is in a directory."""
+    """The destination of an unpacked archive.
+
+    The archive's top level becomes `name` in `directory`, or `directory` itself if `name` is empty.
+    If `has_top` is True, every member's path starts with the top-level name. Otherwise the archive
+    holds a directory's contents.
+    """
 
     directory: Path
     name: str
@@ -98,10 +107,13 @@ class Place(msgspec.Struct, frozen=True):
 
 
 def unpack(archive: IO[bytes], directory: Path, name: str, *, has_top: bool = True) -> Counts:
-    """What is in the archive is below `directory`, as Place says. Raises ArchiveRefused, OSError."""
+    """Unpack an archive below `directory`. See `Place` for the meaning of the arguments.
+
+    May raise ArchiveRefused or OSError.
+    """
     counts = Counts()
-    place = Place(directory, name, has_top)
-    with refusing():
+    destination = Place(directory, name, has_top)
+    with rejecting_malformed_archives():
         with tarfile.open(
             fileobj=archive, mode="r|", bufsize=READ_BYTES, tarinfo=BoundedMember
         ) as tar:
@@ -109,32 +121,33 @@ def unpack(archive: IO[bytes], directory: Path, name: str, *, has_top: bool = Tr
                 if len(tar.pax_headers) > GLOBAL_HEADERS_MAX:
                     raise ArchiveRefused(f"more than {GLOBAL_HEADERS_MAX} headers for all files")
                 tar.members.clear()  # type: ignore[attr-defined]  # or it remembers them all
-                _unpack_one(tar, member, place, counts)
-        while archive.read(READ_BYTES):  # what pads its end, or the sender would be cut off
+                _unpack_member(tar, member, destination, counts)
+        # Drain the trailing padding, or the sender would get a broken pipe.
+        while archive.read(READ_BYTES):
             pass
     return counts
 
 
 @contextlib.contextmanager
-def refusing() -> Iterator[None]:
+def rejecting_malformed_archives() -> Iterator[None]:
     try:
         yield
     except (tarfile.TarError, ValueError, OverflowError, RecursionError) as error:
-        # The last three: times, names and numbers that nobody has, and headers of headers.
+        # The last three come from invalid times, names or numbers, and from deeply nested headers.
         raise ArchiveRefused(f"the archive is incomplete: {error}") from None
 
 
-def _unpack_one(
-    tar: tarfile.TarFile, member: tarfile.TarInfo, place: Place, counts: Counts
+def _unpack_member(
+    tar: tarfile.TarFile, member: tarfile.TarInfo, destination: Place, counts: Counts
 ) -> None:
-    directory, target = place.directory, _target(place, member.name)
+    directory, target = destination.directory, _target(destination, member.name)
     _check_parents(directory, target)
     if member.isdir():
-        if not target.is_dir() or target.is_symlink():  # one that was here keeps its mode
+        if not target.is_dir() or target.is_symlink():  # an existing directory keeps its mode
             target.mkdir()
             target.chmod(member.mode & 0o777 | 0o700)
     elif member.issparse():
-        raise _with_holes(member.name)
+        raise _sparse_file_error(member.name)
     elif member.isreg():
         source = tar.extractfile(member)
         assert source is not None, "a regular file has data"
@@ -142,11 +155,11 @@ def _unpack_one(
         counts.files += 1
         counts.bytes += member.size
     elif member.issym():
-        top = directory / place.name
+        top = directory / destination.name
         if _stays_inside(directory if target == top else top, target, member.linkname):
-            _make_way(target)
+            _unlink_if_exists(target)
             target.symlink_to(member.linkname)
-        elif target == directory / place.name:  # all that there is
+        elif target == directory / destination.name:  # the link is the only thing being copied
             raise ArchiveRefused(
                 f"{target.name} is a link to {member.linkname[:NAME_CHARS_MAX]!r}, which leads out of "
                 "the archive: copy what it leads to"
@@ -154,34 +167,34 @@ def _unpack_one(
         else:
             _leave_out(member, counts)
     elif member.islnk():
-        other = _target(place, member.linkname)
+        other = _target(destination, member.linkname)
         _check_parents(directory, other)
         try:
             mode = os.lstat(other).st_mode
-        except FileNotFoundError:  # a second name of what was left out
+        except FileNotFoundError:  # a hard link to a skipped file
             _leave_out(member, counts)
             return
         if not stat.S_ISREG(mode):
             raise ArchiveRefused(
                 f"{member.name[:NAME_CHARS_MAX]!r} is a link to something that is not a file"
             )
-        _make_way(target)
+        _unlink_if_exists(target)
         os.link(other, target)
         counts.files += 1
     else:
         counts.skipped += 1
 
 
-def _target(place: Place, member: str) -> Path:
-    """Where a member goes. Raises ArchiveRefused for a name that leads elsewhere."""
+def _target(destination: Place, member: str) -> Path:
+    """Return a member's destination path, or raise ArchiveRefused if it would escape."""
     parts = [part for part in member.split("/") if part not in ("", ".")]
     if member.startswith("/") or ".." in parts or "\0" in member:
         raise ArchiveRefused(f"the archive has a file {member[:200]!r}, which leads out of it")
-    return place.directory.joinpath(place.name, *parts[place.has_top :])
+    return destination.directory.joinpath(destination.name, *parts[destination.has_top :])
 
 
 def _check_parents(directory: Path, target: Path) -> None:
-    """Every directory between the two is one, and no link. Those that are missing are made."""
+    """Create any missing parents of `target`, and reject parents that are links or files."""
     step = directory
     for part in target.relative_to(directory).parts[:-1]:
         step = step / part
@@ -198,42 +211,44 @@ def _stays_inside(directory: Path, target: Path, link: str) -> bool:
     where = os.path.normpath(os.path.join(os.path.dirname(target), link))
     inside = os.path.commonpath([where, str(directory)]) == str(directory)
     parts = [part for part in link.split("/") if part not in ("", ".")]
-    # Behind a name, which may be a link, .. leads elsewhere than it seems.
-    turns = any(part == ".." and before != ".." for before, part in itertools.pairwise(parts))
-    return inside and not turns and not os.path.isabs(link)
+    # After a component that may be a symlink, `..` can lead somewhere unexpected.
+    has_inner_dotdot = any(
+        part == ".." and before != ".." for before, part in itertools.pairwise(parts)
+    )
+    return inside and not has_inner_dotdot and not os.path.isabs(link)
 
 
 def _leave_out(member: tarfile.TarInfo, counts: Counts) -> None:
     counts.links += 1
-    if len(counts.left_out) < LINKS_TOLD:
-        told = f"{member.name} -> {member.linkname}"
-        counts.left_out.append(one_line(told, NAME_CHARS_MAX))
+    if len(counts.left_out) < LINKS_REPORTED_MAX:
+        description = f"{member.name} -> {member.linkname}"
+        counts.left_out.append(one_line(description, NAME_CHARS_MAX))
 
 
-def _make_way(target: Path) -> None:
+def _unlink_if_exists(target: Path) -> None:
     with contextlib.suppress(FileNotFoundError):
         target.unlink()
 
 
 def _write(source: IO[bytes], target: Path, member: tarfile.TarInfo) -> None:
-    """The file is whole, or as it was before."""
+    """Write a file atomically, leaving any existing file unchanged on failure."""
     if target.is_dir() and not target.is_symlink():
         raise ArchiveRefused(f"{target} is a directory here, but a file in the task")
-    part = target.with_name(target.name + PART)
-    _make_way(part)
+    part = target.with_name(target.name + PARTIAL_SUFFIX)
+    _unlink_if_exists(part)
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW
     try:
         with open(os.open(part, flags, 0o600), "wb") as file:
-            left = member.size
-            while left:
-                data = source.read(min(left, READ_BYTES))
+            remaining = member.size
+            while remaining:
+                data = source.read(min(remaining, READ_BYTES))
                 if not data:
                     raise ArchiveRefused(f"{member.name!r} is incomplete")
                 file.write(data)
-                left -= len(data)
+                remaining -= len(data)
             os.fchmod(file.fileno(), member.mode & 0o777)
         os.utime(part, (member.mtime, member.mtime))
         os.rename(part, target)
     except BaseException:
-        _make_way(part)
+        _unlink_if_exists(part)
         raise

@@ -1,4 +1,4 @@
-"""Compose files: read here, with the files beside them and the environment, and sent as a job."""
+"""Read compose files, with the local files and variables they use, and convert them to a job."""
 
 from __future__ import annotations
 
@@ -27,9 +27,12 @@ def read_compose(
     *,
     tell_all: bool = False,
 ) -> Composed:
-    """The job of compose files, each merged over those before it; what it does not do is told on stderr, in
-    short unless `tell_all`.
-    Paths in all of them are relative to the first one's directory. Raises CommandError."""
+    """Convert compose files to a job, merging each file over the previous ones.
+
+    Warnings about unsupported features go to stderr, abbreviated unless `tell_all` is True. Paths
+    in all files are relative to the first file's directory. Raise CommandError if the files are
+    invalid.
+    """
     from cube.cli.files.mounted_files import files_at
     from cube.compose.assemble import ComposeFile
     from cube.compose.project import FILES_MAX, PROJECT_VARIABLE, Composed, parse_project
@@ -54,8 +57,8 @@ def read_compose(
     try:
         for _ in range(
             FILES_MAX + 3
-        ):  # .env, then in each round at least one file more, or all mounts
-            around = Surroundings(
+        ):  # one round for .env, then at least one more file, or all mounts, per round
+            surroundings = Surroundings(
                 directory=str(directory),
                 home=str(Path.home()),
                 project=directory.name,
@@ -64,7 +67,7 @@ def read_compose(
                 mounted=mounted,
                 profiles=profiles,
             )
-            found = parse_project(composed, around)
+            found = parse_project(composed, surroundings)
             if isinstance(found, Composed):
                 for sentence in found.notes if tell_all else found.warnings:
                     note(f"warning: {sentence}")
@@ -82,7 +85,7 @@ def read_compose(
 
 
 def _check_directory(files: Sequence[str]) -> None:
-    """Refuse a link that would give the later files a directory outside of their own tree."""
+    """Reject a symlink that would give the later files a base directory outside their own tree."""
     directories = [directory_of(file) for file in files]
     common = Path(os.path.commonpath(directories))
     if not real_path(directories[0]).is_relative_to(real_path(common)):
@@ -90,7 +93,7 @@ def _check_directory(files: Sequence[str]) -> None:
 
 
 def with_existing_volumes(client: Client, composed: Composed) -> Composed:
-    """Return the job with the older names of those volumes that the cluster has under such a name."""
+    """Return the job with its legacy volume names wherever the cluster already uses them."""
     if not composed.former_volumes:
         return composed
     from cube.cli.files.volumes import volume_names
@@ -103,7 +106,10 @@ HINT = "docs/compose.md lists every key and what becomes of it"
 
 
 def _read(gate: ReadGate, directory: Path, path: str) -> bytes | None:
-    """None: it is not there. One byte more than what is accepted tells the reader that it is too long."""
+    """Return a file's contents, or None if it does not exist.
+
+    One byte beyond the size limit is read, so that the parser can detect an oversized file.
+    """
     from cube.model.parsing.tree_text import TEXT_BYTES_MAX
 
     try:
@@ -115,11 +121,11 @@ def _read(gate: ReadGate, directory: Path, path: str) -> bytes | None:
         return None
     except OSError as error:
         raise CommandError(USAGE, f"cannot read {path}: {error.strerror}") from None
-    except (ValueError, RuntimeError) as error:  # a NUL in it; ~ANN, and there is no Ann
+    except (ValueError, RuntimeError) as error:  # a NUL in the path, or ~USER for an unknown user
         raise CommandError(USAGE, f"cannot read {path!r}: {error}") from None
 
 
-# The keys of a compose file for those of a group in a job file; others are the same in `x-cube`.
+# The compose key for each group key of a job file. Other keys keep their names under `x-cube`.
 _KEYS = {
     "resources.memory_max": "deploy.resources.limits.memory",
     "resources.memory": "deploy.resources.reservations.memory",
@@ -135,9 +141,9 @@ _KEYS = {
     "docker.healthcheck": "healthcheck",
     "docker.pull": "pull_policy", "docker.memory_swap": "memswap_limit",
 }  # fmt: skip
-# These have one name in both.
-_ALIKE = frozenset({"entrypoint", "stop_signal", "user", "working_dir"})
-_NOT_ALIKE = frozenset({"docker.registry_secret"})
+# Keys that have the same name in job files and compose files.
+_SAME_KEYS = frozenset({"entrypoint", "stop_signal", "user", "working_dir"})
+_X_CUBE_ONLY_KEYS = frozenset({"docker.registry_secret"})
 _NETWORKS = re.compile(r'\bgroups\.([a-z0-9-]+)\.networks = \[[^\]]*"([^"\]]+)"\]')
 _ANY_PORT = re.compile(
     r"\bgroups\.([a-z0-9-]+)\.ports\.[^ ]+\.host = 0 \(now ([0-9]+)\): any free one"
@@ -145,25 +151,29 @@ _ANY_PORT = re.compile(
 _GROUP_PATH = re.compile(r"\bgroups\.([a-z0-9-]+)(?:\.([a-z_]+(?:[.\[][A-Za-z0-9_-]+\]?)*))?")
 
 
-def words_of(job: JobView) -> Callable[[str], str]:
-    """Puts advice on the job into the words of the file that it was written in."""
+def advice_translator(job: JobView) -> Callable[[str], str]:
+    """Return a function that rewrites advice in the terms of the job's original file format."""
     if job.format != "compose":
         return str
     groups = job.spec.get("groups")
     services = {}
     for name, group in groups.items() if isinstance(groups, dict) else ():
         for alias in group.get("aliases", ()) if isinstance(group, dict) else ():
-            if _UNFIT.sub("-", str(alias).lower()) == name:  # `my_db` became the group `my-db`
+            if (
+                _INVALID_NAME_CHARS.sub("-", str(alias).lower()) == name
+            ):  # `my_db` became the group `my-db`
                 services[name] = str(alias)
-    return lambda text: in_its_words(text, services)
+    return lambda text: to_compose_terms(text, services)
 
 
-_UNFIT = re.compile(r"[^a-z0-9-]+")
+_INVALID_NAME_CHARS = re.compile(r"[^a-z0-9-]+")
 
 
-def in_its_words(text: str, services: Mapping[str, str] = {}) -> str:
-    """Advice on a job file, for who has written a compose file. `services`: by group, where they are called
-    otherwise."""
+def to_compose_terms(text: str, services: Mapping[str, str] = {}) -> str:
+    """Rewrite advice about a job file so that it refers to compose keys.
+
+    `services` maps group names to service names where the two differ.
+    """
 
     def path(found: re.Match[str]) -> str:
         name = services.get(found[1], found[1])
@@ -171,12 +181,12 @@ def in_its_words(text: str, services: Mapping[str, str] = {}) -> str:
             return f"services.{name}"
         if found[2].startswith("env."):
             return f"services.{name}.environment{found[2].removeprefix('env')}"
-        for key, own in _KEYS.items():
+        for key, compose_key in _KEYS.items():
             if found[2] == key or found[2].startswith((f"{key}.", f"{key}[")):
-                return f"services.{name}.{own}"
-        if found[2] in _ALIKE:
+                return f"services.{name}.{compose_key}"
+        if found[2] in _SAME_KEYS:
             return f"services.{name}.{found[2]}"
-        if found[2].startswith("docker.") and found[2] not in _NOT_ALIKE:
+        if found[2].startswith("docker.") and found[2] not in _X_CUBE_ONLY_KEYS:
             return f"services.{name}.{found[2].removeprefix('docker.')}"
         return f"services.{name}.x-cube.{found[2]}"
 

@@ -1,4 +1,4 @@
-"""Which files a command is given as a job, and what is in them: `cube run`, `cube plan`, `cube job`."""
+"""Resolve and read the job files passed to `cube run`, `cube plan` and `cube job`."""
 
 from __future__ import annotations
 
@@ -23,23 +23,24 @@ if TYPE_CHECKING:
     from cube.compose.preparation import Build, ValueToStore
     from cube.model.job import JobSpec
 
-JOB_BYTES_MAX = 1 << 20  # the API's own bound
-FILES_MAX = 16  # merged over each other
+JOB_BYTES_MAX = 1 << 20  # same limit as the API
+FILES_MAX = 16  # maximum number of compose files that can be merged
 FORMATS = {"toml": "application/toml", "json": "application/json", "compose": "application/yaml"}
-FILES_LOOKED_AT = 100  # of a directory, for what was meant by a file that is not there
+FILES_SCANNED_MAX = 100  # maximum number of files scanned for suggestions when a file is not found
 FILES_SHOWN = 5
-# REGISTRY:PORT/PATH/NAME:TAG@DIGEST, roughly: what is none is told by the engine.
+# A rough match for REGISTRY:PORT/PATH/NAME:TAG@DIGEST. The Docker Engine does the exact validation.
 _IMAGE = re.compile(
     r"[a-z0-9][a-z0-9._-]*(:\d+)?(/[a-z0-9][a-z0-9._-]*)*(:[\w.-]+)?(@sha256:[0-9a-f]+)?"
 )
-_PROJECT = re.compile(r"[a-z0-9][a-z0-9_-]*")  # as Docker Compose requires
+_PROJECT = re.compile(r"[a-z0-9][a-z0-9_-]*")  # the project names that Docker Compose accepts
 _BY_SUFFIX = {".toml": "toml", ".json": "json", ".yaml": "compose", ".yml": "compose"}
-# As Docker Compose looks for them where no file is named; here they are only told.
+# The default file names of Docker Compose. Cube only suggests them and never picks one
+# automatically.
 _COMPOSE_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml")
 
 
 class JobFiles(NamedTuple):
-    """One file, or compose files of which each is merged over those before it."""
+    """A single job file, or several compose files that are merged in order."""
 
     names: tuple[str, ...]
     format_: str | None = None
@@ -52,15 +53,15 @@ class JobFiles(NamedTuple):
         return (self.format_ or _BY_SUFFIX.get(suffix)) == "compose"
 
     def advice(self, text: str) -> str:
-        """What is said of a job, with the keys of these files."""
+        """Rewrite advice about a job to use the keys of these files' format."""
         if not self.are_compose:
             return text
-        from cube.cli.files.compose import in_its_words
+        from cube.cli.files.compose import to_compose_terms
 
-        return in_its_words(text)
+        return to_compose_terms(text)
 
     def words(self) -> str:
-        """As they are written on a command line."""
+        """Return the command-line arguments that select these files."""
         options = ["--format", self.format_] if self.format_ else []
         options += ["--project", self.project] if self.project else []
         for profile in self.profiles:
@@ -90,7 +91,7 @@ def job_files(function: Callable[..., Any]) -> Callable[..., Any]:
     return allow_read_option(function)
 
 
-def named(
+def resolve_job_files(
     words: tuple[str, ...],
     filenames: tuple[str, ...],
     format_: str | None,
@@ -98,7 +99,10 @@ def named(
     verb: str,
     project: str | None = None,
 ) -> JobFiles:
-    """What FILE and -f name together: at least one file. Raises CommandError."""
+    """Combine FILE arguments and -f options into a non-empty set of job files.
+
+    Raise CommandError if the arguments are invalid.
+    """
     if (words and filenames) or len(words) > 1:
         names = [*words, *filenames]
         each = " ".join(f"-f {shlex.quote(name)}" for name in names)
@@ -108,7 +112,9 @@ def named(
         )  # fmt: skip
     names = [*words, *filenames]
     if not names:
-        raise CommandError(USAGE, "no file given", hint=unnamed(verb) or f"cube {verb} FILE")
+        raise CommandError(
+            USAGE, "no file given", hint=default_compose_command(verb) or f"cube {verb} FILE"
+        )
     if len(names) > FILES_MAX:
         raise CommandError(USAGE, f"{len(names)} files are named; at most {FILES_MAX} are merged")
     if names.count("-") > 1:
@@ -119,25 +125,36 @@ def named(
         if not profile.strip() or "," in profile:
             hint = "--profile a --profile b"
             raise CommandError(USAGE, f"--profile takes one profile, not {profile!r}", hint=hint)
-    if project is not None and not _PROJECT.fullmatch(project):  # also an unset "$VARIABLE"
+    if project is not None and not _PROJECT.fullmatch(project):  # also catches an unset "$VARIABLE"
         why = "a name has lower-case letters, digits, - and _, and begins with a letter or digit"
         raise CommandError(USAGE, f"--project: {project!r} is not a valid name", why)
     return JobFiles(tuple(names), format_, profiles, project or "")
 
 
-def unnamed(verb: str) -> str:
-    """The command for the compose files of this directory, as Docker Compose would take them; ""."""
+def default_compose_command(verb: str) -> str:
+    """Return a command that uses the default compose files of the current directory.
+
+    The files are found as Docker Compose finds them. Return "" if there are none.
+    """
     for name in _COMPOSE_NAMES:
         if Path(name).is_file():
             stem, _, suffix = name.rpartition(".")
-            over = [f"{stem}.override.{one}" for one in (suffix, "yaml", "yml")]
-            found = next((one for one in over if Path(one).is_file()), None)
+            override_names = [
+                f"{stem}.override.{candidate}" for candidate in (suffix, "yaml", "yml")
+            ]
+            found = next(
+                (candidate for candidate in override_names if Path(candidate).is_file()), None
+            )
             return f"cube {verb} {name}" if found is None else f"cube {verb} -f {name} -f {found}"
     return ""
 
 
 class ReadJob(NamedTuple):
-    """As the API takes it. The rest is of compose files only; `to_store`: what has to be stored first."""
+    """A job that was read from files and is ready to be sent to the API.
+
+    All fields after `content_type` are set only for compose files. `to_store` holds the secrets and
+    configs that must be stored first.
+    """
 
     data: bytes
     content_type: str
@@ -148,9 +165,10 @@ class ReadJob(NamedTuple):
 
 
 def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
-    """Return the job in the files, as JSON if they are compose files. Raises CommandError.
+    """Read a job from its files, converting compose files to JSON.
 
-    With a `client`, volumes that its cluster has under an older name keep that name.
+    If `client` is given, volumes that exist in its cluster under a legacy name keep that name.
+    Raise CommandError if the files are invalid.
     """
     found, format_ = _read(files)
     if format_ != "compose":
@@ -168,8 +186,10 @@ def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
 
 
 def read_spec(files: JobFiles) -> JobSpec:
-    """The job in the files; what is not honoured, and what has to be stored for it, is told on stderr.
-    Raises CommandError."""
+    """Parse the files into a job spec, or raise CommandError.
+
+    Ignored keys, and values that would have to be stored, are reported on stderr.
+    """
     from cube.jobfile.read import parse_json, parse_toml
     from cube.model.diagnostics.warnings import warnings
     from cube.model.errors import BadConfig
@@ -177,7 +197,7 @@ def read_spec(files: JobFiles) -> JobSpec:
     found, format_ = _read(files)
     if format_ == "compose":
         from cube.cli.files.compose import read_compose
-        from cube.cli.files.stored_values import tell
+        from cube.cli.files.stored_values import print_store_commands
 
         composed = read_compose(found, files.profiles, files.project, tell_all=True)
         for name, former in composed.former_volumes.items():
@@ -185,15 +205,15 @@ def read_spec(files: JobFiles) -> JobSpec:
                 f"note: Cube 0.2.0 called volume {name} {former}; cube run keeps that name if it exists"
             )
         spec = composed.spec
-        tell(composed.to_store, files.words())
+        print_store_commands(composed.to_store, files.words())
     else:
         file, data = found[0]
         try:
             spec = parse_json(data) if format_ == "json" else parse_toml(data)
         except BadConfig as bad:
             problems = "\n".join(str(error) for error in bad.errors)
-            is_lost = any(error.problem == "unknown key" for error in bad.errors)
-            hint = "cube job init --all | less    shows every key" if is_lost else ""
+            has_unknown_key = any(error.problem == "unknown key" for error in bad.errors)
+            hint = "cube job init --all | less    shows every key" if has_unknown_key else ""
             raise CommandError(USAGE, f"{file} is not a valid job", problems, hint) from None
     for warning in warnings(spec):
         note(files.advice(f"warning: {warning}"))
@@ -201,7 +221,7 @@ def read_spec(files: JobFiles) -> JobSpec:
 
 
 def _read(files: JobFiles) -> tuple[list[tuple[str, bytes]], str]:
-    """Name and bytes of each file, and the format of all of them."""
+    """Return the name and contents of each file, and their common format."""
     found = []
     formats = {}
     for name in files.names:
@@ -222,18 +242,19 @@ def _read(files: JobFiles) -> tuple[list[tuple[str, bytes]], str]:
 
 
 def read_file(file: str, format_: str | None) -> tuple[bytes, str]:
-    """The bytes of a file and the name of its format. Raises CommandError."""
+    """Return a file's contents and the name of its format, or raise CommandError."""
     if file == "-":
         return sys.stdin.buffer.read(JOB_BYTES_MAX + 1), format_ or "toml"
     path = Path(file)
-    # The user chose the name, but the project chose where a link leads. Shells name pipes /dev/fd/N.
+    # The user chose the file name, but the project controls a symlink's target. /dev/fd/N is exempt
+    # because shells use it for pipes.
     if os.path.islink(path) and not file.startswith(("/dev/", "/proc/self/fd/")):
         ReadGate(path.parent).check_file(path)
     try:
         with path.open("rb") as opened:
             data = opened.read(JOB_BYTES_MAX + 1)
     except FileNotFoundError:
-        hint = "\n".join(_instead_of(path))
+        hint = "\n".join(_suggestions_for_missing(path))
         raise CommandError(NOT_FOUND, f"there is no file {file}", hint=hint) from None
     except OSError as error:
         raise CommandError(USAGE, f"cannot read {file}: {error.strerror}") from None
@@ -242,30 +263,35 @@ def read_file(file: str, format_: str | None) -> tuple[bytes, str]:
     return data, format_ or _BY_SUFFIX.get(path.suffix.lower(), "toml")
 
 
-def _instead_of(path: Path) -> list[str]:
-    """Commands for who named a file that is not there: `units` for units.toml, an image, a slip."""
+def _suggestions_for_missing(path: Path) -> list[str]:
+    """Suggest commands for a file that does not exist.
+
+    The user may have omitted the suffix, named an image, or made a typo.
+    """
     context = click.get_current_context(silent=True)
     verb = "cube run" if context is None else context.command_path
-    whole = [path.with_name(path.name + suffix) for suffix in _BY_SUFFIX]
-    if found := [one for one in whole if one.is_file()]:
+    with_suffixes = [path.with_name(path.name + suffix) for suffix in _BY_SUFFIX]
+    if found := [candidate for candidate in with_suffixes if candidate.is_file()]:
         return [f"{verb} {shlex.quote(str(found[0]))}"]
     if path.suffix.lower() not in _BY_SUFFIX and _IMAGE.fullmatch(str(path)) and verb == "cube run":
         return [f"cube run --image {path}"]
-    there = [
-        one
-        for pattern, mark in (("*.toml", b"[groups."), ("*compose*.y*ml", b"services:"))
-        for one in sorted(path.parent.glob(pattern))[:FILES_LOOKED_AT]
-        if os.path.isfile(one) and _has(one, mark)
+    candidates = [
+        candidate
+        for pattern, marker in (("*.toml", b"[groups."), ("*compose*.y*ml", b"services:"))
+        for candidate in sorted(path.parent.glob(pattern))[:FILES_SCANNED_MAX]
+        if os.path.isfile(candidate) and _contains(candidate, marker)
     ]
-    names = {one.name: one for one in there}
+    names = {candidate.name: candidate for candidate in candidates}
     near = difflib.get_close_matches(path.name, names, n=1)
-    shown = [names[name] for name in near] or there[:FILES_SHOWN]
-    return [f"{verb} {shlex.quote(str(one))}" for one in shown] or ["cube job init > job.toml"]
+    shown = [names[name] for name in near] or candidates[:FILES_SHOWN]
+    return [f"{verb} {shlex.quote(str(candidate))}" for candidate in shown] or [
+        "cube job init > job.toml"
+    ]
 
 
-def _has(path: Path, mark: bytes) -> bool:
+def _contains(path: Path, marker: bytes) -> bool:
     try:
         with path.open("rb") as opened:
-            return mark in opened.read(JOB_BYTES_MAX)
+            return marker in opened.read(JOB_BYTES_MAX)
     except OSError:
         return False

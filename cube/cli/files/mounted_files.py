@@ -1,4 +1,4 @@
-"""What lies at a path beside a compose file: read as far as it may travel with a job, never further."""
+"""Read the local files that a compose file mounts, up to the limits for uploading them."""
 
 from __future__ import annotations
 
@@ -11,16 +11,17 @@ from cube.compose.hostpaths import FILES_MAX
 from cube.compose.surroundings import LocalFile, LocalFiles
 from cube.model.storage.stored_values import CONFIG_BYTES_MAX
 
-ENTRIES_MAX = 1_000  # looked at in one directory and below it: what has more has too much anyway
+# Maximum number of entries scanned in a directory tree. A larger tree is too big to upload anyway.
+ENTRIES_MAX = 1_000
 
 
 def files_at(path: Path) -> LocalFiles | None:
-    """None: there is nothing."""
+    """Read the file or directory at `path`, or return None if it does not exist."""
     try:
-        about = path.stat()
-        if stat.S_ISREG(about.st_mode):
-            return LocalFiles({"": _file(path, about.st_mode)})
-        if stat.S_ISDIR(about.st_mode):
+        info = path.stat()
+        if stat.S_ISREG(info.st_mode):
+            return LocalFiles({"": _file(path, info.st_mode)})
+        if stat.S_ISDIR(info.st_mode):
             return _directory(path)
     except FileNotFoundError:
         return None
@@ -32,14 +33,14 @@ def files_at(path: Path) -> LocalFiles | None:
 def _directory(top: Path) -> LocalFiles:
     files: dict[str, LocalFile] = {}
     entries = 0
-    waiting = [top]
-    while waiting:
-        directory = waiting.pop()
+    pending = [top]
+    while pending:
+        directory = pending.pop()
         for one in sorted(os.scandir(directory), key=lambda entry: entry.name):
             entries += 1
             name = str(Path(one.path).relative_to(top))
             if one.is_dir(follow_symlinks=False):
-                waiting.append(Path(one.path))
+                pending.append(Path(one.path))
             elif not real_path(one.path).is_relative_to(real_path(top)):
                 return LocalFiles(files, True, f"has {name!r}, a link that leads out of it")
             elif one.is_file():

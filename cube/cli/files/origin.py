@@ -1,8 +1,8 @@
-"""Which project the files of a job belong to, as cube.model.origin has it.
+"""Determine which project a job's files belong to, as defined in cube.model.origin.
 
-A project is the end of its path (`shop/deploy`), not the whole path, host or remote: checkouts of
-colleagues, forks and pipelines are the same project. Cost: two projects of the same name are not told
-apart.
+A project is identified by the end of its path (`shop/deploy`) rather than by its full path, host or
+remote. Colleagues' checkouts, forks and CI pipelines therefore count as the same project. The
+drawback is that two projects with the same name cannot be distinguished.
 """
 
 from __future__ import annotations
@@ -15,35 +15,39 @@ from pathlib import Path
 
 from cube.model.origin import files_of, project_of
 
-_CONFIG_BYTES_MAX = 64 << 10  # of a repository's configuration
+_CONFIG_BYTES_MAX = 64 << 10  # read limit for a Git repository's config file
 _REMOTE = re.compile(r'\[remote "origin"\][^\[]*?^\s*url\s*=\s*(\S+)', re.MULTILINE)
-_HOST = re.compile(r"[a-z+]+://[^/]*/|[^/:]+:")  # with a user and a password, perhaps: never kept
+# may include a user name and password, so it is always stripped
+_HOST = re.compile(r"[a-z+]+://[^/]*/|[^/:]+:")
 _WORKTREE = re.compile(r"gitdir: (.+)")
 
 
 def directory_of(file: str) -> Path:
-    """Return the directory of a file, or the current one for `-`, without resolving symbolic links.
+    """Return the directory of a file, or the current one for `-`, without resolving symlinks.
 
-    Docker Compose takes a project's name, `.env` and paths from the directory of the link. Like the shell,
-    it also believes $PWD if that is the current directory.
+    Docker Compose takes a project's name, `.env` and paths from the directory of the link. Like the
+    shell, it also trusts $PWD if that refers to the current directory.
     """
-    here, logical = Path.cwd(), Path(os.environ.get("PWD", ""))
+    cwd, logical = Path.cwd(), Path(os.environ.get("PWD", ""))
     with contextlib.suppress(OSError):
-        if logical.is_absolute() and logical.samefile(here):
-            here = logical
+        if logical.is_absolute() and logical.samefile(cwd):
+            cwd = logical
     if file == "-":
-        return here
-    directory = Path(os.path.normpath(here / file)).parent
+        return cwd
+    directory = Path(os.path.normpath(cwd / file)).parent
     with contextlib.suppress(OSError):
         if directory.samefile(Path(file).parent):
             return directory
-    return Path(file).parent.resolve()  # `..` has led out of a link
+    return Path(file).parent.resolve()  # the path used `..` to leave a symlinked directory
 
 
 def origin_of(file: str, *, is_compose: bool = False) -> str:
-    """Of the job in this file. A repository is known by the path at its remote, whatever it is called here;
-    other directories by their own. Standard input has no directory, but a compose file there is named
-    after the present one."""
+    """Return the origin of the job in `file`.
+
+    A Git repository is identified by the path of its remote, regardless of the local directory
+    name. Other directories are identified by their own path. A job on standard input has no
+    directory, except that a compose file uses the current one.
+    """
     if file == "-" and not is_compose:
         return files_of("")
     directory = directory_of(file)
@@ -53,11 +57,11 @@ def origin_of(file: str, *, is_compose: bool = False) -> str:
             if remote:
                 return files_of(project_of([*remote, *directory.relative_to(root).parts]))
             break
-    return files_of(project_of(_own_parts(directory)))
+    return files_of(project_of(_portable_parts(directory)))
 
 
-def _own_parts(directory: Path) -> tuple[str, ...]:
-    """Without what every user has another of: a home directory, a temporary directory."""
+def _portable_parts(directory: Path) -> tuple[str, ...]:
+    """Return a path's components without a user-specific home or temporary directory prefix."""
     if directory.is_relative_to(Path.home()):
         return directory.relative_to(Path.home()).parts
     for temporary in {tempfile.gettempdir(), "/tmp", "/var/tmp"}:
@@ -67,7 +71,10 @@ def _own_parts(directory: Path) -> tuple[str, ...]:
 
 
 def _remote_path(git: Path) -> list[str]:
-    """`acme`, `shop` of https://github.com/acme/shop.git; empty when there is no remote."""
+    """Return the path components of the `origin` remote, or an empty list if there is none.
+
+    For example, https://github.com/acme/shop.git gives ["acme", "shop"].
+    """
     try:
         if git.is_file():  # a worktree, or a submodule
             found = _WORKTREE.match(_read(git))

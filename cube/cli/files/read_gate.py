@@ -1,4 +1,4 @@
-"""Decide which of the user's files a project may read. Its author may be a stranger."""
+"""Restrict which of the user's files a project may read, since its author may be untrusted."""
 
 from __future__ import annotations
 
@@ -43,11 +43,12 @@ def project_environment() -> dict[str, str]:
 
 
 def real_path(path: Path | str) -> Path:
-    """Resolve the links of a path that may not exist. Raise CommandError if it grows too long."""
+    """Resolve symlinks in a path that may not exist. Raise CommandError if the result is too long."""
     try:
         return Path(os.path.realpath(path, strict=True))
     except OSError as error:
-        # Beyond PATH_MAX, realpath() takes links for plain files, but the kernel follows them.
+        # Beyond PATH_MAX, realpath() treats symlinks as plain files, but the kernel still follows
+        # them.
         if error.errno == errno.ENAMETOOLONG:
             raise CommandError(
                 USAGE, f"refusing to use {str(path)!r}: its real path is too long"
@@ -56,7 +57,7 @@ def real_path(path: Path | str) -> Path:
 
 
 class ReadGate:
-    """The check that precedes every read on behalf of the project in `directory`."""
+    """An access check for every file that is read on behalf of the project in `directory`."""
 
     def __init__(self, directory: Path) -> None:
         from cube.client.contexts import Contexts
@@ -72,17 +73,19 @@ class ReadGate:
             os.environ.get("CUBE_DATA_DIR"),
             os.environ.get("CUBE_AUTH_JOIN_TOKEN_FILE"),
             "/etc/cube/join-token",
-            "/proc",  # has the environments of processes
+            "/proc",  # exposes process environments
         )
-        self._private = [real_path(one) for one in private if one and os.path.exists(one)]
+        self._private = [
+            real_path(location) for location in private if location and os.path.exists(location)
+        ]
 
     def check(self, path: Path) -> None:
-        """Raise CommandError if `path` exists and the project may not read all that is below it."""
+        """Raise CommandError if `path` exists and the project may not read everything below it."""
         if os.path.exists(path):
             self._check(real_path(path), "read")
 
     def check_output(self, path: Path) -> None:
-        """Like check(), but for a path that will be written, and may not exist yet."""
+        """Raise CommandError if the project may not write to `path`, which need not exist yet."""
         self._check(real_path(path), "write")
 
     def _check(self, real: Path, verb: str) -> None:
@@ -97,8 +100,9 @@ class ReadGate:
             raise CommandError(USAGE, what, why, hint)
 
     def check_file(self, path: Path) -> None:
-        """Like check(), but also refuse FIFOs and devices, which may block forever."""
-        if real_path(path) == Path(os.devnull):  # the usual way to name an empty file
+        """Apply `check`, and also reject FIFOs and devices, which could block forever."""
+        # /dev/null is the usual way to specify an empty file
+        if real_path(path) == Path(os.devnull):
             return
         self.check(path)
         if os.path.exists(path) and not (path.is_file() or path.is_dir()):

@@ -1,4 +1,4 @@
-"""Secrets and configs that a compose file brings along: stored before its job is submitted, or told."""
+"""Compare, store and report the secrets and configs that come with a compose file."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ from typing import TYPE_CHECKING, NamedTuple
 from cube.cli.output import note
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
-from cube.model.storage.stored_values import BY_HAND
+from cube.model.storage.stored_values import MANUAL
 from cube.model.units import listed, plural
 from cube.model.views.stored import StoredView
 
 if TYPE_CHECKING:
     from cube.compose.preparation import ValueToStore
 
-NAMED_MAX = 5  # in one line
+NAMED_MAX = 5  # maximum number of names in one line
 
 
 class PendingValue(NamedTuple):
-    """A value that comes with a job, and what the cluster has under its name.
+    """A secret or config that comes with a job, paired with the cluster's entry of that name.
 
-    `is_changed` is None if that cannot be found out: viewers may not compare secrets.
+    `is_changed` is None if the values cannot be compared, because viewers may not compare secrets.
     """
 
     value: ValueToStore
@@ -31,13 +31,13 @@ class PendingValue(NamedTuple):
 
 
 def compare(client: Client, to_store: Sequence[ValueToStore]) -> list[PendingValue]:
-    """Compare the values with those in the cluster. Nothing is stored."""
-    kinds = {one.ref.kind for one in to_store}
+    """Compare secrets and configs with those in the cluster, without storing anything."""
+    kinds = {item.ref.kind for item in to_store}
     known = {(kind, view.name): view for kind in kinds for view in client.stored(kind)}
     found = []
-    for one in to_store:
-        stored = known.get((one.ref.kind, one.ref.name))
-        found.append(PendingValue(one, stored, True if stored is None else _differs(client, one)))
+    for item in to_store:
+        stored = known.get((item.ref.kind, item.ref.name))
+        found.append(PendingValue(item, stored, True if stored is None else _differs(client, item)))
     return found
 
 
@@ -47,19 +47,20 @@ def _differs(client: Client, one: ValueToStore) -> bool | None:
     try:
         return not client.compare_secret(one.ref.name, one.data).same
     except ApiProblem as problem:
-        if problem.status not in (403, 404, 405):  # a viewer, or an older agent
+        # These statuses mean a viewer's token or an older agent.
+        if problem.status not in (403, 404, 405):
             raise
         return None
 
 
 def overwritten(job: str, values: Sequence[PendingValue]) -> list[str]:
-    """Return a sentence for each value that would replace one that did not come from the job's files."""
+    """Return a warning for each stored value that would be replaced but is not the job's own."""
     found = []
     for value, stored, is_changed in values:
         if stored is None or not is_changed:
             continue
         others = [name for name in stored.used_by if name != job]
-        if stored.origin == BY_HAND:
+        if stored.origin == MANUAL:
             why = "was set manually"
         elif others:
             why = f"is also used by {listed(others, NAMED_MAX)}"
@@ -74,41 +75,46 @@ def overwritten(job: str, values: Sequence[PendingValue]) -> list[str]:
 def store(
     client: Client, job: str, to_store: Sequence[ValueToStore], seen: Sequence[PendingValue] = ()
 ) -> None:
-    """Store the values. The job itself gets the new ones when it is submitted.
+    """Store a job's secrets and configs. The job picks up the new versions when it is submitted.
 
-    Raises ApiProblem "conflict" if one of them has changed since it was `seen`.
+    Raise ApiProblem with the code "conflict" if a value has changed since the comparison in `seen`.
     """
-    versions = {one.value.ref: 0 if one.stored is None else one.stored.version for one in seen}
-    stored, rolled = [], dict[str, None]()
-    for one in to_store:
-        changed = client.store(one.ref.kind, one.ref.name, one.data, versions.get(one.ref), job)
+    versions = {item.value.ref: 0 if item.stored is None else item.stored.version for item in seen}
+    stored, redeployed_jobs = [], dict[str, None]()
+    for item in to_store:
+        changed = client.store(item.ref.kind, item.ref.name, item.data, versions.get(item.ref), job)
         if changed.changed:
-            stored.append(f"{one.ref} v{changed.version}")
-        rolled |= dict.fromkeys(changed.jobs)
+            stored.append(f"{item.ref} v{changed.version}")
+        redeployed_jobs |= dict.fromkeys(changed.jobs)
     if stored:
         note(f"stored {listed(stored, NAMED_MAX)}")
-    if rolled:
-        note(f"rolling them out to {listed(list(rolled), NAMED_MAX)} too")
+    if redeployed_jobs:
+        note(f"rolling them out to {listed(list(redeployed_jobs), NAMED_MAX)} too")
 
 
 def plan_to_store(values: Sequence[PendingValue]) -> tuple[str, ...]:
     """Print which values `cube run` would store, and return their keys."""
-    fresh = [one.value.ref for one in values if one.is_changed]
-    unsure = [str(one.value.ref) for one in values if one.is_changed is None]
+    fresh = [item.value.ref for item in values if item.is_changed]
+    uncomparable = [str(item.value.ref) for item in values if item.is_changed is None]
     if fresh:
         note(f"cube run would store {listed([str(ref) for ref in fresh], NAMED_MAX)}")
-    if unsure:
-        note(f"cube run would roll out {listed(unsure, NAMED_MAX)} too, if the value has changed")
+    if uncomparable:
+        note(
+            f"cube run would roll out {listed(uncomparable, NAMED_MAX)} too, if the value has changed"
+        )
     return tuple(ref.key for ref in fresh)
 
 
-def tell(to_store: Sequence[ValueToStore], words: str) -> None:
-    """What a job file cannot bring along. `words`: the compose file's, of a command line."""
+def print_store_commands(to_store: Sequence[ValueToStore], words: str) -> None:
+    """Print the commands that store the secrets and configs which a job file cannot contain.
+
+    `words` holds the command-line arguments that select the compose files.
+    """
     if not to_store:
         return
     note(
         f"cube run {words} stores {plural(len(to_store), 'value')} first; to use the job file, store them:"
     )
-    for one in to_store:
-        source = shlex.quote(one.said) if one.is_file else f"-  # {one.said}"
-        note(f"  cube {one.ref.kind} set {one.ref.name} {source}")
+    for item in to_store:
+        source = shlex.quote(item.said) if item.is_file else f"-  # {item.said}"
+        note(f"  cube {item.ref.kind} set {item.ref.name} {source}")

@@ -1,4 +1,4 @@
-"""Read from running tasks, through the same sessions as `cube exec`."""
+"""Read files and command output from running tasks, using the same sessions as `cube exec`."""
 
 from __future__ import annotations
 
@@ -23,21 +23,27 @@ def run_order(
     stdout: int | None,
     stderr: int | None,
 ) -> int | None:
-    """Run an order in a task with these descriptors, and return its exit code. None discards output."""
+    """Run an exec request in a task with the given file descriptors and return its exit code.
+
+    Output is discarded where the descriptor is None.
+    """
     with contextlib.ExitStack() as stack:
         conversation = client.exec(task, order)
         stack.callback(conversation.close)
-        nothing, (wake, unused) = os.open(os.devnull, os.O_RDWR), os.pipe()
-        for fd in (nothing, wake, unused):
+        devnull, (wake, unused) = os.open(os.devnull, os.O_RDWR), os.pipe()
+        for fd in (devnull, wake, unused):
             stack.callback(os.close, fd)
-        outs = {1: nothing if stdout is None else stdout, 2: nothing if stderr is None else stderr}
+        outs = {1: devnull if stdout is None else stdout, 2: devnull if stderr is None else stderr}
         return conversation.run(stdin, outs, wake, lambda: None).exit_code
 
 
 def capture(
     client: Client, task: str, order: ExecOrder, bytes_max: int
 ) -> tuple[int | None, bytes]:
-    """Return an order's exit code and the start of its output. The code is None if it was cut off."""
+    """Run an exec request and return its exit code and the first `bytes_max` bytes of output.
+
+    The exit code is None if the command was cut off.
+    """
     read, write = os.pipe()
     output: list[bytes] = []
 
@@ -58,9 +64,9 @@ def capture(
 
 
 def read_file(client: Client, task: str, path: str, bytes_max: int) -> bytes | None:
-    """Return a file of a container, or None if there is none.
+    """Return the contents of a file in a container, or None if the file does not exist.
 
-    Raises ValueError if it is too large or not a regular file, and ClientError.
+    Raise ValueError if the file is too large or not a regular file. May also raise ClientError.
     """
     order = ExecOrder(argv=("tar", "-cf", "-", path), files=FileOrder(action="get", path=path))
     try:

@@ -14,13 +14,13 @@ from cube.model.storage import copies
 from cube.model.storage.stored_values import KIND_OF_MOUNT, StoredRef
 from cube.model.views.tasks import TaskView
 
-Copies = dict[str, PendingValue]  # by the file's name in its volume
+Copies = dict[str, PendingValue]  # keyed by the file's name within its volume
 
 
 def volume_names(client: Client, job: str) -> set[str]:
     """Return the names of the job's volumes, and of the unclaimed volumes on the nodes' disks."""
     names = {one.name for one in client.volumes() if one.job == job} | _retired_names(client, job)
-    with contextlib.suppress(ApiProblem):  # groups that run everywhere have no records
+    with contextlib.suppress(ApiProblem):  # Groups that run on every node have no volume records.
         groups = client.job(job).spec.get("groups")
         for group in groups.values() if isinstance(groups, dict) else ():
             names.update(str(mount.get("source")) for mount in group.get("mounts", ()))
@@ -34,16 +34,16 @@ def volume_names(client: Client, job: str) -> set[str]:
 
 def _retired_names(client: Client, job: str) -> set[str]:
     try:
-        return {one.name for one in client.volumes(retired=True) if one.job == job}
-    except ApiProblem:  # an older agent does not know the parameter
+        return {item.name for item in client.volumes(retired=True) if item.job == job}
+    except ApiProblem:  # older agents do not support the `retired` parameter
         return set()
 
 
 def copy_conflicts(
     client: Client, old: JobSpec | None, new: JobSpec, values: Sequence[PendingValue]
 ) -> list[str]:
-    """Return a sentence for each writable file that has changed both here and in its volume."""
-    wanted = _copies_by_volume(new, {one.value.ref: one for one in values})
+    """Return a warning for each writable file that has changed both locally and in its volume."""
+    wanted = _copies_by_volume(new, {item.value.ref: item for item in values})
     if not wanted:
         return []
     tasks = [task for task in (client.tasks(old.name) if old else ()) if task.state == "running"]
@@ -64,10 +64,10 @@ def copy_conflicts(
             readers = {}
         if (mounts or volume in retired) and not readers:
             found += [
-                f"{one.value.said} has changed here, and may have changed in volume {volume} too: "
+                f"{item.value.said} has changed here, and may have changed in volume {volume} too: "
                 "checking that takes a running task, an operator's token and a file of at most 4 MiB"
-                for one in files.values()
-                if one.stored is not None and one.is_changed
+                for item in files.values()
+                if item.stored is not None and item.is_changed
             ]
     return found
 
@@ -90,8 +90,8 @@ def _conflicts_in(
         client, task.id, f"{directory}/{copies.MANIFEST}", copies.MANIFEST_BYTES_MAX
     )
     base = copies.parse_manifest(manifest)
-    for name, one in files.items():
-        wanted = copies.digest_of(one.value.data)
+    for name, item in files.items():
+        wanted = copies.digest_of(item.value.data)
         if base.get(name) == wanted:
             continue
         data = read_file(client, task.id, f"{directory}/{name}", copies.FILE_BYTES_MAX)
@@ -101,6 +101,6 @@ def _conflicts_in(
             and copies.copy_step(base.get(name), present, wanted) is copies.CopyStep.CONFLICT
         ):
             yield (
-                f"{one.value.said} has changed both here and in {task.name}; the task's version would be "
+                f"{item.value.said} has changed both here and in {task.name}; the task's version would be "
                 f"moved to {directory}/{copies.backup_name(name, present)}"
             )

@@ -1,1 +1,1 @@
-"""Images of this machine: built, and sent to the cluster."""
+"""Building local images and pushing them to the cluster."""

@@ -1,7 +1,7 @@
-"""Images in an archive go to the cluster without an engine: those of `docker save` and skopeo.
+"""Push images from a `docker save` or skopeo archive to the cluster, without a Docker Engine.
 
-Two forms. The older one has manifest.json and layers that are not compressed; the other is the image
-layout of the OCI, whose blobs are sent as they are. Sources: moby's image specification v1.2, "Combined
+Two formats are supported. The legacy format has manifest.json and uncompressed layers. The OCI
+image layout has blobs that are sent unchanged. Sources: moby's image specification v1.2, "Combined
 Image JSON + Filesystem Changeset Format"; opencontainers/image-spec, image-layout.md.
 """
 
@@ -22,28 +22,29 @@ from typing import IO, Any
 
 from cube.cli.context import Settings
 from cube.cli.exits import FAILED, NOT_FOUND, USAGE, CommandError
-from cube.cli.files.archives import ArchiveRefused, BoundedMember, refusing
-from cube.cli.images.transfer import Progress, check_rights, own_name, tell
-from cube.client.registry import PIECE_BYTES, ClusterRegistry, in_pieces
+from cube.cli.files.archives import ArchiveRefused, BoundedMember, rejecting_malformed_archives
+from cube.cli.images.transfer import Progress, check_rights, cluster_image_name, print_push_summary
+from cube.client.registry import PIECE_BYTES, ClusterRegistry, read_chunks
 from cube.client.registry_port import Passed
 from cube.model.images.manifests import DOCKER_IMAGE, INDEXES, MANIFEST_BYTES_MAX, parse_manifest
 from cube.model.images.repository import BLOB_DIGEST, BLOBS_MAX, digest_of
 
-MEMBERS_MAX = 5 * BLOBS_MAX  # the older form has four for each layer
-GZIP_LEVEL = 3  # twice as quick as 6, and 5 % larger
-DEPTH_MAX = 3  # of an index in an index
+MEMBERS_MAX = 5 * BLOBS_MAX  # the legacy format has four members per layer
+GZIP_LEVEL = 3  # twice as fast as level 6, and 5 % larger
+DEPTH_MAX = 3  # maximum nesting of image indexes
 _GZIP, _ZSTD = b"\x1f\x8b", b"\x28\xb5\x2f\xfd"
 _DOCKER = "application/vnd.docker."
 _CONFIG = f"{_DOCKER}container.image.v1+json"
 _LAYER = f"{_DOCKER}image.rootfs.diff.tar.gzip"
 _NAMES = ("io.containerd.image.name", "org.opencontainers.image.ref.name")
-_HUB = ("docker.io/library/", "docker.io/")  # in front of names that were written without it
+# Docker Hub prefixes that are added to unqualified image names
+_HUB = ("docker.io/library/", "docker.io/")
 
 Descriptor = dict[str, Any]
 
 
 class SavedImages:
-    """An archive, whose files may come in any order. All methods raise ArchiveRefused."""
+    """An image archive whose files may be in any order. All methods may raise ArchiveRefused."""
 
     def __init__(self, file: IO[bytes]) -> None:
         self._members: dict[str, tarfile.TarInfo] = {}
@@ -51,47 +52,55 @@ class SavedImages:
             self._tar = tarfile.open(fileobj=file, mode="r:*", tarinfo=BoundedMember)  # noqa: SIM115
         except tarfile.TarError:
             raise ArchiveRefused("it is not a tar archive") from None
-        with refusing():
+        with rejecting_malformed_archives():
             for member in self._tar:
                 if len(self._members) >= MEMBERS_MAX:
                     raise ArchiveRefused(f"the archive has more than {MEMBERS_MAX} files")
                 self._members[posixpath.normpath(member.name)] = member
-        self.images = self._named()
+        self.images = self._images_by_name()
 
-    def _named(self) -> dict[str, Descriptor]:
-        """By name; what has none is called "". A Descriptor of the older form has Config and Layers."""
+    def _images_by_name(self) -> dict[str, Descriptor]:
+        """Return the archive's images by name, using "" for an unnamed image.
+
+        Descriptors in the legacy format have the keys Config and Layers.
+        """
         found: dict[str, Descriptor] = {}
         if "manifest.json" in self._members:
-            for image in _maps(self.json("manifest.json")):
+            for image in _as_dicts(self.json("manifest.json")):
                 for tag in image.get("RepoTags") or [""]:
-                    found[_own(str(tag))] = image
+                    found[_strip_hub_prefix(str(tag))] = image
         if "index.json" not in self._members:
             if not found:
                 raise ArchiveRefused("it has neither manifest.json nor index.json")
             return found
-        listed = _maps(_map(self.json("index.json")).get("manifests"))
+        listed = _as_dicts(_as_dict(self.json("index.json")).get("manifests"))
         for image in listed:
-            notes = _map(image.get("annotations"))
-            said = [str(notes[key]) for key in _NAMES if key in notes]
-            name = next((_own(one) for one in said if ":" in one or "/" in one), "")
-            # The name is beside it in manifest.json, where an old engine finds it.
+            annotations = _as_dict(image.get("annotations"))
+            names = [str(annotations[key]) for key in _NAMES if key in annotations]
+            name = next(
+                (_strip_hub_prefix(item) for item in names if ":" in item or "/" in item), ""
+            )
+            # The name is only in manifest.json, where older engines look for it.
             if not name and len(listed) == 1 and found:
                 return dict.fromkeys(found, image)
             found[name] = image
         return found
 
     def find(self, name: str) -> tarfile.TarInfo | None:
-        """Through links, which stand for layers that are there under another name."""
+        """Return the regular file called `name`, following links, or None if there is none.
+
+        Archives use links for layers that are already stored under another name.
+        """
         for _ in range(DEPTH_MAX):
             member = self._members.get(posixpath.normpath(name))
             if member is None or not (member.issym() or member.islnk()):
                 return member if member is not None and member.isreg() else None
-            beside = posixpath.dirname(member.name) if member.issym() else ""
-            name = posixpath.join(beside, member.linkname)
+            link_directory = posixpath.dirname(member.name) if member.issym() else ""
+            name = posixpath.join(link_directory, member.linkname)
         return None
 
     def open(self, name: str) -> tuple[IO[bytes], int]:
-        """The file and its size."""
+        """Open a file in the archive and return it with its size in bytes."""
         member = self.find(name)
         found = None if member is None else self._tar.extractfile(member)
         if member is None or found is None:
@@ -111,18 +120,18 @@ class SavedImages:
             raise ArchiveRefused(f"{name[:200]} is not JSON") from None
 
     def has_all(self, image: Descriptor) -> bool:
-        """An archive may lack platforms that its index lists."""
+        """Return True if all parts of an image are present. An index may list absent platforms."""
         if self.find(_blob(image)) is None:
             return False
-        tree = _map(self.json(_blob(image)))
+        tree = _as_dict(self.json(_blob(image)))
         if image.get("mediaType") in INDEXES:
             return True
-        parts = [_map(tree.get("config")), *_maps(tree.get("layers"))]
+        parts = [_as_dict(tree.get("config")), *_as_dicts(tree.get("layers"))]
         return all(self.find(_blob(part)) is not None for part in parts)
 
 
 class _Sender:
-    """One image on its way into a repository."""
+    """An uploader that pushes one image from an archive to a repository."""
 
     def __init__(
         self, saved: SavedImages, registry: ClusterRegistry, repository: str, passed: Passed,
@@ -133,8 +142,8 @@ class _Sender:
 
     def image(self, image: Descriptor, reference: str, depth: int = 0) -> None:
         if "Config" in image:
-            self._older(
-                str(image["Config"]), [str(one) for one in image.get("Layers") or ()], reference
+            self._legacy_image(
+                str(image["Config"]), [str(item) for item in image.get("Layers") or ()], reference
             )
             return
         data = self._saved.read(_blob(image))
@@ -145,7 +154,7 @@ class _Sender:
             return
         config, layers = tree["config"], tree.get("layers") or ()
         if not depth and any(str(layer.get("mediaType")).endswith("tar") for layer in layers):
-            self._older(_blob(config), [_blob(layer) for layer in layers], reference)
+            self._legacy_image(_blob(config), [_blob(layer) for layer in layers], reference)
             return
         self._progress.expect(len(layers), sum(layer["size"] for layer in layers))
         for part in (*layers, config):
@@ -155,40 +164,40 @@ class _Sender:
     def _index(
         self, data: bytes, tree: Descriptor, media_type: str, reference: str, depth: int
     ) -> None:
-        """With the platforms that are in the archive."""
+        """Push an image index, restricted to the platforms that are present in the archive."""
         if depth >= DEPTH_MAX:
             raise ArchiveRefused("it has an index in an index in an index")
         listed = tree.get("manifests") or ()
-        there = [one for one in listed if self._saved.has_all(one)]
-        if not there:
+        available = [item for item in listed if self._saved.has_all(item)]
+        if not available:
             raise ArchiveRefused("it has no platform of the image whole")
-        if len(there) == 1:
-            self.image(there[0], reference)
+        if len(available) == 1:
+            self.image(available[0], reference)
             return
-        for one in there:
-            self.image(one, one["digest"], depth + 1)
-        if len(there) < len(listed):
-            data = json.dumps({**tree, "manifests": there}).encode()
+        for item in available:
+            self.image(item, item["digest"], depth + 1)
+        if len(available) < len(listed):
+            data = json.dumps({**tree, "manifests": available}).encode()
         self._manifest(reference, media_type, data)
 
-    def _older(self, config: str, layers: Sequence[str], reference: str) -> None:
-        """Layers are compressed on their way, and the manifest is made here."""
+    def _legacy_image(self, config: str, layers: Sequence[str], reference: str) -> None:
+        """Push a legacy-format image, compressing its layers and generating its manifest."""
         if len(layers) > BLOBS_MAX:
             raise ArchiveRefused(f"an image has more than {BLOBS_MAX} layers")
         self._progress.expect(len(layers))
         described = []
         for layer in layers:
-            with _packed(*self._saved.open(layer)) as (file, digest, size_bytes):
+            with _compressed(*self._saved.open(layer)) as (file, digest, size_bytes):
                 self._blob(digest, size_bytes, file)
             described.append({"mediaType": _LAYER, "size": size_bytes, "digest": digest})
         data = self._saved.read(config)
         digest = digest_of(data)
         self._file(config, digest)
-        made = {
+        manifest = {
             "schemaVersion": 2, "mediaType": DOCKER_IMAGE,
             "config": {"mediaType": _CONFIG, "size": len(data), "digest": digest}, "layers": described,
         }  # fmt: skip
-        self._manifest(reference, DOCKER_IMAGE, json.dumps(made).encode())
+        self._manifest(reference, DOCKER_IMAGE, json.dumps(manifest).encode())
 
     def _file(self, name: str, digest: str) -> None:
         file, size_bytes = self._saved.open(name)
@@ -201,7 +210,7 @@ class _Sender:
 
         def pieces() -> Iterator[bytes]:
             file.seek(0)
-            for piece in in_pieces(file.read, size_bytes):
+            for piece in read_chunks(file.read, size_bytes):
                 yield piece
                 self._passed.sent_bytes += len(piece)
                 self._progress.show(self._passed)
@@ -218,15 +227,19 @@ class _Sender:
 
 
 @contextlib.contextmanager
-def _packed(layer: IO[bytes], size_bytes: int) -> Iterator[tuple[IO[bytes], str, int]]:
-    """The layer compressed, in a temporary file: its digest has to be told before it is sent."""
+def _compressed(layer: IO[bytes], size_bytes: int) -> Iterator[tuple[IO[bytes], str, int]]:
+    """Compress a layer into a temporary file and yield the file, its digest and its size.
+
+    The temporary file is needed because the digest must be sent before the data.
+    """
     start = layer.read(len(_ZSTD))
     layer.seek(0)
     is_packed = start.startswith((_GZIP, _ZSTD))
-    packer = zlib.compressobj(GZIP_LEVEL, wbits=31)  # a header of gzip, which has no time then
+    # wbits=31 writes a gzip header without a timestamp
+    packer = zlib.compressobj(GZIP_LEVEL, wbits=31)
     digest = hashlib.sha256()
     with tempfile.TemporaryFile() as file:
-        for piece in in_pieces(layer.read, size_bytes):
+        for piece in read_chunks(layer.read, size_bytes):
             data = piece if is_packed else packer.compress(piece)
             digest.update(data)
             file.write(data)
@@ -244,32 +257,38 @@ def _blob(descriptor: Descriptor) -> str:
     return f"blobs/sha256/{digest.partition(':')[2]}"
 
 
-def _map(value: object) -> Descriptor:
+def _as_dict(value: object) -> Descriptor:
     return value if isinstance(value, dict) else {}
 
 
-def _maps(value: object) -> list[Descriptor]:
-    return [one for one in value if isinstance(one, dict)] if isinstance(value, list) else []
+def _as_dicts(value: object) -> list[Descriptor]:
+    return [item for item in value if isinstance(item, dict)] if isinstance(value, list) else []
 
 
-def _own(name: str) -> str:
-    """As it was typed: archives have the registry's name in front."""
-    prefix = next((one for one in _HUB if name.startswith(one)), "")
+def _strip_hub_prefix(name: str) -> str:
+    """Strip the Docker Hub prefix that archives add to an image name."""
+    prefix = next((item for item in _HUB if name.startswith(item)), "")
     return name.removeprefix(prefix)
 
 
 def send_archive(settings: Settings, file: str, names: Sequence[str]) -> str:
-    """The images that are named, or all; the first one's name. Raises CommandError, ApiProblem, NoAgent."""
+    """Push the named images of an archive, or all of them, and return the first image's name.
+
+    May raise CommandError, ApiProblem or NoAgent.
+    """
     with _opened(file) as opened:
         return _send(settings, opened, "standard input" if file == "-" else file, names)
 
 
 def send_saved(settings: Settings, image: str) -> None:
-    """An image of an engine that cannot reach this program. Raises CommandError, ApiProblem, NoAgent."""
+    """Push an image through `docker save`, for an engine that cannot connect to this process.
+
+    May raise CommandError, ApiProblem or NoAgent.
+    """
     with subprocess.Popen(["docker", "save", image], stdout=subprocess.PIPE) as saving:
         assert saving.stdout is not None
         with _spooled(saving.stdout) as archive:
-            if saving.wait():  # its standard error says more
+            if saving.wait():  # docker has already printed the details to stderr
                 raise CommandError(
                     FAILED, f"docker save {image} exited with code {saving.returncode}"
                 )
@@ -277,20 +296,20 @@ def send_saved(settings: Settings, image: str) -> None:
 
 
 def _send(settings: Settings, archive: IO[bytes], what: str, names: Sequence[str]) -> str:
-    """`what`: the archive, for people."""
+    """Push the selected images and return the first name. `what` names the archive in errors."""
     try:
         saved = SavedImages(archive)
-        chosen = _chosen(saved, names)
+        chosen = _select_images(saved, names)
         registry = settings.client.registry()
-        check_rights(registry, own_name(next(iter(chosen)))[0])
+        check_rights(registry, cluster_image_name(next(iter(chosen)))[0])
         for name, image in chosen.items():
-            repository, tag = own_name(name)
+            repository, tag = cluster_image_name(name)
             passed, progress = Passed(), Progress(name)
             try:
                 _Sender(saved, registry, repository, passed, progress).image(image, tag)
             finally:
                 progress.clear()
-            tell(name, passed)
+            print_push_summary(name, passed)
     except (ArchiveRefused, tarfile.TarError, EOFError, zlib.error, ValueError) as error:
         hint = "docker save NAME:TAG | cube image push -"
         raise CommandError(
@@ -299,26 +318,29 @@ def _send(settings: Settings, archive: IO[bytes], what: str, names: Sequence[str
     return next(iter(chosen))
 
 
-def _chosen(saved: SavedImages, names: Sequence[str]) -> dict[str, Descriptor]:
-    """One image may be given another name."""
-    there = saved.images
-    if len(names) == 1 and len({id(image) for image in there.values()}) == 1:
-        return {names[0]: next(iter(there.values()))}
+def _select_images(saved: SavedImages, names: Sequence[str]) -> dict[str, Descriptor]:
+    """Select the images to push. An archive's only image may be pushed under any name."""
+    available = saved.images
+    if len(names) == 1 and len({id(image) for image in available.values()}) == 1:
+        return {names[0]: next(iter(available.values()))}
     wanted = [name if ":" in name.rpartition("/")[2] else f"{name}:latest" for name in names]
-    if missing := [name for name in wanted if name not in there]:
-        have = ", ".join(filter(None, there))
+    if missing := [name for name in wanted if name not in available]:
+        have = ", ".join(filter(None, available))
         raise CommandError(NOT_FOUND, f"the archive has no image {missing[0]}", f"it has {have}")
     if names:
-        return {name: there[name] for name in wanted}
-    if "" in there:
+        return {name: available[name] for name in wanted}
+    if "" in available:
         hint = "cube image push --file FILE NAME:TAG"
         raise CommandError(USAGE, "the archive does not name its image", hint=hint)
-    return there
+    return available
 
 
 @contextlib.contextmanager
 def _opened(file: str) -> Iterator[IO[bytes]]:
-    """Standard input goes to a temporary file first: what lists the layers comes after them."""
+    """Open an archive for random access.
+
+    Standard input is first copied to a temporary file, because the manifest comes after the layers.
+    """
     if file != "-":
         try:
             opened = open(file, "rb")  # noqa: SIM115 - closed below

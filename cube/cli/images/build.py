@@ -1,4 +1,4 @@
-"""`cube run --build`: this machine's Docker builds the images of a compose file; the cluster gets them."""
+"""Build a compose file's images with the local Docker and push them, for `cube run --build`."""
 
 from __future__ import annotations
 
@@ -15,24 +15,26 @@ from cube.cli.files.read_gate import project_environment
 from cube.cli.images import engine
 from cube.cli.images.build_paths import check_build
 from cube.cli.images.push import send
-from cube.cli.images.transfer import check_rights, own_name
+from cube.cli.images.transfer import check_rights, cluster_image_name
 from cube.cli.output import note
 from cube.client.errors import ApiProblem
 from cube.compose.preparation import Build
 from cube.model.images.repository import split_own
 
-# Builders put beside an image when it was built: each build would be a new one, and replace all tasks.
-_SAME_AGAIN = {"BUILDX_NO_DEFAULT_ATTESTATIONS": "1"}
-# Git would obey the configuration of a repository that is hidden in the context, which can name programs,
-# and would fetch the user's private repositories with the user's keys and logins.
+# Attestations contain the build time, so every build would get a new digest and replace all tasks.
+_REPRODUCIBLE_ENV = {"BUILDX_NO_DEFAULT_ATTESTATIONS": "1"}
+# Git would obey the configuration of a repository hidden in the build context, which can run
+# programs. It would also fetch private repositories with the user's credentials.
 _WITHOUT_GIT = {"BUILDX_GIT_INFO": "0", "BUILDX_GIT_LABELS": "0", "GIT_ALLOW_PROTOCOL": "none"}
 
 
-def make_sure(
+def ensure_images(
     settings: Settings, files: JobFiles, builds: Sequence[Build], *, is_built: bool
 ) -> None:
-    """There are images for what has `build`. `is_built`: new ones, which the cluster has then. Raises
-    CommandError, ApiProblem, NoAgent."""
+    """Ensure that images exist for all services that have a `build` key.
+
+    If `is_built` is True, build and push new images. May raise CommandError, ApiProblem or NoAgent.
+    """
     if is_built:
         _build(settings, files, builds)
     else:
@@ -41,29 +43,30 @@ def make_sure(
 
 def _build(settings: Settings, files: JobFiles, builds: Sequence[Build]) -> None:
     if not files.are_compose or not builds:
-        is_what = "has no service with `build`" if files.are_compose else "is a job file"
-        what = f"nothing to build: {files.names[0]} {is_what}"
+        reason = "has no service with `build`" if files.are_compose else "is a job file"
+        what = f"nothing to build: {files.names[0]} {reason}"
         raise CommandError(USAGE, what, hint=f"cube run {files.words()}")
-    images = list(dict.fromkeys(image for one in builds for image in one.images))
+    images = list(dict.fromkeys(image for build in builds for image in build.images))
     for image in images:
         try:
-            own_name(image)
-        except CommandError as error:  # another tag in the engine would not change the job
+            cluster_image_name(image)
+        # Retagging the image would not change the job, so replace the hint.
+        except CommandError as error:
             error.hint = "image: shop/web:1    (of the service, in the compose file)"
             raise
     directory = directory_of(files.names[0])
-    for one in builds:
-        check_build(one, directory)
-    check_rights(settings.client.registry(), own_name(images[0])[0])
+    for build in builds:
+        check_build(build, directory)
+    check_rights(settings.client.registry(), cluster_image_name(images[0])[0])
     engine.check()
     _check_buildkit(builds)
-    for one in builds:
-        _run(one, directory)
+    for build in builds:
+        _run(build, directory)
     send(settings, images)
 
 
 def _check_buildkit(builds: Sequence[Build]) -> None:
-    needed = [path for one in builds for path in one.buildkit]
+    needed = [path for build in builds for path in build.buildkit]
     if needed and engine.docker("buildx", "version").returncode:
         raise CommandError(
             FAILED, f"{', '.join(needed)}: requires BuildKit, which this machine's docker does not have",
@@ -72,18 +75,23 @@ def _check_buildkit(builds: Sequence[Build]) -> None:
 
 
 def _run(one: Build, directory: Path) -> None:
-    """What docker prints is seen as it comes."""
-    words = ["docker", "build", *one.flags]
+    """Run `docker build` and stream its output to stderr."""
+    argv = ["docker", "build", *one.flags]
     for image in (*one.images, *one.tags):
-        words += ["--tag", image]
+        argv += ["--tag", image]
     if one.dockerfile:
-        words += ["--file", "-"]
-    environment = {**_SAME_AGAIN, **project_environment(), **_WITHOUT_GIT, **dict(one.variables)}
+        argv += ["--file", "-"]
+    environment = {
+        **_REPRODUCIBLE_ENV,
+        **project_environment(),
+        **_WITHOUT_GIT,
+        **dict(one.variables),
+    }
     services = ", ".join(one.services)
     note(f"building {services}")
     try:
         done = subprocess.run(
-            [*words, "--", one.context], cwd=directory, input=one.dockerfile.encode(),
+            [*argv, "--", one.context], cwd=directory, input=one.dockerfile.encode(),
             stdout=sys.stderr.fileno(), check=False, env=environment,
         )  # fmt: skip
     except OSError as error:
@@ -94,24 +102,24 @@ def _run(one: Build, directory: Path) -> None:
 
 
 def _check_built(settings: Settings, files: JobFiles, builds: Sequence[Build]) -> None:
-    """Without --build, what has `build` runs an image that the cluster has, or a registry."""
-    again = f"cube run --build {files.words()}"
-    for one in builds:
-        for image in one.images:
-            if _has(settings, image):
+    """Check that each service with a `build` key has an image in the cluster or a registry."""
+    build_command = f"cube run --build {files.words()}"
+    for build in builds:
+        for image in build.images:
+            if _cluster_has_image(settings, image):
                 continue
-            services = ", ".join(one.services)
-            if not one.is_named:
+            services = ", ".join(build.services)
+            if not build.is_named:
                 what = f"the image of {services} is not built: the cluster has no {image}"
-                raise CommandError(NOT_FOUND, what, hint=again)
+                raise CommandError(NOT_FOUND, what, hint=build_command)
             note(
-                f"warning: {services}: the cluster has no {image}, so it is pulled; {again} builds it"
+                f"warning: {services}: the cluster has no {image}, so it is pulled; {build_command} builds it"
             )
 
 
-def _has(settings: Settings, image: str) -> bool:
+def _cluster_has_image(settings: Settings, image: str) -> bool:
     own = split_own(image)
     try:
         return own is not None and settings.client.registry().has_image(*own)
-    except ApiProblem:  # an agent without a registry
+    except ApiProblem:  # the agent has no registry
         return False

@@ -16,20 +16,20 @@ _SSH_URL = re.compile(r"ssh://|[\w.-]+@[\w.-]+:", re.IGNORECASE)
 _OCI_LAYOUT = "oci-layout://"
 _S3_CACHE = re.compile(r"type\s*=\s*s3", re.IGNORECASE)
 _AWS_FILE_VARIABLES = ("AWS_SHARED_CREDENTIALS_FILE", "AWS_CONFIG_FILE")
-LINKS_MAX = 40  # followed for one path, as in Linux
+LINKS_MAX = 40  # maximum number of symlinks followed in one path, as in Linux
 
 
 def check_build(build: Build, directory: Path) -> None:
     """Raise CommandError if the build would use a path that the project may not read."""
     gate = ReadGate(directory)
-    for path in _readings(directory, _paths(build)):
+    for path in _interpretations(directory, _paths(build)):
         _check_route(path)
         gate.check(path)
-    for store in dict.fromkeys(_readings(directory, _stores(build))):
+    for store in dict.fromkeys(_interpretations(directory, _stores(build))):
         _check_route(store)
         gate.check(store)
         _check_links(real_path(store))
-    for store in dict.fromkeys(_readings(directory, _outputs(build))):
+    for store in dict.fromkeys(_interpretations(directory, _outputs(build))):
         _check_route(store)
         gate.check_output(store)
         for link in _links(real_path(store)):
@@ -39,30 +39,30 @@ def check_build(build: Build, directory: Path) -> None:
 
 
 def _check_route(path: Path) -> None:
-    """Refuse a path that could lead to another file when docker opens it."""
+    """Reject a path that could resolve to a different file when Docker opens it."""
     what = f"cannot build with {str(path)!r}"
-    here, links = Path("/"), 0
-    ahead = list(reversed(path.absolute().parts))
-    while ahead:
-        step = Path(os.path.normpath(here / ahead.pop()))
+    current, links = Path("/"), 0
+    remaining = list(reversed(path.absolute().parts))
+    while remaining:
+        step = Path(os.path.normpath(current / remaining.pop()))
         if step.parts[1:2] == ("proc",):
             why = "it leads through /proc, where links such as self/cwd differ between processes"
             raise CommandError(USAGE, what, why)
         if os.path.islink(step):
             if (links := links + 1) > LINKS_MAX:
                 raise CommandError(USAGE, what, "it leads through too many links")
-            ahead += reversed(step.readlink().parts)
+            remaining += reversed(step.readlink().parts)
         elif os.path.exists(step):
-            here = step
-        elif ".." in ahead:  # an earlier build could create the directory, as its cache
+            current = step
+        elif ".." in remaining:  # An earlier build could create the missing directory as its cache.
             raise CommandError(USAGE, what, f"it leads through {str(step)!r}, which does not exist")
         else:
-            real_path(step)  # raises if the step only seems to be missing, because it is too long
+            real_path(step)  # raises if the path only appears to be missing because it is too long
             return
 
 
-def _readings(directory: Path, paths: Iterator[str]) -> Iterator[Path]:
-    """Yield each path as written, and without `..`, which Docker sometimes removes first."""
+def _interpretations(directory: Path, paths: Iterator[str]) -> Iterator[Path]:
+    """Yield each path as written and with `..` collapsed, since Docker uses both forms."""
     for path in paths:
         yield directory / path
         for base in (directory, real_path(directory)):
@@ -70,7 +70,10 @@ def _readings(directory: Path, paths: Iterator[str]) -> Iterator[Path]:
 
 
 def _check_links(store: Path) -> None:
-    """Refuse links out of a cache or image directory. Docker follows them, unlike in a context."""
+    """Reject symlinks that point out of a cache or image directory.
+
+    Docker follows these links, although it does not follow links in a build context.
+    """
     for link in _links(store):
         _check_route(link)
         if not real_path(link).is_relative_to(store):
@@ -80,15 +83,15 @@ def _check_links(store: Path) -> None:
 
 def _links(store: Path) -> Iterator[Path]:
     """Yield the links below a directory. Raise CommandError if a part of it cannot be examined."""
-    waiting = [store] if os.path.isdir(store) else []
+    pending = [store] if os.path.isdir(store) else []
     try:
-        while waiting:
-            with os.scandir(waiting.pop()) as entries:
+        while pending:
+            with os.scandir(pending.pop()) as entries:
                 for entry in entries:
                     if entry.is_symlink():
                         yield Path(entry.path)
                     elif entry.is_dir():
-                        waiting.append(Path(entry.path))
+                        pending.append(Path(entry.path))
     except OSError as error:
         what = f"cannot build with {str(error.filename)!r}"
         raise CommandError(USAGE, what, f"it cannot be listed: {error.strerror}") from None
@@ -101,7 +104,7 @@ def _stores(build: Build) -> Iterator[str]:
             yield from _field_paths(flag, value)
         elif flag == "--build-context" and (url := value.partition("=")[2]).startswith(_OCI_LAYOUT):
             path = url.removeprefix(_OCI_LAYOUT)
-            # Releases of buildx differ in where the path ends and the tag or digest begins.
+            # Versions of buildx disagree on where the path ends and the tag or digest begins.
             yield from (path[: end.start()] for end in re.finditer(r"[:@]|\Z", path))
 
 
@@ -112,9 +115,13 @@ def _outputs(build: Build) -> Iterator[str]:
 
 
 def _paths(build: Build) -> Iterator[str]:
-    """Yield every word that may be a path, URLs too: Docker prefers a directory of that name."""
+    """Yield every build argument that could be a local path.
+
+    URLs are included, because Docker prefers a local directory of the same name.
+    """
     yield build.context
-    if _SSH_URL.match(build.context):  # buildx then offers the SSH agent to the Dockerfile too
+    # For SSH URLs, buildx also exposes the SSH agent to the Dockerfile.
+    if _SSH_URL.match(build.context):
         yield os.environ.get("SSH_AUTH_SOCK", "")
     for name in ("Dockerfile", "dockerfile", ".dockerignore", "Dockerfile.dockerignore"):
         yield os.path.join(build.context, name)
@@ -131,13 +138,13 @@ def _paths(build: Build) -> Iterator[str]:
         elif flag == "--secret":
             yield from _field_paths(flag, value)
         elif flag in ("--cache-from", "--cache-to") and _S3_CACHE.search(value):
-            # buildx sends the user's AWS credentials to a builder that the project instructs.
+            # buildx sends the user's AWS credentials to a builder that the project controls.
             yield os.path.expanduser("~/.aws")
             yield from (os.environ.get(name, "") for name in _AWS_FILE_VARIABLES)
 
 
 def _field_paths(flag: str, value: str) -> Iterator[str]:
-    """Yield the paths in a CSV option. Refuse text that could hide or add a field."""
+    """Yield the paths in a CSV option, rejecting text that could hide or add a field."""
     fields = value.split(",")
     if any(sign in value for sign in '"\r\n') or (flag == "--secret" and len(fields) != 2):
         why = "names and paths must not contain quotes, commas or line breaks"
@@ -145,7 +152,8 @@ def _field_paths(flag: str, value: str) -> Iterator[str]:
     for field in fields:
         key, _, path = field.partition("=")
         if key.strip().lower() in ("src", "source", "dest"):
-            if not path:  # BuildKit would read the file that a secret's id names
+            # With an empty path, BuildKit would read the file named by the secret's id.
+            if not path:
                 raise CommandError(
                     USAGE, f"cannot build with {flag} {value!r}", "the path is empty"
                 )

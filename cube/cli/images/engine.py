@@ -1,5 +1,8 @@
-"""The Docker command line of this machine, used as a program: so its contexts, DOCKER_HOST and logins
-count, and podman's stand-in will do."""
+"""Wrappers around the local `docker` command.
+
+Running the command means that the user's contexts, DOCKER_HOST and logins apply, and that podman's
+`docker` shim works too.
+"""
 
 from __future__ import annotations
 
@@ -14,16 +17,16 @@ from cube.cli.exits import FAILED, NOT_FOUND, CommandError
 from cube.model.units import listed
 
 IMAGES_SHOWN = 5
-CLEANING_S = 10.0  # an engine that hangs keeps the name
+UNTAG_TIMEOUT_S = 10.0  # timeout for removing a temporary tag, which stays if the engine hangs
 _NO_DOCKER = "there is no `docker` command on this machine"
 _NO_IMAGE = ("no such image", "no such object", "image not known")
 
 
-def docker(*words: str, **options: Any) -> subprocess.CompletedProcess[str]:
-    """Raises CommandError when there is no such program."""
+def docker(*arguments: str, **options: Any) -> subprocess.CompletedProcess[str]:
+    """Run `docker` and capture its output. Raise CommandError if it cannot be started."""
     try:
         return subprocess.run(
-            ["docker", *words], stdin=subprocess.DEVNULL, capture_output=True, text=True,
+            ["docker", *arguments], stdin=subprocess.DEVNULL, capture_output=True, text=True,
             errors="replace", check=False, **options,
         )  # fmt: skip
     except OSError as error:
@@ -41,33 +44,33 @@ def no_docker(error: OSError) -> CommandError:
 
 
 def last_line(text: str) -> str:
-    """Of what a program said of its failure."""
+    """Return the last non-empty line of a program's error output."""
     lines = [line.strip() for line in text.splitlines() if line.strip()]
     return lines[-1] if lines else ""
 
 
 def count_layers(image: str) -> int:
-    """Of an image that the engine has. Raises CommandError."""
+    """Return the number of layers of a local image. Raise CommandError if it cannot be inspected."""
     done = docker("image", "inspect", image)
     if done.returncode == 0:
         try:
             return len(json.loads(done.stdout)[0]["RootFS"]["Layers"] or ())
         except (ValueError, LookupError, TypeError):
             return 0
-    if any(mark in done.stderr.lower() for mark in _NO_IMAGE):
+    if any(marker in done.stderr.lower() for marker in _NO_IMAGE):
         raise _unknown(image)
     raise no_engine(done.stderr)
 
 
 def check() -> None:
-    """Raises CommandError when there is no docker, or no engine that responds."""
+    """Raise CommandError if `docker` is not installed or the engine does not respond."""
     done = docker("version", "--format", "{{.Server.Version}}")
     if done.returncode:
         raise no_engine(done.stderr)
 
 
-def no_engine(said: str) -> CommandError:
-    why = last_line(said)
+def no_engine(stderr: str) -> CommandError:
+    why = last_line(stderr)
     what = "Docker Engine is not responding"
     hint = "docker info    shows which engine is asked; DOCKER_HOST or `docker context use` selects another"
     if "permission denied" in why.lower():
@@ -78,28 +81,35 @@ def no_engine(said: str) -> CommandError:
 
 def _unknown(image: str) -> CommandError:
     done = docker("image", "ls", "--format", "{{.Repository}}:{{.Tag}}")
-    there = [name for name in done.stdout.split() if "<none>" not in name]
+    local_images = [name for name in done.stdout.split() if "<none>" not in name]
     name = image if ":" in image.rpartition("/")[2] else f"{image}:latest"
-    near = difflib.get_close_matches(name, there, n=1, cutoff=0.7)
-    near = near or [one for one in there if one.partition(":")[0] == name.partition(":")[0]][:1]
+    near = difflib.get_close_matches(name, local_images, n=1, cutoff=0.7)
+    near = (
+        near
+        or [
+            candidate
+            for candidate in local_images
+            if candidate.partition(":")[0] == name.partition(":")[0]
+        ][:1]
+    )
     if near:
         why, hint = "", f"cube image push {near[0]}"
     else:
-        why = f"it has {listed(there, IMAGES_SHOWN)}" if there else "it has no images"
+        why = f"it has {listed(local_images, IMAGES_SHOWN)}" if local_images else "it has no images"
         hint = f"docker build -t {image} ."
     return CommandError(NOT_FOUND, f"this machine's Docker Engine has no image {image}", why, hint)
 
 
 def is_podman() -> bool:
-    """It takes no registry without TLS, unless it is told to."""
+    """Return True if `docker` is podman, which needs a flag to use a registry without TLS."""
     return "podman" in docker("--version").stdout.lower()
 
 
-def without(name: str) -> None:
-    """The engine does not have this name any more; impatient fingers on Ctrl-C do not stop that."""
+def remove_tag(name: str) -> None:
+    """Remove a tag from the engine, ignoring Ctrl-C while doing so."""
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
         with contextlib.suppress(subprocess.TimeoutExpired):
-            docker("image", "rm", "--no-prune", name, timeout=CLEANING_S)
+            docker("image", "rm", "--no-prune", name, timeout=UNTAG_TIMEOUT_S)
     finally:
         signal.signal(signal.SIGINT, before)

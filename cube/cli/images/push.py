@@ -1,4 +1,4 @@
-"""Images of this machine's Docker Engine go to the cluster: the engine pushes to a port of ours."""
+"""Push local Docker images to the cluster by having the engine push to a local proxy port."""
 
 from __future__ import annotations
 
@@ -11,41 +11,42 @@ from cube.cli.context import Settings
 from cube.cli.exits import FAILED, CommandError
 from cube.cli.images import engine
 from cube.cli.images.archive import send_saved
-from cube.cli.images.transfer import Progress, check_rights, own_name, tell
+from cube.cli.images.transfer import Progress, check_rights, cluster_image_name, print_push_summary
 from cube.cli.output import note
 from cube.client.registry_port import Passed, RegistryPort
 
-LOOK_S = 0.2  # between two looks at how far it is
-GOODBYE_S = 10.0  # for docker to end
+POLL_INTERVAL_S = 0.2  # interval between progress updates
+EXIT_TIMEOUT_S = 10.0  # time that `docker push` has to exit after SIGTERM
 
 
 def send(settings: Settings, images: Sequence[str]) -> None:
-    """Raises CommandError, ApiProblem, NoAgent."""
-    named = {image: own_name(image) for image in images}
+    """Push local images to the cluster. May raise CommandError, ApiProblem or NoAgent."""
+    named = {image: cluster_image_name(image) for image in images}
     layers = {image: engine.count_layers(image) for image in named}
     check_rights(settings.client.registry(), next(iter(named.values()))[0])
     with RegistryPort(settings.another_client) as port:
         for image, (repository, tag) in named.items():
             passed = port.begin()
             address = f"127.0.0.1:{port.port}/{repository}:{tag}"
-            said = _push(image, address, passed, layers[image])
-            if said is None:
-                tell(image, passed)
+            stderr = _push(image, address, passed, layers[image])
+            if stderr is None:
+                print_push_summary(image, passed)
             elif passed.asked:
-                raise _failed(image, passed, said)
-            else:  # it runs on another host or in a virtual machine, as Docker Desktop's does
+                raise _push_error(image, passed, stderr)
+            # The engine runs on another host or in a virtual machine, as with Docker Desktop.
+            else:
                 note(f"Docker Engine runs elsewhere; sending {image} through `docker save`")
                 send_saved(settings, image)
 
 
 def _push(image: str, address: str, passed: Passed, layers: int) -> str | None:
-    """What docker said of its failure; None: the cluster has the image."""
+    """Push an image under a temporary tag. Return Docker's error output, or None on success."""
     progress = Progress(image, layers)
 
     def end(number: int, _: Any) -> None:
         raise SystemExit(128 + number)
 
-    before = signal.signal(signal.SIGTERM, end)  # pipelines that are cancelled send it
+    before = signal.signal(signal.SIGTERM, end)  # CI systems send SIGTERM to cancel a pipeline
     try:
         tagged = engine.docker("tag", image, address)
         if tagged.returncode:
@@ -53,43 +54,44 @@ def _push(image: str, address: str, passed: Passed, layers: int) -> str | None:
         return _run_push(address, passed, progress)
     finally:
         progress.clear()
-        engine.without(address)
+        engine.remove_tag(address)
         signal.signal(signal.SIGTERM, before)
 
 
 def _run_push(address: str, passed: Passed, progress: Progress) -> str | None:
-    """What docker said of its failure; None: it has pushed."""
-    words = ["docker", "push", "--quiet", address]
+    """Run `docker push` and return its error output, or None on success."""
+    argv = ["docker", "push", "--quiet", address]
     if engine.is_podman():
-        words.insert(2, "--tls-verify=false")
+        argv.insert(2, "--tls-verify=false")
     with subprocess.Popen(
-        words, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True,
+        argv, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True,
         errors="replace",
     ) as pushing:  # fmt: skip
         try:
             while True:
                 try:
-                    _, said = pushing.communicate(timeout=LOOK_S)
-                    return said if pushing.returncode else None
+                    _, stderr = pushing.communicate(timeout=POLL_INTERVAL_S)
+                    return stderr if pushing.returncode else None
                 except subprocess.TimeoutExpired:
                     progress.show(passed)
-                if passed.is_final:  # the engine would try it for a minute
+                # Give up now, because the engine would keep retrying for a minute.
+                if passed.is_final:
                     return ""
         finally:
-            _end(pushing)
+            _terminate(pushing)
 
 
-def _end(process: subprocess.Popen[str]) -> None:
-    """The engine stops pushing when nobody listens."""
+def _terminate(process: subprocess.Popen[str]) -> None:
+    """Terminate `docker push`. The engine cancels the push when its client disconnects."""
     if process.poll() is None:
         process.terminate()
         try:
-            process.wait(GOODBYE_S)
+            process.wait(EXIT_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             process.kill()
 
 
-def _failed(image: str, passed: Passed, said: str) -> Exception:
+def _push_error(image: str, passed: Passed, stderr: str) -> Exception:
     if passed.refused is not None:
         return passed.refused
-    return CommandError(FAILED, f"docker could not push {image}", engine.last_line(said))
+    return CommandError(FAILED, f"docker could not push {image}", engine.last_line(stderr))

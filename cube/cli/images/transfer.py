@@ -1,4 +1,4 @@
-"""What each way of sending an image needs: its name in the cluster, the right to push, and progress."""
+"""Helpers shared by all ways of pushing an image: naming, permission checks and progress."""
 
 from __future__ import annotations
 
@@ -12,11 +12,14 @@ from cube.model.images.references import split_registry
 from cube.model.images.repository import split_own
 from cube.model.units import format_size, plural
 
-TELLING_BYTES_MIN = 1 << 20  # less is there before anybody reads of it
+PROGRESS_BYTES_MIN = 1 << 20  # smaller uploads finish too quickly to need a progress display
 
 
-def own_name(image: str) -> tuple[str, str]:
-    """Repository and tag that the image has in the cluster. Raises CommandError for a registry's."""
+def cluster_image_name(image: str) -> tuple[str, str]:
+    """Return an image's repository and tag in the cluster.
+
+    Raise CommandError if the name is invalid or refers to an external registry.
+    """
     found = split_own(image)
     if found is None:
         name = image.partition("@")[0]
@@ -43,32 +46,35 @@ def own_name(image: str) -> tuple[str, str]:
 
 
 def check_rights(registry: ClusterRegistry, repository: str) -> None:
-    """The agents take images, and this user may push: told before minutes go by."""
+    """Check, before a long upload, that the agents accept images and that the user may push."""
     registry.check()
     registry.check_push(repository)
 
 
-def tell(image: str, passed: Passed) -> None:
-    """What was sent, and what the cluster had."""
+def print_push_summary(image: str, passed: Passed) -> None:
+    """Print how many layers were sent and how many the cluster already had."""
     layers = passed.layers
     sent = [size for digest, size in layers.items() if digest in passed.sent]
-    there = len(layers) - len(sent)
+    existing = len(layers) - len(sent)
     if sent:
         text = f"sent {plural(len(sent), 'layer')} ({format_size(sum(sent))})"
-        if there:
-            text += f", {plural(there, 'layer')} {'was' if there == 1 else 'were'} there already"
-    elif not layers and passed.sent:  # of several platforms
+        if existing:
+            text += (
+                f", {plural(existing, 'layer')} {'was' if existing == 1 else 'were'} there already"
+            )
+    elif not layers and passed.sent:  # a multi-platform image
         text = f"sent {format_size(passed.sent_bytes)}"
     else:
         text = "every layer was there already"
-    is_known = passed.manifest and not passed.warning  # some engines send no manifest that is there
+    # Some engines skip the manifest if it already exists.
+    is_known = passed.manifest and not passed.warning
     note(f"pushed {image}: {text}" + ("; it is on two nodes" if is_known else ""))
     if passed.warning:
         note(f"warning: {passed.warning}")
 
 
 class Progress:
-    """How far an image is: one line that moves on a terminal, else one for each layer."""
+    """A progress display for a push, with one updating line on a terminal or else a line per layer."""
 
     def __init__(self, image: str, layers: int = 0) -> None:
         self._image, self._layers, self._total_bytes = image, layers, 0
@@ -77,11 +83,14 @@ class Progress:
         self._done = -1
 
     def expect(self, layers: int, total_bytes: int = 0) -> None:
-        """`total_bytes` 0: nobody knows how many, as layers are compressed on their way."""
+        """Set the expected number of layers and bytes.
+
+        `total_bytes` is 0 if the size is unknown because layers are compressed during the upload.
+        """
         self._layers, self._total_bytes = layers, total_bytes
 
     def show(self, passed: Passed) -> None:
-        if passed.sent_bytes < TELLING_BYTES_MIN:
+        if passed.sent_bytes < PROGRESS_BYTES_MIN:
             return
         done = min(len(passed.sent | passed.there), self._layers)
         if not self._is_terminal and done == self._done:

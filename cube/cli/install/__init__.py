@@ -1,1 +1,1 @@
-"""`cube agent install`: the agent as a service of this host."""
+"""The `cube agent install` command, which installs the agent as a system service."""

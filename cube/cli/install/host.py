@@ -1,4 +1,4 @@
-"""What `cube agent install` has to know of this host, and what it makes there."""
+"""Inspect the host and create the users and files that `cube agent install` needs."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cube.agent.addresses import SystemHost, find_place, read_home
+from cube.agent.addresses import SystemHost, read_saved_address, resolve_addresses
 from cube.cli.exits import CONFLICT, FAILED, USAGE, CommandError
 from cube.cli.install.systemd import BOOTED
 from cube.config import Config, build
@@ -24,12 +24,14 @@ from cube.model.errors import BadConfig
 from cube.model.parsing.tree_text import toml_tree
 from cube.model.paths import LOCK_FILE, default_data_dir
 
-ENGINE_GROUP = "docker"  # whose members may use the engine's socket
-PROGRAM = "CUBE_PROGRAM"  # the one file says where it is: what runs is what it has unpacked
+ENGINE_GROUP = "docker"  # members of this group may use the Docker socket
+# The single-file executable sets this variable to its own path, because the code runs from an
+# unpacked copy.
+PROGRAM = "CUBE_PROGRAM"
 
 
 def check_host(action: str) -> None:
-    """Raises CommandError where systemd does not run, or the user is not root."""
+    """Raise CommandError if systemd is not running or the user is not root."""
     if not BOOTED.is_dir():
         raise CommandError(
             FAILED, "systemd does not run on this host",
@@ -37,31 +39,31 @@ def check_host(action: str) -> None:
             "cube agent    runs the agent; start it with the host's own service manager",
         )  # fmt: skip
     if os.geteuid() != 0:
-        asks = (
+        token_hint = (
             "    asks for the join token, as sudo drops CUBE_JOIN_TOKEN"
             if action == "install"
             else ""
         )
         raise CommandError(
             FAILED, f"`cube agent {action}` must run as root",
-            hint=f"sudo {shlex.quote(find_program())} agent {action} …{asks}",
+            hint=f"sudo {shlex.quote(find_program())} agent {action} …{token_hint}",
         )  # fmt: skip
 
 
-def as_root() -> str:
-    """How this user becomes root: what is typed before commands that only root can use."""
+def sudo_prefix() -> str:
+    """Return "sudo " if this command was run with sudo, as a prefix for suggested commands."""
     return "sudo " if os.environ.get("SUDO_USER") else ""
 
 
 def find_program() -> str:
-    """The absolute path of what was typed as `cube`, which an upgrade replaces."""
-    typed, beside = Path(sys.argv[0]), Path(sys.executable).with_name("cube")
-    said = os.environ.get(PROGRAM) or (
-        str(typed) if typed.name == "cube" and typed.exists() else ""
+    """Return the absolute path of the `cube` executable, which is the file that upgrades replace."""
+    invoked, sibling = Path(sys.argv[0]), Path(sys.executable).with_name("cube")
+    path = os.environ.get(PROGRAM) or (
+        str(invoked) if invoked.name == "cube" and invoked.exists() else ""
     )
-    if not said and beside.exists():  # python -m cube
-        said = str(beside)
-    found = said or shutil.which("cube")
+    if not path and sibling.exists():  # started as `python -m cube`
+        path = str(sibling)
+    found = path or shutil.which("cube")
     if not found:
         raise CommandError(
             FAILED, "cannot find the program `cube`, which the service would start",
@@ -71,8 +73,8 @@ def find_program() -> str:
 
 
 def read_config(text: str) -> Config:
-    """As an agent that is root reads it. Raises CommandError with every mistake."""
-    with _told():
+    """Parse a configuration as a root agent would. Raise CommandError listing all errors."""
+    with _reporting_config_errors():
         config = build(toml_tree(text.encode()), {}, {})
     if config.node.data_dir:
         return config
@@ -81,25 +83,30 @@ def read_config(text: str) -> Config:
 
 
 def place(config: Config) -> Config:
-    """With the addresses of this host's node. Raises CommandError for those that an agent would refuse."""
-    with _told():
-        return find_place(config, read_home(Path(config.node.data_dir)), SystemHost())
+    """Return the configuration with this node's addresses filled in.
+
+    Raise CommandError for addresses that an agent would reject.
+    """
+    with _reporting_config_errors():
+        return resolve_addresses(
+            config, read_saved_address(Path(config.node.data_dir)), SystemHost()
+        )
 
 
 @contextlib.contextmanager
-def _told() -> Iterator[None]:
+def _reporting_config_errors() -> Iterator[None]:
     try:
         yield
     except BadConfig as bad:
         if len(bad.errors) > 1:
-            told = "\n".join(map(str, bad.errors))
-            raise CommandError(USAGE, f"{len(bad.errors)} errors", told) from None
+            details = "\n".join(map(str, bad.errors))
+            raise CommandError(USAGE, f"{len(bad.errors)} errors", details) from None
         [error] = bad.errors
         raise CommandError(USAGE, f"{error.path}: {error.problem}", hint=error.hint) from None
 
 
-def check_nobody_runs(data_dir: Path) -> None:
-    """Raises CommandError while an agent that is no service has the data directory."""
+def check_data_dir_unused(data_dir: Path) -> None:
+    """Raise CommandError if a manually started agent is using the data directory."""
     try:
         fd = os.open(data_dir / LOCK_FILE, os.O_RDWR | os.O_CLOEXEC)
     except OSError:
@@ -107,7 +114,7 @@ def check_nobody_runs(data_dir: Path) -> None:
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:
-        pid = _holder(os.fstat(fd).st_ino)
+        pid = _lock_holder(os.fstat(fd).st_ino)
         raise CommandError(
             CONFLICT, f"an agent that was started manually is using {data_dir}",
             hint=f"kill {pid or 'PID'}    ends it, and its tasks keep running; then the same command",
@@ -116,36 +123,39 @@ def check_nobody_runs(data_dir: Path) -> None:
         os.close(fd)
 
 
-def _holder(inode: int) -> str:
-    """The process that has locked the file; empty: it is not to be seen from here."""
+def _lock_holder(inode: int) -> str:
+    """Return the pid of the process that has locked the inode, or "" if it is not visible."""
     for line in Path("/proc/locks").read_text().splitlines():
-        words = line.split()  # 1: FLOCK ADVISORY WRITE 4101 08:01:1234 0 EOF
-        if len(words) > 5 and words[5].endswith(f":{inode}") and words[1] == "FLOCK":
-            return words[4]
+        fields = line.split()  # e.g. "1: FLOCK ADVISORY WRITE 4101 08:01:1234 0 EOF"
+        if len(fields) > 5 and fields[5].endswith(f":{inode}") and fields[1] == "FLOCK":
+            return fields[4]
     return ""
 
 
 def groups_of(user: str) -> tuple[str, ...]:
-    """Beside its own: that of the engine, if there is one."""
+    """Return the service user's supplementary groups, which is the docker group if it exists."""
     with contextlib.suppress(KeyError):
         return (grp.getgrnam(ENGINE_GROUP).gr_name,) if user else ()
     return ()
 
 
 def make_user(user: str, data_dir: Path) -> None:
-    """The account is there, and nobody can log in to it."""
+    """Create a system account without a login shell, unless the account already exists."""
     with contextlib.suppress(KeyError):
         _ = pwd.getpwnam(user)
         return
-    words = ["useradd", "--system", "--user-group", "--home-dir", str(data_dir), "--no-create-home",
+    argv = ["useradd", "--system", "--user-group", "--home-dir", str(data_dir), "--no-create-home",
              "--shell", "/usr/sbin/nologin", user]  # fmt: skip
-    done = subprocess.run(words, capture_output=True, text=True, check=False)
+    done = subprocess.run(argv, capture_output=True, text=True, check=False)
     if done.returncode:
         raise CommandError(FAILED, f"cannot create user {user}", done.stderr.strip())
 
 
 def write(path: str, text: str, mode: int, owner: str = "") -> bool:
-    """The file is whole, or as it was. True: it was another. An existing one keeps its mode."""
+    """Write a file atomically and return True if its contents changed.
+
+    An existing file keeps its mode.
+    """
     file = Path(path)
     if file.exists():
         if file.read_text() == text:

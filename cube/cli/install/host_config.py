@@ -1,4 +1,4 @@
-"""/etc/cube/cube.toml as a person edits it: one line changes, all others stay as they are."""
+"""Edit single lines of /etc/cube/cube.toml while preserving the rest of the file."""
 
 from __future__ import annotations
 
@@ -28,7 +28,10 @@ _FLAGS = {
 
 
 def values_of(flags: Mapping[str, Any], text: str) -> dict[str, object]:
-    """What flags of `cube agent install` say, by the keys of the file. Labels are added to the file's."""
+    """Convert the flags of `cube agent install` to values keyed by configuration key.
+
+    Labels are merged with those already in the file.
+    """
     values: dict[str, object] = {
         _FLAGS[name]: list(value) if isinstance(value, tuple) else value
         for name, value in flags.items()
@@ -51,60 +54,65 @@ def _parsed(text: str) -> dict[str, Any]:
 
 
 def template() -> str:
-    """Every key, commented out."""
-    # A link in a checkout, so that a wheel and the one file have it as well.
+    """Return a configuration file that has every key commented out."""
+    # In a checkout this file is a symlink, so that the wheel and the single-file build include it
+    # too.
     text = Path(cube.__file__).with_name("cluster.example.toml").read_text()
     text = text[text.index("\n[") :]
     return _HEAD + re.sub(r"^(?=[a-z_]+ *=)", "# ", text, flags=re.MULTILINE)
 
 
 def changed(text: str, values: Mapping[str, object], path: str) -> str:
-    """`values` by their keys (`bind.advertise`); None: the line goes. Raises CommandError for a file in
-    which that takes more than a line."""
+    """Return the TOML text with `values` applied, keyed by dotted names like `bind.advertise`.
+
+    A value of None removes the line. Raise CommandError if a key cannot be changed by editing a
+    single line.
+    """
     for key, value in values.items():
         section, _, name = key.rpartition(".")
         before = _parsed(text)
-        made = _with(text, section, name, value)
-        if _tree(made) != _merged(before, section, name, value):
+        edited = _with_value(text, section, name, value)
+        if _tree(edited) != _merged(before, section, name, value):
             wanted = f"remove {name}" if value is None else f"{name} = {_toml(value)}"
             raise CommandError(
                 FAILED, f"cannot change {key} in {path}", "it is not written in one line",
                 f"edit the file: {wanted} in [{section}]",
             )  # fmt: skip
-        text = made
+        text = edited
     return text
 
 
-def _with(text: str, section: str, name: str, value: object) -> str:
+def _with_value(text: str, section: str, name: str, value: object) -> str:
     lines = text.split("\n")
     header = re.compile(rf"\s*\[\s*{re.escape(section)}\s*\]\s*(#.*)?")
-    begin = next((at for at, line in enumerate(lines) if header.fullmatch(line)), None)
+    begin = next((index for index, line in enumerate(lines) if header.fullmatch(line)), None)
     if begin is None:
         if value is None:
             return text
         return f"{text.rstrip()}\n\n[{section}]\n{name} = {_toml(value)}\n"
     rest = range(begin + 1, len(lines))
-    end = next((at for at in rest if lines[at].lstrip().startswith("[")), len(lines))
+    end = next((index for index in rest if lines[index].lstrip().startswith("[")), len(lines))
     new = [] if value is None else [f"{name} = {_toml(value)}"]
-    for at in range(begin + 1, end):
-        if re.match(rf"\s*{name}\s*=", lines[at]):
-            return "\n".join([*lines[:at], *new, *lines[at + 1 :]])
-    place = next(
-        (at for at in range(begin + 1, end) if re.match(rf"#\s*{name} *=", lines[at])), begin
+    for index in range(begin + 1, end):
+        if re.match(rf"\s*{name}\s*=", lines[index]):
+            return "\n".join([*lines[:index], *new, *lines[index + 1 :]])
+    position = next(
+        (index for index in range(begin + 1, end) if re.match(rf"#\s*{name} *=", lines[index])),
+        begin,
     )
-    while place + 1 < end and re.match(r"\s+#", lines[place + 1]):
-        place += 1  # its comment goes on there
-    return "\n".join([*lines[: place + 1], *new, *lines[place + 1 :]])
+    while position + 1 < end and re.match(r"\s+#", lines[position + 1]):
+        position += 1  # skip the continuation lines of the key's comment
+    return "\n".join([*lines[: position + 1], *new, *lines[position + 1 :]])
 
 
 def _merged(tree: dict[str, Any], section: str, name: str, value: object) -> object:
-    """What the file should say then."""
+    """Return the parsed tree that the file should have after the change."""
     merged = json.loads(json.dumps(tree, default=str))
     inner = merged
-    for word in section.split("."):
-        if value is None and word not in inner:
+    for part in section.split("."):
+        if value is None and part not in inner:
             return merged
-        inner = inner.setdefault(word, {})
+        inner = inner.setdefault(part, {})
     if value is None:
         inner.pop(name, None)
     else:
@@ -122,10 +130,10 @@ def _tree(text: str) -> object:
 def _toml(value: object) -> str:
     if isinstance(value, Mapping):
         pairs = [
-            f"{key if _BARE.fullmatch(key) else json.dumps(key)} = {_toml(one)}"
-            for key, one in value.items()
+            f"{key if _BARE.fullmatch(key) else json.dumps(key)} = {_toml(item)}"
+            for key, item in value.items()
         ]
         return f"{{ {', '.join(pairs)} }}"
     return json.dumps(
         value, ensure_ascii=False
-    )  # text, numbers and lists of them are alike in both
+    )  # Strings, numbers and lists of them look the same in JSON and TOML.

@@ -1,4 +1,4 @@
-"""The join token of a host that becomes a node: where it is until then, and whether it is needed at all."""
+"""Decide whether a host needs a join token during installation, and obtain the token."""
 
 from __future__ import annotations
 
@@ -19,9 +19,11 @@ _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE
 
 
 def token_to_join(token: str, join: Sequence[str], data_dir: Path) -> str:
-    """`token`, or what a terminal is asked for. Empty: this host is a node of that cluster already, or
-    nobody wants it to join one. Raises CommandError for a node of another cluster, and where there is no
-    token."""
+    """Return the join token to store, prompting for it on a terminal if `token` is empty.
+
+    Return "" if the host already belongs to that cluster or is not joining one. Raise CommandError
+    if the host belongs to another cluster or no token is available.
+    """
     if not token:
         if not join or (data_dir / CA_FILE).exists() or Path(TOKEN_FILE).exists():
             return ""

@@ -1,4 +1,4 @@
-"""Refuse to make a root service of files that another account can replace."""
+"""Checks that a root service does not depend on files that another account can replace."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ def check_root_only(program: str, config: Path, *, is_one_file: bool) -> None:
     """Raise CommandError if an account other than root can change what the service runs."""
     paths = [Path(program), config]
     if not is_one_file:
-        paths += [Path(sys.executable), Path(os.__file__), *_below(Path(cube.__file__).parent)]
+        paths += [Path(sys.executable), Path(os.__file__), *_walk(Path(cube.__file__).parent)]
         if sys.prefix != sys.base_prefix:
-            paths += _below(Path(sys.prefix))
+            paths += _walk(Path(sys.prefix))
     checked: set[Path] = set()
     for path in paths:
         if (weak := replaceable_part(path, checked)) is None:
@@ -37,18 +37,20 @@ def check_root_only(program: str, config: Path, *, is_one_file: bool) -> None:
 
 
 def check_data_directory(data_dir: Path, user: str, config: Path) -> None:
-    """Raise CommandError unless the service of `user` (empty: root) can have the directory to itself.
+    """Raise CommandError unless the service can have exclusive use of the data directory.
 
-    Root writes there, or gives everything in it to `user` at each start.
+    An empty `user` means root. Root either writes to the directory or, at each start, makes `user`
+    the owner of everything in it.
     """
-    directory = Path("/", data_dir)  # a service starts in /
+    directory = Path("/", data_dir)  # a service's working directory is /
     what = f"refusing to use {directory} as the data directory"
-    elsewhere = "--data-dir /var/lib/cube"
-    # Each parent by itself, so that sticky ones fail too: another account could create the entry first.
+    default_dir_hint = "--data-dir /var/lib/cube"
+    # Check each parent separately so that sticky directories fail too, because another account
+    # could create the entry first.
     parents = (replaceable_part(parent, set()) for parent in reversed(directory.parents))
     if weak := next(filter(None, parents), None):
         why = f"an account other than root can change {weak}, and could become root that way"
-        raise CommandError(FAILED, what, why, elsewhere)
+        raise CommandError(FAILED, what, why, default_dir_hint)
     if not _is_private_to(directory, user) and (weak := replaceable_part(directory, set())):
         why = (
             f"an account other than root can change {weak}, and could take over the agent that way"
@@ -58,48 +60,48 @@ def check_data_directory(data_dir: Path, user: str, config: Path) -> None:
         raise CommandError(FAILED, what, why, hint)
     if user and (config.is_relative_to(directory) or _has_other_files(directory)):
         why = f"it is not only the agent's, and user {user} would become the owner of all its files"
-        raise CommandError(FAILED, what, why, elsewhere)
+        raise CommandError(FAILED, what, why, default_dir_hint)
 
 
 def _is_private_to(directory: Path, user: str) -> bool:
     with contextlib.suppress(KeyError, OSError):
-        about = directory.lstat()
-        is_shared = about.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
-        return about.st_uid == pwd.getpwnam(user).pw_uid and not is_shared
+        info = directory.lstat()
+        is_shared = info.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+        return info.st_uid == pwd.getpwnam(user).pw_uid and not is_shared
     return False
 
 
 def _has_other_files(directory: Path) -> bool:
-    """Return whether the directory has files although no agent has used it."""
+    """Return True if the directory contains files but has never been used by an agent."""
     names = set(os.listdir(directory)) - {"lost+found"} if directory.is_dir() else set()
     return bool(names) and LOCK_FILE not in names
 
 
 def replaceable_part(path: Path, checked: set[Path]) -> Path | None:
-    """Return the first step to `path`, links included, that is not root's alone.
+    """Return the first component of `path` that a non-root account can change, or None.
 
-    Steps in `checked` are skipped, and new ones are added to it.
+    Symlinks are followed. Components in `checked` are skipped, and new ones are added to it.
     """
     for step in (*reversed(path.parents), path):
         if step in checked or not os.path.lexists(step):
             continue
         checked.add(step)
-        about = step.lstat()
-        if about.st_uid != 0:
+        info = step.lstat()
+        if info.st_uid != 0:
             return step
-        if stat.S_ISLNK(about.st_mode):
+        if stat.S_ISLNK(info.st_mode):
             if weak := replaceable_part(step.parent / step.readlink(), checked):
                 return weak
             continue
-        is_shared = about.st_mode & stat.S_IWOTH or (about.st_mode & stat.S_IWGRP and about.st_gid)
-        # In a sticky directory, others cannot replace root's entries.
-        is_sticky = step != path and about.st_mode & stat.S_ISVTX
+        is_shared = info.st_mode & stat.S_IWOTH or (info.st_mode & stat.S_IWGRP and info.st_gid)
+        # In a sticky directory, other users cannot replace root's entries.
+        is_sticky = step != path and info.st_mode & stat.S_ISVTX
         if is_shared and not is_sticky:
             return step
     return None
 
 
-def _below(top: Path) -> Iterator[Path]:
+def _walk(top: Path) -> Iterator[Path]:
     yield top
-    # Installers leave a world-writable lock file, which is never run.
+    # Installers leave a world-writable lock file, which is never executed.
     yield from (path for path in top.rglob("*") if path != top / ".lock")

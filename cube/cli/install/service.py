@@ -1,4 +1,4 @@
-"""The agent becomes a systemd service of this host, or stops being one."""
+"""Install and uninstall the agent as a systemd service."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ from cube.cli.exits import FAILED, NOT_FOUND, TIMED_OUT, CommandError
 from cube.cli.install import systemd
 from cube.cli.install.host import (
     PROGRAM,
-    as_root,
+    check_data_dir_unused,
     check_host,
-    check_nobody_runs,
     find_program,
     groups_of,
     make_user,
     place,
     read_config,
+    sudo_prefix,
     write,
 )  # fmt: skip
 from cube.cli.install.host_config import changed, template, values_of
 from cube.cli.install.join_token import TOKEN_FILE, token_to_join
 from cube.cli.install.ownership import check_data_directory, check_root_only
 from cube.cli.install.systemd import NAME, UNIT
-from cube.cli.install.unit_file import CONFIG, MARK, UnitSettings, unit
+from cube.cli.install.unit_file import CONFIG, GENERATED_HEADER, UnitSettings, unit
 from cube.cli.output import note, out
 from cube.cli.tokenfile import read_token
 from cube.config import Config
@@ -46,17 +46,22 @@ from cube.model.parsing.addresses import is_loopback, join_address
 from cube.model.units import plural
 from cube.network.adapters.linux.tools import attempt
 
-READY_S = 60.0  # an agent takes a second, joining some more; a cluster that is away takes any time
-LOOK_S = 0.2
-PATIENCE_MS = 10_000  # of tasks that are stopped, as without a stop_timeout
+# An agent starts in a second and joins in a few more, but waits indefinitely for an unreachable
+# cluster.
+READY_TIMEOUT_S = 60.0
+POLL_INTERVAL_S = 0.2
+STOP_TIMEOUT_MS = 10_000  # grace period for stopped tasks, equal to the default stop_timeout
 
 
 def install(
     join_token: str | None, token_file: str | None, user: str | None, flags: Mapping[str, Any]
 ) -> None:
-    """The agent runs as this host's service, and is ready. `flags`: see values_of. Raises CommandError."""
+    """Install and start the agent's service, and wait until it is ready.
+
+    See `values_of` for `flags`. Raise CommandError on failure.
+    """
     conceal_join_token()
-    token = os.environ.pop("CUBE_JOIN_TOKEN", "")  # nor is it for the programs that are run here
+    token = os.environ.pop("CUBE_JOIN_TOKEN", "")  # keep the token away from child processes
     check_host("install")
     if join_token or token_file:
         token = join_token or read_token(token_file or "", "join token")
@@ -65,19 +70,19 @@ def install(
         found = re.search(r"^User=(.+)$", unit_before, re.MULTILINE)
         user = found[1] if found else ""
     user = "" if user == "root" else user
-    # Also with a user: the unit's ExecStartPre lines run the program as root.
+    # This applies even with a service user, because the unit's ExecStartPre lines run as root.
     check_root_only(find_program(), Path(CONFIG), is_one_file=PROGRAM in os.environ)
-    before = systemd.look()
+    before = systemd.service_status()
     text = _read(CONFIG)
     text = changed(text or template(), values_of(flags, text), CONFIG)
     config = read_config(text)
     check_data_directory(Path(config.node.data_dir), user, Path(CONFIG))
     config = place(config)
     if not before.is_active:
-        check_nobody_runs(Path(config.node.data_dir))
+        check_data_dir_unused(Path(config.node.data_dir))
     if user:
         make_user(user, Path(config.node.data_dir))
-        # Not that of its HOME.
+        # Set the data directory explicitly, or the agent would use one in the user's home.
         text = changed(text, {"node.data_dir": config.node.data_dir}, CONFIG)
     if token := token_to_join(token, flags["join"], Path(config.node.data_dir)):
         write(TOKEN_FILE, token + "\n", 0o600, user)
@@ -89,18 +94,18 @@ def install(
         groups=groups_of(user),
         runs_processes=runs_processes(config),
     )
-    _keep_own(unit_before)
+    _back_up_custom_unit(unit_before)
     has_changed = write(CONFIG, text, 0o644) | write(UNIT, unit(settings), 0o644)
     ready = _start(before, has_changed=has_changed)
-    _forget_token()  # it is a member now, and needs none
+    _remove_join_token()  # the node has joined and no longer needs the token
     _warn_of_firewalld(config)
-    _tell(config, ready, has_changed=has_changed or not before.is_active)
+    _print_summary(config, ready, has_changed=has_changed or not before.is_active)
 
 
 def _warn_of_firewalld(config: Config) -> None:
-    """Print the command that firewalld needs, if it runs and does not trust Cube's interfaces yet."""
+    """Print the firewalld command to run if firewalld is active and blocks Cube's interfaces."""
     interface = config.network.interface
-    with contextlib.suppress(Unavailable):  # it is not installed
+    with contextlib.suppress(Unavailable):  # firewalld is not installed
         is_running = attempt("firewall-cmd", "--state").returncode == 0
         query = ("--zone=trusted", f"--query-interface={interface}+")
         if is_running and attempt("firewall-cmd", *query).returncode:
@@ -115,75 +120,79 @@ def _read(path: str) -> str:
         return ""
 
 
-def _keep_own(unit_before: str) -> None:
-    """A service file that a person has written is not lost."""
-    if unit_before and not unit_before.startswith(MARK):
+def _back_up_custom_unit(unit_before: str) -> None:
+    """Back up the existing unit file if it was written manually."""
+    if unit_before and not unit_before.startswith(GENERATED_HEADER):
         write(f"{UNIT}.old", unit_before, 0o644)
         note(f"kept the service file that was there as {UNIT}.old")
 
 
-def _forget_token() -> None:
+def _remove_join_token() -> None:
     if Path(TOKEN_FILE).exists():
         Path(TOKEN_FILE).unlink()
         write(CONFIG, changed(_read(CONFIG), {"auth.join_token_file": None}, CONFIG), 0o644)
 
 
 def _start(before: systemd.Service, *, has_changed: bool) -> str:
-    """The agent runs as the files say, and is ready: its own sentence. Raises CommandError, with the end of
-    its log."""
+    """Start or restart the service as needed, and return the agent's status once it is ready.
+
+    On failure, raise CommandError with the end of the agent's log.
+    """
     if has_changed:
         systemd.call("daemon-reload")
     systemd.call("enable", "--quiet", NAME)
     is_new = has_changed or not before.is_active
-    if is_new:  # one that systemd starts every second must not be taken for the new one
+    # Stop first, so that an old agent in a restart loop is not mistaken for the new one.
+    if is_new:
         systemd.call("stop", NAME)
-        before = systemd.look()  # it goes on counting restarts, or begins again at 0
+        # Reread the restart counter, which stopping may or may not have reset.
+        before = systemd.service_status()
     end = systemd.journal_end()
     if is_new:
         systemd.call("start", "--no-block", NAME)
-    shown, deadline = "", time.monotonic() + READY_S
+    shown, deadline = "", time.monotonic() + READY_TIMEOUT_S
     while True:
-        seen = systemd.look()
-        has_begun = not is_new or seen.run not in ("", before.run)
-        if has_begun and seen.state == "active" and is_ready(seen.told):
-            return seen.told
-        if has_begun and (
-            seen.state == "failed" or (is_new and seen.restarts not in (0, before.restarts))
+        service = systemd.service_status()
+        has_started = not is_new or service.run not in ("", before.run)
+        if has_started and service.state == "active" and is_ready(service.told):
+            return service.told
+        if has_started and (
+            service.state == "failed" or (is_new and service.restarts not in (0, before.restarts))
         ):
-            ended = f"the agent ended with exit code {seen.exit_code}"
+            ended = f"the agent ended with exit code {service.exit_code}"
             raise CommandError(
-                FAILED, ended if seen.state == "failed" else "the agent ends whenever systemd starts it",
+                FAILED, ended if service.state == "failed" else "the agent ends whenever systemd starts it",
                 systemd.log_since(end), f"journalctl -u {NAME}    shows all of its log",
             )  # fmt: skip
-        if has_begun and seen.told != shown:
-            shown = seen.told
+        if has_started and service.told != shown:
+            shown = service.told
             note(shown)
         if time.monotonic() > deadline:
             raise CommandError(
                 TIMED_OUT, "the agent is running, but not ready yet", systemd.log_since(end) or shown,
                 f"systemctl status {NAME}    shows when it is; it keeps trying",
             )  # fmt: skip
-        time.sleep(LOOK_S)
+        time.sleep(POLL_INTERVAL_S)
 
 
-def _tell(config: Config, ready: str, *, has_changed: bool) -> None:
+def _print_summary(config: Config, ready: str, *, has_changed: bool) -> None:
     advertise = config.bind.advertise
     out(ready if has_changed else f"nothing changed; {ready}")
     out(f"  service            {NAME}: systemctl status {NAME}, journalctl -u {NAME}")
     out(f"  configuration      {CONFIG}")
     out(f"  API and dashboard  https://{join_address(advertise, config.bind.http)}/ui/")
     if is_loopback(advertise):
-        here = SystemHost().address() or "ADDRESS"
+        host_address = SystemHost().address() or "ADDRESS"
         out("  other hosts        cannot reach this node; to let them join:")
-        out(f"                     {as_root()}cube agent install --advertise {here}")
+        out(f"                     {sudo_prefix()}cube agent install --advertise {host_address}")
     else:
         out(
-            f"  next host          {as_root()}cube cluster join-token    prints the line to paste there"
+            f"  next host          {sudo_prefix()}cube cluster join-token    prints the line to paste there"
         )
 
 
 def uninstall(*, stop_tasks: bool) -> None:
-    """The agent is no service of this host any more. Raises CommandError."""
+    """Stop and remove the agent's service. Raise CommandError on failure."""
     check_host("uninstall")
     is_installed = Path(UNIT).exists()
     if not is_installed and not stop_tasks:
@@ -193,19 +202,20 @@ def uninstall(*, stop_tasks: bool) -> None:
     except CommandError:
         if stop_tasks:
             raise
-        config = read_config("")  # a file with mistakes is no obstacle
+        config = read_config("")  # an invalid config file must not block uninstalling
     data_dir = Path(config.node.data_dir)
     if is_installed:
         text = _read(UNIT)
-        _keep_own(text)
-        # After its usual signal an agent is expected back, and the cluster would wait for it.
+        _back_up_custom_unit(text)
+        # After SIGTERM, the cluster would expect the agent to return and would wait for it.
         write(UNIT, text.replace("\nKillMode=", "\nKillSignal=SIGINT\nKillMode="), 0o644)
         systemd.call("daemon-reload")
         systemd.call("disable", "--quiet", "--now", NAME)
         Path(UNIT).unlink()
         systemd.call("daemon-reload")
-        with contextlib.suppress(CommandError):  # a file with mistakes is no obstacle
-            _forget_token()
+        # an invalid config file must not block uninstalling
+        with contextlib.suppress(CommandError):
+            _remove_join_token()
         note("removed the service; the agent has stopped")
     if stop_tasks:
         note(f"stopped {plural(_stop_tasks(config) if data_dir.exists() else 0, 'task')}")
@@ -213,7 +223,7 @@ def uninstall(*, stop_tasks: bool) -> None:
         note(
             "tasks of this host keep running; other nodes of its cluster replace them within seconds"
         )
-        note(f"to stop them: {as_root()}cube agent uninstall --stop-tasks")
+        note(f"to stop them: {sudo_prefix()}cube agent uninstall --stop-tasks")
     note(f"what stays: {data_dir} (this node's state), volumes, {CONFIG}")
     for leftover in _leftovers():
         note(f"  and {leftover}")
@@ -234,10 +244,10 @@ def _leftovers() -> list[str]:
 
 
 def _stop_tasks(config: Config) -> int:
-    """How many ran."""
+    """Stop this host's tasks and return how many were running."""
     from cube.agent.offline.cleanup import end_tasks_now
 
     try:
-        return end_tasks_now(config, PATIENCE_MS)
+        return end_tasks_now(config, STOP_TIMEOUT_MS)
     except Unavailable as error:
         raise CommandError(FAILED, "cannot stop the tasks", str(error)) from None

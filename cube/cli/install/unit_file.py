@@ -1,20 +1,22 @@
-"""The systemd unit of this host's agent, as text."""
+"""Generate the systemd unit file for the agent."""
 
 from __future__ import annotations
 
 import msgspec
 
 from cube.agent.confined import CONFINED
-from cube.agent.runtime.fatal_errors import FINAL
+from cube.agent.runtime.fatal_errors import NO_RESTART_EXIT_CODES
 from cube.cli.install.systemd import NAME
 
-MARK = "# `cube agent install` writes this file."  # how it begins
+# marks the start of a generated unit file
+GENERATED_HEADER = "# `cube agent install` writes this file."
 CONFIG = "/etc/cube/cube.toml"
 _PLAIN = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789/._+-")
 
-# What the agent and the programs of its network do is all that these let through. Everything that it starts
-# inherits them, so they are not for a node that runs plain processes: those may do what they could do
-# without Cube (mount, trace, sandbox, 32-bit programs), and what they mount is the host's to see.
+# These settings allow only what the agent and its networking tools need. Child processes inherit
+# them, so they are not used on nodes that run process tasks. Such tasks may do anything that they
+# could do without Cube (mount, trace, sandbox, run 32-bit programs), and their mounts must be
+# visible to the host.
 _CONFINING = f"""\
 Environment={CONFINED}=1
 NoNewPrivileges=yes
@@ -29,9 +31,10 @@ SystemCallArchitectures=native
 SystemCallFilter=~@clock @cpu-emulation @module @mount @obsolete @raw-io @reboot @swap
 SystemCallErrorNumber=EPERM
 """
-# NET_ADMIN and NET_RAW: ip, nft, iptables, WireGuard. SYS_PTRACE: which program has a port. SYS_RESOURCE:
-# more open files, and last in line when memory runs out. SYS_ADMIN: network namespaces, for the path
-# probe and the filters of containers. The others: files and processes of tasks.
+# NET_ADMIN and NET_RAW are for ip, nft, iptables and WireGuard. SYS_PTRACE finds the program that
+# holds a port. SYS_RESOURCE raises the open-file limit and lowers the OOM score. SYS_ADMIN is for
+# network namespaces, used by the path probe and container filters. The rest are for managing the
+# files and processes of tasks.
 _AS_ROOT = (
     "CapabilityBoundingSet=CAP_NET_ADMIN CAP_NET_RAW CAP_NET_BIND_SERVICE CAP_CHOWN CAP_FOWNER "
     "CAP_DAC_OVERRIDE CAP_DAC_READ_SEARCH CAP_SETUID CAP_SETGID CAP_KILL CAP_SYS_PTRACE "
@@ -40,7 +43,11 @@ _AS_ROOT = (
 
 
 class UnitSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """`user` empty: root. `groups`: further ones of that user. `runs_processes`: not only containers."""
+    """The settings that determine the unit file.
+
+    An empty `user` means root. `groups` lists the user's supplementary groups. `runs_processes` is
+    True if the node runs process tasks as well as containers.
+    """
 
     program: str
     data_dir: str = ""
@@ -50,12 +57,12 @@ class UnitSettings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def unit(settings: UnitSettings) -> str:
-    """The whole file, the same for the same settings."""
+    """Return the text of the unit file, which depends only on `settings`."""
     confining = ""
     if not settings.runs_processes:
         confining = _CONFINING + ("CapabilityBoundingSet=\n" if settings.user else _AS_ROOT)
     return f"""\
-{MARK} For changes of your own: systemctl edit {NAME}
+{GENERATED_HEADER} For changes of your own: systemctl edit {NAME}
 [Unit]
 Description=Cube agent
 Wants=network-online.target
@@ -69,7 +76,7 @@ ExecReload=/bin/kill -HUP $MAINPID
 Restart=always
 RestartSec=1
 # Only a person can mend these: configuration, data of another cluster, too old a release, a removed node.
-RestartPreventExitStatus={" ".join(map(str, FINAL))}
+RestartPreventExitStatus={" ".join(map(str, NO_RESTART_EXIT_CODES))}
 WatchdogSec=30
 # Tasks outlive the agent: only its own process is ended.
 KillMode=process
@@ -102,7 +109,7 @@ ExecStartPre=+/bin/chown -R {settings.user}: {data_dir}
 
 
 def _quoted(path: str) -> str:
-    """As systemd.service(5) reads a command line."""
+    """Quote a path for a command line as described in systemd.service(5)."""
     if set(path) <= _PLAIN:
         return path
     escaped = path.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%").replace("$", "$$")

@@ -1,1 +1,1 @@
-"""Commands that wait: what they watch, and how they show it."""
+"""Progress tracking and display for commands that wait."""

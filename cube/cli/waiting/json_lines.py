@@ -1,5 +1,7 @@
-"""`-o json` of commands that wait: a JSON object a line. The first says what was changed, the last how it
-ended, and those between tell of tasks. docs/scripts.md has the fields.
+"""The `-o json` output of commands that wait, with one JSON object per line.
+
+The first line describes the change, the last line the outcome, and the lines in between report task
+updates. docs/scripts.md documents the fields.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ from collections.abc import Container, Sequence
 import click
 import msgspec
 
-from cube.cli.errors import in_words
+from cube.cli.errors import to_command_error
 from cube.cli.exits import INTERRUPTED, OK, TIMED_OUT
 from cube.cli.output import out
 from cube.cli.waiting.progress import Display, Lines
@@ -21,7 +23,11 @@ from cube.model.views.tasks import TaskChanged, TaskView
 
 
 class _Change(msgspec.Struct, frozen=True, kw_only=True, tag="change", tag_field="event"):
-    """`changed` False: it was so already. `version`: of the job; 0 where there is no job."""
+    """The first output line, which describes the requested change.
+
+    `changed` is False if the request had no effect. `version` is the job's version, or 0 if no job
+    is involved.
+    """
 
     at: str
     job: str = ""
@@ -33,7 +39,7 @@ class _Change(msgspec.Struct, frozen=True, kw_only=True, tag="change", tag_field
 
 
 class _Task(msgspec.Struct, frozen=True, kw_only=True, tag="task", tag_field="event"):
-    """Of a task that is in another state now, or on another node. `node` empty: none yet."""
+    """An output line for a task whose state or node has changed. `node` is empty until it is placed."""
 
     at: str
     job: str
@@ -47,8 +53,11 @@ class _Task(msgspec.Struct, frozen=True, kw_only=True, tag="task", tag_field="ev
 
 
 class _Outcome(msgspec.Struct, frozen=True, kw_only=True, tag="outcome", tag_field="event"):
-    """`result`: done, detached, waiting (for a person to promote canaries), failed, timed_out or
-    interrupted. `code`: the exit code."""
+    """The last output line, which describes how the command ended.
+
+    `result` is done, detached, waiting (for a user to promote canaries), failed, timed_out or
+    interrupted. `code` is the exit code.
+    """
 
     at: str
     result: str
@@ -66,7 +75,7 @@ class _Outcome(msgspec.Struct, frozen=True, kw_only=True, tag="outcome", tag_fie
 
 
 class TaskLines(Display):
-    """Tasks as JSON."""
+    """A display that prints task updates as JSON lines."""
 
     def __init__(self) -> None:
         self._lines = Lines()
@@ -76,7 +85,7 @@ class TaskLines(Display):
         for task in self._lines.changed(tasks):
             _print(
                 _Task(
-                    at=_at(), job=task.job, group=task.group, task=task.name,
+                    at=_timestamp(), job=task.job, group=task.group, task=task.name,
                     version=task.version, node=task.node_name or "", state=task.state,
                     health=task.health, message=task.message or task.reason,
                 )
@@ -84,7 +93,7 @@ class TaskLines(Display):
 
 
 class JsonReport:
-    """What one command tells of itself as JSON; nothing without `-o json` (`is_told`)."""
+    """The JSON report of one command. It prints nothing unless `is_told` is True (`-o json`)."""
 
     def __init__(self, *, is_told: bool) -> None:
         self._is_told = is_told
@@ -92,14 +101,14 @@ class JsonReport:
         self._change = _Change(at="", changed=False)
 
     def change(self, answer: JobChanged | TaskChanged | NodeChanged) -> None:
-        """What the API answered to the write."""
+        """Record and print the API's response to the write request."""
         if isinstance(answer, JobChanged):
-            about = {"job": answer.name, "deployment": answer.deployment_id or ""}
+            subject = {"job": answer.name, "deployment": answer.deployment_id or ""}
         else:
-            about = {"task" if isinstance(answer, TaskChanged) else "node": answer.name}
+            subject = {"task" if isinstance(answer, TaskChanged) else "node": answer.name}
         version = answer.version if isinstance(answer, JobChanged) else 0
-        at = _at()
-        change = _Change(at=at, changed=answer.changed, version=version, **about)
+        at = _timestamp()
+        change = _Change(at=at, changed=answer.changed, version=version, **subject)
         self._change = change
         self._print(change)
 
@@ -107,28 +116,30 @@ class JsonReport:
         self._end(result, OK, message, addresses=tuple(addresses))
 
     def failed(self, error: BaseException, *, has_address: bool) -> None:
-        """Whatever ends the command ends its lines; a bug has no words of its own."""
-        told = in_words(error, has_address=has_address)
-        if told is None:
-            # Abort: Ctrl-C, or no input, at a question.
+        """Print the outcome line for the error that ended the command. Unexpected errors get none."""
+        command_error = to_command_error(error, has_address=has_address)
+        if command_error is None:
+            # click raises Abort on Ctrl-C or end of input at a prompt.
             is_user = isinstance(error, KeyboardInterrupt | click.Abort) or (
                 getattr(error, "exit_code", None) == INTERRUPTED
             )
             if is_user:
                 self._end("interrupted", INTERRUPTED, "stopped watching")
             return
-        result = "timed_out" if told.code == TIMED_OUT else "failed"
-        self._end(result, told.code, told.what, told.why, told.hint)
+        result = "timed_out" if command_error.code == TIMED_OUT else "failed"
+        self._end(
+            result, command_error.code, command_error.what, command_error.why, command_error.hint
+        )
 
     def _end(
         self, result: str, code: int, message: str, why: str = "", hint: str = "",
         addresses: tuple[str, ...] = (),
     ) -> None:  # fmt: skip
-        about = self._change
+        subject = self._change
         self._print(
             _Outcome(
-                at=_at(), result=result, code=code, job=about.job, version=about.version,
-                deployment=about.deployment, task=about.task, node=about.node, message=message, why=why,
+                at=_timestamp(), result=result, code=code, job=subject.job, version=subject.version,
+                deployment=subject.deployment, task=subject.task, node=subject.node, message=message, why=why,
                 hint=hint, addresses=addresses, seconds=round(time.monotonic() - self._began, 1),
             )
         )  # fmt: skip
@@ -138,8 +149,8 @@ class JsonReport:
             _print(line)
 
 
-def _at() -> str:
-    """As the API writes times."""
+def _timestamp() -> str:
+    """Return the current time in the API's timestamp format."""
     return now().isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 

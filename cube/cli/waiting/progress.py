@@ -1,7 +1,7 @@
-"""Tasks on their way, shown: a line per change of state, or on a terminal bars, redrawn in place.
+"""Show task progress as one line per state change, or as live bars on a terminal.
 
-This is our own code rather than `rich`, which takes 50 ms to load and 2 MB of the one-file program, and
-would still leave it to us which rows matter on a small screen.
+`rich` is not used because it takes 50 ms to import, adds 2 MB to the single-file program, and would
+not solve the problem of choosing rows for a small screen.
 """
 
 from __future__ import annotations
@@ -13,18 +13,19 @@ from collections.abc import Container, Sequence
 import msgspec
 
 from cube.cli.exits import clean
-from cube.cli.job_state import serves, word_of
+from cube.cli.job_state import display_state, serves
 from cube.cli.output import Style, note, until
 from cube.cli.waiting.screen import Screen, terminal_size
 from cube.model.units import format_duration
 from cube.model.views.tasks import TaskView
 
 BAR_WIDTH = 10
-TASKS_MAX = 12  # with a line each; of more, each group has one
-TROUBLES_MAX = 3  # tasks of those groups that are named because they fail
-_TOGETHER_MIN = 4  # so many tasks of a group in the same state on the same node share a line
-_ROWS_KEPT = 2  # of a terminal: the summary, and the line the cursor is on
-_WORD_CHARS = 9  # of most states: what has to fit beside name, node and bar
+TASKS_MAX = 12  # With more tasks than this, show one row per group instead of one per task.
+TROUBLES_MAX = 3  # maximum number of failing tasks listed below the group rows
+# This many tasks of a group with the same state and node are combined into one line.
+_COMBINE_MIN = 4
+_ROWS_RESERVED = 2  # terminal rows reserved for the summary and the cursor
+_STATE_CHARS = 9  # width reserved for the state, next to the name, node and bar
 _TROUBLE = ("failed", "rejected", "lost", "unhealthy")
 _STEPS = {
     "pending": 0, "scheduled": 1, "preparing": 2, "starting": 4, "running": 6, "completed": BAR_WIDTH,
@@ -32,46 +33,53 @@ _STEPS = {
 
 
 def steps_of(task: TaskView) -> int:
-    """How far it is, of BAR_WIDTH."""
+    """Return a task's progress on a scale from 0 to BAR_WIDTH."""
     return BAR_WIDTH if serves(task) else _STEPS.get(task.state, 0)
 
 
 class Display:
-    """Where the tasks of a command that waits are shown. `due_at`: when the wait is given up, if it gets no
-    further."""
+    """The base class for displays of task progress while a command waits.
+
+    `due_at` is the time at which the wait fails if there is no further progress.
+    """
 
     due_at: str | None = None
 
     def update(self, tasks: Sequence[TaskView], behind: Container[str] = ()) -> None:
-        """`behind`: ids of those that have to be replaced or to end: however well they run, they are not
-        what is waited for."""
+        """Show the current state of the tasks.
+
+        `behind` holds the ids of tasks that must be replaced or stopped. They do not count as done,
+        even if they are healthy.
+        """
 
     def tell(self, text: str) -> None:
-        """What is waited for now; empty: nothing to tell."""
+        """Show what the command is currently waiting for. An empty text means no message."""
 
     def pause(self) -> None:
-        """Something else is printed next."""
+        """Prepare the display for other output to be printed."""
 
     def interrupted(self) -> None:
-        """Ctrl-C was pressed, and something else is printed next."""
+        """Prepare the display for other output after Ctrl-C was pressed."""
 
 
 class Lines(Display):
-    """One line per change of state. A text that changes in between, such as a countdown, is no such
-    change."""
+    """A display that prints one line per state change.
+
+    A change in the message alone, such as a countdown, does not produce a line.
+    """
 
     def __init__(self) -> None:
         self._last: dict[str, tuple[str, str, str]] = {}
-        self._told = ""
+        self._status_text = ""
 
     def update(self, tasks: Sequence[TaskView], behind: Container[str] = ()) -> None:
         del behind
         together: dict[tuple[str, str, str], list[TaskView]] = {}
         for task in self.changed(tasks):
-            key = (task.group, task.node_name or "–", _words(task) + _why(task))
+            key = (task.group, task.node_name or "–", _state_text(task) + _why(task))
             together.setdefault(key, []).append(task)
         for (_, node, word), changed in together.items():
-            if len(changed) < _TOGETHER_MIN:
+            if len(changed) < _COMBINE_MIN:
                 for task in changed:
                     note(f"  {task.name}  {node}  {word}")
             else:
@@ -79,29 +87,29 @@ class Lines(Display):
                 note(f"  {names}  {node}  {word}")
 
     def changed(self, tasks: Sequence[TaskView]) -> list[TaskView]:
-        """Those that are in another state, or on another node, than at the last call."""
+        """Return the tasks whose state or node has changed since the previous call."""
         found = []
         for task in tasks:
-            waits = task.reason if task.node_id is None else ""
-            state = (_words(task), task.node_name or "–", waits)
+            wait_reason = task.reason if task.node_id is None else ""
+            state = (_state_text(task), task.node_name or "–", wait_reason)
             if self._last.get(task.name) != state:
                 self._last[task.name] = state
                 found.append(task)
         return found
 
     def tell(self, text: str) -> None:
-        """Once."""
-        if text and text != self._told:
-            self._told = text
+        """Print the text, unless it is the same as the previous one."""
+        if text and text != self._status_text:
+            self._status_text = text
             note(f"  {text}")
 
     def interrupted(self) -> None:
         if sys.stderr.isatty():
-            note()  # after the ^C that it shows
+            note()  # end the line on which the terminal echoed ^C
 
 
 class _Row(msgspec.Struct, frozen=True):
-    """`done`: of BAR_WIDTH."""
+    """One row of the progress display. `done` ranges from 0 to BAR_WIDTH."""
 
     name: str
     node: str
@@ -111,32 +119,35 @@ class _Row(msgspec.Struct, frozen=True):
 
 
 class Bars(Display):
-    """One bar per task; with many tasks one per group, and the tasks that fail. They are gone when what is
-    waited for has come: what stays on the terminal is the result."""
+    """A terminal display with one progress bar per task.
+
+    With many tasks, it shows one bar per group plus the failing tasks. The bars are erased when the
+    wait ends, so that only the result stays on the screen.
+    """
 
     def __init__(self, style: Style | None = None) -> None:
         self._style = style
         self._screen = Screen()
         self._began = time.monotonic()
-        self._told = ""
+        self._status_text = ""
 
     def update(self, tasks: Sequence[TaskView], behind: Container[str] = ()) -> None:
         columns, height = terminal_size()
-        height = max(1, height - _ROWS_KEPT)
+        height = max(1, height - _ROWS_RESERVED)
         if len(tasks) <= min(TASKS_MAX, height):
             rows = [_row(task, behind) for task in tasks]
         else:
-            rows = _of_groups(tasks, behind)[:height]
-        lines = self._drawn(rows, columns - 1)
+            rows = _group_rows(tasks, behind)[:height]
+        lines = self._render(rows, columns - 1)
         lines.append(f"  {self._summary(tasks, behind)}"[: columns - 1])
         self._screen.draw(lines)
 
-    def _drawn(self, rows: Sequence[_Row], width: int) -> list[str]:
-        """Where there is no room for all columns, the nodes are left out, then the bars."""
+    def _render(self, rows: Sequence[_Row], width: int) -> list[str]:
+        """Render the rows. If the terminal is too narrow, omit the nodes and then the bars."""
         names = max((len(row.name) for row in rows), default=0)
         nodes = max((len(row.node) for row in rows), default=0)
-        has_bars = 2 + names + BAR_WIDTH + 5 + _WORD_CHARS <= width
-        has_nodes = nodes > 0 and 2 + names + 2 + nodes + BAR_WIDTH + 5 + _WORD_CHARS <= width
+        has_bars = 2 + names + BAR_WIDTH + 5 + _STATE_CHARS <= width
+        has_nodes = nodes > 0 and 2 + names + 2 + nodes + BAR_WIDTH + 5 + _STATE_CHARS <= width
         lines = []
         for row in rows:
             head = f"  {row.name:<{names}}  "
@@ -151,19 +162,20 @@ class Bars(Display):
         return lines
 
     def _summary(self, tasks: Sequence[TaskView], behind: Container[str]) -> str:
-        there = [task for task in tasks if _done(task, behind) == BAR_WIDTH]
-        word = max((word_of(task) for task in there), default="running")
-        if any(task.id in behind for task in tasks):  # others run, too
+        finished = [task for task in tasks if _done(task, behind) == BAR_WIDTH]
+        word = max((display_state(task) for task in finished), default="running")
+        # outdated tasks are running too, so "running" would mislead
+        if any(task.id in behind for task in tasks):
             word = "done"
-        text = self._told or f"{len(there)} of {len(tasks)} {word}"
+        text = self._status_text or f"{len(finished)} of {len(tasks)} {word}"
         seconds = int(time.monotonic() - self._began)
         text += f" ({format_duration(seconds * 1000) if seconds else '0s'})"
-        is_waiting = len(there) < len(tasks) and self.due_at is not None
+        is_waiting = len(finished) < len(tasks) and self.due_at is not None
         return f"{text}; deadline in {until(self.due_at or '')}" if is_waiting else text
 
     def tell(self, text: str) -> None:
-        """Shown with the next update."""
-        self._told = text
+        """Set the status text, which is shown at the next update."""
+        self._status_text = text
 
     def pause(self) -> None:
         self._screen.clear()
@@ -177,15 +189,18 @@ def _done(task: TaskView, behind: Container[str]) -> int:
 
 
 def _row(task: TaskView, behind: Container[str]) -> _Row:
-    word = word_of(task)
+    word = display_state(task)
     if task.id in behind and serves(task):
         word = "waiting" if task.desired == "run" else "stopping"
     done = _done(task, behind)
     return _Row(clean(task.name), clean(task.node_name or "–"), done, word, _why(task))
 
 
-def _of_groups(tasks: Sequence[TaskView], behind: Container[str]) -> list[_Row]:
-    """`web  41 of 100 healthy, 12 starting, 47 pending`, and the first tasks in trouble."""
+def _group_rows(tasks: Sequence[TaskView], behind: Container[str]) -> list[_Row]:
+    """Return one row per group, followed by the first few failing tasks.
+
+    A group's row looks like `web  41 of 100 healthy, 12 starting, 47 pending`.
+    """
     groups: dict[str, list[_Row]] = {}
     for task in tasks:
         groups.setdefault(f"{task.job}/{task.group}", []).append(_row(task, behind))
@@ -202,13 +217,13 @@ def _of_groups(tasks: Sequence[TaskView], behind: Container[str]) -> list[_Row]:
     return [*found, *failing[:TROUBLES_MAX]]
 
 
-def _words(task: TaskView) -> str:
+def _state_text(task: TaskView) -> str:
     is_waiting = task.state == "running" and task.health == "unknown"
-    return "running, waiting for health checks to pass" if is_waiting else word_of(task)
+    return "running, waiting for health checks to pass" if is_waiting else display_state(task)
 
 
 def _why(task: TaskView) -> str:
-    is_telling = task.state in ("pending", "preparing", "failed", "rejected", "lost")
-    if is_telling or task.health == "unhealthy":
+    has_useful_message = task.state in ("pending", "preparing", "failed", "rejected", "lost")
+    if has_useful_message or task.health == "unhealthy":
         return f": {clean(task.message or task.reason)}" if task.message or task.reason else ""
     return ""

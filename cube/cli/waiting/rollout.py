@@ -1,12 +1,12 @@
-"""Waiting for a job to be what its spec says, and showing its tasks on their way.
+"""Wait for a job to match its spec, and show the progress of its tasks.
 
-It polls the API ten times a second instead of following events: it cannot miss anything and has nothing
-to resume. Cost: some requests while a person watches.
+The API is polled ten times a second instead of following events. Polling cannot miss anything and
+has no stream to resume, at the cost of some requests while a user watches.
 
-A service that dies after half a second looks healthy until then, so `cube run` takes at least
-`min_healthy` (10 s); `--detach` does not wait. A deployment that succeeded earlier (`cube start`, the
-same file again) says nothing about tasks that started since: those are watched here, by their start and
-this machine's clock.
+A service that crashes after half a second looks healthy until then, so `cube run` waits at least
+`min_healthy` (10 s) unless `--detach` is given. A deployment that succeeded earlier (`cube start`,
+or the same file submitted again) says nothing about tasks that started since. Those tasks are
+watched here instead, using their start times and the local clock.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from cube.cli.exits import FAILED, TIMED_OUT, UNPLACED, CommandError
 from cube.cli.explanations import print_explanations
 from cube.cli.job_state import (
     ENDED,
-    has_no_place,
     is_done,
     is_surplus,
+    is_unplaceable,
+    never_restarts,
     serves,
-    stays_ended,
     summary,
     update_s,
 )
@@ -33,24 +33,32 @@ from cube.cli.waiting.progress import Display, Lines, steps_of
 from cube.client.client import Client
 from cube.client.clustertime import now
 from cube.client.errors import ApiProblem
-from cube.model.diagnostics.refusals import OF_IMAGE
+from cube.model.diagnostics.refusals import IMAGE_ERRORS
 from cube.model.units import format_duration, plural
 from cube.model.views.jobs import DeploymentView, JobView
 from cube.model.views.tasks import TaskView
-from cube.scheduler.advice import of_refusal
+from cube.scheduler.advice import start_failure_advice
 
 POLL_S = 0.1
-WHY_AFTER_S = 5.0  # a place is usually found at once: after this, say why it is not
-NO_PROGRESS_S = 300.0  # nothing has become healthier for that long
-VERDICT_S = 60.0  # the leader decides a deployment at its deadline; so much later it cannot
-_FAILING_AFTER_S = 1.0  # a failure that ends the deployment is told as that, and not twice
+EXPLAIN_AFTER_S = 5.0  # Placement is usually immediate, so explain the delay after this long.
+NO_PROGRESS_S = 300.0  # give up if no task makes progress for this long
+# The leader decides a deployment at its deadline. This long after the deadline, assume that it
+# cannot.
+DECISION_GRACE_S = 60.0
+# Delay the failure notice, so that a failure that ends the deployment is not reported twice.
+_FAILING_AFTER_S = 1.0
 
 
 class Watch:
-    """One wait. `timeout_s` None: as long as there is progress. `deployment`: the id of what rolls
-    the version out; where there is one, its end is what is waited for. `is_new` False: the version was
-    there before, and what has failed of it by now does not count. Afterwards `awaits_promotion` says
-    that its canaries are healthy and the next step is a person's, and `summary` what runs."""
+    """A wait for one version of a job to become healthy or complete.
+
+    If `timeout_s` is None, the wait lasts as long as there is progress. If `deployment` is given,
+    the wait ends with that deployment. If `is_new` is False, the version existed before and its
+    earlier failures are ignored.
+
+    After the wait, `awaits_promotion` is True if healthy canaries are waiting for a user to promote
+    them, and `summary` describes the running tasks.
+    """
 
     def __init__(
         self,
@@ -64,38 +72,40 @@ class Watch:
     ) -> None:
         self.awaits_promotion = False
         self.summary = ""
-        self.advice: Callable[[str], str] = str  # in the words of the user's file
+        self.advice: Callable[[str], str] = str  # rewrites advice for the user's file format
         self._deployment = deployment
-        self._was_open = False  # the deployment was seen undecided
-        self._is_open = self._replaces = False  # as the deployment was last seen
-        self._due_at: str | None = None  # when the leader gives it up if it gets no further
+        self._was_open = False  # whether the deployment was ever seen in progress
+        self._is_open = self._replaces = False  # the deployment's state at the last poll
+        self._due_at: str | None = None  # when the leader fails the deployment without progress
         self._is_new = is_new
-        self._ended_before: set[str] = set()  # ids of tasks
-        self._serving_since: dict[tuple[str, int], float] = {}  # by task and attempt
-        self._rolling_back: str | None = None  # why, once that has begun
+        self._ended_before: set[str] = set()  # ids of tasks that ended before the wait began
+        self._serving_since: dict[tuple[str, int], float] = {}  # keyed by (task id, attempt)
+        self._rolling_back: str | None = None  # reason for the rollback, once it has started
         self._client = client
         self._job = job
         self._version = version
         self._timeout_s = timeout_s
-        self._began = time.monotonic()
-        self._every: Sequence[TaskView] = ()  # the job's tasks, ended ones too
-        self._shown = shown or Lines()
+        self._started_at = time.monotonic()
+        self._all_tasks: Sequence[TaskView] = ()  # all of the job's tasks, including finished ones
+        self._display = shown or Lines()
         self._best = -1
-        self._best_at = self._began
-        self._placeless_at: float | None = None  # since when some task has had no place
-        self._asked_at = self._began  # when `why` was last asked
-        self._told_placeless = 0  # slots that it said have no place
+        self._best_at = self._started_at
+        self._unplaced_since: float | None = None  # when a task first failed to be placed
+        self._why_polled_at = self._started_at  # time of the last `why` request
+        self._unplaced_slots = 0  # number of unplaced slots in the last `why` response
         self._explained = False
         self._failing_at: float | None = None
-        self._told_failing = False
+        self._reported_failing = False
 
     def until_done(self) -> JobView:
-        """The deployment is successful, or the batch complete. Raises CommandError when that cannot be
-        or takes too long."""
+        """Wait until the deployment succeeds or the batch job completes, and return the job.
+
+        Raise CommandError on failure or timeout.
+        """
         try:
             return self._until_done()
         finally:
-            self._shown.pause()
+            self._display.pause()
 
     def _until_done(self) -> JobView:
         if not self._is_new:
@@ -103,9 +113,9 @@ class Watch:
             self._ended_before = {task.id for task in before if task.state in ENDED}
         while True:
             job = self._client.job(self._job)
-            self._every = self._client.tasks(self._job)
-            tasks = self._current(job, self._every)
-            self._shown.update(tasks, _behind(job, tasks))
+            self._all_tasks = self._client.tasks(self._job)
+            tasks = self._current(job, self._all_tasks)
+            self._display.update(tasks, _outdated_task_ids(job, tasks))
             if self._is_over(job, tasks):
                 self.summary = summary([task for task in tasks if not is_surplus(job, task)])
                 return job
@@ -119,63 +129,68 @@ class Watch:
             time.sleep(POLL_S)
 
     def _is_over(self, job: JobView, tasks: Sequence[TaskView]) -> bool:
-        """Raises CommandError when the version was given up."""
+        """Return True if the wait is over. Raise CommandError if the version has failed."""
         if self._deployment is None:
             return is_done(job, tasks)
         found = self._client.deployment(self._deployment)
         self._is_open, self._replaces = found.status == "running", found.replaces
-        self._due_at = self._shown.due_at = found.deadline_at
+        self._due_at = self._display.due_at = found.deadline_at
         if found.status == "successful":
             return self._is_steady(job, tasks)
         if self._is_open:
             self._was_open = True
             self.awaits_promotion = found.awaits_promotion
-            self._tell_watching(job, tasks)
+            self._report_watching(job, tasks)
             return self.awaits_promotion
         if job.status in ("stopping", "stopped"):
-            return False  # which the caller tells
-        # The task that failed the deployment may have ended after the tasks were listed.
-        self._every = self._client.tasks(self._job)
+            return False  # the caller reports that the job is stopped
+        # The task that failed the deployment may have exited after the tasks were listed.
+        self._all_tasks = self._client.tasks(self._job)
         if found.status == "failed":
             newest = self._client.deployment(found.job)
             if newest.rolls_back == found.version:
-                self._tell_rolling_back(found)
+                self._report_rollback(found)
                 self._is_open = newest.status in ("running", "successful")
                 if self._is_open:
                     return False
             elif newest.version != found.version:
                 what = f"{found.job} v{found.version} was superseded by v{newest.version}"
                 raise CommandError(FAILED, what, hint=f"cube deployment watch {newest.id}")
-            elif (is_done(job, tasks) and not self._told_placeless) or self._is_tried_again():
-                self._tell_watching(job, tasks)
-                return False  # it may come up late, and the leader will see it
-        raise self._given_up(found, tasks)
+            elif (is_done(job, tasks) and not self._unplaced_slots) or self._is_retrying():
+                self._report_watching(job, tasks)
+                return False  # the version may still become healthy, and the leader will notice
+        raise self._deployment_error(found, tasks)
 
-    def _is_tried_again(self) -> bool:
-        """The version had failed before this wait, and no task has failed since: what was missing may be
-        there by now."""
+    def _is_retrying(self) -> bool:
+        """Return True if the version failed before this wait but no task has failed since.
+
+        The cause of the earlier failure may have been fixed by now.
+        """
         is_late = self._is_new or self._was_open
         return not is_late and not self._newly_failed(("failed", "rejected"))
 
     def _newly_failed(self, states: Sequence[str]) -> list[TaskView]:
-        """Tasks of the version that have ended so since this wait began."""
+        """Return the version's tasks that have reached one of `states` since this wait began."""
         return [
             task
-            for task in self._every
+            for task in self._all_tasks
             if task.state in states
             and task.version == self._version
             and task.id not in self._ended_before
         ]
 
     def _is_steady(self, job: JobView, tasks: Sequence[TaskView]) -> bool:
-        """A deployment that has just succeeded has watched its tasks. An older one says nothing of those
-        that have started since (`cube start`), so these are watched here for as long."""
+        """Return True if all tasks are placed and have been healthy for `min_healthy`.
+
+        A deployment that has just succeeded has already checked this. An older deployment says
+        nothing about tasks that started later (`cube start`), so those are timed here.
+        """
         if any(task.node_id is None for task in tasks):
             return False
         if self._was_open:
             return True
         at = time.monotonic()
-        serving = {(task.id, task.attempt): _up_s(task) for task in tasks if serves(task)}
+        serving = {(task.id, task.attempt): _uptime_s(task) for task in tasks if serves(task)}
         self._serving_since = {
             key: self._serving_since.get(key, at - up_s) for key, up_s in serving.items()
         }
@@ -184,50 +199,52 @@ class Watch:
         youngest = max(self._serving_since.values(), default=0.0)
         if at - youngest >= update_s(job, "min_healthy"):
             return True
-        self._tell_watching(job, tasks)
+        self._report_watching(job, tasks)
         return False
 
-    def _tell_watching(self, job: JobView, tasks: Sequence[TaskView]) -> None:
-        """Everything runs: what is waited for now is that it stays so."""
+    def _report_watching(self, job: JobView, tasks: Sequence[TaskView]) -> None:
+        """Show that all tasks are running and are being watched for `min_healthy`."""
         watched_ms = round(update_s(job, "min_healthy") * 1000)
         is_up = watched_ms > 0 and bool(tasks) and is_done(job, tasks)
-        told = f"{summary(tasks)}; watching for {format_duration(watched_ms)}"
-        self._shown.tell(told if is_up else "")
+        message = f"{summary(tasks)}; watching for {format_duration(watched_ms)}"
+        self._display.tell(message if is_up else "")
 
-    def _tell_rolling_back(self, found: DeploymentView) -> None:
-        """Once. The cause is kept as long as its tasks are."""
+    def _report_rollback(self, found: DeploymentView) -> None:
+        """Announce the rollback once, and save its cause while the failed tasks still exist."""
         if self._rolling_back is not None:
             return
-        self._rolling_back = why_failed(self._client, found, self._every)
-        self._shown.pause()
+        self._rolling_back = why_failed(self._client, found, self._all_tasks)
+        self._display.pause()
         note(f"{found.job} v{found.version} failed: {message_of(found)}")
         note(f"rolling back to v{found.from_version}")
 
-    def _given_up(self, found: DeploymentView, tasks: Sequence[TaskView]) -> CommandError:
+    def _deployment_error(self, found: DeploymentView, tasks: Sequence[TaskView]) -> CommandError:
         what = f"{found.job} v{found.version}"
         logs = logs_command(found.job, found.version)
-        mine = [task for task in self._every if task.version == found.version]
-        why = self._rolling_back or why_failed(self._client, found, self._every)
+        version_tasks = [task for task in self._all_tasks if task.version == found.version]
+        why = self._rolling_back or why_failed(self._client, found, self._all_tasks)
         if found.status == "rolled_back":
             what += f" failed; rolled back to v{found.from_version}"
             show = f"cube deployment show {found.id}"
-            return CommandError(FAILED, what, why, f"{logs}\n{show}" if _has_run(mine) else show)
+            return CommandError(
+                FAILED, what, why, f"{logs}\n{show}" if _has_run(version_tasks) else show
+            )
         if found.status == "paused":
             hint = f"cube deployment resume {found.id}\ncube deployment fail {found.id}"
             return CommandError(FAILED, f"{what} is paused", why, hint)
-        if (self._told_placeless or any(map(has_no_place, tasks))) and not any(
-            task.state in ("failed", "rejected") for task in mine
+        if (self._unplaced_slots or any(map(is_unplaceable, tasks))) and not any(
+            task.state in ("failed", "rejected") for task in version_tasks
         ):
             what += " failed: some of its tasks cannot be placed"
             return CommandError(UNPLACED, what, message_of(found), f"cube why {found.job}")
-        return CommandError(FAILED, f"{what} failed", why, self._hint(mine, logs))
+        return CommandError(FAILED, f"{what} failed", why, self._hint(version_tasks, logs))
 
     def _trouble(self, tasks: Sequence[TaskView]) -> str:
-        output = last_output(self._client, self._every, self._version)
+        output = last_output(self._client, self._all_tasks, self._version)
         return "\n".join(part for part in (trouble(tasks), output) if part)
 
     def _current(self, job: JobView, tasks: Sequence[TaskView]) -> list[TaskView]:
-        """The newest task of each slot that is wanted, and what has yet to end of the others."""
+        """Return the newest task of each wanted slot, plus surplus tasks that have yet to stop."""
         newest: dict[str, TaskView] = {}
         for task in tasks:
             is_done_batch = job.type == "batch" and task.state in ENDED
@@ -240,61 +257,71 @@ class Watch:
 
     def _note_progress(self, job: JobView, tasks: Sequence[TaskView]) -> None:
         if job.type == "batch" and any(task.state == "running" for task in tasks):
-            self._best_at = time.monotonic()  # it may take as long as it takes
+            self._best_at = time.monotonic()  # a running batch task may take arbitrarily long
         score = sum(steps_of(task) for task in tasks)
         if score > self._best:
             self._best, self._best_at = score, time.monotonic()
 
     def _check_time(self, job: JobView, tasks: Sequence[TaskView]) -> None:
         at = time.monotonic()
-        unplaced = sum(map(has_no_place, tasks)) or self._ask_for_placeless(tasks, at)
-        self._tell_failing(job, tasks, at)
+        unplaced = sum(map(is_unplaceable, tasks)) or self._poll_unplaced_slots(tasks, at)
+        self._report_failing(job, tasks, at)
         if not unplaced:
-            self._placeless_at = None
-        elif self._placeless_at is None:
-            self._placeless_at = self._asked_at if self._told_placeless else at
-        elif not self._explained and at - self._placeless_at > WHY_AFTER_S:
+            self._unplaced_since = None
+        elif self._unplaced_since is None:
+            self._unplaced_since = self._why_polled_at if self._unplaced_slots else at
+        elif not self._explained and at - self._unplaced_since > EXPLAIN_AFTER_S:
             self._explained = True
-            self._shown.pause()
+            self._display.pause()
             self._check_images()
             note(f"{plural(unplaced, 'task')} of {self._job} cannot be placed yet:")
             self._explain()
             note("Cube keeps trying; Ctrl-C stops watching")
-        if self._timeout_s is not None and at - self._began > self._timeout_s:
+        if self._timeout_s is not None and at - self._started_at > self._timeout_s:
             raise self._timed_out(unplaced, tasks)
-        patience_s = NO_PROGRESS_S
-        if self._is_open:  # the leader's to judge, and it has its own measure
-            patience_s = update_s(job, "deadline") + update_s(job, "min_healthy") + VERDICT_S
-            if not self._is_overdue():  # an old task takes its time to stop, an image to be pulled
+        stall_limit_s = NO_PROGRESS_S
+        if self._is_open:  # The leader judges a running deployment by its own deadline.
+            stall_limit_s = (
+                update_s(job, "deadline") + update_s(job, "min_healthy") + DECISION_GRACE_S
+            )
+            # Stopping an old task or pulling an image can take a long time.
+            if not self._is_overdue():
                 return
-        if at - self._best_at > patience_s and not unplaced:  # room may come at any time
+        # capacity may become free at any time
+        if at - self._best_at > stall_limit_s and not unplaced:
             what = f"{self._job} v{job.version} has made no progress for"
-            raise self._failed(f"{what} {format_duration(round(patience_s * 1000))}", tasks)
+            raise self._failed(f"{what} {format_duration(round(stall_limit_s * 1000))}", tasks)
 
     def _is_overdue(self) -> bool:
         if self._due_at is None:
             return False
-        return (now() - datetime.datetime.fromisoformat(self._due_at)).total_seconds() > VERDICT_S
+        return (
+            now() - datetime.datetime.fromisoformat(self._due_at)
+        ).total_seconds() > DECISION_GRACE_S
 
     def _check_images(self) -> None:
-        """Raises CommandError when no node could get the image: another node, or a little patience, is no
-        help. An update goes on to its end, which takes it back."""
-        refused = [task for task in self._newly_failed(("rejected",)) if task.reason in OF_IMAGE]
-        if refused and not self._replaces:
-            what = f"{self._job} v{self._version} failed: no node could get its image"
-            raise CommandError(FAILED, what, trouble(refused[-1:]), self._hint(refused[-1:], ""))
+        """Raise CommandError if no node could pull the image, since waiting will not help.
 
-    def _tell_failing(self, job: JobView, tasks: Sequence[TaskView], at: float) -> None:
-        """Once, that some tasks fail, while Cube goes on with them."""
+        An update is allowed to continue, because it ends in a rollback.
+        """
+        rejected = [
+            task for task in self._newly_failed(("rejected",)) if task.reason in IMAGE_ERRORS
+        ]
+        if rejected and not self._replaces:
+            what = f"{self._job} v{self._version} failed: no node could get its image"
+            raise CommandError(FAILED, what, trouble(rejected[-1:]), self._hint(rejected[-1:], ""))
+
+    def _report_failing(self, job: JobView, tasks: Sequence[TaskView], at: float) -> None:
+        """Report once that tasks are failing while Cube keeps retrying them."""
         failed = self._newly_failed(("failed",))
-        is_told = self._told_failing or self._rolling_back is not None
-        if is_told or all(stays_ended(job, task.group) for task in failed):
+        is_reported = self._reported_failing or self._rolling_back is not None
+        if is_reported or all(never_restarts(job, task.group) for task in failed):
             return
         if self._failing_at is None:
             self._failing_at = at
         elif at - self._failing_at > _FAILING_AFTER_S:
-            self._told_failing = True
-            self._shown.pause()
+            self._reported_failing = True
+            self._display.pause()
             note(f"tasks of {self._job} are failing:\n{self._trouble(failed)}")
             [hint, *_] = self._hint(failed, f"cube logs {self._job}").split("\n")
             note(f"Cube keeps trying; Ctrl-C stops watching. next: {hint}")
@@ -316,38 +343,47 @@ class Watch:
             TIMED_OUT, f"timed out after {limit}: {self._job} is not running", why, hint
         )
 
-    def _ask_for_placeless(self, tasks: Sequence[TaskView], at: float) -> int:
-        """Slots whose new task has no place while the old one serves on: start-first, or because no other
-        node meets new constraints. Only `why` tells of those."""
-        stays = self._is_open and not self._replaces  # tasks go on as ones of the new version
+    def _poll_unplaced_slots(self, tasks: Sequence[TaskView], at: float) -> int:
+        """Return the number of slots whose old task serves while the new one cannot be placed.
+
+        This happens with start-first updates, or if no other node meets new constraints. Only the
+        `why` endpoint reports such slots.
+        """
+        stays = self._is_open and not self._replaces  # existing tasks are updated in place
         if not any(serves(task) and (stays or task.version < self._version) for task in tasks):
-            self._told_placeless = 0
-        elif at - self._asked_at > WHY_AFTER_S / 2:
+            self._unplaced_slots = 0
+        elif at - self._why_polled_at > EXPLAIN_AFTER_S / 2:
             found = self._client.why(self._job).explanations
-            self._told_placeless = sum(len(one.slots) for one in found if one.kind == "unplaced")
-            self._asked_at = at
-        return self._told_placeless
+            self._unplaced_slots = sum(
+                len(explanation.slots) for explanation in found if explanation.kind == "unplaced"
+            )
+            self._why_polled_at = at
+        return self._unplaced_slots
 
     def _failed(self, what: str, tasks: Sequence[TaskView]) -> CommandError:
         hint = self._hint(tasks, f"cube logs {self._job}")
         return CommandError(FAILED, what, self._trouble(tasks), hint)
 
     def _explain(self) -> None:
-        self._shown.pause()
+        self._display.pause()
         found = self._client.why(self._job).explanations
         print_explanations(found, lambda line: note(self.advice(line)))
 
     def _hint(self, tasks: Sequence[TaskView], logs: str) -> str:
-        """How to mend the last failure if that task could not be started: it has printed nothing."""
+        """Return the hint for a failure.
+
+        If the last failed task could not be started, it has no logs, so the hint says how to fix
+        it.
+        """
         failed = [task for task in tasks if task.state in ("failed", "rejected")]
         last = max(failed, key=lambda task: task.finished_at or "", default=None)
-        if last is not None and (mends := of_refusal(last.reason, last.group)):
-            return self.advice("\n".join(mends))
+        if last is not None and (fixes := start_failure_advice(last.reason, last.group)):
+            return self.advice("\n".join(fixes))
         return f"{logs}\ncube why {self._job}" if _has_run(tasks) else f"cube why {self._job}"
 
 
-def _behind(job: JobView, tasks: Sequence[TaskView]) -> frozenset[str]:
-    """Ids of tasks that run and are not of the version that is wanted now, or have no slot any more."""
+def _outdated_task_ids(job: JobView, tasks: Sequence[TaskView]) -> frozenset[str]:
+    """Return the ids of running tasks that are outdated or no longer have a slot."""
     return frozenset(
         task.id
         for task in tasks
@@ -360,22 +396,24 @@ def _rank(task: TaskView) -> tuple[bool, str]:
     return (not ended, task.created_at or "")
 
 
-def _up_s(task: TaskView) -> float:
-    """Since it started, by its node's clock and ours."""
+def _uptime_s(task: TaskView) -> float:
+    """Return the seconds since the task started, comparing its node's clock with the cluster's."""
     if task.started_at is None:
         return 0.0
     return max(0.0, (now() - datetime.datetime.fromisoformat(task.started_at)).total_seconds())
 
 
 def _has_run(tasks: Sequence[TaskView]) -> bool:
-    """Return True if one of those that failed was started, or of all where none has failed. What could not
-    be started has printed nothing."""
+    """Return True if any failed task was started, and may therefore have logs.
+
+    If no task has failed, consider all tasks.
+    """
     failed = [task for task in tasks if task.state in ("failed", "rejected")]
     return any(task.started_at or task.exit_code is not None for task in failed or tasks)
 
 
 def wait_until(condition: Callable[[], bool], timeout_s: float | None) -> bool:
-    """False when `timeout_s` has passed without it."""
+    """Poll until `condition` is true and return True, or return False after `timeout_s`."""
     deadline = None if timeout_s is None else time.monotonic() + timeout_s
     while not condition():
         if deadline is not None and time.monotonic() > deadline:
@@ -385,8 +423,11 @@ def wait_until(condition: Callable[[], bool], timeout_s: float | None) -> bool:
 
 
 def tasks_gone(client: Client, job: str, desired: str = "") -> bool:
-    """Return True if all tasks of the job have ended; those of a node that is down are lost. `desired`:
-    only these tasks. "remove" are those of a removed job, and not of a new one with its name."""
+    """Return True if all of the job's tasks have ended. Tasks on down nodes count as lost.
+
+    If `desired` is given, only tasks with that desired state count. "remove" selects the tasks of a
+    removed job, and not those of a new job with the same name.
+    """
     try:
         tasks = client.tasks(job)
     except ApiProblem as problem:

@@ -1,10 +1,8 @@
-"""Lines at the end of a terminal that are redrawn in place.
+"""A block of lines at the bottom of a terminal that is redrawn in place.
 
-What is there is always whole: each picture is one write, which begins and ends with the cursor below the
-last line. So whatever ends the program, Ctrl-C or kill, leaves a terminal that needs no repair.
-
-If the terminal became narrower, a piece of the old picture stays: guessing what to clear could take away
-lines of others.
+Each frame is a single write that starts and ends with the cursor below the last line, so the
+terminal needs no repair however the program ends. If the terminal becomes narrower, part of the old
+frame remains, because guessing what to clear could erase other programs' output.
 """
 
 from __future__ import annotations
@@ -16,48 +14,51 @@ import sys
 from collections.abc import Iterator, Sequence
 
 _SIZE_UNKNOWN = (80, 24)
-# Without wrapping at the right edge: characters that take two columns are cut there, not continued.
+# Disable line wrapping, so that lines with double-width characters are cut off at the right edge.
 _NO_WRAP, _WRAP = "\x1b[?7l", "\x1b[?7h"
 
 
 class Screen:
-    """Standard error, which is a terminal."""
+    """The redrawable area on standard error, which must be a terminal."""
 
     def __init__(self) -> None:
         self._lines: tuple[str, ...] = ()
         self._columns = 0
-        with contextlib.suppress(ValueError):  # not the main thread
+        with contextlib.suppress(ValueError):  # signal handlers can be set only in the main thread
             signal.signal(signal.SIGCONT, self._forget)
 
     def _forget(self, *_: object) -> None:
-        """After Ctrl-Z and `fg`: the shell has written below the lines, so new ones begin there."""
+        """Forget the drawn lines, because the shell has printed below them after Ctrl-Z and `fg`."""
         self._lines = ()
 
     def draw(self, lines: Sequence[str]) -> None:
-        """These lines stand where the last ones were. None may be as wide as the terminal."""
-        if not _is_in_front():
+        """Replace the previously drawn lines. Each line must be narrower than the terminal."""
+        if not _is_foreground():
             self._forget()
             return
         columns, _ = terminal_size()
         if (tuple(lines), columns) == (self._lines, self._columns):
             return
-        # The rest of each line is cleared after its text, so nothing flickers.
+        # Clear the rest of each line after writing its text, to avoid flicker.
         text = "".join(f"{line}\x1b[K\n" for line in lines)
-        with _ctrl_c_later():
+        with _deferring_ctrl_c():
             self._write(f"{_NO_WRAP}{self._up()}{text}\x1b[J{_WRAP}")
             self._lines, self._columns = tuple(lines), columns
 
     def clear(self) -> None:
-        """The lines are gone, and what is printed next takes their place."""
-        with _ctrl_c_later():
+        """Erase the drawn lines, so that the next output takes their place."""
+        with _deferring_ctrl_c():
             if self._lines:
                 self._write(f"{self._up()}\x1b[J")
             self._lines = ()
 
     def _up(self) -> str:
-        """To the first line. A terminal that became narrower may have broken lines in two, and then some of
-        the old picture stays above. To count those rows would be a guess, and a wrong one takes away what
-        others have printed: some terminals break no lines, and tmux tells of its new size late."""
+        """Return the escape sequence that moves the cursor to the first drawn line.
+
+        If the terminal became narrower and rewrapped the lines, part of the old frame stays above.
+        Counting those rows would be a guess that could erase other output, because some terminals
+        do not rewrap and tmux reports size changes late.
+        """
         return f"\r\x1b[{len(self._lines)}A" if self._lines else "\r"
 
     @staticmethod
@@ -67,8 +68,8 @@ class Screen:
 
 
 @contextlib.contextmanager
-def _ctrl_c_later() -> Iterator[None]:
-    """What is known of the screen is what is on it, also for whoever clears it after Ctrl-C."""
+def _deferring_ctrl_c() -> Iterator[None]:
+    """Defer Ctrl-C, so that the recorded lines always match the screen when it is cleared."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     try:
         yield
@@ -76,16 +77,16 @@ def _ctrl_c_later() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def _is_in_front() -> bool:
-    """Return False in the background of a shell: its user types where the lines would be drawn."""
+def _is_foreground() -> bool:
+    """Return False if the process is in the background, where drawing would disturb the shell."""
     try:
         return os.tcgetpgrp(sys.stderr.fileno()) == os.getpgrp()
-    except OSError:  # the terminal of another session
+    except OSError:  # the terminal belongs to another session
         return True
 
 
 def terminal_size() -> tuple[int, int]:
-    """Columns and rows of standard error. A terminal that says 0 does not know."""
+    """Return the size of stderr's terminal as (columns, rows), or a default if it is unknown."""
     try:
         size = os.get_terminal_size(sys.stderr.fileno())
     except (OSError, ValueError):

@@ -1,4 +1,4 @@
-"""What commands that wait have in common: a place to show tasks, and patience while the cluster is away."""
+"""Helpers for commands that wait: choosing a display, and retrying during cluster outages."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from cube.cli.waiting.progress import Bars, Display, Lines
 from cube.client.client import Client
 from cube.model.units import format_duration
 
-OUTAGE_S = 60.0  # an agent starts again, or a leader is elected, on a slow host, too
+OUTAGE_S = 60.0  # long enough for an agent restart or a leader election on a slow host
 
 
 def display(options: Options) -> Display:
-    """For this command's standard error, or with `-o json` for its output."""
+    """Return the progress display for stderr, or a JSON display on stdout with `-o json`."""
     if options.output == "json":
         return TaskLines()
     if sys.stderr.isatty() and os.environ.get("TERM", "dumb") != "dumb":
@@ -26,22 +26,24 @@ def display(options: Options) -> Display:
     return Lines()
 
 
-def keep_watching(
+def retry_during_outages(
     options: Options, client: Client, pause: Callable[[], None] = lambda: None
 ) -> None:
-    """What the command waits for goes on while an agent restarts or the leader is lost, and so does the
-    command. `pause`: of what is shown, before a sentence."""
+    """Make the client retry reads, so that a wait survives an agent restart or a lost leader.
+
+    `pause` is called to clear the progress display before a message is printed.
+    """
     limit_s = min(OUTAGE_S, options.timeout_s or OUTAGE_S)
 
-    def tell() -> None:
+    def report_outage() -> None:
         pause()
         note(
             f"the cluster is not responding; retrying for {format_duration(round(limit_s * 1000))}"
         )
 
-    def tell_no_quorum() -> None:
+    def report_no_quorum() -> None:
         pause()
         warn(client)
 
-    client.keep_trying(limit_s, tell)
-    client.on_no_quorum(tell_no_quorum)
+    client.keep_trying(limit_s, report_outage)
+    client.on_no_quorum(report_no_quorum)

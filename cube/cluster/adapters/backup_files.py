@@ -1,10 +1,11 @@
-"""ports.backups.Backups in a directory, mostly on another disk or host.
+"""An implementation of ports.backups.Backups in a directory, usually on another disk or host.
 
-All that touches it runs on a daemon thread, one at a time: a file server that hangs holds up neither the
-agent nor its end.
+All directory access runs on a daemon thread, one operation at a time, so that a hung file server
+blocks neither the agent nor its shutdown.
 
-Other accounts and hosts may write to the directory. So no link is followed, only regular files are opened,
-and a file counts as a backup only if it is complete and signed with the cluster key.
+Other accounts and hosts may write to the directory. Therefore no symlink is followed, only regular
+files are opened, and a file counts as a backup only if it is complete and signed with the cluster
+key.
 """
 
 from __future__ import annotations
@@ -39,24 +40,25 @@ from cube.model.units import format_size
 from cube.ports.backups import Backup, Encode
 
 PREFIX, SUFFIX = "cube-", ".snapshot"
-SILENCE_S = 600.0  # for one call: a large state on a slow disk takes a minute
+SILENCE_S = 600.0  # timeout per operation; a large state on a slow disk takes about a minute
 READ_BYTES = 1 << 20
-# Errors that concern a single file, and say nothing about the directory or its disk.
+# Errors that affect a single file rather than the directory or its disk.
 _FILE_ERRORS = (errno.ENOENT, errno.EACCES, errno.EPERM, errno.ELOOP, errno.ENXIO, errno.EAGAIN)
 
 T = TypeVar("T")
 
 
 class BackupFiles:
-    """Files of a name that begins with PREFIX and ends with SUFFIX. Others are not touched."""
+    """A directory of backups named PREFIX…SUFFIX. Other files in it are left alone."""
 
     def __init__(
         self, directory: Path, data_dir: Path, free_min_bytes: int, cluster_key: Callable[[], bytes]
     ) -> None:
-        """On the disk of `data_dir`, which has the Raft log, `free_min_bytes` stay free.
+        """Initialize the backup store.
 
-        `cluster_key` returns the current key. Backups of a former key are ignored, because a removed node
-        may have that key.
+        At least `free_min_bytes` are kept free on the disk of `data_dir`, which holds the Raft log.
+        `cluster_key` returns the current key. Backups signed with a former key are ignored, because
+        a removed node may know that key.
         """
         self._cluster_key = cluster_key
         self._verified: set[tuple[str, int, int]] = set()  # MAC, inode and ctime of complete files
@@ -68,7 +70,7 @@ class BackupFiles:
     async def found(self, cluster_id: str) -> list[Backup]:
         key = self._cluster_key()
         backups = await self._call(lambda directory: self._find(directory, key))
-        return [one for one in backups if one.header.cluster_id == cluster_id]
+        return [backup for backup in backups if backup.header.cluster_id == cluster_id]
 
     async def save(self, node: str, encode: Encode) -> Backup:
         key = self._cluster_key()
@@ -78,9 +80,10 @@ class BackupFiles:
         await self._call(lambda directory: _unlink(directory, name))
 
     async def _call(self, work: Callable[[int], T]) -> T:
-        """Run `work` on the thread, with a file descriptor of the directory."""
+        """Run `work` on a background thread, passing it a file descriptor for the directory."""
         done: concurrent.futures.Future[T] = concurrent.futures.Future()
-        done.set_running_or_notify_cancel()  # whoever is cancelled leaves the thread alone
+        # Cancelling the caller must not cancel the thread's future.
+        done.set_running_or_notify_cancel()
 
         def run() -> None:
             try:
@@ -88,22 +91,22 @@ class BackupFiles:
                     result = work(directory)
                 done.set_result(result)
             except OSError as error:
-                done.set_exception(Unavailable(self._sentence(error)))
+                done.set_exception(Unavailable(self._describe_error(error)))
             except BaseException as error:  # noqa: BLE001 - raised where it is awaited
                 done.set_exception(error)
 
-        silent = f"{self._directory} is not responding; check its disk or file server"
+        timeout_message = f"{self._directory} is not responding; check its disk or file server"
         if self._working is not None and not self._working.done():
-            raise Unavailable(silent)
-        self._working = done  # type: ignore[assignment]  # only done() is asked
+            raise Unavailable(timeout_message)
+        self._working = done  # type: ignore[assignment]  # only done() is called on it
         threading.Thread(target=run, name="cube-backup", daemon=True).start()
         try:
             async with asyncio.timeout(SILENCE_S):
                 return await asyncio.wrap_future(done)
         except TimeoutError:
-            raise Unavailable(silent) from None
+            raise Unavailable(timeout_message) from None
 
-    def _sentence(self, error: OSError) -> str:
+    def _describe_error(self, error: OSError) -> str:
         if error.errno == errno.ENOENT:
             return f"{self._directory} does not exist; create it, or mount its disk"
         if error.errno == errno.ENOTDIR:
@@ -117,19 +120,19 @@ class BackupFiles:
             return f"the agent's user cannot read and write {self._directory}; change its owner"
         return f"cannot use {self._directory}: {(error.strerror or str(error)).lower()}"
 
-    # On the thread
+    # Methods that run on the background thread
 
     def _find(self, directory: int, key: bytes) -> list[Backup]:
         found: dict[
             str, Backup
-        ] = {}  # by MAC: copies of a backup must not push others out of `keep`
+        ] = {}  # keyed by MAC, so that copies of one backup do not push others out of `keep`
         verified = set()
         for backup in list_backups(directory, key, lambda _name, _error: None):
             with contextlib.suppress(BadPacket), open_backup(directory, backup.name) as file:
                 status = os.fstat(file.fileno())
                 identity = backup.header.mac, status.st_ino, status.st_ctime_ns
                 if identity not in self._verified:
-                    _check_whole(file, backup.header)
+                    _verify(file, backup.header)
                 verified.add(identity)
                 found.setdefault(backup.header.mac, backup)
         self._verified = verified
@@ -140,24 +143,24 @@ class BackupFiles:
     ) -> Backup:
         header = signed(header, key)
         _remove_partial_files(directory, node)
-        self._check_room(directory, header.size)
+        self._check_free_space(directory, header.size)
         at = datetime.datetime.fromtimestamp(header.saved_at_ms / 1000, datetime.UTC)
         name = f"{PREFIX}{at:%Y%m%dT%H%M%SZ}-{node}{SUFFIX}"
         partial = f".{PREFIX}{node}.{secrets.token_hex(8)}.partial"
         flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
         try:
-            # For its owner only: it has the environment of every task.
+            # Only the owner may read a backup, because it contains the environment of every task.
             with open(os.open(partial, flags, 0o600, dir_fd=directory), "r+b") as file:
                 file.write(encode_head(header))
                 file.writelines(pieces)
                 file.flush()
                 os.fsync(file.fileno())
-                # Else it is read from memory, and shows nothing of the disk.
+                # Drop the page cache, so that the verification reads from the disk.
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
                 with open(file.fileno(), "rb", closefd=False) as written:
                     written.seek(0)
-                    _check_whole(written, header)
-            if name in os.listdir(directory):  # another cluster's, of this very second
+                    _verify(written, header)
+            if name in os.listdir(directory):  # another cluster's backup from the same second
                 raise FileExistsError(errno.EEXIST, f"{name} exists")
             os.rename(partial, name, src_dir_fd=directory, dst_dir_fd=directory)
         except BadPacket as error:
@@ -170,22 +173,22 @@ class BackupFiles:
         _sync_directory(directory)
         return Backup(name, header)
 
-    def _check_room(self, directory: int, size: int) -> None:
-        """Raises Unavailable where a backup would take the last room of the Raft log."""
+    def _check_free_space(self, directory: int, size: int) -> None:
+        """Raise Unavailable if the backup would use up the disk space reserved for the Raft log."""
         if os.stat(directory).st_dev != os.stat(self._data_dir).st_dev:
             return
-        room = os.statvfs(directory)
-        if room.f_bavail * room.f_frsize - size < self._free_min_bytes:
-            least = format_size(self._free_min_bytes)
+        disk = os.statvfs(directory)
+        if disk.f_bavail * disk.f_frsize - size < self._free_min_bytes:
+            minimum = format_size(self._free_min_bytes)
             raise Unavailable(
-                f"{self._directory} is on the disk of the data directory, where less than {least} would "
+                f"{self._directory} is on the disk of the data directory, where less than {minimum} would "
                 "be free; use another disk"
             )
 
 
 @contextlib.contextmanager
 def _open_directory(path: Path) -> Iterator[int]:
-    """Open a directory without following a link in any part of its path. Raises OSError."""
+    """Open a directory without following symlinks anywhere in its path. May raise OSError."""
     flags = os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
     with contextlib.ExitStack() as stack:
         parent = None
@@ -200,9 +203,10 @@ def _open_directory(path: Path) -> Iterator[int]:
 def list_backups(
     directory: int, cluster_key: bytes, on_skipped: Callable[[str, BadPacket], None]
 ) -> list[Backup]:
-    """Return the files whose header is signed with the key, oldest first. Their states are not read.
+    """Return the backups whose headers are signed with the key, oldest first.
 
-    `on_skipped` is called for every other file that is named like a backup. Raises OSError.
+    Only the headers are read. `on_skipped` is called for every other file that is named like a
+    backup. May raise OSError.
     """
     found = []
     for name in sorted(os.listdir(directory)):
@@ -216,11 +220,14 @@ def list_backups(
             on_skipped(name, error)
         else:
             found.append(Backup(name, header))
-    return sorted(found, key=_place)
+    return sorted(found, key=_sort_key)
 
 
 def open_backup(directory: int, name: str) -> BinaryIO:
-    """Open a regular file of the directory. Raises BadPacket for any other entry, and OSError."""
+    """Open a regular file in the directory, and raise BadPacket for any other kind of entry.
+
+    May also raise OSError.
+    """
     try:
         return open_regular(name, directory)
     except OSError as error:
@@ -230,13 +237,15 @@ def open_backup(directory: int, name: str) -> BinaryIO:
 
 
 def open_regular(path: str | Path, directory: int | None = None) -> BinaryIO:
-    """Open a regular file for reading, without waiting for a pipe. Raises BadPacket, OSError.
+    """Open a regular file for reading, without blocking on a FIFO.
 
-    A link is followed only without `directory`, that is, in a path that the user has typed.
+    Symlinks are followed only if `directory` is None, which means that the user typed the path. May
+    raise BadPacket or OSError.
     """
     follow = directory is None
     flags = os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
-    # Checked twice: opening a device can have effects, and the entry can be replaced in between.
+    # Check before and after opening, because opening a device can have side effects and the entry
+    # can be replaced in between.
     if stat.S_ISREG(os.stat(path, dir_fd=directory, follow_symlinks=follow).st_mode):
         fd = os.open(path, flags if follow else flags | os.O_NOFOLLOW, dir_fd=directory)
         if stat.S_ISREG(os.fstat(fd).st_mode):
@@ -245,22 +254,29 @@ def open_regular(path: str | Path, directory: int | None = None) -> BinaryIO:
     raise BadPacket("it is not a regular file")
 
 
-def _place(backup: Backup) -> tuple[int, int, int, str]:
-    """A cluster that was restored goes on in a far higher term, so its backups are the newer ones."""
+def _sort_key(backup: Backup) -> tuple[int, int, int, str]:
+    """Return the sort key that orders backups from oldest to newest.
+
+    A restored cluster continues in a much higher term, so its backups sort as newer.
+    """
     header = backup.header
     return header.term, header.index, header.saved_at_ms, backup.name
 
 
 def read_head(file: BinaryIO) -> SavedHeader:
-    """The state follows. Raises BadPacket, OSError."""
+    """Read a backup's header, leaving the file at the start of the state.
+
+    May raise BadPacket or OSError.
+    """
     prefix = file.read(PREFIX_BYTES)
     return decode_head(prefix + file.read(head_bytes(prefix) - PREFIX_BYTES))
 
 
 def read_state(file: BinaryIO, header: SavedHeader) -> Iterator[bytes]:
-    """Yield the state that follows the header, in pieces. Raises OSError.
+    """Yield the state that follows the header, in chunks.
 
-    Raises BadPacket at the start if the size differs from the header's, and at the end if the digest does.
+    Raise BadPacket at the start if the size differs from the header's, and at the end if the digest
+    does. May also raise OSError.
     """
     size = os.fstat(file.fileno()).st_size - file.tell()
     if size != header.size:
@@ -272,8 +288,8 @@ def read_state(file: BinaryIO, header: SavedHeader) -> Iterator[bytes]:
     check(header, found)
 
 
-def _check_whole(file: BinaryIO, header: SavedHeader) -> None:
-    """Raise BadPacket unless the file has this header and its state."""
+def _verify(file: BinaryIO, header: SavedHeader) -> None:
+    """Raise BadPacket unless the file contains the given header and the matching state."""
     if read_head(file) != header:
         raise BadPacket("its header has changed")
     for _ in read_state(file, header):
@@ -281,7 +297,7 @@ def _check_whole(file: BinaryIO, header: SavedHeader) -> None:
 
 
 def _remove_partial_files(directory: int, node: str) -> None:
-    """Remove the unfinished files that a killed agent of this node has left."""
+    """Remove the partial files left behind by a killed agent of this node."""
     pattern = re.compile(rf"\.{PREFIX}{re.escape(node)}(\.[0-9a-f]{{16}})?\.partial")
     for name in filter(pattern.fullmatch, os.listdir(directory)):
         with contextlib.suppress(OSError):
@@ -297,5 +313,5 @@ def _sync_directory(directory: int) -> None:
     try:
         os.fsync(directory)
     except OSError as error:
-        if error.errno != errno.EINVAL:  # SMB cannot
+        if error.errno != errno.EINVAL:  # SMB does not support fsync on directories
             raise

@@ -1,4 +1,4 @@
-"""ports.remote.RemoteNodes over the peers' HTTP API (/v1/internal/…)."""
+"""An implementation of ports.remote.RemoteNodes that uses the peers' HTTP API (/v1/internal/…)."""
 
 from __future__ import annotations
 
@@ -17,36 +17,39 @@ from cube.ports.cluster import BootstrapView, JoinGrant, JoinRequest, LogRequest
 from cube.ports.log import FEED_BYTES_MAX, Progress
 from cube.ports.remote import ComparedState, NodeRemoved, Redirected
 from cube.statemachine.divergence import Judged
-from cube.tls import why_not_dated
+from cube.tls import explain_date_error
 
-HEARTBEAT_TIMEOUT_S = 0.9  # below the heartbeat's second, so that beats never pile up
+HEARTBEAT_TIMEOUT_S = 0.9  # shorter than the one-second interval, so that heartbeats never pile up
 JOIN_TIMEOUT_S = 5.0
-PROGRESS_TIMEOUT_S = 2.0  # somebody waits for the list, which is of use without it, too
-VOTE_TIMEOUT_S = 20.0  # a membership change waits for its turn and its commit
-LOG_LATE_S = 1.0  # beyond what was agreed: then another voter is asked
-LOG_TRANSFER_S = 30.0  # for a large answer over a slow line, as long as it moves
-STATE_SILENCE_S = 60.0  # a state of a million tasks is encoded before its first byte is sent
+# short, because a user is waiting for a list that is useful even without progress data
+PROGRESS_TIMEOUT_S = 2.0
+VOTE_TIMEOUT_S = 20.0  # A membership change must wait for earlier changes and for its own commit.
+LOG_LATE_S = 1.0  # grace period after the agreed wait, before another voter is tried
+# allows for a large response over a slow link, as long as data keeps arriving
+LOG_TRANSFER_S = 30.0
+# A state with a million tasks is fully encoded before its first byte is sent.
+STATE_IDLE_TIMEOUT_S = 60.0
 STATE_TRANSFER_S = 600.0
 ANSWER_BYTES_MAX = 1 << 20
-STATE_BYTES_MAX = 1 << 30  # a million tasks
+STATE_BYTES_MAX = 1 << 30  # enough for a million tasks
 
 _T = TypeVar("_T")
-# msgspec lets the last two through: for text that is not UTF-8, and for deep nesting.
+# msgspec does not wrap the last two, which it raises for invalid UTF-8 and for deep nesting.
 _UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 
-class _Noted(msgspec.Struct, frozen=True):
+class _HeartbeatReply(msgspec.Struct, frozen=True):
     lease_index: int | None = None
     clock_off_ms: int | None = None
     state: Judged | None = None
 
 
-class _Late(Unavailable):
-    """It was asked, and no answer came: unknown, where asking changes something."""
+class _TimedOut(Unavailable):
+    """Raised when a request got no response in time, so that the outcome of a write is unknown."""
 
 
 class HttpPeers:
-    """One connection pool for all peers."""
+    """An HTTP client for other nodes, with one connection pool for all of them."""
 
     def __init__(
         self,
@@ -55,9 +58,12 @@ class HttpPeers:
         clock: ComparedClock | None = None,
         state: ComparedState | None = None,
     ) -> None:
-        """`tls` shows this node's certificate and accepts nodes of its cluster only. None: HTTP.
-        `connector`: one that makes sure who is there, in place of the usual one. `clock` and
-        `state` go with each heartbeat."""
+        """Initialize the client.
+
+        `tls` presents this node's certificate and accepts only nodes of its cluster; None means
+        plain HTTP. `connector` can replace the default connector with one that verifies the peer's
+        identity. Readings from `clock` and `state` are sent with each heartbeat.
+        """
         self._clock = clock
         self._state = state
         self._connector = connector or self._usual_connector
@@ -87,13 +93,13 @@ class HttpPeers:
     async def remove_vote(self, address: str, node_id: NodeId) -> None:
         try:
             await self._call("POST", address, "remove_vote", {"node_id": node_id}, VOTE_TIMEOUT_S)
-        except _Late as error:
+        except _TimedOut as error:
             raise OutcomeUnknown(str(error)) from error
 
     async def transfer(self, address: str, node_id: NodeId | None) -> None:
         try:
             await self._call("POST", address, "transfer", {"node_id": node_id}, VOTE_TIMEOUT_S)
-        except _Late as error:
+        except _TimedOut as error:
             raise OutcomeUnknown(str(error)) from error
 
     async def progress(self, address: str) -> tuple[Progress, ...]:
@@ -113,28 +119,28 @@ class HttpPeers:
         body = await self._call("POST", address, "heartbeat", beat, HEARTBEAT_TIMEOUT_S)
         if self._clock is None and self._state is None and not wants_lease:
             return None
-        noted = decoded(body, _Noted, address)
-        if self._state is not None and noted.state is not None:
-            self._state.tell(address, noted.state)
-        if self._clock is not None and noted.clock_off_ms is not None:
-            self._clock.tell(noted.clock_off_ms)
-        return noted.lease_index if wants_lease else None
+        reply = decoded(body, _HeartbeatReply, address)
+        if self._state is not None and reply.state is not None:
+            self._state.tell(address, reply.state)
+        if self._clock is not None and reply.clock_off_ms is not None:
+            self._clock.tell(reply.clock_off_ms)
+        return reply.lease_index if wants_lease else None
 
     async def log(self, address: str, request: LogRequest) -> bytes:
-        silence_s = request.wait_ms / 1000 + LOG_LATE_S
+        idle_timeout_s = request.wait_ms / 1000 + LOG_LATE_S
         return await self._call(
-            "GET", address, "log", None, silence_s,
-            query=_log_query(request), total_s=silence_s + LOG_TRANSFER_S, bytes_max=FEED_BYTES_MAX,
+            "GET", address, "log", None, idle_timeout_s,
+            query=_log_query(request), total_s=idle_timeout_s + LOG_TRANSFER_S, bytes_max=FEED_BYTES_MAX,
         )  # fmt: skip
 
     async def state(self, address: str) -> bytes:
         return await self._call(
-            "GET", address, "state", None, STATE_SILENCE_S,
+            "GET", address, "state", None, STATE_IDLE_TIMEOUT_S,
             total_s=STATE_TRANSFER_S, bytes_max=STATE_BYTES_MAX,
         )  # fmt: skip
 
     async def hand_cluster_key(self, address: str, key: bytes) -> None:
-        """The node there has it on its disk. Raises Unavailable."""
+        """Send the cluster key to a node and wait until it is stored. Raise Unavailable on failure."""
         await self._call("POST", address, "cluster_key", {"key": key}, JOIN_TIMEOUT_S)
 
     async def bootstrap(self, address: str) -> BootstrapView:
@@ -153,11 +159,14 @@ class HttpPeers:
         total_s: float | None = None,
         bytes_max: int = ANSWER_BYTES_MAX,
     ) -> bytes:
-        """The answer's body. `timeout_s` is for silence, and for all of it unless `total_s` says more.
-        Raises Unavailable, Redirected."""
+        """Send a request to a peer and return the response body.
+
+        `timeout_s` limits idle time, and also the total time unless `total_s` is given. May raise
+        Unavailable or Redirected.
+        """
         data = None if body is None else msgspec.json.encode(body)
         try:
-            split_address(address)  # a redirect may name anything
+            split_address(address)  # Validate the address, because it may come from a redirect.
             async with self._open().request(
                 method,
                 f"{self._scheme}://{address}/v1/internal/{verb}",
@@ -170,12 +179,12 @@ class HttpPeers:
                 answer = await read_body(response, bytes_max)
                 status = response.status
         except aiohttp.ClientConnectorError as error:
-            dated = why_not_dated(getattr(error, "certificate_error", None))
+            dated = explain_date_error(getattr(error, "certificate_error", None))
             raise Unavailable(
                 f"cannot reach {address}: {dated or error.strerror or error}"
             ) from error
         except TimeoutError as error:
-            raise _Late(f"no response from {address} within {timeout_s}s") from error
+            raise _TimedOut(f"no response from {address} within {timeout_s}s") from error
         except (aiohttp.ClientError, OSError, ValueError) as error:
             raise Unavailable(f"no response from {address[:300]}: {error}") from error
         if status < 300:
@@ -187,17 +196,20 @@ class HttpPeers:
         detail = f"{address} answered {status}: {problem.get('detail', '')}"
         if problem.get("code") == "node_removed":
             raise NodeRemoved(detail)
-        raise _Late(detail) if status == 504 else Unavailable(detail)
+        raise _TimedOut(detail) if status == 504 else Unavailable(detail)
 
 
 async def read_body(response: aiohttp.ClientResponse, bytes_max: int) -> bytes:
-    """All of it: read(n) alone stops at what has come so far. Raises ValueError when it is longer."""
+    """Read a complete response body, and raise ValueError if it exceeds `bytes_max`.
+
+    A single read(n) would return only the data received so far.
+    """
     pieces: list[bytes] = []
-    left = bytes_max
+    remaining = bytes_max
     async for piece in response.content.iter_any():
         pieces.append(piece)
-        left -= len(piece)
-        if left < 0:
+        remaining -= len(piece)
+        if remaining < 0:
             raise ValueError(f"more than {bytes_max} bytes")
     return b"".join(pieces)
 
@@ -224,7 +236,7 @@ def _problem(answer: bytes) -> dict[str, object]:
 
 
 def decoded(body: bytes, type_: type[_T], address: str) -> _T:
-    """Raises Unavailable."""
+    """Decode a peer's JSON response, and raise Unavailable if it is invalid."""
     try:
         return msgspec.json.decode(body, type=type_)
     except _UNREADABLE as error:

@@ -1,7 +1,8 @@
-"""The Datagrams port on asyncio: UDP for packets, and TCP on the same port number for exchanges.
+"""The Datagrams port on asyncio, with UDP for packets and TCP on the same port for exchanges.
 
-An exchange is one connection: 4 bytes of length (big endian) and the request; the same for the
-answer; closed. What is said inside is sealed by the caller: nothing here looks into it.
+An exchange uses one connection. The request and the response are each prefixed with a 4-byte
+big-endian length, and then the connection is closed. The caller encrypts the payloads, and this
+module never inspects them.
 """
 
 from __future__ import annotations
@@ -24,24 +25,26 @@ log = logging.getLogger(__name__)
 
 LENGTH_BYTES = 4
 ACCEPT_TIMEOUT_S = (
-    5.0  # for a whole exchange as its answerer: a silent peer costs this long, no more
+    5.0  # time limit for serving an exchange, so that a silent peer cannot hold a slot
 )
-ANSWERING_MAX = 32  # exchanges answered at once; bounds memory to this × EXCHANGE_BYTES_MAX
-ANSWERING_TIGHT_MAX = 8  # while the process is short of files
+ANSWERING_MAX = 32  # concurrent incoming exchanges; bounds memory to this × EXCHANGE_BYTES_MAX
+ANSWERING_LOW_FDS_MAX = 8  # lower limit while the process is short of file descriptors
 BACKLOG = 100
-UNSENT_BYTES_MAX = (
-    256 * 1024
-)  # waiting for a full socket; beyond it datagrams are lost, as they may be
-NAMES_MAX = 1_024  # host names remembered
-NAME_TTL_S = 60.0  # then a name is looked up again
-PORT_ATTEMPTS = 20  # port 0: to find one that is free for both UDP and TCP
+UNSENT_BYTES_MAX = 256 * 1024  # send buffer limit; further datagrams are dropped, which UDP allows
+NAMES_MAX = 1_024  # size of the DNS cache
+NAME_TTL_S = 60.0  # lifetime of a DNS cache entry
+PORT_ATTEMPTS = 20  # with port 0, attempts to find a port that is free for both UDP and TCP
 
 OnPacket = Callable[[str, bytes], None]
 OnExchange = Callable[[str, bytes], Awaitable[bytes]]
 
 
 class UdpDatagrams:
-    """`dropped` counts datagrams that were not sent or not passed on: too large, no address."""
+    """The network transport for gossip.
+
+    `dropped` counts datagrams that were not sent or delivered, e.g. because they were too large or
+    had no address.
+    """
 
     def __init__(self, host: str, port: int) -> None:
         self._host = host
@@ -57,12 +60,12 @@ class UdpDatagrams:
 
     @property
     def port(self) -> int:
-        """The bound one, when 0 was asked for."""
+        """Return the bound port, which the system chooses if port 0 was requested."""
         return self._port
 
     @property
     def answering(self) -> int:
-        """Exchanges that peers have begun and not ended."""
+        """Return the number of incoming exchanges in progress."""
         return len(self._answering)
 
     async def open(self, on_packet: OnPacket, on_exchange: OnExchange) -> None:
@@ -84,7 +87,7 @@ class UdpDatagrams:
         if self._transport is not None:
             self._transport.abort()
             self._transport = None
-            await asyncio.sleep(0)  # it closes its socket in the loop's next turn
+            await asyncio.sleep(0)  # the transport closes its socket in the next loop iteration
         if self._acceptor is not None:
             self._acceptor.close()
         tasks = [*self._answering, *self._lookups.values()]
@@ -120,7 +123,7 @@ class UdpDatagrams:
                     await _write_frame(writer, request)
                     return await _read_frame(reader)
                 finally:
-                    await _end(writer)
+                    await _close_writer(writer)
         except (OSError, ValueError, EOFError, BadPacket) as error:  # TimeoutError is an OSError
             raise Unavailable(f"exchange with {address}: {error!r}") from error
 
@@ -140,7 +143,7 @@ class UdpDatagrams:
         self._family, self._port = acceptor.family, acceptor.port
 
     def _accept(self, connection: socket.socket, sender: str) -> None:
-        allowed = ANSWERING_TIGHT_MAX if is_reserved(connection.fileno()) else ANSWERING_MAX
+        allowed = ANSWERING_LOW_FDS_MAX if is_reserved(connection.fileno()) else ANSWERING_MAX
         if len(self._answering) >= allowed:
             connection.close()
             return
@@ -150,7 +153,7 @@ class UdpDatagrams:
 
     def _served(self, task: asyncio.Task[None], connection: socket.socket) -> None:
         self._answering.discard(task)
-        connection.close()  # is so already, unless it was cancelled before its first step
+        connection.close()  # already closed, unless the task was cancelled before it started
         if not task.cancelled() and task.exception() is not None:
             log.error("exchange_failed cause=%r", task.exception())
 
@@ -162,7 +165,7 @@ class UdpDatagrams:
         except (OSError, EOFError, CubeError) as error:
             log.debug("exchange_refused reason=%r", error)
         finally:
-            await _end(writer)
+            await _close_writer(writer)
 
     async def _answer(
         self, sender: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -173,7 +176,10 @@ class UdpDatagrams:
         await _write_frame(writer, answer)
 
     def _resolved(self, address: str) -> tuple[str, int] | None:
-        """Where to send. None while a name is looked up: the loop never waits for DNS here."""
+        """Return the IP address and port to send to, or None while the name is being resolved.
+
+        This method never blocks the event loop on DNS.
+        """
         try:
             host, port = split_address(address)
         except ValueError:
@@ -181,21 +187,21 @@ class UdpDatagrams:
         if _is_numeric(host):
             return host, port
         now_s = asyncio.get_running_loop().time()
-        known = self._names.get(host)
-        if known is None or known[0] < now_s:
+        cached = self._names.get(host)
+        if cached is None or cached[0] < now_s:
             self._look_up(host)
-        return (known[1], port) if known is not None else None
+        return (cached[1], port) if cached is not None else None
 
     def _look_up(self, host: str) -> None:
         if host in self._lookups or len(self._lookups) >= ANSWERING_MAX:
             return
         if len(self._names) >= NAMES_MAX:
             self._names.clear()
-        task = asyncio.get_running_loop().create_task(self._remember(host))
+        task = asyncio.get_running_loop().create_task(self._resolve_and_cache(host))
         self._lookups[host] = task
         task.add_done_callback(lambda _: self._lookups.pop(host, None))
 
-    async def _remember(self, host: str) -> None:
+    async def _resolve_and_cache(self, host: str) -> None:
         loop = asyncio.get_running_loop()
         try:
             found = await loop.getaddrinfo(host, None, family=self._family)
@@ -217,7 +223,7 @@ class _Receiver(asyncio.DatagramProtocol):
         self._on_packet(join_address(*addr[:2]), data)
 
     def error_received(self, exc: Exception) -> None:
-        """A peer's port was closed: nothing to do, gossip will notice that it is silent."""
+        """Ignore errors such as a closed peer port, since gossip detects silent peers itself."""
 
 
 async def _read_frame(reader: asyncio.StreamReader) -> bytes:
@@ -227,9 +233,9 @@ async def _read_frame(reader: asyncio.StreamReader) -> bytes:
     return await reader.readexactly(length)
 
 
-async def _end(writer: asyncio.StreamWriter) -> None:
+async def _close_writer(writer: asyncio.StreamWriter) -> None:
     if writer.transport.get_write_buffer_size() > 0:
-        writer.transport.abort()  # close() would wait for the peer to read, which it may never do
+        writer.transport.abort()  # close() would wait for the peer to read, which may never happen
     else:
         writer.close()
     with contextlib.suppress(OSError):
@@ -238,13 +244,15 @@ async def _end(writer: asyncio.StreamWriter) -> None:
 
 async def _write_frame(writer: asyncio.StreamWriter, data: bytes) -> None:
     assert len(data) <= EXCHANGE_BYTES_MAX
-    writer.transport.set_write_buffer_limits(high=0)  # so that drain() means: all handed over
+    # Make drain() wait until all data has been handed to the kernel.
+    writer.transport.set_write_buffer_limits(high=0)
     writer.write(len(data).to_bytes(LENGTH_BYTES, "big") + data)
     await writer.drain()
 
 
 def _unsent_bytes(transport: asyncio.DatagramTransport) -> int:
-    # The selector loop's transport can tell; asyncio's interface just does not declare it.
+    # The selector loop's datagram transport has this method, although asyncio's interface does not
+    # declare it.
     assert isinstance(transport, asyncio.WriteTransport)
     return transport.get_write_buffer_size()
 

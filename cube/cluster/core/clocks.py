@@ -1,11 +1,12 @@
-"""What time it is, by most nodes' clocks; pure.
+"""Pure logic that determines the time on which most nodes' clocks agree.
 
-The leader hears each node's wall clock in its heartbeats, and compares them on its own monotonic clock: a
-clock's *epoch* is what it showed when that one was at 0. Time goes on by the monotonic clock as long as no
-more clocks are ahead of it than behind. Else it moves to the nearest one that satisfies that. So one wrong
-clock in three changes nothing, and of two that differ the one that was right stays right.
+The leader receives each node's wall clock in heartbeats and compares the clocks using its own
+monotonic clock. A clock's *epoch* is the time that it showed when the monotonic clock was at 0.
+Cluster time advances with the monotonic clock as long as it remains a median of the clocks.
+Otherwise it jumps to the nearest median. One wrong clock in three therefore changes nothing, and if
+two clocks diverge, the one that was right stays right.
 
-A heartbeat that takes a while makes its clock look late: the latest epoch of the last few is used.
+A delayed heartbeat makes its clock appear slow, so the largest of the last few epochs is used.
 """
 
 from __future__ import annotations
@@ -17,51 +18,54 @@ from cube.model.cluster import TIME_OFF_MS
 from cube.model.ids import NodeId
 from cube.model.units import format_duration
 
-BEATS_KEPT = 8  # of each node: one of them was on its way for milliseconds only
-SILENT_MS_MAX = 5_000  # a node that has been silent for longer has no say
-NAMED_MAX = 5  # clocks that a warning names
+SAMPLES_MAX = 8  # samples per node, enough for one of them to have had minimal delay
+SILENT_MS_MAX = 5_000  # the clock of a node that has been silent for longer is ignored
+NAMED_MAX = 5  # maximum number of nodes named in a warning
 
 
 class Clocks:
-    """`epoch_ms`: of the time that most clocks show."""
+    """Recent clock readings from all nodes. `epoch_ms` is the epoch of the agreed time."""
 
     def __init__(self, epoch_ms: int) -> None:
         self.epoch_ms = epoch_ms
-        self._heard: dict[NodeId, tuple[int, deque[int]]] = {}  # when last, and epochs
+        # time of the last heartbeat and recent epochs, by node
+        self._readings: dict[NodeId, tuple[int, deque[int]]] = {}
 
     def hear(self, node_id: NodeId, wall_ms: int, now_ms: int) -> None:
-        """`now_ms` is monotonic."""
+        """Record a node's wall clock reading, received at the monotonic time `now_ms`."""
         epoch_ms = wall_ms - now_ms
-        _, epochs = self._heard.get(node_id, (0, deque[int](maxlen=BEATS_KEPT)))
+        _, epochs = self._readings.get(node_id, (0, deque[int](maxlen=SAMPLES_MAX)))
         if epochs and max(epochs) - epoch_ms > TIME_OFF_MS:
-            epochs.clear()  # it was set back: no heartbeat takes that long
+            epochs.clear()  # the clock was set back, since no heartbeat is delayed that long
         epochs.append(epoch_ms)
-        self._heard[node_id] = (now_ms, epochs)
+        self._readings[node_id] = (now_ms, epochs)
 
     def agree(self, now_ms: int, nodes: int, last_ms: int | None = None) -> bool:
-        """`epoch_ms` is right if most of the cluster's `nodes` have been heard; else it stays. Returns
-        whether they have. `last_ms`: nobody has said yet what time it is, but this was the last event's. Of
-        two clocks that differ the earlier one is believed then, unless it shows a time before that: what is
-        due comes late at worst, and no lease ends too early."""
-        self._heard = {
+        """Update `epoch_ms` if most of the cluster's `nodes` have reported, and return True if so.
+
+        `last_ms` is the time of the last event, and is given if no cluster time has been
+        established yet. Of two differing clocks, the earlier one is then trusted unless it is
+        before `last_ms`. At worst, scheduled work is late, and no lease expires early.
+        """
+        self._readings = {
             node_id: (at_ms, epochs)
-            for node_id, (at_ms, epochs) in self._heard.items()
+            for node_id, (at_ms, epochs) in self._readings.items()
             if now_ms - at_ms <= SILENT_MS_MAX
         }
-        found = sorted(max(epochs) for _, epochs in self._heard.values())
-        is_most = 2 * len(found) > nodes
-        if is_most:
+        found = sorted(max(epochs) for _, epochs in self._readings.values())
+        has_majority = 2 * len(found) > nodes
+        if has_majority:
             lower, upper = found[(len(found) - 1) // 2], found[len(found) // 2]
             if last_ms is None:
                 self.epoch_ms = min(max(self.epoch_ms, lower), upper)
             else:
                 self.epoch_ms = lower if lower + now_ms >= last_ms - TIME_OFF_MS else upper
-        return is_most
+        return has_majority
 
     def off_ms(self, node_id: NodeId) -> int:
-        """How far its clock is ahead; below 0: behind. 0 for a node that has no say."""
-        heard = self._heard.get(node_id)
-        return 0 if heard is None else max(heard[1]) - self.epoch_ms
+        """Return how far a node's clock is ahead (negative if behind), or 0 if it has not reported."""
+        reading = self._readings.get(node_id)
+        return 0 if reading is None else max(reading[1]) - self.epoch_ms
 
 
 def is_off(off_ms: int) -> bool:
@@ -69,21 +73,24 @@ def is_off(off_ms: int) -> bool:
 
 
 def wrong_clocks(off_by_name: Iterable[tuple[str, int]]) -> str:
-    """A warning; empty: they all show the same time."""
+    """Return a warning that names the nodes with wrong clocks, or "" if all clocks agree."""
     found = sorted((name, off_ms) for name, off_ms in off_by_name if is_off(off_ms))
-    told = [
+    parts = [
         f"{name} is {format_duration(_rounded(abs(off_ms)))} {'ahead' if off_ms > 0 else 'behind'}"
         for name, off_ms in found[:NAMED_MAX]
     ]
     if len(found) > NAMED_MAX:
-        told.append(f"{len(found) - NAMED_MAX} more are wrong")
-    if not told:
+        parts.append(f"{len(found) - NAMED_MAX} more are wrong")
+    if not parts:
         return ""
-    return f"clocks differ: {', '.join(told)}; synchronize them, for example with chrony"
+    return f"clocks differ: {', '.join(parts)}; synchronize them, for example with chrony"
 
 
 def _rounded(off_ms: int) -> int:
-    """What is measured misses the truth by the time that a heartbeat took: two hours less 8 ms are 2h,
-    not 1h59m."""
+    """Round an offset to whole seconds or minutes for display.
+
+    Measurements are off by the heartbeat's latency, so two hours minus 8 ms should read 2h rather
+    than 1h59m.
+    """
     unit_ms = 60_000 if off_ms >= 3_600_000 - 500 else 1_000
     return (off_ms + unit_ms // 2) // unit_ms * unit_ms

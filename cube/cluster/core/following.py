@@ -1,10 +1,9 @@
-"""Whom a node without a vote follows (docs/architecture.md#who-votes). Pure: sources and times in, an
-address out.
+"""Pure logic that chooses which voter a learner follows (docs/architecture.md#who-votes).
 
-Every learner ranks the voters by a hash of itself and the voter (rendezvous hashing), so that learners
-spread over them evenly, and only those of a dead voter go elsewhere. The leader comes last: it has
-other work. Who fails, or falls behind, is passed over for a while that doubles, and is returned to
-afterwards; when all are, the one that may be asked again first is. Nothing is decided for ever.
+Each learner ranks the voters by rendezvous hashing, so that learners are spread evenly and only
+those of a dead voter have to move. The leader is ranked last because it has other work. A source
+that fails or falls behind is skipped with exponential backoff and retried later. If all sources are
+backed off, the one whose backoff ends first is chosen. No source is excluded permanently.
 """
 
 from __future__ import annotations
@@ -15,23 +14,28 @@ from collections.abc import Sequence
 
 import msgspec
 
-# How long a source that failed is passed over, the first time; doubles up to the last.
+# The backoff for a failed source starts at the minimum and doubles up to the maximum.
 PENALTY_MS_MIN = 500
 PENALTY_MS_MAX = 30_000
-# When all sources are passed over, one of them is asked this long after the last failure.
+# If all sources are backed off, retry one of them this long after the last failure.
 RETRY_MS = 1_000
-# A voter whose leader is gone hears the next one sooner than this; it is worth waiting for.
+# A voter that has lost its leader normally finds a new one within this time, so it is worth
+# waiting.
 STALE_MS = 2_500
-# Between two questions to one that has just answered, while nobody here waits for the answer:
-# a busy log comes in larger pieces then, and costs the voter less.
+# Minimum delay between requests while no local caller is waiting. A busy log then arrives in larger
+# batches, which costs the voter less.
 PACE_MS = 20
-# Sources remembered: those that do not vote any more are forgotten, the oldest first.
+# Maximum number of sources tracked. The least recently used, such as former voters, are forgotten
+# first.
 REMEMBERED_MAX = 64
 
 
 class Source(msgspec.Struct, frozen=True):
-    """A node that may be asked, by its HTTP address. `is_alive`: gossip has nothing against it. One
-    that does not vote, as far as is known here, is asked when no voter answers: it may by now."""
+    """A node from which the log can be fetched, identified by its HTTP address.
+
+    `is_alive` is True unless gossip suspects the node. A node that is not known to be a voter is
+    tried only if no voter responds, since it may have become one.
+    """
 
     address: str
     is_alive: bool = True
@@ -41,7 +45,7 @@ class Source(msgspec.Struct, frozen=True):
 
 class Result(enum.Enum):
     FINE = "fine"
-    STALE = "stale"  # it answers, and hears no leader itself or is behind
+    STALE = "stale"  # the source responds, but has no leader or is behind
     FAILED = "failed"
 
 
@@ -52,20 +56,23 @@ class _Record(msgspec.Struct):
 
 
 def rank(me: str, address: str) -> int:
-    """The higher, the sooner it is followed by `me`. The same on every run and host."""
+    """Return a source's priority for the learner `me`, where higher is preferred.
+
+    The result is the same on every run and host.
+    """
     digest = hashlib.blake2b(f"{me}\0{address}".encode(), digest_size=8).digest()
     return int.from_bytes(digest)
 
 
 class Choice(msgspec.Struct, frozen=True):
-    """Ask `address`, not before `at_ms`."""
+    """The source to contact next, and the earliest time at which to do so."""
 
     address: str
     at_ms: int
 
 
 class Sources:
-    """What is known of each source, and so which one is next. Owner: the loop that asks."""
+    """The backoff state of all sources, used to choose the next one. Only the polling loop uses it."""
 
     def __init__(self, me: str) -> None:
         self._me = me
@@ -82,8 +89,11 @@ class Sources:
         is_awaited: bool = False,
         keep: str | None = None,
     ) -> Choice | None:
-        """None: there is nobody to ask. `is_awaited`: somebody here waits for what comes next.
-        `keep`: a source that is not left for a better one: half a snapshot is here of it."""
+        """Return the next source to contact, or None if there is none.
+
+        `is_awaited` is True if a local caller is waiting for new entries. `keep` names a source to
+        stay with even if a better one exists, because a snapshot from it is partly downloaded.
+        """
         known = {source.address: source for source in sources}
         if self._hint is not None:
             known.setdefault(self._hint, Source(self._hint, is_leader=True))
@@ -110,7 +120,7 @@ class Sources:
         return 0 if record is None else record.free_at_ms
 
     def on_result(self, address: str, result: Result, now_ms: int) -> None:
-        """What came of asking `address`. A stale source is passed over once it stays so."""
+        """Record the result of a request. A stale source is backed off only if it stays stale."""
         record = self._records.pop(address, None) or _Record()
         self._records[address] = record
         while len(self._records) > REMEMBERED_MAX:
@@ -132,7 +142,7 @@ class Sources:
         record.free_at_ms = now_ms + record.penalty_ms
 
     def on_redirect(self, address: str, leader: str, now_ms: int) -> None:
-        """`address` does not vote, and named who leads: good to begin with."""
+        """Record that `address` is not a voter, and add the leader that it named as a source."""
         self.on_result(address, Result.FAILED, now_ms)
         if leader != address:
             self._hint = leader

@@ -1,22 +1,26 @@
-"""Who should vote (docs/architecture.md#who-votes), and the next single safe step towards it. Pure; the
-leader asks again after each committed step, so a crash between two of them is only another start.
+"""Pure logic that decides which nodes should be voters, one safe step at a time.
 
-    target     the largest odd number ≤ min(registered nodes, raft.voters): a node that is merely
-               down still counts, so a failure never shrinks it
-    invariant  after every step the live voters are a majority of all voters
-    optimum    target voters, all of them registered and live
+See docs/architecture.md#who-votes. The leader calls it again after each committed step, so a crash
+between two steps needs no special recovery.
 
-A voter is *live* when it answered this leader a moment ago, and *dead* when it has not for
-dead_voter_grace; in between it is neither, and nothing is done about it. A learner is *ready* when it
-is registered, live and has the log, as it says of itself in its heartbeats; the leader sends it the
-rest, and counts its vote only once it has all.
+The target is the largest odd number ≤ min(registered nodes, raft.voters). A node that is merely
+down still counts, so a failure never lowers the target. The goal is to have that many voters, all
+registered and live. The invariant is that live voters form a majority of all voters after every
+step.
 
-A dead voter goes only when a ready learner can take its place, or while three live ones remain and
-its going lets one more fail. Remove first, then add: while the replacement is not a voter its own
-death costs nothing, and the live voters that decide are the same before and after. Adding is begun
-from an odd number only with two learners ready: an even number of voters survives no more than the
-odd one below it, and is a place to pass through. Once all this is done, a leader whose node rests
-(drains, is cordoned, has a wrong clock, or cannot do what a leader does) hands over.
+A voter is *live* if it has responded to this leader recently, and *dead* if it has been silent for
+dead_voter_grace. In between, no action is taken. A learner is *ready* if it is registered, live and
+caught up according to its heartbeats. The leader sends it the remaining entries, and counts its
+vote only once it has them all.
+
+A dead voter is removed only if a ready learner can replace it, or if three live voters remain and
+the removal lets the cluster survive one more failure. Removal comes before addition. That way the
+replacement can die without harm until it is a voter, and the same live voters decide before and
+after. An odd number of voters grows only when two learners are ready, because an even number
+tolerates no more failures than the odd number below it and should be temporary.
+
+Finally, a leader transfers leadership if its node is *resting*, meaning that it is draining or
+cordoned, has a wrong clock, or cannot perform a leader's duties.
 """
 
 from __future__ import annotations
@@ -27,19 +31,26 @@ import msgspec
 
 from cube.model.units import format_duration
 
-LIVE_MS = 1_500  # voters answer every heartbeat; as long as a leader stays in office unanswered
-LEARNER_LIVE_MS = 3_000  # learners are heard once a second; one heartbeat may be lost
-LAG_ENTRIES_MAX = 100  # behind the leader, and still caught up: a message or two
-LEARNER_LAG_MAX = 1_000  # the same, of a learner, which says so once a second
+# Voters answer every heartbeat. This equals the time that a leader stays in office without
+# responses.
+LIVE_MS = 1_500
+# Learners send a heartbeat every second, so this tolerates one lost heartbeat.
+LEARNER_LIVE_MS = 3_000
+# A voter this many entries behind (one or two messages) still counts as caught up.
+LAG_ENTRIES_MAX = 100
+# the same limit for learners, which report their position only once a second
+LEARNER_LAG_MAX = 1_000
 ONE_VOTER = "only one voter: the cluster cannot survive its loss; run at least three nodes"
-LIVE_KEPT_MIN = 3  # a dead voter may go without a replacement while this many live ones remain
+# A dead voter may be removed without a replacement if this many live voters remain.
+LIVE_KEPT_MIN = 3
 
 
 class Member(msgspec.Struct, frozen=True, kw_only=True):
-    """A voter, a registered node, or both. `is_registered`: neither removed nor left.
+    """A node that is a voter, is registered, or both.
 
-    `silent_ms`: since this leader last heard it, or took office: a voter's answer, a learner's heartbeat.
-    `lag`: entries that it lacks; None until it has been heard at all.
+    `is_registered` is False if the node was removed or has left. `silent_ms` is the time since this
+    leader last heard from the node, or since it took office. `lag` is the number of log entries
+    that the node lacks, or None if it has not been heard from yet.
     """
 
     address: str
@@ -48,14 +59,18 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     joined_at_ms: int = 0
     silent_ms: int = 0
     lag: int | None = None
-    # It had better not lead: draining or cordoned, so about to go away, perhaps; its clock is wrong; or a
-    # part of its agent keeps failing.
+    # True if the node should not be the leader, because it is draining or cordoned and may go away
+    # soon, its clock is wrong, or part of its agent keeps failing.
     is_resting: bool = False
 
 
 class Seen(msgspec.Struct, frozen=True, kw_only=True):
-    """The cluster as its leader sees it. `members` has every voter, the leader too, by address.
-    `has_tried_handover`: this leader, in this term, has tried to hand over because it rests."""
+    """The leader's view of the cluster.
+
+    `members` is keyed by address and contains every voter, including the leader.
+    `has_tried_handover` is True if this leader has already tried in this term to transfer
+    leadership because it is resting.
+    """
 
     leader: str
     voters: frozenset[str]
@@ -83,7 +98,7 @@ class AddVoter(msgspec.Struct, frozen=True):
 
 
 class RemoveVoter(msgspec.Struct, frozen=True):
-    """Never the leader."""
+    """A step that removes a voter, which is never the leader."""
 
     address: str
     why: str
@@ -98,186 +113,206 @@ Step = AddVoter | RemoveVoter | TransferLeadership
 
 
 class Decision(msgspec.Struct, frozen=True):
-    """`step` None: nothing is to be done, or can be. `why` is for people; empty: all is well."""
+    """The next step, or None if no step is needed or possible.
+
+    `why` is an explanation for users, and is empty if the voters are healthy.
+    """
 
     step: Step | None
     why: str
 
 
 def target(registered: int, voters_max: int) -> int:
-    """1 → 1, 2 → 1, 3 and 4 → 3, then 5 or what voters_max allows."""
-    most = max(1, min(registered, voters_max))
-    return most if most % 2 else most - 1
+    """Return the desired number of voters, which is the largest odd number within both limits."""
+    limit = max(1, min(registered, voters_max))
+    return limit if limit % 2 else limit - 1
 
 
-def has_quorum(seen: Seen, voters: frozenset[str]) -> bool:
-    return seen.live(voters) > len(voters) // 2
+def has_quorum(view: Seen, voters: frozenset[str]) -> bool:
+    return view.live(voters) > len(voters) // 2
 
 
-def _have_had_time(seen: Seen) -> bool:
-    """To answer this leader, which may have just taken office: half of the voters or more, and did not."""
-    late = sum(one != seen.leader and seen.members[one].silent_ms >= LIVE_MS for one in seen.voters)
-    return 2 * late >= len(seen.voters)
+def _is_quorum_lost(view: Seen) -> bool:
+    """Return True if at least half of the voters have had time to respond but have not.
 
-
-def decide(seen: Seen) -> Decision:
-    """The next step. `seen.voters` is committed: one change at a time."""
-    if not has_quorum(seen, seen.voters):
-        is_lost = _have_had_time(seen)
-        return Decision(None, "no quorum: voters cannot be added or removed" if is_lost else "")
-    wanted = target(sum(m.is_registered for m in seen.members.values()), seen.voters_max)
-    ready = _ready(seen)
-    step = (
-        _relieve_leader(seen, ready)
-        or _remove_gone_or_dead(seen, wanted, is_replaceable=bool(ready))
-        or _remove_surplus(seen, wanted)
-        or _add(seen, wanted, ready)
-        or _rest_leader(seen)
+    A leader that has just taken office has not heard from any voter yet.
+    """
+    late = sum(
+        address != view.leader and view.members[address].silent_ms >= LIVE_MS
+        for address in view.voters
     )
-    return Decision(step, step.why if step is not None else _why_not(seen, wanted))
+    return 2 * late >= len(view.voters)
 
 
-def may_remove(seen: Seen, address: str) -> str | None:
-    """None when `address` can stop voting at once, on an operator's wish; else why not."""
-    if address not in seen.voters:
+def decide(view: Seen) -> Decision:
+    """Return the next membership step.
+
+    `seen.voters` must be committed, since only one change may be in progress at a time.
+    """
+    if not has_quorum(view, view.voters):
+        is_lost = _is_quorum_lost(view)
+        return Decision(None, "no quorum: voters cannot be added or removed" if is_lost else "")
+    wanted = target(sum(m.is_registered for m in view.members.values()), view.voters_max)
+    ready = _ready_learners(view)
+    step = (
+        _replace_departed_leader(view, ready)
+        or _remove_gone_or_dead(view, wanted, is_replaceable=bool(ready))
+        or _remove_surplus(view, wanted)
+        or _add(view, wanted, ready)
+        or _replace_resting_leader(view)
+    )
+    return Decision(step, step.why if step is not None else _why_not(view, wanted))
+
+
+def may_remove(view: Seen, address: str) -> str | None:
+    """Return the reason why an operator cannot remove this voter now, or None if they can."""
+    if address not in view.voters:
         return None
-    name = seen.members[address].name
-    if address == seen.leader:
+    name = view.members[address].name
+    if address == view.leader:
         return f"{name} is the leader; transfer leadership first"
-    if not has_quorum(seen, seen.voters - {address}):
+    if not has_quorum(view, view.voters - {address}):
         return f"without {name} there would be no quorum"
     return None
 
 
-def may_transfer(seen: Seen, address: str | None) -> str | None:
-    """None when leadership can be handed to `address` (None: to whomever heir() says) on an
-    operator's wish; else why not."""
+def may_transfer(view: Seen, address: str | None) -> str | None:
+    """Return the reason why leadership cannot be transferred to `address`, or None if it can.
+
+    If `address` is None, the target is chosen by `choose_successor`.
+    """
     if address is None:
-        return None if heir(seen) else "no other voter is responding and up to date"
-    if address == seen.leader:
+        return None if choose_successor(view) else "no other voter is responding and up to date"
+    if address == view.leader:
         return None
-    if address not in seen.voters:
-        name = seen.members[address].name if address in seen.members else address
+    if address not in view.voters:
+        name = view.members[address].name if address in view.members else address
         return f"{name} is not a voter, so it cannot become leader"
-    member = seen.members[address]
-    if not seen.is_live(address) or member.lag is None:
+    member = view.members[address]
+    if not view.is_live(address) or member.lag is None:
         return f"{member.name} is not responding"
     if member.lag > LAG_ENTRIES_MAX:
         return f"{member.name} has not caught up: it lacks {member.lag} entries of the log"
     return None
 
 
-def heir(seen: Seen) -> str | None:
-    """Who should lead when this leader does not: a voter that has the log, of those who do not
-    rest if there are any, then the one that lacks least."""
-    heirs = _heirs(seen)
-    return heirs[0].address if heirs else None
+def choose_successor(view: Seen) -> str | None:
+    """Return the voter that should succeed this leader, or None if no voter is caught up.
+
+    Voters that are not resting are preferred, and then those with the least lag.
+    """
+    successors = _successors(view)
+    return successors[0].address if successors else None
 
 
-def _heirs(seen: Seen) -> list[Member]:
+def _successors(view: Seen) -> list[Member]:
     found = [
-        seen.members[address]
-        for address in seen.voters - {seen.leader}
-        if seen.members[address].is_registered and may_transfer(seen, address) is None
+        view.members[address]
+        for address in view.voters - {view.leader}
+        if view.members[address].is_registered and may_transfer(view, address) is None
     ]
     return sorted(found, key=lambda member: (member.is_resting, member.lag or 0, member.address))
 
 
-def _ready(seen: Seen) -> list[Member]:
-    """Longest in the cluster first."""
+def _ready_learners(view: Seen) -> list[Member]:
+    """Return the learners that are ready to become voters, longest-standing first."""
     found = [
         member
-        for address, member in seen.members.items()
-        if address not in seen.voters
+        for address, member in view.members.items()
+        if address not in view.voters
         and member.is_registered
-        and seen.is_live(address)
+        and view.is_live(address)
         and member.lag is not None
         and member.lag <= LEARNER_LAG_MAX
     ]
     return sorted(found, key=lambda member: (member.joined_at_ms, member.address))
 
 
-def _relieve_leader(seen: Seen, ready: list[Member]) -> Step | None:
-    """A leader that has left hands over; nobody removes itself."""
-    if seen.members[seen.leader].is_registered:
+def _replace_departed_leader(view: Seen, ready: list[Member]) -> Step | None:
+    """Return the step that replaces a leader which has left, since a leader never removes itself."""
+    if view.members[view.leader].is_registered:
         return None
-    why = f"{seen.members[seen.leader].name} leaves the cluster"
-    to = heir(seen)
+    why = f"{view.members[view.leader].name} leaves the cluster"
+    to = choose_successor(view)
     if to is not None:
         return TransferLeadership(to, why)
     is_alone = not any(
-        seen.is_live(address) and seen.members[address].is_registered
-        for address in seen.voters - {seen.leader}
+        view.is_live(address) and view.members[address].is_registered
+        for address in view.voters - {view.leader}
     )
     return AddVoter(ready[0].address, why) if ready and is_alone else None
 
 
-def _rest_leader(seen: Seen) -> Step | None:
-    """A leader that rests hands over, once, to one that is not: so it ends. When
-    that fails it stays in office: commands wait while leadership is handed over."""
-    if not seen.members[seen.leader].is_resting or seen.has_tried_handover:
+def _replace_resting_leader(view: Seen) -> Step | None:
+    """Return a step that transfers leadership from a resting leader to a voter that is not resting.
+
+    This rule prevents endless transfers. It is tried only once per term, because commands are
+    blocked during a transfer.
+    """
+    if not view.members[view.leader].is_resting or view.has_tried_handover:
         return None
-    heirs = [member.address for member in _heirs(seen) if not member.is_resting]
-    why = f"{seen.members[seen.leader].name} is draining or cordoned, has a wrong clock, or keeps failing"
-    return TransferLeadership(heirs[0], why) if heirs else None
+    successors = [member.address for member in _successors(view) if not member.is_resting]
+    why = f"{view.members[view.leader].name} is draining or cordoned, has a wrong clock, or keeps failing"
+    return TransferLeadership(successors[0], why) if successors else None
 
 
-def _remove_gone_or_dead(seen: Seen, wanted: int, *, is_replaceable: bool) -> Step | None:
-    others = sorted(seen.voters - {seen.leader})
-    gone = [address for address in others if not seen.members[address].is_registered]
-    dead = [address for address in others if address not in gone and seen.is_dead(address)]
-    is_surplus = len(seen.voters) > wanted
-    # One dead voter among an odd number costs what its leaving would: then it may as well return.
-    is_gain = len(seen.voters) % 2 == 0 or len(dead) > 1
+def _remove_gone_or_dead(view: Seen, wanted: int, *, is_replaceable: bool) -> Step | None:
+    others = sorted(view.voters - {view.leader})
+    gone = [address for address in others if not view.members[address].is_registered]
+    dead = [address for address in others if address not in gone and view.is_dead(address)]
+    is_surplus = len(view.voters) > wanted
+    # With an odd number of voters, removing a single dead one gains nothing, so keep it in case it
+    # returns.
+    is_gain = len(view.voters) % 2 == 0 or len(dead) > 1
     for address in [*gone, *dead]:
-        rest = seen.voters - {address}
-        is_spare = is_gain and seen.live(rest) >= LIVE_KEPT_MIN
-        may_go = address in gone or is_surplus or is_replaceable or is_spare
-        if may_go and has_quorum(seen, rest):
-            return RemoveVoter(address, _why_removed(seen, address, is_gone=address in gone))
+        rest = view.voters - {address}
+        is_spare = is_gain and view.live(rest) >= LIVE_KEPT_MIN
+        can_remove = address in gone or is_surplus or is_replaceable or is_spare
+        if can_remove and has_quorum(view, rest):
+            return RemoveVoter(address, _why_removed(view, address, is_gone=address in gone))
     return None
 
 
-def _why_removed(seen: Seen, address: str, *, is_gone: bool) -> str:
-    member = seen.members[address]
+def _why_removed(view: Seen, address: str, *, is_gone: bool) -> str:
+    member = view.members[address]
     if is_gone:
         return f"{member.name or address} is no longer a member of the cluster"
     return f"voter {member.name} has been silent for {format_duration(member.silent_ms)}"
 
 
-def _remove_surplus(seen: Seen, wanted: int) -> Step | None:
-    """The silent first, then who joined last."""
-    if len(seen.voters) <= wanted:
+def _remove_surplus(view: Seen, wanted: int) -> Step | None:
+    """Return a step that removes a surplus voter, choosing silent voters first and then the newest."""
+    if len(view.voters) <= wanted:
         return None
-    others = [seen.members[address] for address in seen.voters - {seen.leader}]
-    others.sort(key=lambda m: (seen.is_live(m.address), -m.joined_at_ms, m.address))
+    others = [view.members[address] for address in view.voters - {view.leader}]
+    others.sort(key=lambda m: (view.is_live(m.address), -m.joined_at_ms, m.address))
     for member in others:
-        if has_quorum(seen, seen.voters - {member.address}):
+        if has_quorum(view, view.voters - {member.address}):
             return RemoveVoter(
                 member.address, f"{wanted} voters are enough for this number of nodes"
             )
     return None
 
 
-def _add(seen: Seen, wanted: int, ready: list[Member]) -> Step | None:
-    count = len(seen.voters)
+def _add(view: Seen, wanted: int, ready: list[Member]) -> Step | None:
+    count = len(view.voters)
     if count >= wanted:
         return None
-    if count % 2 and (len(ready) < 2 or seen.live(seen.voters) < count):
+    if count % 2 and (len(ready) < 2 or view.live(view.voters) < count):
         return None
     return AddVoter(ready[0].address, f"{count} of {wanted} voters") if ready else None
 
 
-def _why_not(seen: Seen, wanted: int) -> str:
+def _why_not(view: Seen, wanted: int) -> str:
     silent = sorted(
-        seen.members[address].name or address
-        for address in seen.voters
-        if not seen.is_live(address)
+        view.members[address].name or address
+        for address in view.voters
+        if not view.is_live(address)
     )
     if silent:
         return f"voters not responding, and no node can replace them yet: {', '.join(silent)}"
-    if len(seen.voters) < wanted:
-        return f"{len(seen.voters)} of {wanted} voters; waiting for another node to catch up"
+    if len(view.voters) < wanted:
+        return f"{len(view.voters)} of {wanted} voters; waiting for another node to catch up"
     if wanted == 1:
         return ONE_VOTER
     return ""

@@ -1,1 +1,1 @@
-"""The Docker Engine behind cube.ports.driver. See DESIGN.md."""
+"""The Docker Engine implementation of cube.ports.driver. See DESIGN.md."""

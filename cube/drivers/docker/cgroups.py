@@ -1,8 +1,7 @@
-"""What this host's kernel counts of a container, in its control groups: at once, and without its engine,
-which takes up to a second for the same.
+"""Read a container's resource usage directly from this host's cgroups.
 
-Nothing is known here of containers on another host, nor where this process sees other groups than the
-engine.
+This is immediate, whereas the engine takes up to a second. It does not work for containers on
+another host, or if this process sees different cgroups than the engine does.
 """
 
 from __future__ import annotations
@@ -18,28 +17,27 @@ ROOT = "/sys/fs/cgroup"
 NO_LIMIT_BYTES = 1 << 60
 
 
-def groups_of(inspected: Raw, root: str = ROOT) -> dict[str, str]:
-    """Directories of a running container's groups by controller; version 2 has one, without a name."""
+def cgroup_directories(inspected: Raw, root: str = ROOT) -> dict[str, str]:
+    """Return a running container's cgroup directories by controller ("" for cgroup v2)."""
     pid = inspected["State"].get("Pid") or 0
-    found = {}
+    directories = {}
     for line in read_text(f"/proc/{pid}/cgroup").splitlines() if pid else ():
         _, controllers, path = line.split(":", 2)
-        if inspected["Id"] in path:  # it may be the pid of a program of ours
+        if inspected["Id"] in path:  # the pid may belong to an unrelated local process
             for name in controllers.split(","):
-                found[name] = f"{root}/{name}{path}" if name else f"{root}{path}"
-    return found
+                directories[name] = f"{root}/{name}{path}" if name else f"{root}{path}"
+    return directories
 
 
-def kills_in(inspected: Raw, root: str = ROOT) -> int:
-    """How many of its processes the kernel has killed for want of memory: the engine's API does not count
-    them."""
-    groups = groups_of(inspected, root)
+def count_oom_kills(inspected: Raw, root: str = ROOT) -> int:
+    """Return the number of OOM kills in the container, which the engine's API does not report."""
+    groups = cgroup_directories(inspected, root)
     return oom_kills([groups[name] for name in ("memory", "") if name in groups])
 
 
 def usage_of(inspected: Raw, at_ms: int, root: str = ROOT) -> TaskStats | None:
-    """None: ask its engine."""
-    groups = groups_of(inspected, root)
+    """Return the container's resource usage, or None if the engine must be queried instead."""
+    groups = cgroup_directories(inspected, root)
     unified = groups.get("", "")
     cpu_ms = cpu_ms_of(groups.get("cpuacct", unified))
     memory_bytes = memory_of(groups.get("memory", unified))
@@ -52,7 +50,7 @@ def usage_of(inspected: Raw, at_ms: int, root: str = ROOT) -> TaskStats | None:
         at_ms=at_ms,
         cpu_ms=cpu_ms,
         memory_bytes=memory_bytes,
-        memory_limit_bytes=_limit(groups.get("memory", unified)),
+        memory_limit_bytes=_memory_limit(groups.get("memory", unified)),
         pids=int(pids),
         read_bytes=read,
         written_bytes=written,
@@ -61,8 +59,8 @@ def usage_of(inspected: Raw, at_ms: int, root: str = ROOT) -> TaskStats | None:
     )
 
 
-def _limit(directory: str) -> int | None:
-    """Version 1 says "none" by a number that no host has."""
+def _memory_limit(directory: str) -> int | None:
+    """Return the memory limit, or None. cgroup v1 represents "no limit" as a huge number."""
     for name in ("memory.limit_in_bytes", "memory.max"):
         text = read_text(f"{directory}/{name}").strip()
         if text.isdigit() and int(text) < NO_LIMIT_BYTES:
@@ -71,15 +69,18 @@ def _limit(directory: str) -> int | None:
 
 
 def _io(blkio: str, unified: str) -> tuple[int, int]:
-    """`8:0 Read 4096` in version 1, `8:0 rbytes=4096 wbytes=0 …` in version 2."""
+    """Return the number of bytes read and written.
+
+    Lines look like `8:0 Read 4096` in cgroup v1 and `8:0 rbytes=4096 wbytes=0 …` in v2.
+    """
     if blkio:
         rows = [
             line.split()[1:]
             for line in read_text(f"{blkio}/blkio.throttle.io_service_bytes").splitlines()
         ]
     else:
-        words = read_text(f"{unified}/io.stat").split()
-        rows = [word.split("=") for word in words if "=" in word]
+        fields = read_text(f"{unified}/io.stat").split()
+        rows = [field.split("=") for field in fields if "=" in field]
     return _sum(rows, ("Read", "rbytes")), _sum(rows, ("Write", "wbytes"))
 
 
@@ -88,7 +89,10 @@ def _sum(rows: Iterable[list[str]], names: tuple[str, str]) -> int:
 
 
 def _network(inspected: Raw) -> tuple[int | None, int | None]:
-    """Of its own interfaces. None: it has those of the host, or of another container."""
+    """Return the bytes received and sent on the container's own interfaces.
+
+    Both are None if it shares the network of the host or of another container.
+    """
     mode = inspected["HostConfig"].get("NetworkMode") or ""
     if mode == "host" or mode.startswith("container:"):
         return None, None

@@ -1,6 +1,7 @@
-"""cube.ports.driver.Driver on a Docker Engine. The parts are in docker_engine/; see its DESIGN.md.
+"""The Docker Engine implementation of cube.ports.driver.Driver. See DESIGN.md.
 
-This file is what an event loop sees: order, locks, and who is told what. It blocks nowhere.
+This module is the part that runs on the event loop. It handles ordering, locking and notifications,
+and never blocks. The other modules of the package do the blocking work.
 """
 
 from __future__ import annotations
@@ -18,23 +19,23 @@ from cube.drivers.docker import containers, image_store, mesh, networks
 from cube.drivers.docker.engine.engine import Client, Engine
 from cube.drivers.docker.engine.failures import engine_down
 from cube.drivers.docker.engine.settings import DockerSettings, OwnRegistry
-from cube.drivers.docker.events import EventStream, say_if_died
+from cube.drivers.docker.events import EventStream, report_if_crashed
 from cube.drivers.docker.exec import Prepared, execute, kill_exec, left_over
-from cube.drivers.docker.exit_causes import Ends
+from cube.drivers.docker.exit_causes import ExitTracker
 from cube.drivers.docker.health import Standing, standing_of
 from cube.drivers.docker.images import Images
-from cube.drivers.docker.labels import Found, Marks, Raw, gone, network_names
+from cube.drivers.docker.labels import Found, NodeLabels, Raw, gone, network_names
 from cube.drivers.docker.output import LogRequest, read_output
 from cube.drivers.docker.parent_cgroup import ParentGroup, start_below
 from cube.drivers.docker.reaping import reap
 from cube.drivers.docker.request import check_allowed, container_config
-from cube.drivers.docker.revived import Revived
+from cube.drivers.docker.revived import RevivedContainers
 from cube.drivers.docker.session import open_session
-from cube.drivers.docker.stopping import Stops
+from cube.drivers.docker.stopping import ContainerStopper
 from cube.drivers.docker.storage import volumes
 from cube.drivers.docker.storage.file_mounts import FileMounts
 from cube.drivers.docker.storage.files import open_files
-from cube.drivers.docker.usage import Usages
+from cube.drivers.docker.usage import UsageReader
 from cube.drivers.process.host import boot_id
 from cube.drivers.task_files import TaskFiles
 from cube.model.errors import DriverFailed, Unavailable
@@ -59,18 +60,20 @@ __all__ = ["DockerDriver", "DockerSettings"]
 
 log = logging.getLogger(__name__)
 
-PENDING_MAX = 1_000  # events not looked at yet; above it everything is looked at once instead
-LOOKS_AT_ONCE = 4  # of recover(): half of the engine's threads stay for others
-RELOOK_S = 1.0  # after a look that failed
-SWEEP_S = 60.0  # until an unused network goes: a job's next version has its tasks on it by then
-IMAGES_MS = 20_000  # a person waits for it, perhaps through another node that waits for 30 s
-IMAGE_REMOVAL_MS = 300_000  # image_store bounds each step of it
+PENDING_MAX = 1_000  # unhandled events; beyond this, all containers are rescanned instead
+CONCURRENT_INSPECTS = 4  # in recover(); leaves half of the engine's threads for other calls
+INSPECT_RETRY_S = 1.0  # delay after a failed inspection
+# Delay before an unused network is removed. By then, a job's next version has its tasks on it.
+SWEEP_DELAY_S = 60.0
+# a user is waiting, possibly through another node with a 30 s timeout
+LIST_IMAGES_TIMEOUT_MS = 20_000
+IMAGE_REMOVAL_MS = 300_000  # image_store also has a timeout for each step
 
 Identity = tuple[TaskId, int]
 
 
 class DockerDriver:
-    """One node's containers. Used on one event loop."""
+    """The driver that manages one node's containers. Use it from a single event loop."""
 
     name = "docker"
 
@@ -85,68 +88,71 @@ class DockerDriver:
         on_answer: Callable[[str, float], None] = lambda _operation, _seconds: None,
         identities: mesh.Identities | None = None,
     ) -> None:
-        """`files`: where secrets and configs are put. `on_answer`: see Engine."""
+        """Create the driver. `files` stores secrets and configs. For `on_answer`, see Engine."""
         self._on_answer = on_answer
         self._identities = identities
         self._settings, self._registry = settings, registry
         self._files = files or TaskFiles(node_id, self.name)
         self._clock = clock
         self._cluster_id, self._node_id = cluster_id, node_id
-        self._marks = Marks(cluster_id, node_id, boot_id())
-        self._usages = Usages(self._marks)
+        self._marks = NodeLabels(cluster_id, node_id, boot_id())
+        self._usages = UsageReader(self._marks)
         self._maybe_engine: Engine | None = None
         self._maybe_images: Images | None = None
         self._events: EventStream | None = None
-        self._ends = Ends(lambda: self._engine, clock.now_ms)
-        self._stops = Stops(self._marks, self._ends, self.inspect, clock)
-        self._revived = Revived(lambda: self._engine)
+        self._ends = ExitTracker(lambda: self._engine, clock.now_ms)
+        self._stops = ContainerStopper(self._marks, self._ends, self.inspect, clock)
+        self._revived = RevivedContainers(lambda: self._engine)
         self._parent_group = ParentGroup(lambda: self._engine)
         self._observer: asyncio.Task[None] | None = None
         self._ending: asyncio.Task[None] | None = None
         self._sweeping: asyncio.Task[None] | None = None
         self._must_sweep = False
         self._on_change: Callable[[Observation], None] = lambda _: None
-        # What start(), recover() or on_change last said of each attempt that was not removed.
-        self._told: dict[Identity, Standing] = {}
-        # Highest attempt that has a container, once `_is_listed`: complete, for only we make them.
+        # The last state that start(), recover() or on_change reported for each attempt that has not
+        # been removed.
+        self._reported: dict[Identity, Standing] = {}
+        # The highest attempt that has a container, by task. It is complete once `_is_listed` is
+        # set, because only this driver creates the containers.
         self._attempts: dict[TaskId, int] = {}
         self._is_listed = False
         self._starting: set[Identity] = set()
         self._locks: weakref.WeakValueDictionary[TaskId, asyncio.Lock] = (
             weakref.WeakValueDictionary()
         )
-        # For the observer: what the engine's events named, and whether to look at everything.
+        # Work for the observer: the attempts named in engine events, and whether to rescan
+        # everything.
         self._pending: dict[Identity, None] = {}
-        self._must_look = False
-        self._news = asyncio.Event()
-        self._listens = asyncio.Event()
+        self._must_rescan = False
+        self._wakeup = asyncio.Event()
+        self._is_listening = asyncio.Event()
         self._on_pulled: Callable[[ImagePulled], None] = lambda _: None
         self._file_mounts = FileMounts(self._marks, self._files)
         self._making_mesh = asyncio.Lock()
         self._meshes_made = 0
 
     def permit(self, allow: tuple[str, ...]) -> None:
-        """What tasks may ask for, from the next one on."""
+        """Set the privileges that tasks may request. This applies to tasks started from now on."""
         self._settings = msgspec.structs.replace(self._settings, allow=allow)
 
-    # -- life -------------------------------------------------------------------------------------
+    # -- lifecycle ---------------------------------------------------------------------------------
 
     async def open(self, on_change: Callable[[Observation], None]) -> None:
-        """As the port says; an engine that is not there yet is waited for in the background."""
+        """Open the driver. If the engine is not running yet, wait for it in the background."""
         assert self._maybe_engine is None, "opened twice"
         self._on_change = on_change
         engine = self._maybe_engine = Engine(self._settings, self._on_answer)
         self._maybe_images = Images(engine, self._settings, self._registry)
         self._maybe_images.on_pulled = lambda pulled: self._on_pulled(pulled)
         self._observer = asyncio.create_task(self._observe(), name="docker observer")
-        self._observer.add_done_callback(say_if_died)
+        self._observer.add_done_callback(report_if_crashed)
         self._events = EventStream(
             engine, self._marks, self._on_connect, self._on_event, self._on_start, self._ends
         )
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._settings.ping_timeout_ms / 1000):
-                if not await engine.ping():  # where none answers, nobody waits
-                    await self._listens.wait()
+                if not await engine.ping():  # do not wait if the engine is not responding
+                    await self._is_listening.wait()
 
     async def close(self) -> None:
         for task in (self._observer, self._ending, self._sweeping):
@@ -175,34 +181,37 @@ class DockerDriver:
 
     async def recover(self) -> list[Observation]:
         found = await self._engine.call(partial(containers.listing, marks=self._marks))
-        self._note(found)
-        seen = await self._look_at_each([one for one in found if not one.is_kept])
+        self._record_listing(found)
+        seen = await self._inspect_all([one for one in found if not one.is_kept])
         for one in seen:
-            self._told[one.task_id, one.attempt] = standing_of(one)
+            self._reported[one.task_id, one.attempt] = standing_of(one)
         self._sweep_soon()
         tasks = {one.task_id for one in seen}
         self._ends.keep(self._attempts.keys())
         self._files.sweep(lambda task_id: task_id in tasks or task_id in self._locks)
         return seen
 
-    async def _look_at_each(self, found: list[Found]) -> list[Observation]:
-        """Those that are there, or were. Each is a call with a deadline of its own: many containers
-        are no slow engine."""
-        looks = asyncio.Semaphore(LOOKS_AT_ONCE)
-        left: list[Prepared] = []  # commands of an agent that was killed
+    async def _inspect_all(self, found: list[Found]) -> list[Observation]:
+        """Inspect the listed containers, and return observations of those that still exist.
+
+        Each inspection has its own deadline, so that many containers are not mistaken for a slow
+        engine.
+        """
+        semaphore = asyncio.Semaphore(CONCURRENT_INSPECTS)
+        leftovers: list[Prepared] = []  # execs left behind by an agent that was killed
 
         def act(client: Client, one: Found) -> Observation:
             seen, inspected = containers.recover(client, self._marks, one)
             if inspected is not None and seen.state is RunState.RUNNING:
-                left.extend(left_over(client, inspected, self._engine.commands))
-                if self._identities is not None:  # the last agent may not have done it
+                leftovers.extend(left_over(client, inspected, self._engine.commands))
+                if self._identities is not None:  # the previous agent may not have done this
                     mesh.confine(self._identities, inspected)
             return seen
 
         async def look(one: Found) -> Observation:
-            async with looks:
+            async with semaphore:
                 if (one.task_id, one.attempt) in self._starting:
-                    return gone(one.task_id, one.attempt)  # its start says what it is
+                    return gone(one.task_id, one.attempt)  # start() will report its state
                 if not one.is_unstarted:
                     return await self._ends.judge(await self._engine.call(partial(act, one=one)))
                 async with self._lock(one.task_id):
@@ -210,18 +219,27 @@ class DockerDriver:
 
         try:
             async with asyncio.TaskGroup() as group:
-                asked = [group.create_task(look(one)) for one in found]
+                inspections = [group.create_task(look(one)) for one in found]
         except ExceptionGroup as failures:
-            raise failures.exceptions[0] from None  # the others failed of the same
-        if left and (self._ending is None or self._ending.done()):
-            self._ending = asyncio.create_task(self._end_commands(left), name="docker leftovers")
-        return [seen for one in asked if (seen := one.result()).state is not RunState.GONE]
+            raise failures.exceptions[0] from None  # the other failures have the same cause
+        if leftovers and (self._ending is None or self._ending.done()):
+            self._ending = asyncio.create_task(
+                self._kill_leftover_execs(leftovers), name="docker leftovers"
+            )
+        return [seen for one in inspections if (seen := one.result()).state is not RunState.GONE]
 
-    async def _end_commands(self, left: list[Prepared]) -> None:
-        """Nobody waits for it: tasks are looked after meanwhile. What is missed comes up again."""
-        for one in left:
-            log.warning("docker_exec_left_over exec=%s container=%s", one.exec_id, one.container_id)
-            await kill_exec(self._engine, one)
+    async def _kill_leftover_execs(self, leftovers: list[Prepared]) -> None:
+        """Kill leftover execs in the background, so that task supervision is not delayed.
+
+        Any that are missed are found again later.
+        """
+        for leftover in leftovers:
+            log.warning(
+                "docker_exec_left_over exec=%s container=%s",
+                leftover.exec_id,
+                leftover.container_id,
+            )
+            await kill_exec(self._engine, leftover)
 
     # -- attempts ---------------------------------------------------------------------------------
 
@@ -230,13 +248,16 @@ class DockerDriver:
         mode = launch.docker.network_mode
         if privileges.is_named_network(mode):
             await self._engine.call(partial(containers.check_network, mode=mode))
-        names = {one.source for one in launch.mounts if one.type is MountType.VOLUME}
+        names = {mount.source for mount in launch.mounts if mount.type is MountType.VOLUME}
         if names and "volumes" not in self._settings.allow:
-            await self._engine.call(partial(volumes.check_ours, marks=self._marks, names=names))
+            await self._engine.call(
+                partial(volumes.check_owned_by_cluster, marks=self._marks, names=names)
+            )
         digest = await self._images.ensure(launch)
-        if launch.volume_claims:  # after the pull, so that a wrong image leaves no volume behind
+        if launch.volume_claims:  # after the pull, so that a bad image leaves no volume behind
             await self._engine.call(partial(volumes.claim, marks=self._marks, launch=launch))
-        if network_names(launch):  # last: a pull takes minutes, and what is unused meanwhile goes
+        # last, because an unused network could be removed during a long pull
+        if network_names(launch):
             await self._engine.call(partial(networks.make, launch=launch))
         return digest
 
@@ -251,21 +272,23 @@ class DockerDriver:
             finally:
                 self._starting.discard(identity)
                 self._parent_group.update_soon()
-            self._forget_told(launch.task_id)
-            self._told[identity] = standing_of(seen)
+            self._forget_reported(launch.task_id)
+            self._reported[identity] = standing_of(seen)
             self._attempts[launch.task_id] = launch.attempt
         return seen
 
     async def _start(self, launch: Launch) -> Observation:
         is_first = self._is_listed and launch.task_id not in self._attempts
-        mended: set[str] = set()
+        restored: set[str] = set()
         while True:
             try:
                 return await self._try_start(launch, is_first=is_first)
             except DriverFailed as failure:
-                if failure.code in mended or not await self._mend(launch, failure.code):
+                if failure.code in restored or not await self._restore_missing(
+                    launch, failure.code
+                ):
                     raise
-                mended.add(failure.code)
+                restored.add(failure.code)
 
     async def _try_start(self, launch: Launch, *, is_first: bool) -> Observation:
         facts, image = await self._engine.facts(), await self._images.name_of(launch)
@@ -294,8 +317,8 @@ class DockerDriver:
 
         return await self._ends.judge(await self._engine.call(start))
 
-    async def _mend(self, launch: Launch, code: str) -> bool:
-        """What was there at prepare() time, and has been removed since, is there again."""
+    async def _restore_missing(self, launch: Launch, code: str) -> bool:
+        """Restore an image or network that was removed after prepare(). Return True if restored."""
         if code == "image_missing" and self._images.forget(launch):
             await self._images.ensure(launch)
             return True
@@ -308,10 +331,13 @@ class DockerDriver:
         return False
 
     async def _make_mesh(self, make: Callable[[Client], None]) -> None:
-        """Once for all tasks that lack it at the same moment: another would take it for a broken one."""
-        made = self._meshes_made
+        """Create the mesh network once for all tasks that need it at the same time.
+
+        A concurrent attempt would mistake the half-created network for a broken one.
+        """
+        generation = self._meshes_made
         async with self._making_mesh:
-            if made == self._meshes_made:
+            if generation == self._meshes_made:
                 await self._engine.call(make)
                 self._meshes_made += 1
 
@@ -334,8 +360,8 @@ class DockerDriver:
 
     async def remove(self, task_id: TaskId, *, keep_logs: bool) -> None:
         async with self._lock(task_id):
-            # Before the engine is asked: its news of what we remove is no news.
-            told = self._forget_told(task_id)
+            # Forget the task first, so that the events caused by this removal are not reported.
+            reported = self._forget_reported(task_id)
             try:
                 await self._engine.call(
                     partial(
@@ -343,8 +369,8 @@ class DockerDriver:
                     )
                 )
             except BaseException:
-                self._told = told | self._told
-                self._look_soon()
+                self._reported = reported | self._reported
+                self._rescan_soon()
                 raise
             self._files.remove(task_id)
             self._sweep_soon()
@@ -352,14 +378,14 @@ class DockerDriver:
                 self._attempts.pop(task_id, None)
 
     def _sweep_soon(self) -> None:
-        """Networks that no task is on any more are removed."""
+        """Schedule the removal of networks that no task uses any more."""
         self._must_sweep = True
         if self._sweeping is None or self._sweeping.done():
             self._sweeping = asyncio.create_task(self._sweep(), name="docker networks")
 
     async def _sweep(self) -> None:
         while self._must_sweep:
-            await asyncio.sleep(SWEEP_S)
+            await asyncio.sleep(SWEEP_DELAY_S)
             self._must_sweep = False
             try:
                 await self._engine.call(partial(networks.sweep, cluster_id=self._cluster_id))
@@ -368,29 +394,29 @@ class DockerDriver:
                 self._must_sweep = True
 
     async def kept(self) -> list[TaskId]:
-        """As cube.ports.kept.OutputKeeper has it."""
+        """Return the removed tasks whose logs are kept. See cube.ports.kept.OutputKeeper."""
         return await self._engine.call(partial(containers.kept, marks=self._marks))
 
     async def remove_kept(self) -> None:
-        """No output of removed tasks is left either, nor unused networks: for a node that is given up."""
+        """Delete the logs of removed tasks and all unused networks, when retiring the node."""
         await self._engine.call(partial(containers.remove_kept, marks=self._marks))
         await self._engine.call(partial(networks.sweep, cluster_id=self._cluster_id))
 
     async def reap(self, removed: Set[NodeId]) -> int:
-        """As cube.ports.reaper.Reaper has it: of every agent that used this engine."""
+        """Stop the containers that removed nodes left on this engine. See cube.ports.reaper.Reaper."""
         others = removed - {self._node_id}
         ended = await self._engine.call(partial(reap, cluster_id=self._cluster_id, removed=others))
         self._files.reap(others)
         return ended
 
-    def _forget_told(self, task_id: TaskId) -> dict[Identity, Standing]:
-        """Nothing more is told of the task's attempts. Returns what was known of them."""
-        told = {key: state for key, state in self._told.items() if key[0] == task_id}
-        for identity in told:
-            del self._told[identity]
-        return told
+    def _forget_reported(self, task_id: TaskId) -> dict[Identity, Standing]:
+        """Stop reporting on the task's attempts, and return their last reported states."""
+        reported = {key: state for key, state in self._reported.items() if key[0] == task_id}
+        for identity in reported:
+            del self._reported[identity]
+        return reported
 
-    # -- beside the task --------------------------------------------------------------------------
+    # -- logs, exec and other operations -----------------------------------------------------------
 
     def logs(
         self,
@@ -423,7 +449,7 @@ class DockerDriver:
         return await open_session(engine, marks, task_id, attempt, order)
 
     async def publisher_of(self, port: int, protocol: Protocol) -> str:
-        """As cube.ports.host_ports.PortPublisher has it."""
+        """Describe the container that publishes a port. See cube.ports.host_ports.PortPublisher."""
         return await self._engine.call(
             partial(containers.publisher_of, port=port, protocol=protocol)
         )
@@ -436,38 +462,38 @@ class DockerDriver:
             lambda client: volumes.remove_volume(client, self._marks, name)
         )
 
-    def tell_pulls(self, on_pulled: Callable[[ImagePulled], None]) -> None:
-        """As cube.ports.images.ImageStore has it."""
+    def report_pulls(self, on_pulled: Callable[[ImagePulled], None]) -> None:
+        """Register a callback for completed image pulls. See cube.ports.images.ImageStore."""
         self._on_pulled = on_pulled
 
     async def images(self) -> list[ImageSeen]:
-        return await self._engine.call(image_store.images, timeout_ms=IMAGES_MS)
+        return await self._engine.call(image_store.images, timeout_ms=LIST_IMAGES_TIMEOUT_MS)
 
     async def digest_of(self, image: str, login: str) -> str:
         return await self._images.digest_of(image, login)
 
     async def remove_image(self, image_id: str, names: Sequence[str]) -> bool:
-        self._images.forget_all()  # or prepare() would say that it is here
+        self._images.forget_all()  # otherwise prepare() would assume that the image is present
         try:
             return await self._engine.call(
                 partial(image_store.remove_image, image_id=image_id, names=names),
                 timeout_ms=IMAGE_REMOVAL_MS,
             )
         finally:
-            self._images.forget_all()  # somebody may have looked meanwhile
+            self._images.forget_all()  # the cache may have been refilled meanwhile
 
-    # -- what the engine says ---------------------------------------------------------------------
+    # -- engine events -----------------------------------------------------------------------------
 
     def _on_connect(self) -> None:
-        """The event stream is open. Whatever happened before it was is unknown."""
-        self._listens.set()
+        """Rescan after the event stream has connected, because earlier events may have been missed."""
+        self._is_listening.set()
         self._ends.on_connect()
-        self._images.forget_all()  # perhaps it is another engine, with other images
-        self._look_soon()
+        self._images.forget_all()  # it may be a different engine with different images
+        self._rescan_soon()
 
-    def _look_soon(self) -> None:
-        self._must_look = True
-        self._news.set()
+    def _rescan_soon(self) -> None:
+        self._must_rescan = True
+        self._wakeup.set()
 
     def _on_event(self, task_id: TaskId, attempt: int) -> None:
         self._stops.on_event(task_id, attempt)
@@ -475,69 +501,75 @@ class DockerDriver:
         if len(self._pending) < PENDING_MAX:
             self._pending[task_id, attempt] = None
         else:
-            self._must_look = True
-        self._news.set()
+            self._must_rescan = True
+        self._wakeup.set()
 
     def _on_start(self, task_id: TaskId, attempt: int, container_id: str, is_kept: bool) -> None:
-        runs, _ = self._told.get((task_id, attempt), (True, None))
+        runs, _ = self._reported.get((task_id, attempt), (True, None))
         if is_kept or not runs:
             self._revived.end(task_id, container_id)
 
     async def _observe(self) -> None:
-        """Tells on_change what is true after each event, and after each reconnection."""
+        """Report the current state to on_change after each event and each reconnection."""
         while True:
-            await self._news.wait()
-            self._news.clear()
+            await self._wakeup.wait()
+            self._wakeup.clear()
             try:
                 while self._pending:
                     identity = next(iter(self._pending))
                     del self._pending[identity]
-                    if identity in self._told or identity in self._starting:
-                        self._tell(await self.inspect(*identity))
-                if self._must_look:
-                    self._must_look = False
-                    await self._look_at_everything()
+                    if identity in self._reported or identity in self._starting:
+                        self._report(await self.inspect(*identity))
+                if self._must_rescan:
+                    self._must_rescan = False
+                    await self._rescan()
             except DriverFailed as failure:
                 log.debug("docker_look_failed code=%s", failure.code)
-                self._must_look = True
-                await asyncio.sleep(RELOOK_S)
-                self._news.set()
+                self._must_rescan = True
+                await asyncio.sleep(INSPECT_RETRY_S)
+                self._wakeup.set()
 
-    async def _look_at_everything(self) -> None:
-        """Tells what differs from what was told before: what ended or vanished while we were deaf."""
-        before = dict(self._told)
+    async def _rescan(self) -> None:
+        """Report all containers that changed or disappeared while events were being missed."""
+        before = dict(self._reported)
         found = await self._engine.call(partial(containers.listing, marks=self._marks))
-        self._note(found)
-        now = {(one.task_id, one.attempt): one for one in found if not one.is_kept}
+        self._record_listing(found)
+        now = {
+            (container.task_id, container.attempt): container
+            for container in found
+            if not container.is_kept
+        }
         for identity, standing in before.items():
-            one = now.get(identity)
-            if one is None or one.standing != standing:
-                self._tell(await self.inspect(*identity))
+            container = now.get(identity)
+            if container is None or container.standing != standing:
+                self._report(await self.inspect(*identity))
 
-    def _note(self, found: list[Found]) -> None:
-        """`found` is everything of ours that the engine has."""
-        for one in found:
-            if one.is_kept and one.is_running:
-                self._revived.end(one.task_id, one.id)
-            known = self._attempts.get(one.task_id, 0)
-            self._attempts[one.task_id] = max(known, one.attempt)
+    def _record_listing(self, found: list[Found]) -> None:
+        """Update the known attempts from `found`, the full list of this node's containers."""
+        for container in found:
+            if container.is_kept and container.is_running:
+                self._revived.end(container.task_id, container.id)
+            known = self._attempts.get(container.task_id, 0)
+            self._attempts[container.task_id] = max(known, container.attempt)
         self._is_listed = True
         self._parent_group.update_soon()
 
-    def _tell(self, seen: Observation) -> None:
-        """Of attempts that were told before, or are being started; others are nobody's concern:
-        removed meanwhile, or not yet asked for by recover()."""
-        identity = (seen.task_id, seen.attempt)
-        if identity not in self._told and identity not in self._starting:
-            return
-        if seen.state is RunState.GONE:
-            if self._told.pop(identity, None) is None:
-                return  # created, could not start, removed again
-        else:
-            self._told[identity] = standing_of(seen)
-        self._on_change(seen)
+    def _report(self, observation: Observation) -> None:
+        """Pass an observation to on_change if its attempt is known or is starting.
 
-    # -- small things -----------------------------------------------------------------------------
+        Other attempts are ignored. They have been removed, or recover() has not returned them yet.
+        """
+        identity = (observation.task_id, observation.attempt)
+        if identity not in self._reported and identity not in self._starting:
+            return
+        if observation.state is RunState.GONE:
+            if self._reported.pop(identity, None) is None:
+                return  # it was created, failed to start and was removed again
+        else:
+            self._reported[identity] = standing_of(observation)
+        self._on_change(observation)
+
+    # -- helpers -----------------------------------------------------------------------------------
 
     @property
     def _engine(self) -> Engine:
@@ -552,7 +584,7 @@ class DockerDriver:
         return self._maybe_images
 
     def _lock(self, task_id: TaskId) -> asyncio.Lock:
-        """One start or remove of a task at a time; forgotten when nobody holds it."""
+        """Return the lock that serializes a task's start and removal. Unused locks are discarded."""
         lock = self._locks.get(task_id)
         if lock is None:
             lock = self._locks[task_id] = asyncio.Lock()

@@ -1,4 +1,4 @@
-"""The engine's news of our containers: one thread that listens, and reconnects when it must."""
+"""Listen to the engine's container events on a thread, and reconnect when necessary."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from collections.abc import Callable
 import requests
 
 from cube.drivers.docker.engine.channel import abort
-from cube.drivers.docker.engine.engine import CONNECT_S, Client, Engine, describe, is_silence, soon
-from cube.drivers.docker.engine.failures import WEATHER
-from cube.drivers.docker.exit_causes import Ends
+from cube.drivers.docker.engine.engine import CONNECT_S, Client, Engine, describe, is_timeout, soon
+from cube.drivers.docker.engine.failures import ENGINE_ERRORS
+from cube.drivers.docker.exit_causes import ExitTracker
 from cube.drivers.docker.labels import (
     LABEL_ATTEMPT,
     LABEL_TASK,
-    Marks,
+    NodeLabels,
     container_name,
     kept_name,
 )
@@ -25,34 +25,39 @@ from cube.model.ids import TaskId
 
 log = logging.getLogger(__name__)
 
-# After so long without news the stream is opened anew and everything looked at again: finds a
-# connection that is dead without saying so, and whatever else was missed.
-SILENCE_S = 60.0
+# After this long without events, reopen the stream and rescan all containers. This detects silently
+# dead connections and catches anything else that was missed.
+IDLE_TIMEOUT_S = 60.0
 BACKOFF_FIRST_S = 0.1
 BACKOFF_MAX_S = 5.0
 JOIN_S = 1.0
-# From a process that was killed for want of memory to the look at its container: a server that begins its
-# workers anew loses them many times a second.
+# Delay between an OOM kill and the inspection of its container. A server that restarts its workers
+# may lose them many times a second.
 OOM_LOOK_S = 5.0
 
 Identity = tuple[TaskId, int]
 
 
 class EventStream:
-    """Calls, on the loop: `on_connect()` each time it listens (what happened before is unknown then),
-    `on_event(task_id, attempt)` when an attempt's container has ended or vanished, when its health has
-    changed, or when the kernel has killed processes in it,
-    `on_start(task_id, attempt, container_id, is_kept)` when one was started, also one that was kept for its
-    output. `ends` hears it all."""
+    """A subscription to the engine's events, with callbacks that run on the event loop.
+
+    - `on_connect()` is called on each connection. Earlier events may have been missed.
+    - `on_event(task_id, attempt)` is called when an attempt's container exits, disappears, changes
+      health, or has a process killed by the kernel.
+    - `on_start(task_id, attempt, container_id, is_kept)` is called when a container starts, even
+      one that was kept only for its logs.
+
+    `ends` is notified of all events.
+    """
 
     def __init__(
         self,
         engine: Engine,
-        marks: Marks,
+        marks: NodeLabels,
         on_connect: Callable[[], None],
         on_event: Callable[[TaskId, int], None],
         on_start: Callable[[TaskId, int, str, bool], None],
-        ends: Ends,
+        ends: ExitTracker,
     ) -> None:
         self._engine = engine
         self._marks = marks
@@ -62,16 +67,17 @@ class EventStream:
         self._ends = ends
         self._loop = asyncio.get_running_loop()
         self._closing = threading.Event()
-        self._client: Client | None = None  # of the stream; the thread's own
+        self._client: Client | None = None  # the stream's client; used only by the thread
         self._response: requests.Response | None = None
-        self._heard_ns = 0  # by the engine's clock; the thread's own
-        self._oom: set[Identity] = set()  # the loop's own: to be looked at soon
-        self._lock = threading.Lock()  # of _response, against a close() at the same moment
+        # time of the last event, by the engine's clock; used only by the thread
+        self._last_event_ns = 0
+        self._oom: set[Identity] = set()  # attempts to inspect soon; used only on the loop
+        self._lock = threading.Lock()  # guards _response against a concurrent close()
         self._thread = threading.Thread(target=self._listen, name="docker-events", daemon=True)
         self._thread.start()
 
     async def close(self) -> None:
-        """Nothing is called any more. A thread that waits for a hung engine ends with its timeout."""
+        """Stop delivering events. If the engine hangs, the thread exits at its own timeout."""
         self._closing.set()
         with self._lock:
             if self._response is not None:
@@ -86,17 +92,18 @@ class EventStream:
                     if self._hold(response):
                         backoff_s = BACKOFF_FIRST_S
                         soon(self._loop, self._on_connect)
-                        for line in response.iter_lines(chunk_size=None):  # type: ignore[call-overload]  # as it comes
+                        # unbuffered
+                        for line in response.iter_lines(chunk_size=None):  # type: ignore[call-overload]
                             self._read(line)
                 reason = "the stream ended"
-            except WEATHER as error:
+            except ENGINE_ERRORS as error:
                 reason = describe(error)
             finally:
                 with self._lock:
                     self._response = None
             log.debug("docker_events_broken reason=%r", reason)
-            if not is_silence(reason):
-                # Whoever answers next may be another engine, or a newer one.
+            if not is_timeout(reason):
+                # A different or upgraded engine may answer next.
                 self._engine.lose(self._client)
                 soon(self._loop, self._ends.on_lost)
                 self._closing.wait(backoff_s)
@@ -110,26 +117,26 @@ class EventStream:
             "label": self._marks.filters(),
         }
         params = {"filters": json.dumps(filters)}
-        if self._heard_ns:  # what came since the last stream is told again
-            since_ns = self._heard_ns + 1
+        if self._last_event_ns:  # replay the events since the previous stream
+            since_ns = self._last_event_ns + 1
             params["since"] = f"{since_ns // 10**9}.{since_ns % 10**9:09d}"
         response = client.get(
             f"{client.base_url}/v{client.api_version}/events",
             params=params,
             stream=True,
-            timeout=(CONNECT_S, SILENCE_S),
+            timeout=(CONNECT_S, IDLE_TIMEOUT_S),
         )
         response.raise_for_status()
         return response
 
     def _hold(self, response: requests.Response) -> bool:
-        """So that close() can end it. False when it came too late."""
+        """Store the response so that close() can abort it. Return False if already closing."""
         with self._lock:
             self._response = response
             return not self._closing.is_set()
 
     def _read(self, line: bytes) -> None:
-        """Bad lines are passed over: the next look at everything finds what they said."""
+        """Dispatch one event. Skip malformed lines, since the next rescan catches what they report."""
         try:
             event = json.loads(line)
             attributes, action = event["Actor"]["Attributes"], event["Action"].partition(":")[0]
@@ -137,7 +144,7 @@ class EventStream:
             is_kept = attributes["name"] == kept_name(task_id, attempt)
             is_other = not is_kept and attributes["name"] != container_name(task_id, attempt)
             container_id = event["Actor"]["ID"]
-            self._heard_ns = max(self._heard_ns, int(event.get("timeNano") or 0))
+            self._last_event_ns = max(self._last_event_ns, int(event.get("timeNano") or 0))
         except (ValueError, KeyError, TypeError, AttributeError):
             if line.strip():
                 log.debug("docker_event_unread line=%r", line[:200])
@@ -163,8 +170,8 @@ class EventStream:
             self._on_event(task_id, attempt)
 
 
-def say_if_died(task: asyncio.Task[None]) -> None:
-    """The observer ends only when it is cancelled; anything else is a bug, and must not be quiet."""
+def report_if_crashed(task: asyncio.Task[None]) -> None:
+    """Report an exception in the observer task, which should end only by cancellation."""
     if not task.cancelled() and (error := task.exception()) is not None:
         task.get_loop().call_exception_handler(
             {"message": "the docker observer stopped", "exception": error, "task": task}

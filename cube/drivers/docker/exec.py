@@ -1,8 +1,8 @@
-"""Commands beside a task, in its container.
+"""Run commands inside a task's container (exec).
 
-The engine cannot kill one. At its deadline its processes are killed from the host, or else by `kill`
-inside the container. Commands that a killed agent has left are known by their detach keys, and ended by
-the next agent.
+The engine cannot kill an exec. At the deadline, its processes are killed from the host, or failing
+that, with `kill` inside the container. Execs left behind by a killed agent are recognized by their
+detach keys, and the next agent kills them.
 """
 
 from __future__ import annotations
@@ -23,27 +23,28 @@ import msgspec
 import psutil
 
 from cube.drivers.docker import containers
-from cube.drivers.docker.engine.channel import Channel, wait_for_ever
+from cube.drivers.docker.engine.channel import Channel, disable_read_timeout
 from cube.drivers.docker.engine.engine import CONNECT_S, Client, Engine, describe
-from cube.drivers.docker.engine.failures import WEATHER, engine_down, refused
+from cube.drivers.docker.engine.failures import ENGINE_ERRORS, engine_down, refused
 from cube.drivers.docker.engine.frames import read_entries
-from cube.drivers.docker.labels import Marks, Raw
+from cube.drivers.docker.labels import NodeLabels, Raw
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.launch import ExecResult
 
 log = logging.getLogger(__name__)
 
-OUTPUT_BYTES_MAX = 4096  # what ExecResult holds
-ANSWER_S = 30.0  # for the engine to begin with it
-KILL_S = 5.0  # for the engine to say what to kill
+OUTPUT_BYTES_MAX = 4096  # output kept in an ExecResult
+ANSWER_S = 30.0  # time allowed for the engine to start the exec
+KILL_S = 5.0  # time allowed for the engine to report the pid to kill
 KILL_LOOK_S = 0.1
-TREE_MAX = 1_000  # processes looked at; more than a task has by default
-STOP_LOOKS, STOP_LOOK_S = 100, 0.005  # for a process to stop; it takes microseconds of its own time
+TREE_MAX = 1_000  # processes scanned; more than a task's default limit
+# polling for a process to stop, which takes microseconds of CPU time
+STOP_POLLS, STOP_POLL_S = 100, 0.005
 
 
-# Whatever is typed goes to the command: this is what nobody types (the default is ^P ^Q). The engine tells
-# it of each command, so it is also the mark of those that an agent began.
+# All input must reach the command, so use detach keys that are never typed (the default is ^P ^Q).
+# The engine reports the keys for each exec, so they also identify the execs that an agent started.
 DETACH_KEYS = ",".join(["ctrl-^"] * 5)
 _MARK = base64.b64encode(b"\x1e" * 5).decode()
 
@@ -55,19 +56,19 @@ class Prepared(msgspec.Struct, frozen=True):
 
 async def execute(
     engine: Engine,
-    marks: Marks,
+    marks: NodeLabels,
     task_id: TaskId,
     attempt: int,
     argv: tuple[str, ...],
     timeout_ms: int,
 ) -> ExecResult:
-    """cube.ports.driver.Driver.execute. The deadline counts from the command's creation."""
+    """Implement cube.ports.driver.Driver.execute. The timeout starts when the exec is created."""
 
     def prepare(client: Client) -> Prepared:
         inspected = containers.running(client, marks, task_id, attempt)
-        made: Any = client.exec_create(inspected["Id"], list(argv), detach_keys=DETACH_KEYS)
-        engine.commands.add(made["Id"])
-        return Prepared(inspected["Id"], made["Id"])
+        created: Any = client.exec_create(inspected["Id"], list(argv), detach_keys=DETACH_KEYS)
+        engine.commands.add(created["Id"])
+        return Prepared(inspected["Id"], created["Id"])
 
     prepared = await engine.call(prepare)
     channel: Channel[bytes] = Channel()
@@ -88,11 +89,11 @@ async def execute(
 
 
 def _run_blocking(engine: Engine, exec_id: str, channel: Channel[bytes]) -> None:
-    """On a thread: starts it, passes its output on, finishes the channel when it has ended."""
+    """Start the exec, forward its output and finish the channel when it exits. Runs on a thread."""
     failure: DriverFailed | None = None
     try:
         client = engine.client()
-        # Not the SDK's exec_start(): its raw socket loses what came together with the headers.
+        # Avoid the SDK's exec_start(), whose raw socket loses data that arrives with the headers.
         with client.post(
             f"{client.base_url}/v{client.api_version}/exec/{exec_id}/start",
             json={"Detach": False, "Tty": False},
@@ -103,32 +104,37 @@ def _run_blocking(engine: Engine, exec_id: str, channel: Channel[bytes]) -> None
             if not response.ok:
                 failure = refused(docker.errors.APIError(response.reason, response, response.text))
             else:
-                wait_for_ever(response)
+                disable_read_timeout(response)
                 for entries in read_entries(response, has_tty=False):
                     data = b"".join(data for _, data in entries)
                     if not channel.put(data, len(data)):
                         break
-    except (*WEATHER, ValueError) as error:
+    except (*ENGINE_ERRORS, ValueError) as error:
         if not channel.is_closed:
             failure = engine_down(f"lost the command's output: {describe(error)}")
     channel.finish(failure)
 
 
 async def kill_exec(engine: Engine, prepared: Prepared) -> None:
-    """The engine has no call for it: its processes are killed from the host, else from inside. A
-    command that the engine has not begun yet is waited for: it would run on for ever."""
+    """Kill an exec's processes from the host, or failing that, from inside the container.
+
+    The engine has no API for this. If it has not started the exec yet, wait until it does, because
+    the command would otherwise run forever.
+    """
     try:
         pid = await _pid_of(engine, prepared)
         if not _is_in(pid, prepared.container_id):
-            if pid:  # of another host's process: nobody here can end it
+            if pid:  # the process is on another host and cannot be killed from here
                 log.warning("docker_exec_left_running exec=%s reason=other_host", prepared.exec_id)
             return
-        with _held(pid) as held:
-            # Asked again: a number that the command has now and had before is no other process's.
-            if held is None or await _pid_of(engine, prepared) != pid:
+        with _open_pidfd(pid) as pidfd:
+            # Check the pid again with the pidfd open, to rule out that it was reused by another
+            # process.
+            if pidfd is None or await _pid_of(engine, prepared) != pid:
                 return
             try:
-                signal.pidfd_send_signal(held, signal.SIGSTOP)  # from here on it ends by us alone
+                # once stopped, it cannot exit by itself
+                signal.pidfd_send_signal(pidfd, signal.SIGSTOP)
                 await asyncio.to_thread(kill_tree, pid)
             except PermissionError:
                 await _kill_inside(engine, prepared, pid)
@@ -139,48 +145,57 @@ async def kill_exec(engine: Engine, prepared: Prepared) -> None:
 
 
 @contextlib.contextmanager
-def _held(pid: int) -> Iterator[int | None]:
-    """The process that has this number now; None when there is none."""
+def _open_pidfd(pid: int) -> Iterator[int | None]:
+    """Yield a pidfd for the process, or None if the process does not exist."""
     try:
-        held = os.pidfd_open(pid)
+        pidfd = os.pidfd_open(pid)
     except OSError:
         yield None
         return
     try:
-        yield held
+        yield pidfd
     finally:
-        os.close(held)
+        os.close(pidfd)
 
 
 def left_over(client: Client, inspected: Raw, known: Set[str]) -> list[Prepared]:
-    """Commands that run in this container, have an agent's mark and are not `known`: of an agent that
-    was killed. One that was begun by hand is nobody's business. Blocks."""
-    found = []
+    """Return the container's running execs that a killed agent left behind. Blocks.
+
+    These carry the agent's marker but are not in `known`. Manually started execs are ignored.
+    """
+    leftovers = []
     for exec_id in inspected.get("ExecIDs") or ():
         if exec_id in known:
             continue
         try:
-            seen: Any = client.exec_inspect(exec_id)
-        except docker.errors.NotFound:  # it has ended meanwhile
+            inspected_exec: Any = client.exec_inspect(exec_id)
+        except docker.errors.NotFound:  # the exec has exited meanwhile
             continue
-        if seen["Running"] and seen.get("Pid") and seen.get("DetachKeys") == _MARK:
-            found.append(Prepared(inspected["Id"], exec_id))
-    return found
+        if (
+            inspected_exec["Running"]
+            and inspected_exec.get("Pid")
+            and inspected_exec.get("DetachKeys") == _MARK
+        ):
+            leftovers.append(Prepared(inspected["Id"], exec_id))
+    return leftovers
 
 
-def is_over(seen: Any) -> bool:
-    """Of an exec_inspect: what has not begun does not run either, and has no exit code."""
-    return not seen["Running"] and seen["ExitCode"] is not None
+def is_over(inspected_exec: Any) -> bool:
+    """Return True if an exec_inspect result shows that the exec has finished.
+
+    An exec that has not started is not running either, but it has no exit code.
+    """
+    return not inspected_exec["Running"] and inspected_exec["ExitCode"] is not None
 
 
 async def _pid_of(engine: Engine, prepared: Prepared) -> int:
-    """0 when it has ended."""
+    """Wait for the exec to start and return its pid, or 0 if it has finished."""
     for _ in range(round(KILL_S / KILL_LOOK_S)):
-        seen: Any = await engine.call(
+        inspected_exec: Any = await engine.call(
             lambda client: client.exec_inspect(prepared.exec_id), timeout_ms=int(KILL_S * 1000)
         )
-        pid = int(seen["Pid"] or 0)
-        if is_over(seen):
+        pid = int(inspected_exec["Pid"] or 0)
+        if is_over(inspected_exec):
             return 0
         if pid:
             return pid
@@ -189,8 +204,10 @@ async def _pid_of(engine: Engine, prepared: Prepared) -> int:
 
 
 def _is_in(pid: int, container_id: str) -> bool:
-    """Whether this host's process with that number belongs to the container: it may be another
-    host's engine, or another pid namespace than ours."""
+    """Return True if the local process with this pid belongs to the container.
+
+    It may not, if the engine is on another host or in another pid namespace.
+    """
     try:
         return pid > 1 and container_id in Path(f"/proc/{pid}/cgroup").read_text()
     except OSError:
@@ -198,17 +215,19 @@ def _is_in(pid: int, container_id: str) -> bool:
 
 
 def kill_tree(pid: int) -> None:
-    """The process and its descendants, also those that it is about to have: each is stopped before it
-    is asked for its children. A child whose parent is dead would be found by nobody. Blocks; raises
-    PermissionError."""
+    """Kill a process and all its descendants, including any that are being forked.
+
+    Each process is stopped before its children are listed, because children cannot be found once
+    their parent is dead. This function blocks and may raise PermissionError.
+    """
     tree = [pid]
     stopped = 0
     while stopped < min(len(tree), TREE_MAX):
         with contextlib.suppress(psutil.Error, ProcessLookupError):
-            one = psutil.Process(tree[stopped])
-            os.kill(one.pid, signal.SIGSTOP)
-            _wait_stopped(one)
-            tree += (child.pid for child in one.children())
+            process = psutil.Process(tree[stopped])
+            os.kill(process.pid, signal.SIGSTOP)
+            _wait_stopped(process)
+            tree += (child.pid for child in process.children())
         stopped += 1
     for victim in tree:
         with contextlib.suppress(ProcessLookupError):
@@ -216,15 +235,15 @@ def kill_tree(pid: int) -> None:
 
 
 def _wait_stopped(process: psutil.Process) -> None:
-    """One that is in the midst of a fork has the child first."""
-    for _ in range(STOP_LOOKS):
+    """Wait until the process has stopped, so that a fork in progress completes first."""
+    for _ in range(STOP_POLLS):
         if process.status() in (psutil.STATUS_STOPPED, psutil.STATUS_ZOMBIE):
             return
-        time.sleep(STOP_LOOK_S)
+        time.sleep(STOP_POLL_S)
 
 
 async def _kill_inside(engine: Engine, prepared: Prepared, pid: int) -> None:
-    """For an agent that is not root: works when the image has a `kill`."""
+    """Kill the exec with the image's `kill` command, if it has one. Used by non-root agents."""
     try:
         status = Path(f"/proc/{pid}/status").read_text()
     except OSError:
@@ -236,7 +255,9 @@ async def _kill_inside(engine: Engine, prepared: Prepared, pid: int) -> None:
         return
 
     def kill(client: Client) -> None:
-        made: Any = client.exec_create(prepared.container_id, ["kill", "-9", inside], user="root")
-        client.exec_start(made["Id"], detach=True)
+        created: Any = client.exec_create(
+            prepared.container_id, ["kill", "-9", inside], user="root"
+        )
+        client.exec_start(created["Id"], detach=True)
 
     await engine.call(kill, timeout_ms=int(KILL_S * 1000))

@@ -1,9 +1,10 @@
-"""Whose doing the end of a container was.
+"""Determine whether a container exited by itself or was stopped from outside Cube.
 
-An engine that stops sends each container its stop signal, and a program that heeds it exits with 0, like
-one that is done. The engine's events tell them apart: such an end comes after a `kill`, as it does with
-`docker stop`. What happened while nobody listened is in the engine's history of its last events. An engine
-that does not know of the end was started after it.
+An engine that shuts down sends each container its stop signal. A program that handles the signal
+exits with 0, just like one that has finished its work. The engine's events distinguish the two
+cases, because a forced exit follows a `kill` event, as with `docker stop`. Events that this agent
+missed are read from the engine's history of recent events. If the engine has no record of the exit,
+it was restarted after the exit.
 """
 
 from __future__ import annotations
@@ -33,36 +34,36 @@ from cube.model.launch import Observation, RunState
 OUTSIDE = "it was stopped outside Cube"
 ENGINE = "its engine was stopped"
 
-# From a signal to the end that it caused. People give programs minutes to finish. One that goes on for
-# longer has ignored the signal, and ends by itself one day.
-HEEDED_NS = 600 * 10**9
-# These mostly ask a program for something else than its end. Some images have one as their stop signal; an
-# engine that stops waits 15 s for its containers.
-REQUESTS = frozenset({signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2})
-REQUEST_HEEDED_NS = 20 * 10**9
-REMEMBERED = 256  # events, by an engine; the oldest goes first
+# Longest time between a signal and an exit that is attributed to it. Users give programs minutes to
+# shut down. A program that runs longer has ignored the signal, and its later exit is its own.
+SIGNAL_TO_EXIT_NS_MAX = 600 * 10**9
+# These signals usually ask a program to do something other than exit. Some images use one as their
+# stop signal, and an engine that shuts down waits 15 s for its containers.
+CONTROL_SIGNALS = frozenset({signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2})
+CONTROL_SIGNAL_TO_EXIT_NS_MAX = 20 * 10**9
+ENGINE_EVENTS_KEPT = 256  # events that an engine keeps; the oldest are dropped first
 PROBE_S = 2.0
-NEWS_S = 1.0  # an inspection may overtake the event of an end, by milliseconds
+EXIT_EVENT_WAIT_S = 1.0  # an inspection may show an exit milliseconds before its event arrives
 
 
 class End(msgspec.Struct):
-    """What the engine said of a task's newest attempt."""
+    """The engine's events for a task's newest attempt, reduced to how the attempt ended."""
 
     attempt: int
-    sent: int = 0  # signals of this agent's
-    asked: int = 0  # those of them that the engine has not told of yet
-    signal: int = 0  # the last one of somebody else's
+    sent: int = 0  # signals sent by this agent
+    asked: int = 0  # this agent's signals that have no engine event yet
+    signal: int = 0  # last signal sent from outside this agent
     signalled_ns: int = 0
-    by_others: bool | None = None  # None: it has not ended
+    by_others: bool | None = None  # None until the attempt has exited
     exit_code: int | None = None
     ended_ns: int = 0
-    ooms: int = 0  # how often it was out of memory while it runs
+    ooms: int = 0  # OOM events during this run
 
     def take(self, event: Raw) -> None:
         at_ns = int(event.get("timeNano") or 0)
         attributes = event["Actor"]["Attributes"]
         match event["Action"]:
-            case "start" if self.by_others is not None:  # again
+            case "start" if self.by_others is not None:  # restarted
                 self.asked = self.signalled_ns = self.ooms = 0
                 self.by_others = None
             case "oom":
@@ -73,8 +74,12 @@ class End(msgspec.Struct):
                 self.signal = int(attributes.get("signal") or 0)
                 self.signalled_ns = at_ns
             case "die":
-                heeded_ns = REQUEST_HEEDED_NS if self.signal in REQUESTS else HEEDED_NS
-                self.by_others = bool(self.signalled_ns) and at_ns - self.signalled_ns < heeded_ns
+                window_ns = (
+                    CONTROL_SIGNAL_TO_EXIT_NS_MAX
+                    if self.signal in CONTROL_SIGNALS
+                    else SIGNAL_TO_EXIT_NS_MAX
+                )
+                self.by_others = bool(self.signalled_ns) and at_ns - self.signalled_ns < window_ns
                 code = attributes.get("exitCode") or ""
                 self.exit_code, self.ended_ns = int(code) if code.isdecimal() else None, at_ns
             case _:
@@ -82,73 +87,74 @@ class End(msgspec.Struct):
 
 
 class EventHistory(msgspec.Struct, frozen=True):
-    """What an engine remembers of tasks' containers, oldest first."""
+    """The engine's recent events for task containers, oldest first."""
 
-    at_ms: int  # when it was asked, by its own clock
+    at_ms: int  # time of the query, by the engine's clock
     events: list[Raw]
-    begins_ns: int | None  # its oldest event, of anything; None: it has none
-    is_full: bool  # it has forgotten what was before
-    leaves_containers: bool  # when it stops (live-restore); it finds those that ended meanwhile
+    begins_ns: int | None  # time of its oldest event of any kind, or None
+    is_full: bool  # older events have been dropped
+    # Containers outlive the engine (live-restore), which later detects any that exited meanwhile.
+    leaves_containers: bool
 
 
-class Ends:
-    """Of one node's containers. Used on one event loop."""
+class ExitTracker:
+    """A tracker of why one node's containers exited. Use it from a single event loop."""
 
     def __init__(self, engine: Callable[[], Engine], now_ms: Callable[[], int]) -> None:
         self._engine, self._now_ms = engine, now_ms
         self._known: dict[TaskId, End] = {}
-        self._listens_since_ms: int | None = None  # None: it does not
-        self._news = asyncio.Event()  # set, and replaced, with each end
+        self._listens_since_ms: int | None = None  # None while not connected
+        self._exited = asyncio.Event()  # set and replaced on each exit
         self._history: EventHistory | None = None
-        self._remembering = asyncio.Lock()
+        self._history_lock = asyncio.Lock()
 
     def on_connect(self) -> None:
-        if self._listens_since_ms is None:  # else the stream was only opened anew
+        if self._listens_since_ms is None:  # otherwise the stream was merely reopened
             self._listens_since_ms = self._now_ms()
 
     def on_lost(self) -> None:
         self._listens_since_ms = self._history = None
         for end in self._known.values():
-            end.asked = 0  # what it has not told yet it never will
+            end.asked = 0  # the missing events will never arrive
 
     def on_event(self, task_id: TaskId, attempt: int, event: Raw) -> None:
-        end = self._of(task_id, attempt)
+        end = self._record_for(task_id, attempt)
         end.take(event)
         if end.by_others is not None:
-            self._news.set()
-            self._news = asyncio.Event()
+            self._exited.set()
+            self._exited = asyncio.Event()
 
     @contextlib.contextmanager
     def asked(self, task_id: TaskId, attempt: int) -> Iterator[None]:
-        """This agent sends it a signal: what follows is no interruption."""
-        end = self._of(task_id, attempt)
+        """Record that this agent signals the attempt, so the exit is not seen as an interruption."""
+        end = self._record_for(task_id, attempt)
         end.sent += 1
         end.asked += self._listens_since_ms is not None
         try:
             yield
-        except BaseException:  # or the next signal, somebody else's, would be taken for it
+        except BaseException:  # undo, or the next outside signal would be mistaken for this one
             end.sent -= 1
             end.asked = max(0, end.asked - 1)
             raise
 
     def keep(self, tasks: Set[TaskId]) -> None:
-        """Of others there is nothing here any more."""
+        """Forget all tasks except the given ones."""
         self._known = {task_id: end for task_id, end in self._known.items() if task_id in tasks}
 
-    def _of(self, task_id: TaskId, attempt: int) -> End:
+    def _record_for(self, task_id: TaskId, attempt: int) -> End:
         end = self._known.get(task_id)
         if end is None or end.attempt < attempt:
             end = self._known[task_id] = End(attempt)
-        return end if end.attempt == attempt else End(attempt)  # late news of an older one
+        return end if end.attempt == attempt else End(attempt)  # late event for an older attempt
 
     async def ask(
         self, task_id: TaskId, attempt: int, look: Callable[[Client], Observation]
     ) -> Observation:
-        """What `look` sees of the attempt; of an engine that is away, how it ended before."""
+        """Inspect the attempt with `look`. If the engine is down, return its known exit, if any."""
         try:
             return await self._engine().call(look)
         except DriverFailed:
-            end = self._of(task_id, attempt)
+            end = self._record_for(task_id, attempt)
             if end.by_others is None:
                 raise
             return Observation(
@@ -160,53 +166,69 @@ class Ends:
             )
 
     async def judge(self, seen: Observation) -> Observation:
-        """The same, and who else ended it. `seen` has that only where its host was rebooted since."""
+        """Return the observation with the cause of any outside interruption filled in.
+
+        On input, `interrupted` is set only if the host has been rebooted.
+        """
         if seen.state is RunState.RUNNING and not seen.oom_kills:
-            # An engine on another host: what it said is all there is to count.
-            ooms = self._of(seen.task_id, seen.attempt).ooms
+            # For an engine on another host, events are the only source of OOM counts.
+            ooms = self._record_for(seen.task_id, seen.attempt).ooms
             return msgspec.structs.replace(seen, oom_kills=ooms) if ooms else seen
         if seen.state is not RunState.EXITED:
             return seen
-        return msgspec.structs.replace(seen, interrupted=await self._who_ended(seen))
+        return msgspec.structs.replace(seen, interrupted=await self._exit_cause(seen))
 
-    async def _who_ended(self, seen: Observation) -> str:
-        """Empty: it ended by itself, or as this agent wanted. Raises DriverFailed."""
-        end = self._of(seen.task_id, seen.attempt)
+    async def _exit_cause(self, observation: Observation) -> str:
+        """Return the outside cause of an exit, or "" if the task or this agent caused it.
+
+        Raise DriverFailed if the engine cannot be queried.
+        """
+        end = self._record_for(observation.task_id, observation.attempt)
         since_ms = self._listens_since_ms
-        if since_ms is not None and seen.finished_at_ms >= since_ms:
-            await self._hear(end)
+        if since_ms is not None and observation.finished_at_ms >= since_ms:
+            await self._wait_for_exit_event(end)
         if end.by_others is None:
-            who = who_ended(await self._history_since(seen), seen, end.sent)
-            if who != OUTSIDE:
-                return who
+            cause = exit_cause_from_history(
+                await self._history_since(observation), observation, end.sent
+            )
+            if cause != OUTSIDE:
+                return cause
         elif not end.by_others:
             return ""
-        elif since_ms is None or seen.finished_at_ms < since_ms:
-            return ENGINE  # which went away right after, or ended it when it was back
+        elif since_ms is None or observation.finished_at_ms < since_ms:
+            # the engine went down just after the exit, or stopped the container on restart
+            return ENGINE
         engine = self._engine()
         with contextlib.suppress(DriverFailed):
             await engine.call(lambda _: _still_listens(engine))
             return OUTSIDE
         return ENGINE
 
-    async def _hear(self, end: End) -> None:
-        """The event of its end was heard, or is not to be expected any more."""
+    async def _wait_for_exit_event(self, end: End) -> None:
+        """Wait briefly for the attempt's exit event."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(NEWS_S):
+            async with asyncio.timeout(EXIT_EVENT_WAIT_S):
                 while end.by_others is None:
-                    await self._news.wait()
+                    await self._exited.wait()
 
-    async def _history_since(self, seen: Observation) -> EventHistory:
-        """One look serves all that had ended before it: after a reboot those are hundreds."""
-        async with self._remembering:
-            if self._history is None or self._history.at_ms <= seen.finished_at_ms:
+    async def _history_since(self, observation: Observation) -> EventHistory:
+        """Return an event history that covers the attempt's exit.
+
+        One query serves all earlier exits, of which there may be hundreds after a reboot.
+        """
+        async with self._history_lock:
+            if self._history is None or self._history.at_ms <= observation.finished_at_ms:
                 self._history = await self._engine().call(read_history)
             return self._history
 
 
 def _still_listens(engine: Engine) -> None:
-    """An engine that stops closes its socket first, and goes on answering where it was connected. When this
-    fails those connections are given up, so that nothing is begun there."""
+    """Raise an error if the engine no longer accepts new connections.
+
+    An engine that is shutting down closes its socket first, but keeps answering on open
+    connections. When this probe fails, those connections are dropped so that no new work starts on
+    them.
+    """
     transport.connect(engine.where, PROBE_S).close()
 
 
@@ -215,37 +237,43 @@ def read_history(client: Client) -> EventHistory:
     now_ns = time_ns(info.get("SystemTime") or "") or time.time_ns()
     until = f"{now_ns // 10**9}.{now_ns % 10**9:09d}"
     url = f"{client.base_url}/v{client.api_version}/events"
-    answer = client.get(url, params={"since": "1", "until": until})
-    answer.raise_for_status()
-    events = [json.loads(line) for line in answer.iter_lines() if line.strip()]
+    response = client.get(url, params={"since": "1", "until": until})
+    response.raise_for_status()
+    events = [json.loads(line) for line in response.iter_lines() if line.strip()]
     return EventHistory(
         at_ms=now_ns // 10**6,
         events=[event for event in events if identity_in(event)],
         begins_ns=events[0].get("timeNano", 0) if events else None,
-        is_full=len(events) >= REMEMBERED,
+        is_full=len(events) >= ENGINE_EVENTS_KEPT,
         leaves_containers=bool(info.get("LiveRestoreEnabled")),
     )
 
 
-def who_ended(history: EventHistory, seen: Observation, sent: int = 0) -> str:
-    """Who else ended it while nobody listened; empty: it ended by itself. `sent`: this agent's signals."""
-    end = End(seen.attempt, asked=sent)
+def exit_cause_from_history(history: EventHistory, observation: Observation, sent: int = 0) -> str:
+    """Return the outside cause of an exit that was missed, or "" if the task exited by itself.
+
+    `sent` is the number of signals that this agent sent.
+    """
+    end = End(observation.attempt, asked=sent)
     for event in history.events:
-        if identity_in(event) == (seen.task_id, seen.attempt):
+        if identity_in(event) == (observation.task_id, observation.attempt):
             end.take(event)
     if end.by_others is False:
         return ""
-    if seen.interrupted:
-        return seen.interrupted
+    if observation.interrupted:
+        return observation.interrupted
     begins_ns = history.begins_ns
-    is_same_engine = begins_ns is not None and begins_ns <= seen.started_at_ms * 10**6
+    is_same_engine = begins_ns is not None and begins_ns <= observation.started_at_ms * 10**6
     if is_same_engine or history.leaves_containers or history.is_full:
         return OUTSIDE if end.by_others else ""
     return ENGINE
 
 
 def identity_in(event: Raw) -> tuple[TaskId, int] | None:
-    """The attempt whose container the event is about. None: it is not ours, or was kept for its output."""
+    """Return the task id and attempt that an event refers to.
+
+    Return None if the container is not Cube's, or is kept only for its logs.
+    """
     attributes = event.get("Actor", {}).get("Attributes") or {}
     task_id, attempt = TaskId(attributes.get(LABEL_TASK, "")), attributes.get(LABEL_ATTEMPT, "")
     if not attempt.isdecimal() or attributes.get("name") != container_name(task_id, int(attempt)):

@@ -1,4 +1,4 @@
-"""What the engine says of an image's own check, which the engine makes. Pure."""
+"""Parse the results of an image's HEALTHCHECK, which the engine runs. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -9,13 +9,17 @@ from typing import Any
 from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import Health
 
-ASKED_CHARS_MAX = 80  # of a check's command in its message: enough to know it
-SAID_CHARS_MAX = 200  # of its output
+COMMAND_CHARS_MAX = 80  # enough of the check's command to recognize it in a message
+OUTPUT_CHARS_MAX = 200  # check output included in the message
 
-Standing = tuple[bool, Health]  # a container runs, and is healthy or not
+Standing = tuple[bool, Health]  # (is running, health) of a container
 
-_WORDS = {"starting": Health.UNKNOWN, "healthy": Health.HEALTHY, "unhealthy": Health.UNHEALTHY}
-# Of GET /containers/json: `Up 5 minutes (healthy)`, `(unhealthy)`, `(health: starting)`.
+_HEALTH_BY_STATUS = {
+    "starting": Health.UNKNOWN,
+    "healthy": Health.HEALTHY,
+    "unhealthy": Health.UNHEALTHY,
+}
+# Statuses in GET /containers/json: `Up 5 minutes (healthy)`, `(unhealthy)`, `(health: starting)`.
 _LISTED = re.compile(r"\((?:health: )?(healthy|unhealthy|starting)\)")
 
 
@@ -25,19 +29,26 @@ def standing_of(seen: Observation) -> Standing:
 
 def listed_health(listed: Mapping[str, Any]) -> Health:
     found = _LISTED.search(listed.get("Status") or "")
-    return _WORDS[found[1]] if found else Health.NONE
+    return _HEALTH_BY_STATUS[found[1]] if found else Health.NONE
 
 
 def health_of(inspected: Mapping[str, Any]) -> tuple[Health, str]:
-    """And what the check said, if it failed the last time: `curl -f localhost → exit code 7`."""
-    seen = inspected["State"].get("Health") or {}
-    health = _WORDS.get(seen.get("Status", ""), Health.NONE)
-    last = (seen.get("Log") or [{}])[-1]
+    """Return a container's health, and a message if its last check failed.
+
+    The message looks like `curl -f localhost → exit code 7`.
+    """
+    health_state = inspected["State"].get("Health") or {}
+    health = _HEALTH_BY_STATUS.get(health_state.get("Status", ""), Health.NONE)
+    last = (health_state.get("Log") or [{}])[-1]
     code = last.get("ExitCode", 0)
     if health is Health.NONE or not code:
         return health, ""
     test = ((inspected["Config"].get("Healthcheck") or {}).get("Test") or [""])[1:]
-    output = " ".join((last.get("Output") or "").split())[:SAID_CHARS_MAX]
-    # Below zero: the engine could not ask, or gave up, and says so in place of the output.
-    said = f"exit code {code}" if code > 0 else ""
-    return health, f"{' '.join(test)[:ASKED_CHARS_MAX]} → {': '.join(filter(None, (said, output)))}"
+    output = " ".join((last.get("Output") or "").split())[:OUTPUT_CHARS_MAX]
+    # A negative code means that the engine could not run the check or timed out. The output then
+    # holds the reason.
+    exit_text = f"exit code {code}" if code > 0 else ""
+    return (
+        health,
+        f"{' '.join(test)[:COMMAND_CHARS_MAX]} → {': '.join(filter(None, (exit_text, output)))}",
+    )

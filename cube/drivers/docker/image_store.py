@@ -1,4 +1,4 @@
-"""The images of an engine: what there is, who uses it, and how one goes. Plain blocking functions."""
+"""Blocking functions that list an engine's images, find their users and remove them."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ from cube.drivers.docker.labels import KEPT_PREFIX, LABEL_TASK_NAME, NAME_PREFIX
 from cube.model.errors import DriverFailed
 from cube.model.images.references import ImageSeen, canonical
 
-USERS_MAX = 5  # told of one image: somebody has it, and who are examples
-REMOVE_S = (
-    120.0  # several gigabytes on a slow disk take a minute; the engine says nothing meanwhile
+USERS_MAX = 5  # containers listed per image; a few examples are enough
+REMOVE_TIMEOUT_S = (
+    120.0  # removing gigabytes from a slow disk takes a minute, with no progress output
 )
 NOT_FOUND, CONFLICT = 404, 409
 
 
 def images(client: Client) -> list[ImageSeen]:
-    """See cube.ports.images.ImageStore."""
+    """Return all images on the engine. See cube.ports.images.ImageStore."""
     users: dict[str, list[str]] = {}
     for container in client.containers(all=True):
         users.setdefault(str(container.get("ImageID", "")), []).append(_user(container))
     listed: list[Mapping[str, Any]] = client.images(all=True)
     bases = {str(one.get("ParentId") or "") for one in listed}
-    seen = [
+    found_images = [
         ImageSeen(
             id=str(one["Id"]),
             names=names_of(one),
@@ -39,11 +39,11 @@ def images(client: Client) -> list[ImageSeen]:
         )
         for one in listed
     ]
-    return sorted(seen, key=lambda one: one.id)
+    return sorted(found_images, key=lambda one: one.id)
 
 
 def _user(container: Mapping[str, Any]) -> str:
-    """Its name, and for people what it is of Cube's."""
+    """Return a container's name for display, with its task name if Cube created it."""
     names = container.get("Names") or [container["Id"][:12]]
     name = str(names[0]).lstrip("/")
     task = str((container.get("Labels") or {}).get(LABEL_TASK_NAME, ""))
@@ -53,47 +53,50 @@ def _user(container: Mapping[str, Any]) -> str:
 
 
 def ids_by_name(client: Client) -> tuple[set[str], dict[str, str]]:
-    """All ids, and which of them has each canonical name."""
+    """Return all image ids, and a map from canonical names to ids."""
     listed: list[Mapping[str, Any]] = client.images(all=True)
-    names = {canonical(name): str(one["Id"]) for one in listed for name in names_of(one)}
-    return {str(one["Id"]) for one in listed}, names
+    names = {canonical(name): str(image["Id"]) for image in listed for name in names_of(image)}
+    return {str(image["Id"]) for image in listed}, names
 
 
 def name_by_digest(client: Client, digest: str) -> str:
-    """A name of the image with this digest, from whatever repository it came; empty: it is not here."""
+    """Return a name of the image with this digest in any repository, or "" if it is absent."""
     listed: list[Mapping[str, Any]] = client.images()
-    names = (name for one in listed for name in names_of(one) if name.endswith(f"@{digest}"))
+    names = (name for image in listed for name in names_of(image) if name.endswith(f"@{digest}"))
     return min(names, default="")
 
 
 def names_of(image: Mapping[str, Any]) -> tuple[str, ...]:
-    """Of a listing or an inspection: tags, then digests."""
+    """Return an image's tags, then its digests, from a listing or an inspection."""
     names = [*(image.get("RepoTags") or ()), *(image.get("RepoDigests") or ())]
     return tuple(str(name) for name in names if "<none>" not in name)
 
 
 def remove_image(client: Client, image_id: str, names: Collection[str]) -> bool:
-    """See cube.ports.images.ImageStore. It goes name by name, never by force: the engine keeps what a
-    container has, and somebody's own name of it would be in its way. But it would take names away
-    first, so what is in use by now is looked up before."""
-    found = next((one for one in images(client) if one.id == image_id), None)
+    """Remove an image one name at a time, without force. See cube.ports.images.ImageStore.
+
+    Without force, the engine keeps an image that a container uses or that a user has tagged. It
+    would still remove the other names first, so check beforehand that the image is unused.
+    """
+    found = next((image for image in images(client) if image.id == image_id), None)
     if found is None:
         return False
     if found.users:
         raise DriverFailed("image_in_use", f"used by container {found.users[0]}", transient=True)
     if found.is_base:
         raise DriverFailed("image_in_use", "another image is based on it", transient=True)
-    if more := set(found.names) - set(names):
-        raise DriverFailed("image_renamed", f"also tagged {min(more)}", transient=True)
+    if extra_names := set(found.names) - set(names):
+        raise DriverFailed("image_renamed", f"also tagged {min(extra_names)}", transient=True)
     for name in found.names:
-        now = inspect(client, name)
-        if now is not None and now["Id"] == image_id:  # the last tag takes the digests with it
+        current = inspect(client, name)
+        # removing the last tag also removes the digests
+        if current is not None and current["Id"] == image_id:
             _remove(client, name)
-    left = inspect(client, image_id)
-    if left is not None and not names_of(left):
+    remaining = inspect(client, image_id)
+    if remaining is not None and not names_of(remaining):
         _remove(client, image_id)
-        left = inspect(client, image_id)
-    if left is not None:
+        remaining = inspect(client, image_id)
+    if remaining is not None:
         raise DriverFailed("image_in_use", "another image needs it", transient=True)
     return True
 
@@ -107,11 +110,14 @@ def inspect(client: Client, reference: str) -> Mapping[str, Any] | None:
 
 
 def _remove(client: Client, reference: str) -> None:
-    """Not the SDK's: its patience is that of all calls. Parents are left to whoever made them."""
+    """Remove an image reference, but leave its parent images alone.
+
+    The SDK's method is not used because it applies the general call timeout.
+    """
     response = client.delete(
         f"{client.base_url}/v{client.api_version}/images/{quote(reference, safe='')}",
         params={"noprune": "1"},
-        timeout=(CONNECT_S, REMOVE_S),
+        timeout=(CONNECT_S, REMOVE_TIMEOUT_S),
     )
     if response.status_code in (requests.codes.ok, NOT_FOUND):
         return

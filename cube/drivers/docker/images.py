@@ -1,14 +1,17 @@
-"""Images: there when a task starts.
+"""Make sure that a task's image is on the engine before the task starts.
 
-What the cluster has itself comes from this node's own registry, by digest, and keeps the name that this
-gives it on the engine: a tag of the job's name could be one that somebody moved by hand.
+Images stored in the cluster are pulled by digest from this node's own registry, and keep the name
+that the pull gives them. They are not tagged with the job's image name, because a user could move
+that tag manually.
 
-`missing` takes the image that is here; `always` asks the registry what the tag means, unless there is a
-digest; `never` pulls nothing. What a tag means is not remembered, because anyone may tag beside us.
+The pull policy `missing` uses a local image if there is one. `always` resolves the tag at the
+registry, unless a digest is given. `never` does not pull. Resolved tags are not cached, because
+other clients can retag images at any time.
 
-An image on the engine may have been pulled with another login, or built there. So an application's job gets
-an image of another registry only after that registry has shown it to the job's own login. A tag below
-PROOFS records this, so that restarts need no registry. Kubernetes does the same (KEP-2535).
+An image on the engine may have been pulled with another login, or built locally. An application's
+job may therefore use an image from an external registry only after that registry has granted access
+to the job's own login. A tag under PROOFS records this, so that restarts do not need the registry.
+Kubernetes does the same (KEP-2535).
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ from cube.drivers.docker import image_store
 from cube.drivers.docker.engine.channel import Channel
 from cube.drivers.docker.engine.engine import CONNECT_S, Client, Engine
 from cube.drivers.docker.engine.failures import (
-    WEATHER,
+    ENGINE_ERRORS,
     engine_down,
     own_pull_failed,
     pull_failed,
@@ -50,32 +53,37 @@ from cube.model.security.apps import NODE_IMAGES
 
 log = logging.getLogger(__name__)
 
-PULLS_MAX = 3  # at once, as the engine's own default for layers
-PULL_SILENCE_S = 120.0  # the engine reports progress all the time; so long a silence is a hang
-KNOWN_MAX = 1_000  # names remembered as present: with a digest, that saves a request per start
-TAG_S = 10.0  # a person waits for what a tag means; registries answer within one second
-MISSING = "image_missing"  # code of a failure: it is not here, and not in its registry
+PULLS_MAX = 3  # concurrent pulls; matches the engine's default for layers
+# the engine reports progress constantly, so this much silence is a hang
+PULL_IDLE_TIMEOUT_S = 120.0
+KNOWN_MAX = 1_000  # cached image names; saves a request per start for pinned images
+# a user is waiting for the tag lookup; registries answer within a second
+TAG_LOOKUP_TIMEOUT_S = 10.0
+MISSING = "image_missing"  # error code for an image that is neither local nor in its registry
 POLICIES = ("missing", "always", "never")
-# By policy: those by which a tag is looked up when the digest that it had is gone.
-_INSTEAD = {"missing": ("always", "never"), "always": ("always",), "never": ("never",)}
+# For each pull policy, the policies used to resolve a tag whose pinned digest no longer exists.
+_FALLBACK_POLICIES = {"missing": ("always", "never"), "always": ("always",), "never": ("never",)}
 PROOFS = "cube.invalid"  # no pull can create such a name (RFC 2606)
-DIGEST_LINE = b'"status":"Digest: '  # among the progress of a pull
+DIGEST_LINE = b'"status":"Digest: '  # marks the digest in a pull's progress output
 
 
-# Before the name of a public registry, which has a dot.
+# Matches the local registry's prefix before a public registry's name, which contains a dot.
 _SHARED = re.compile(r"^127(?:\.\d+){3}:\d+/(?=[^/:]+\.[^/:]+/)")
 
 
 class LocalImage(NamedTuple):
-    """An image that is on the engine, under this name of all that mean it. Its digest may be unknown."""
+    """An image on the engine: one of its local names, and its digest if known."""
 
     name: str
     digest: str
 
 
 class Pull(NamedTuple):
-    """`image`: as the job writes it. `source`: the repository of this node's own registry that has it;
-    empty: the image's own registry is asked, with that login."""
+    """A request to pull an image.
+
+    `image` is the name as the job gives it. `source` is the repository in this node's own registry
+    that has the image. If it is empty, the image's own registry is used with `login`.
+    """
 
     image: str
     digest: str
@@ -84,7 +92,7 @@ class Pull(NamedTuple):
 
     @property
     def repository(self) -> str:
-        """With its tag, should it have one."""
+        """Return the repository to pull from, including the tag if there is one."""
         return self.source or self.image.partition("@")[0]
 
     def failed(self, text: str) -> DriverFailed:
@@ -92,51 +100,54 @@ class Pull(NamedTuple):
 
 
 class Images:
-    """Of one engine. Owned by one event loop."""
+    """The image manager for one engine. Use it from a single event loop."""
 
     def __init__(self, engine: Engine, settings: DockerSettings, registry: OwnRegistry) -> None:
         self._engine = engine
         self._settings = settings
         self._registry = registry
         self._pulls = asyncio.Semaphore(PULLS_MAX)
-        # By the reference that was asked for. It counts for digests only: what a tag means, anybody may
-        # change at any time.
+        # Local images by requested reference. Only entries with a digest are trusted, because a tag
+        # can be moved at any time.
         self._present: dict[str, LocalImage] = {}
         self.on_pulled: Callable[[ImagePulled], None] = lambda _: None
 
     def forget(self, launch: Launch) -> bool:
-        """Whether it is here must be asked again. True when it was believed to be."""
+        """Drop the launch's image from the cache. Return True if it was cached."""
         return self._present.pop(pinned(launch.image, launch.image_digest), None) is not None
 
     def forget_all(self) -> None:
         self._present.clear()
 
     async def name_of(self, launch: Launch) -> str:
-        """What a container of it is created from: the name that the engine has it under."""
+        """Return the image's name on the engine, for creating a container."""
         reference = pinned(launch.image, launch.image_digest)
-        here = await self._find(reference) if digest_in(reference) else None
-        return reference if here is None else here.name
+        local = await self._find(reference) if digest_in(reference) else None
+        return reference if local is None else local.name
 
     async def ensure(self, launch: Launch) -> str:
-        """The launch's image is here, pulled if its policy says so. Returns its digest, empty when no
-        registry has given it one: another than the launch's where that is not to be had any more. Raises
-        DriverFailed. Cancelling ends the pull."""
+        """Pull the launch's image if its policy requires it, and return the image's digest.
+
+        The digest is empty if the image never came from a registry. It differs from the launch's
+        digest if that one is no longer available. Raise DriverFailed on failure. Cancelling the
+        call aborts the pull.
+        """
         try:
             return await self._ensure_permitted(launch)
         except DriverFailed as failure:
-            # Of an image that names a digest itself no other is wanted.
+            # Never substitute another image if the image name itself includes a digest.
             if failure.code != MISSING or not launch.image_digest or digest_in(launch.image):
                 raise
-            return await self._instead(launch, failure)
+            return await self._fall_back_to_tag(launch, failure)
 
-    async def _instead(self, launch: Launch, failure: DriverFailed) -> str:
-        """What the tag means by now: to its registry, and where that has no such tag, to this node."""
-        for policy in _INSTEAD[launch.docker.pull]:
+    async def _fall_back_to_tag(self, launch: Launch, failure: DriverFailed) -> str:
+        """Fall back to the tag's current image, from its registry or else from this node."""
+        for policy in _FALLBACK_POLICIES[launch.docker.pull]:
             try:
                 digest = await self._ensure_permitted(_by_tag(launch, policy))
             except DriverFailed as other:
                 if other.code != MISSING:
-                    raise  # such as a registry that does not respond: perhaps it has it
+                    raise  # for example, an unresponsive registry may still have the image
             else:
                 log.warning(
                     "docker_digest_gone image=%s digest=%s instead=%s",
@@ -146,10 +157,10 @@ class Images:
         raise failure
 
     async def _ensure_permitted(self, launch: Launch) -> str:
-        """Call _ensure, after an application's job has proved that it may have the image."""
+        """Call _ensure, after an application's job has proved that it may use the image."""
         image, policy = launch.image, launch.docker.pull
         digest = launch.image_digest or digest_in(image)
-        # The state machine has already decided about the cluster's own images.
+        # The state machine has already authorized access to the cluster's own images.
         if not launch.must_prove_access or self._source_of(image, digest):
             return await self._ensure(launch)
         reference = pinned(image, digest)
@@ -159,26 +170,26 @@ class Images:
             for known in [digest] if digest and proved else proved:
                 if await self._find(pinned(image, known)):
                     return known
-        shown = await self._prove_access(launch, reference)
-        # Other jobs run the node's tags, so a pull by digest neither creates nor moves one.
-        await self._ensure(msgspec.structs.replace(launch, image_digest=shown))
-        if found := await self._find(pinned(image, shown)):
-            await self._tag(found.name, _proof(launch.app, shown))
+        granted_digest = await self._prove_access(launch, reference)
+        # Other jobs use the node's tags, so pull by digest, which neither creates nor moves a tag.
+        await self._ensure(msgspec.structs.replace(launch, image_digest=granted_digest))
+        if found := await self._find(pinned(image, granted_digest)):
+            await self._tag(found.name, _proof(launch.app, granted_digest))
             if not digest:
                 await self._tag(found.name, record)
-        return shown
+        return granted_digest
 
     async def _proved_digests(self, app: str, name: str) -> list[str]:
-        """Return the digests under which a registry has shown the named image to the application."""
+        """Return the digests of the named image that the application has proved access to."""
         inspected = await self._engine.call(partial(image_store.inspect, reference=name))
         names = image_store.names_of(inspected or {})
-        digests = (f"sha256:{one.rpartition(':')[2]}" for one in names)
-        return [one for one in digests if is_digest(one) and _proof(app, one) in names]
+        digests = (f"sha256:{entry.rpartition(':')[2]}" for entry in names)
+        return [entry for entry in digests if is_digest(entry) and _proof(app, entry) in names]
 
     async def _prove_access(self, launch: Launch, reference: str) -> str:
-        """Return the digest that the registry shows to the job's own login. Raises DriverFailed.
+        """Return the digest that the registry reports for the job's login, or raise DriverFailed.
 
-        A pull is no proof: the engine answers a pull by digest from its cache.
+        A pull does not prove access, because the engine answers a pull by digest from its cache.
         """
         grant = (
             "an operator can allow the node's images and logins with "
@@ -192,7 +203,9 @@ class Images:
                 transient=False,
             )
         try:
-            shown = await self.digest_of(reference, launch.login, is_anonymous=not launch.login)
+            granted_digest = await self.digest_of(
+                reference, launch.login, is_anonymous=not launch.login
+            )
         except DriverFailed as failure:
             hint = "" if failure.transient else f"; {grant}"
             raise DriverFailed(
@@ -200,10 +213,10 @@ class Images:
                 f"cannot pull {launch.image}: {failure.message}{hint}",
                 transient=failure.transient,
             ) from None
-        return digest_in(reference) or shown
+        return digest_in(reference) or granted_digest
 
     async def _ensure(self, launch: Launch) -> str:
-        """As ensure(), with the launch's own digest."""
+        """Do the work of ensure() for the launch's own digest, without falling back to the tag."""
         image, policy = launch.image, launch.docker.pull
         if policy not in POLICIES:
             raise DriverFailed(
@@ -212,16 +225,16 @@ class Images:
         digest = launch.image_digest or digest_in(image)
         reference = pinned(image, digest)
         source = self._source_of(image, digest)
-        # A digest always means the same image: with one, "always" has nothing to ask the registry.
-        takes_what_is_here = policy != "always" or bool(digest)
-        if takes_what_is_here and (found := await self._find(reference)) is not None:
+        # A digest always identifies the same image, so even "always" need not contact the registry.
+        may_use_local = policy != "always" or bool(digest)
+        if may_use_local and (found := await self._find(reference)) is not None:
             return digest or found.digest
         if policy == "never":
-            by_hand = pinned(source, digest) if source else reference
+            manual_reference = pinned(source, digest) if source else reference
             raise DriverFailed(
                 MISSING,
                 f"image {reference} is not on this node and docker.pull is never; "
-                f"run docker pull {by_hand} there, or set docker.pull to missing",
+                f"run docker pull {manual_reference} there, or set docker.pull to missing",
                 transient=False,
             )
         if source and not self._registry.address():
@@ -231,19 +244,22 @@ class Images:
                 transient=False,
             )
         async with self._pulls:
-            # Others may have waited for the same one.
-            if takes_what_is_here and (found := await self._find(reference)) is not None:
+            # Another task may have pulled the same image during the wait.
+            if may_use_local and (found := await self._find(reference)) is not None:
                 return digest or found.digest
             pull = Pull(image, digest, launch.login, source)
-            shared = await self._pull_shared(pull) if takes_what_is_here else ""
-            digest = shared or await self._pull_and_tell(pull)
+            shared = await self._pull_shared(pull) if may_use_local else ""
+            digest = shared or await self._pull_and_report(pull)
             _ = self._present.pop(reference, None)
-            _ = await self._find(reference)  # which looks at what has come
+            _ = await self._find(reference)  # validates and caches the pulled image
         return digest
 
     async def digest_of(self, image: str, login: str, *, is_anonymous: bool = False) -> str:
-        """See cube.ports.images.ImageStore. The engine asks: it has the proxies and certificates, and
-        knows which registries need no TLS. With `is_anonymous`, the host's login is not used."""
+        """Resolve an image name to a digest at its registry. See cube.ports.images.ImageStore.
+
+        The engine makes the request, because it has the proxies and certificates and knows which
+        registries need no TLS. With `is_anonymous`, the host's login is not used.
+        """
         registry, _ = docker.auth.resolve_repository_name(
             docker.utils.parse_repository_tag(image)[0]
         )
@@ -252,25 +268,28 @@ class Images:
             response = client.get(
                 f"{client.base_url}/v{client.api_version}/distribution/{quote(image)}/json",
                 headers={} if is_anonymous else header_for(registry, login),
-                timeout=(CONNECT_S, TAG_S),
+                timeout=(CONNECT_S, TAG_LOOKUP_TIMEOUT_S),
             )
             if not response.ok:
                 failure = pull_failed(image, _error_of(response.content))
-                said = failure.message.removeprefix(f"cannot pull {image}: ")
-                raise DriverFailed(failure.code, said, transient=failure.transient)
+                message = failure.message.removeprefix(f"cannot pull {image}: ")
+                raise DriverFailed(failure.code, message, transient=failure.transient)
             return str(response.json()["Descriptor"]["digest"])
 
         return await self._engine.call(ask)
 
     def _source_of(self, image: str, digest: str) -> str:
-        """The repository of this node's registry that has it; empty: the cluster has not."""
+        """Return the image's repository in this node's registry, or "" if the cluster lacks it."""
         repository = self._registry.repository_of(image, digest) if digest else ""
         return f"{self._registry.address()}/{repository}" if repository else ""
 
     async def _find(self, reference: str) -> LocalImage | None:
-        """Whether it is here. A digest means the same image in every repository: what came from another
-        one, or from this node's registry at another port, is here. Raises DriverFailed for one that begins
-        where no container may."""
+        """Return the local image for a reference, or None if it is not on the engine.
+
+        A digest identifies the same image in every repository, so an image pulled from another
+        repository or another registry port also matches. Raise DriverFailed if the image's working
+        directory is a forbidden path.
+        """
         known = self._present.get(reference) if digest_in(reference) else None
         if known is not None:
             return known
@@ -295,8 +314,8 @@ class Images:
             self._present[reference] = found
         return found
 
-    async def _pull_and_tell(self, pull: Pull) -> str:
-        """As _pull; and whether the image got its name by that is known from what was here before."""
+    async def _pull_and_report(self, pull: Pull) -> str:
+        """Pull the image, and call on_pulled if the pull gave it a new name on the engine."""
         wanted = canonical(pinned(pull.repository, pull.digest))
         ids, names = await self._engine.call(image_store.ids_by_name)
         try:
@@ -305,7 +324,8 @@ class Images:
             if failure.code != "registry_unreachable":
                 raise
             raise await self._unreachable(pull) from None
-        with contextlib.suppress(DriverFailed):  # it stays, then, until somebody removes it
+        # if this fails, the image stays until it is removed manually
+        with contextlib.suppress(DriverFailed):
             _, names_now = await self._engine.call(image_store.ids_by_name)
             image_id = names_now.get(wanted)
             if image_id is not None and names.get(wanted) != image_id:
@@ -313,9 +333,11 @@ class Images:
         return pulled
 
     async def _pull_shared(self, pull: Pull) -> str:
-        """From this node's registry, though the image is a public one's; then it has the names that a pull
-        of it would have given. Returns the digest; empty: its own registry has to be asked. One that needs
-        a login is not shared, nor one whose registry this host has a login for."""
+        """Pull a public image through this node's registry, and tag it as a direct pull would.
+
+        Return the digest, or "" if the image must be pulled from its own registry. An image is not
+        shared if it needs a login, or if this host has a login for its registry.
+        """
         share, address = self._registry.share, self._registry.address()
         if share is None or not address or pull.source or pull.login:
             return ""
@@ -327,7 +349,7 @@ class Images:
                 return ""
             repository, digest = found
             source = f"{address}/{repository}"
-            await self._pull_and_tell(Pull(pull.image, digest, source=source))
+            await self._pull_and_report(Pull(pull.image, digest, source=source))
             if not pull.digest:
                 await self._tag(pinned(source, digest), pull.image)
         except DriverFailed as failure:
@@ -336,7 +358,7 @@ class Images:
         return digest
 
     async def _tag(self, name: str, image: str) -> None:
-        """It is the one that `image` means here, which nothing was so far."""
+        """Tag the local image `name` as `image`, and report the new name to on_pulled."""
 
         def tag(client: Client) -> str:
             repository, tag = docker.utils.parse_repository_tag(image)
@@ -348,29 +370,29 @@ class Images:
         self.on_pulled(ImagePulled(id=image_id, name=canonical(image), was_here=True))
 
     async def _unreachable(self, pull: Pull) -> DriverFailed:
-        """Whose fault it is that the engine did not get through to this node's registry."""
+        """Return an error that explains why the engine could not reach this node's registry."""
         address = self._registry.address()
-        told = f"cannot pull {pull.image} from this cluster"
+        prefix = f"cannot pull {pull.image} from this cluster"
         try:
             async with asyncio.timeout(CONNECT_S):
                 _, writer = await asyncio.open_connection(*split_address(address))
-        except OSError:  # TimeoutError is one
+        except OSError:  # includes TimeoutError
             return DriverFailed(
                 "registry_unreachable",
-                f"{told}: this node's registry at {address} is not responding",
+                f"{prefix}: this node's registry at {address} is not responding",
                 transient=True,
             )
         writer.close()
         return DriverFailed(
             "registry_unreachable",
-            f"{told}: the Docker Engine at {self._engine.address} cannot reach this node's registry at "
+            f"{prefix}: the Docker Engine at {self._engine.address} cannot reach this node's registry at "
             f"{address}, because it runs on another host or in a network of its own (rootless, virtual "
             "machine); run the agent where the engine runs, or use a registry that the engine can reach",
             transient=True,
         )
 
     async def _pull(self, pull: Pull) -> str:
-        """Of what was pulled: the digest that was asked for, or the tag's."""
+        """Pull the image. Return the requested digest, or the digest that the tag resolved to."""
         digest = pull.digest
         log.info("docker_pull image=%s digest=%s source=%s", pull.image, digest, pull.source)
         channel: Channel[str] = Channel()
@@ -387,7 +409,7 @@ class Images:
                 transient=True,
             ) from None
         finally:
-            channel.close()  # the engine gives a pull up when its client is gone
+            channel.close()  # the engine aborts a pull when its client disconnects
         return digest
 
 
@@ -398,37 +420,40 @@ def _by_tag(launch: Launch, policy: str) -> Launch:
 
 
 def _proof(app: str, digest: str) -> str:
-    """Return the tag that records that the application may have the image with this digest."""
+    """Return the tag that records that the application may use the image with this digest."""
     return f"{PROOFS}/{app}:{digest.partition(':')[2]}"
 
 
 def _tag_record(app: str, image: str) -> str:
-    """Return the tag that records which image this name last meant to the application."""
+    """Return the tag that records which image this name last resolved to for the application."""
     return f"{PROOFS}/{app}:tag-{hashlib.sha256(canonical(image).encode()).hexdigest()}"
 
 
 def _digest_among(repo_digests: Iterable[str], reference: str) -> str:
-    """What the reference's own repository calls it."""
+    """Return the image's digest in the reference's own repository, or "" if it has none."""
     repository = _repository(reference.partition("@")[0])
-    mine = [
+    matching = [
         digest
-        for name, _, digest in (one.partition("@") for one in sorted(repo_digests))
+        for name, _, digest in (entry.partition("@") for entry in sorted(repo_digests))
         if is_digest(digest) and _repository(name) == repository
     ]
-    return mine[0] if mine else ""
+    return matching[0] if matching else ""
 
 
 def _repository(name: str) -> tuple[str, str]:
-    """Registry and path, the same for all ways to write it, and for what came through a node's registry."""
+    """Return a name's normalized (registry, path), ignoring any local registry prefix."""
     name = _SHARED.sub("", name)
     registry, path = docker.auth.resolve_repository_name(docker.utils.parse_repository_tag(name)[0])
     return registry, path.removeprefix("library/") if registry == docker.auth.INDEX_NAME else path
 
 
 def _pull_blocking(engine: Engine, pull: Pull, channel: Channel[str]) -> None:
-    """On a thread: puts the image's digest into the channel and finishes it, with a DriverFailed when
-    the image is not here."""
-    failure: DriverFailed | None = pull.failed("the connection was lost")  # should a bug end it
+    """Pull the image on a thread, and put its digest into the channel.
+
+    The channel is always finished, with a DriverFailed if the pull did not succeed.
+    """
+    # reported if a bug interrupts the pull
+    failure: DriverFailed | None = pull.failed("the connection was lost")
     try:
         with _request(engine.client(), pull) as response:
             channel.attach(response)
@@ -438,7 +463,7 @@ def _pull_blocking(engine: Engine, pull: Pull, channel: Channel[str]) -> None:
                 failure = _read_progress(response, pull, channel)
     except DriverFailed as error:
         failure = error
-    except WEATHER as error:
+    except ENGINE_ERRORS as error:
         failure = engine_down(
             f"lost the connection to the Docker Engine while pulling {pull.image}: {error}"
         )
@@ -447,8 +472,10 @@ def _pull_blocking(engine: Engine, pull: Pull, channel: Channel[str]) -> None:
 
 
 def _request(client: Client, pull: Pull) -> requests.Response:
-    """Not the SDK's pull(): that one waits for ever when the engine hangs. No login is shown to our own
-    registry: whoever is on this host may read it."""
+    """Send the pull request. The SDK's pull() is avoided because it has no timeout.
+
+    No login is sent to this node's own registry, which any process on the host may read.
+    """
     repository, tag = docker.utils.parse_repository_tag(pull.repository)
     registry, _ = docker.auth.resolve_repository_name(repository)
     return client.post(
@@ -456,15 +483,15 @@ def _request(client: Client, pull: Pull) -> requests.Response:
         params={"fromImage": repository, "tag": pull.digest or tag or "latest"},
         headers={} if pull.source else header_for(registry, pull.login),
         stream=True,
-        timeout=(CONNECT_S, PULL_SILENCE_S),
+        timeout=(CONNECT_S, PULL_IDLE_TIMEOUT_S),
     )
 
 
 def _read_progress(
     response: requests.Response, pull: Pull, channel: Channel[str]
 ) -> DriverFailed | None:
-    """To its end: an error may come after the good status, as a line like any other."""
-    for line in response.iter_lines(chunk_size=None):  # type: ignore[call-overload]  # as it comes
+    """Read the pull's progress to the end, because an error may follow a successful status."""
+    for line in response.iter_lines(chunk_size=None):  # type: ignore[call-overload]  # unbuffered
         if b'"error"' in line:
             return pull.failed(_error_of(line))
         if DIGEST_LINE in line:
@@ -476,9 +503,9 @@ def _read_progress(
 
 def _error_of(body: bytes) -> str:
     try:
-        said = json.loads(body)
+        message = json.loads(body)
     except ValueError:
         return body.decode(errors="replace")
-    if isinstance(said, dict):
-        return str(said.get("error") or said.get("message") or said)
-    return str(said)
+    if isinstance(message, dict):
+        return str(message.get("error") or message.get("message") or message)
+    return str(message)

@@ -1,4 +1,7 @@
-"""How we know what is ours: names and labels of containers, and what the engine says of them. Pure."""
+"""Container names and labels that identify Cube's containers, and parsers for engine data.
+
+This module performs no I/O.
+"""
 
 from __future__ import annotations
 
@@ -20,60 +23,63 @@ LABEL_NODE = "cube.node"
 LABEL_TASK = "cube.task"
 LABEL_ATTEMPT = "cube.attempt"
 LABEL_TASK_NAME = "cube.task_name"
-LABEL_TTY = "cube.tty"  # it has a terminal: its output is not in frames
-LABEL_BOOT = "cube.boot"  # the boot id of the host that the agent ran on
-LABEL_APP = "cube.app"  # of a volume: the application that claimed its name
-LABEL_NETWORK = "cube.network"  # of a network: the word that it is for
+LABEL_TTY = "cube.tty"  # set if the container has a terminal, so its output is not framed
+LABEL_BOOT = "cube.boot"  # boot id of the agent's host when the container was created
+LABEL_APP = "cube.app"  # on a volume: the application that claimed its name
+LABEL_NETWORK = "cube.network"  # on a network: its name in the job's `networks`
 NAME_PREFIX = "cube-"
 KEPT_PREFIX = "cube-logs-"
-OTHERS_NETWORK = "container:"  # HostConfig.NetworkMode of one that has another one's network
-# What the engine says of a container that ran when its host went down.
+# NetworkMode prefix for sharing another container's network
+CONTAINER_NETWORK_PREFIX = "container:"
+# The exit code that the engine reports for a container that was running when its host went down.
 EXIT_UNKNOWN = 255
 HOST = "its host was rebooted"
 
 REASON_CHARS_MAX = 200
-WORD_CHARS = 40  # of a word in its network's name, for people; the digest tells them apart
+NETWORK_NAME_CHARS = 40  # readable part of a network's name; the digest makes it unique
 _TIME = re.compile(r"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?(Z|[+-]\d\d:\d\d)")
 _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 
-Raw = Mapping[str, Any]  # JSON of the engine's
+Raw = Mapping[str, Any]  # JSON from the engine
 
 
 def container_name(task_id: TaskId, attempt: int) -> str:
-    """The engine lets one container have it: that is what makes a start happen once."""
+    """Return an attempt's container name. Names are unique, so an attempt starts only once."""
     return f"{NAME_PREFIX}{task_id}-{attempt}"
 
 
 def kept_name(task_id: TaskId, attempt: int) -> str:
-    """Of an ended attempt that is gone for everybody but logs()."""
+    """Return the name of a finished attempt's container that is kept only for its logs."""
     return f"{KEPT_PREFIX}{task_id}-{attempt}"
 
 
 def network_names(launch: Launch) -> tuple[str, ...]:
-    """Of the engine's networks that the task is on; none when it is in the cluster's own, or in no
-    network between tasks."""
+    """Return the names of the engine networks that the task joins.
+
+    The result is empty if the task uses the cluster's own network or no task network at all.
+    """
     wanted = launch.network
     if wanted is None or wanted.address:
         return ()
     return tuple(
-        f"{NAME_PREFIX}{re.sub(r'[^a-zA-Z0-9_.-]', '-', word)[:WORD_CHARS]}"
-        f"-{network_digest(launch.cluster_id, word)}"
-        for word in wanted.networks
+        f"{NAME_PREFIX}{re.sub(r'[^a-zA-Z0-9_.-]', '-', network)[:NETWORK_NAME_CHARS]}"
+        f"-{network_digest(launch.cluster_id, network)}"
+        for network in wanted.networks
     )
 
 
-def network_digest(cluster_id: ClusterId, word: str) -> str:
-    """Two clusters of one engine do not meet, whatever they call their jobs."""
-    return hashlib.blake2b(f"{cluster_id}/{word}".encode(), digest_size=5).hexdigest()
+def network_digest(cluster_id: ClusterId, network: str) -> str:
+    """Hash a network name with the cluster id, so clusters that share an engine never collide."""
+    return hashlib.blake2b(f"{cluster_id}/{network}".encode(), digest_size=5).hexdigest()
 
 
 class Found(msgspec.Struct, frozen=True):
-    """A container of ours in a listing. `is_kept`: only its output is of interest any more."""
+    """A listed container of this node. `is_kept` means that it is kept only for its logs."""
 
     id: str
     task_id: TaskId
     attempt: int
-    status: str  # the engine's word
+    status: str  # as reported by the engine
     is_kept: bool
     has_tty: bool = False
     health: Health = Health.NONE
@@ -94,11 +100,11 @@ class Found(msgspec.Struct, frozen=True):
 _RUNNING = frozenset({"running", "paused", "restarting"})
 
 
-class Marks:
-    """Of one cluster's node."""
+class NodeLabels:
+    """The labels that identify the containers of one node in one cluster."""
 
     def __init__(self, cluster_id: ClusterId, node_id: NodeId, boot_id: str = "") -> None:
-        """`boot_id`: of this host since it was last booted."""
+        """Create the labels. `boot_id` identifies this host's current boot."""
         self._cluster_id = cluster_id
         self._node_id = node_id
         self._boot_id = boot_id
@@ -113,25 +119,26 @@ class Marks:
             LABEL_TASK_NAME: launch.task_name,
             "cube.job": launch.job,
             "cube.group": launch.group,
-            # Always: an image that was made of a task with a terminal has the label itself.
+            # Always set, because an image committed from a task with a terminal carries this label
+            # itself.
             LABEL_TTY: "1" if launch.docker.tty else "",
         }
 
     def observe(self, inspected: Raw, task_id: TaskId, attempt: int) -> Observation:
-        """observe(), and that its host was rebooted since: it ended with that, as far as this shows."""
-        seen = observe(inspected, task_id, attempt)
+        """Return a container's observation, marked as interrupted if the host has since rebooted."""
+        observation = observe(inspected, task_id, attempt)
         labels = inspected["Config"].get("Labels") or {}
         is_same_boot = labels.get(LABEL_BOOT, self._boot_id) == self._boot_id
-        if seen.state is not RunState.EXITED or is_same_boot:
-            return seen
-        exit_code = None if seen.exit_code == EXIT_UNKNOWN else seen.exit_code
-        return msgspec.structs.replace(seen, exit_code=exit_code, interrupted=HOST)
+        if observation.state is not RunState.EXITED or is_same_boot:
+            return observation
+        exit_code = None if observation.exit_code == EXIT_UNKNOWN else observation.exit_code
+        return msgspec.structs.replace(observation, exit_code=exit_code, interrupted=HOST)
 
     def volume_labels(self) -> dict[str, str]:
         return {LABEL_CLUSTER: self._cluster_id}
 
     def filters(self, task_id: TaskId | None = None) -> list[str]:
-        """For the engine's `label` filter, which wants all of them."""
+        """Return values for the engine's `label` filter, all of which must match."""
         wanted = [f"{LABEL_CLUSTER}={self._cluster_id}", f"{LABEL_NODE}={self._node_id}"]
         if task_id is not None:
             wanted.append(f"{LABEL_TASK}={task_id}")
@@ -147,7 +154,7 @@ class Marks:
         )
 
     def found(self, listed: Raw) -> Found | None:
-        """From an item of GET /containers/json; None when it is not ours, or somebody renamed it."""
+        """Parse an item of GET /containers/json. Return None for foreign or renamed containers."""
         labels = listed.get("Labels") or {}
         if not self.are_on(labels):
             return None
@@ -168,11 +175,11 @@ def gone(task_id: TaskId, attempt: int) -> Observation:
 
 
 def observe(inspected: Raw, task_id: TaskId, attempt: int) -> Observation:
-    """From GET /containers/X/json. What was created and never started has not run: GONE."""
+    """Convert GET /containers/X/json to an Observation. A never-started container is GONE."""
     state = inspected["State"]
     status = state["Status"]
     if status in _RUNNING:
-        health, said = health_of(inspected)
+        health, health_message = health_of(inspected)
         return Observation(
             task_id=task_id,
             attempt=attempt,
@@ -182,12 +189,12 @@ def observe(inspected: Raw, task_id: TaskId, attempt: int) -> Observation:
             reason="paused" if status == "paused" else "",
             started_at_ms=time_ms(state["StartedAt"]),
             health=health,
-            health_message=said,
+            health_message=health_message,
         )
     if status not in ("exited", "dead"):
         return gone(task_id, attempt)
     exit_code = int(state["ExitCode"])
-    # The engine also sets it when only a child of a task that ended well was killed.
+    # The engine also sets OOMKilled when only a child process was killed and the task succeeded.
     oom_killed = bool(state["OOMKilled"]) and exit_code != 0
     started_at_ms = time_ms(state["StartedAt"])
     return Observation(
@@ -199,18 +206,23 @@ def observe(inspected: Raw, task_id: TaskId, attempt: int) -> Observation:
         oom_killed=oom_killed,
         reason="oom_killed" if oom_killed else state.get("Error", "")[:REASON_CHARS_MAX],
         started_at_ms=started_at_ms,
-        # The engine stamps a start when it has heard of it: a short task may have ended before.
+        # The engine timestamps a start only when it learns of it, by which time a short task may
+        # have exited.
         finished_at_ms=max(started_at_ms, time_ms(state["FinishedAt"])),
     )
 
 
 def _partner(inspected: Raw) -> str:
     mode = (inspected.get("HostConfig") or {}).get("NetworkMode") or ""
-    return mode.removeprefix(OTHERS_NETWORK) if mode.startswith(OTHERS_NETWORK) else ""
+    return (
+        mode.removeprefix(CONTAINER_NETWORK_PREFIX)
+        if mode.startswith(CONTAINER_NETWORK_PREFIX)
+        else ""
+    )
 
 
 def time_ns(text: str) -> int:
-    """Of the engine's RFC 3339 with up to nine digits; 0 for its zero time (year 1)."""
+    """Parse the engine's RFC 3339 time to nanoseconds. Return 0 for its zero time (year 1)."""
     match = _TIME.fullmatch(text)
     if match is None:
         return 0

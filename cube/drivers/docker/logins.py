@@ -1,6 +1,6 @@
-"""With whose name and password an image is pulled: the group's own, else the host's docker config.
+"""Choose the credentials for a pull: the group's own, or else the host's Docker config.
 
-Nothing here is logged, and no message has any of it.
+Credentials are never logged or included in error messages.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from docker.credentials.errors import StoreError
 
 from cube.model.errors import DriverFailed
 
-# A credential helper is somebody's program: it may be missing, fail, or answer anything. (The SDK warns of
-# one that is missing, which where warnings are errors comes up here too.)
+# A credential helper is a third-party program that may be missing, fail or return anything. The SDK
+# warns about a missing helper, and that warning is raised if warnings are errors.
 _HELPER_FAILED = (
     docker.errors.DockerException,
     StoreError,
@@ -24,22 +24,24 @@ _HELPER_FAILED = (
     TypeError,
     UserWarning,
 )
-HOW = "write USER:PASSWORD, or the content of a docker config.json with auths"
+LOGIN_FORMAT_HINT = "write USER:PASSWORD, or the content of a docker config.json with auths"
 
 
 def header_for(registry: str, login: str) -> dict[str, str]:
-    """The request header that shows it to the registry; none when nobody has a login for it.
+    """Return the authentication header for a registry, or {} if there is no login for it.
 
-    `login` is the content of the group's registry_secret; empty: ~/.docker/config.json of the agent's
-    user (or DOCKER_CONFIG's), read anew each time, its credential helpers included."""
-    found = _given(login, registry) if login else _of_host(registry)
-    if not found:
+    `login` is the content of the group's registry_secret. If it is empty, the agent user's
+    ~/.docker/config.json (or the one in DOCKER_CONFIG) is read on each call, including its
+    credential helpers.
+    """
+    credentials = _login_from_secret(login, registry) if login else _login_from_host(registry)
+    if not credentials:
         return {}
-    header: bytes = docker.auth.encode_header(found)
+    header: bytes = docker.auth.encode_header(credentials)
     return {"X-Registry-Auth": header.decode()}
 
 
-def _given(login: str, registry: str) -> dict[str, str]:
+def _login_from_secret(login: str, registry: str) -> dict[str, str]:
     if not login.lstrip().startswith("{"):
         user, colon, password = login.strip().partition(":")
         if not (user and colon and password):
@@ -50,13 +52,13 @@ def _given(login: str, registry: str) -> dict[str, str]:
         auths = docker.auth.AuthConfig.parse_auth(content["auths"], raise_on_error=True)
     except (ValueError, KeyError, TypeError, AttributeError, docker.errors.DockerException):
         raise _invalid("its auths cannot be read") from None
-    found = docker.auth.AuthConfig({"auths": auths}).resolve_authconfig(registry)
-    if not found:
+    credentials = docker.auth.AuthConfig({"auths": auths}).resolve_authconfig(registry)
+    if not credentials:
         raise _invalid(f"it has no login for {registry}")
-    return dict(found)
+    return dict(credentials)
 
 
-def _of_host(registry: str) -> dict[str, str]:
+def _login_from_host(registry: str) -> dict[str, str]:
     try:
         return dict(docker.auth.load_config().resolve_authconfig(registry) or {})
     except _HELPER_FAILED:
@@ -68,5 +70,7 @@ def _of_host(registry: str) -> dict[str, str]:
         ) from None
 
 
-def _invalid(why: str) -> DriverFailed:
-    return DriverFailed("login_invalid", f"docker.registry_secret: {why} ({HOW})", transient=False)
+def _invalid(reason: str) -> DriverFailed:
+    return DriverFailed(
+        "login_invalid", f"docker.registry_secret: {reason} ({LOGIN_FORMAT_HINT})", transient=False
+    )

@@ -1,8 +1,9 @@
-"""Containers in the cluster's own network: on a macvlan of the engine's, whose parent is the host's.
+"""Attach containers to the cluster's own network, through a macvlan on a host interface.
 
-In vepa mode, so that every packet of every task is routed by the host, between neighbours too. The engine
-adds no rules for such a network, and publishes no ports of it: that is the host's business
-(network/adapters/linux). Its own name server is not asked: names must outlive the engine.
+The macvlan uses VEPA mode, so the host routes every packet, even between tasks on the same node.
+The engine adds no firewall rules and publishes no ports for such a network. The host does that
+instead (network/adapters/linux). The engine's DNS server is not used, because name resolution must
+keep working while the engine is down.
 """
 
 from __future__ import annotations
@@ -23,15 +24,18 @@ from cube.model.storage.stored_values import StoredKind, StoredRef
 log = logging.getLogger(__name__)
 
 RESOLV_CONF = "/etc/resolv.conf"
-# No search domains: one question, one answer. A question that is lost is asked again, since an agent may
-# be restarting: the next node answers it.
+# With no search domains, each lookup is a single query. A lost query is retried, because the agent
+# may be restarting, and the next node then answers it.
 RESOLVER_OPTIONS = "ndots:0 timeout:2 attempts:3"
 CONFLICT = 409
 
 
 def make(client: Client, launch: Launch, network: LaunchNetwork) -> None:
-    """The engine's network on `network.parent` is there, made now. One that was there has lost its parent
-    for a while, as after a reboot, where the engine is up before the parent is: it is of no use."""
+    """Create the engine's network on `network.parent`, replacing any unused existing one.
+
+    An existing network is unusable once it has lost its parent interface, as happens after a reboot
+    when the engine starts before the interface exists.
+    """
     try:
         client.remove_network(network.parent)
     except docker.errors.NotFound:
@@ -39,7 +43,7 @@ def make(client: Client, launch: Launch, network: LaunchNetwork) -> None:
     except docker.errors.APIError as error:
         if "has active endpoints" not in str(error.explanation).lower():
             raise
-        return  # it works: another task was quicker
+        return  # another task has already recreated it and is using it
     pool = IPAMPool(subnet=f"{network.gateway.rpartition('.')[0]}.0/24", gateway=network.gateway)
     try:
         client.create_network(
@@ -58,7 +62,7 @@ def make(client: Client, launch: Launch, network: LaunchNetwork) -> None:
 
 
 def with_resolver(launch: Launch) -> Launch:
-    """The launch with a resolv.conf that names the node's gateway, unless it brings its own."""
+    """Add a resolv.conf that points to the node's gateway, unless the launch has its own."""
     network = launch.network
     resolver = network.gateway if network is not None and network.address else launch.resolver
     if not resolver:
@@ -73,7 +77,10 @@ def with_resolver(launch: Launch) -> Launch:
 
 
 class Identities(Protocol):
-    """Binds containers to their addresses (network.adapters.linux.identity). Methods may block."""
+    """A filter that binds containers to their addresses. Its methods may block.
+
+    See network.adapters.linux.identity.
+    """
 
     def mac_address(self, task_id: TaskId) -> str: ...
 
@@ -87,7 +94,7 @@ def endpoint(network: LaunchNetwork, mac_address: str) -> dict[str, object]:
 
 
 def confine(identities: Identities, inspected: Raw | None) -> None:
-    """Filter the interface of a container that runs with an address of the cluster's network."""
+    """Restrict a running container's interface to its address in the cluster's network."""
     if inspected is None or not inspected["State"]["Running"]:
         return
     networks = inspected["NetworkSettings"]["Networks"] or {}

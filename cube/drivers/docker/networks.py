@@ -1,8 +1,8 @@
-"""Networks of one engine, on which tasks find each other by name where there is none between hosts.
+"""Engine-local networks on which tasks find each other when there is no cross-host network.
 
-A network of ours is for one word of one cluster; all agents that share the engine share it. It is made
-when a task needs it and removed when no container is on it. Whoever removes one may be wrong a moment
-later: a start that finds its network gone makes it again.
+Each network corresponds to one network name in one cluster, and all agents that share the engine
+share it. It is created when a task needs it and removed when no container uses it. A removal may
+race with a start, so a start that finds its network missing creates it again.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ from cube.model.launch import Launch
 
 log = logging.getLogger(__name__)
 
-# The engine's own pools end after some thirty networks. These are 1024; none is in a range that a
-# cluster's own network may have (cube.model.network.addressing.RANGES).
+# The engine's own pools run out after about thirty networks. This range has 1024 subnets and does
+# not overlap the ranges of the cluster's own network (cube.model.network.addressing.RANGES).
 RANGE = ipaddress.IPv4Network("10.176.0.0/12")
-SUBNET_BITS = 22  # a Linux bridge has 1024 ports at most
-SUBNET_TRIES = 16  # others take one at the same moment
-NAME_TRIES = 20  # 2 s: a creation takes a tenth of it
+SUBNET_BITS = 22  # a Linux bridge has at most 1024 ports
+SUBNET_TRIES = 16  # other clients may claim a subnet concurrently
+NAME_TRIES = 20  # 2 s in total; creating a network takes a tenth of that
 NAME_RETRY_S = 0.1
 _BRIDGE_NAME = "com.docker.network.bridge.name"
 _MTU = "com.docker.network.driver.mtu"
@@ -46,25 +46,25 @@ Subnet = ipaddress.IPv4Network
 
 
 def make(client: Client, launch: Launch) -> None:
-    """The networks that the task is on are there, once each, whoever else makes them now."""
+    """Create the task's networks if they are missing, even while other agents do the same."""
     assert launch.network is not None
-    for name, word in zip(network_names(launch), launch.network.networks, strict=True):
-        if not _is_there(client, name):
-            _make(client, launch.cluster_id, name, word)
+    for name, network_name in zip(network_names(launch), launch.network.networks, strict=True):
+        if not _exists(client, name):
+            _make(client, launch.cluster_id, name, network_name)
 
 
-def _is_there(client: Client, name: str) -> bool:
-    found = client.networks(names=[name])  # and those whose names contain it
-    return any(one["Name"] == name for one in found)
+def _exists(client: Client, name: str) -> bool:
+    found = client.networks(names=[name])  # the filter also matches substrings
+    return any(network["Name"] == name for network in found)
 
 
-def _make(client: Client, cluster_id: ClusterId, name: str, word: str) -> None:
-    digest = network_digest(cluster_id, word)
-    there = client.networks()
-    # Two networks may have one name, but no two have one bridge: that is what makes it happen once.
-    options = {_BRIDGE_NAME: f"cbr-{digest}"} | _mtu(there)
-    labels = {LABEL_CLUSTER: cluster_id, LABEL_NETWORK: word}
-    for subnet in subnets(there, int(digest, 16)):
+def _make(client: Client, cluster_id: ClusterId, name: str, network_name: str) -> None:
+    digest = network_digest(cluster_id, network_name)
+    existing = client.networks()
+    # Network names need not be unique, but bridge names must be, which prevents duplicates.
+    options = {_BRIDGE_NAME: f"cbr-{digest}"} | _mtu(existing)
+    labels = {LABEL_CLUSTER: cluster_id, LABEL_NETWORK: network_name}
+    for subnet in subnets(existing, int(digest, 16)):
         pools = [IPAMPool(subnet=str(subnet))] if subnet else []
         try:
             client.create_network(
@@ -84,9 +84,9 @@ def _make(client: Client, cluster_id: ClusterId, name: str, word: str) -> None:
 
 
 def _wait_for(client: Client, name: str) -> None:
-    """Another agent makes it."""
+    """Wait for a network that another agent is creating."""
     for _ in range(NAME_TRIES):
-        if _is_there(client, name):
+        if _exists(client, name):
             return
         time.sleep(NAME_RETRY_S)
     raise DriverFailed(
@@ -94,26 +94,29 @@ def _wait_for(client: Client, name: str) -> None:
     )
 
 
-def _mtu(there: Sequence[Raw]) -> dict[str, str]:
-    """That of the engine's default bridge, which the operator has set where the host's way out needs a
-    smaller one: the engine gives it to no other network."""
-    for one in there:
-        mtu = (one.get("Options") or {}).get(_MTU)
-        if one["Name"] == "bridge" and mtu:
+def _mtu(existing: Sequence[Raw]) -> dict[str, str]:
+    """Return the option that copies the MTU of the engine's default bridge, if it has one.
+
+    Operators lower this MTU when the host's uplink requires it, but the engine does not apply it to
+    other networks.
+    """
+    for network in existing:
+        mtu = (network.get("Options") or {}).get(_MTU)
+        if network["Name"] == "bridge" and mtu:
             return {_MTU: mtu}
     return {}
 
 
-def subnets(there: Sequence[Raw], seed: int) -> Iterator[Subnet | None]:
-    """Those to try, the same ones first each time. None, the last: the engine chooses."""
-    taken = [*routes(_ROUTES), *_engine_subnets(there)]
+def subnets(existing: Sequence[Raw], seed: int) -> Iterator[Subnet | None]:
+    """Yield free subnets in a deterministic order, then None to let the engine choose."""
+    taken = [*routes(_ROUTES), *_engine_subnets(existing)]
     count = 1 << (SUBNET_BITS - RANGE.prefixlen)
     size = 1 << (32 - SUBNET_BITS)
     tries = 0
     for step in range(count):
         first = int(RANGE.network_address) + (seed + step) % count * size
         subnet = Subnet((first, SUBNET_BITS))
-        if not any(subnet.overlaps(one) for one in taken):
+        if not any(subnet.overlaps(network) for network in taken):
             yield subnet
             tries += 1
             if tries == SUBNET_TRIES:
@@ -121,17 +124,20 @@ def subnets(there: Sequence[Raw], seed: int) -> Iterator[Subnet | None]:
     yield None
 
 
-def _engine_subnets(there: Sequence[Raw]) -> Iterator[Subnet]:
-    for one in there:
-        for pool in (one.get("IPAM") or {}).get("Config") or ():
+def _engine_subnets(existing: Sequence[Raw]) -> Iterator[Subnet]:
+    for network in existing:
+        for pool in (network.get("IPAM") or {}).get("Config") or ():
             subnet = pool.get("Subnet", "")
             if subnet and ":" not in subnet:
                 yield Subnet(subnet, strict=False)
 
 
 def routes(path: Path) -> Iterator[Subnet]:
-    """Where this host sends packets itself, but for the default route. The engine does not look when it
-    is given a subnet. Of an engine on another host it says nothing, and does no harm."""
+    """Yield this host's routed subnets, except for the default route.
+
+    The engine does not check for conflicts when it is given a subnet. For an engine on another
+    host, the result is irrelevant but harmless.
+    """
     try:
         lines = path.read_text().splitlines()[1:]
     except OSError:
@@ -144,8 +150,10 @@ def routes(path: Path) -> Iterator[Subnet]:
 
 
 def join(client: Client, container_id: str, launch: Launch) -> None:
-    """A container that does not run yet is on all its networks: it was made on the first, as older
-    engines take one only."""
+    """Connect a created container to its remaining networks.
+
+    It was created on its first network only, because older engines accept just one.
+    """
     for name in network_names(launch)[1:]:
         assert launch.network is not None
         try:
@@ -153,13 +161,13 @@ def join(client: Client, container_id: str, launch: Launch) -> None:
                 container_id, name, aliases=list(launch.network.names)
             )
         except docker.errors.APIError as error:
-            # An agent that was killed has come this far.
+            # An earlier agent connected the container before it was killed.
             if "already exists in network" not in str(error.explanation).lower():
                 raise
 
 
 def sweep(client: Client, cluster_id: ClusterId) -> int:
-    """The cluster's networks on which no container runs are gone, whichever agent made them. How many."""
+    """Remove the cluster's unused networks, whichever agent created them. Return the count."""
     label = f"{LABEL_CLUSTER}={cluster_id}"
     used = {
         name
@@ -167,18 +175,18 @@ def sweep(client: Client, cluster_id: ClusterId) -> int:
         for name in (item.get("NetworkSettings") or {}).get("Networks") or ()
     }
     removed = 0
-    for one in client.networks(filters={"label": [label, LABEL_NETWORK]}):
-        if one["Name"] in used:
+    for network in client.networks(filters={"label": [label, LABEL_NETWORK]}):
+        if network["Name"] in used:
             continue
         try:
-            client.remove_network(one["Id"])
+            client.remove_network(network["Id"])
         except docker.errors.NotFound:
             continue
         except docker.errors.APIError as error:
-            # A container has come since, perhaps somebody's own.
+            # A container has joined in the meantime, possibly one that Cube does not manage.
             if "has active endpoints" not in str(error.explanation).lower():
                 raise
             continue
-        log.info("docker_network_removed name=%s", one["Name"])
+        log.info("docker_network_removed name=%s", network["Name"])
         removed += 1
     return removed

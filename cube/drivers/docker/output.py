@@ -1,4 +1,4 @@
-"""What tasks have written, over all attempts whose containers are still there."""
+"""Read a task's output across all attempts whose containers still exist."""
 
 from __future__ import annotations
 
@@ -11,25 +11,25 @@ import msgspec
 import requests
 
 from cube.drivers.docker import containers
-from cube.drivers.docker.engine.channel import Channel, wait_for_ever
+from cube.drivers.docker.engine.channel import Channel, disable_read_timeout
 from cube.drivers.docker.engine.engine import CONNECT_S, Engine, describe
-from cube.drivers.docker.engine.failures import WEATHER, engine_down, refused
+from cube.drivers.docker.engine.failures import ENGINE_ERRORS, engine_down, refused
 from cube.drivers.docker.engine.frames import read_entries
-from cube.drivers.docker.labels import Found, Marks, time_ms, time_ns
+from cube.drivers.docker.labels import Found, NodeLabels, time_ms, time_ns
 from cube.drivers.last_lines import last_lines
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.launch import END_OF_PAST, LogChunk
 
-TAIL_BYTES_MAX = 8 << 20  # held in memory to find the last lines; older ones are left out
-READ_SILENCE_S = 30.0  # when not following, the engine has everything at hand
+TAIL_BYTES_MAX = 8 << 20  # memory limit for finding the last lines; older lines are dropped
+READ_TIMEOUT_S = 30.0  # when not following, the engine has all output available
 STAMP_BYTES = 30  # "2006-01-02T15:04:05.000000000Z", then a space
-STAMP_MS_BYTES = 23  # of them, to the millisecond
-CHUNK_COST_BYTES = 64  # beside its data: many short lines are a lot, too
+STAMP_MS_BYTES = 23  # prefix of the timestamp up to the millisecond
+CHUNK_COST_BYTES = 64  # overhead per chunk, so that many short lines also count
 
 
 class LogRequest(msgspec.Struct, frozen=True):
-    """`since_ns` 0: from the beginning. `tail` None: all."""
+    """Options for reading logs. `since_ns` 0 reads from the start, and `tail` None reads all."""
 
     streams: tuple[str, ...]
     tail: int | None = None
@@ -38,17 +38,23 @@ class LogRequest(msgspec.Struct, frozen=True):
 
 
 class Batch(msgspec.Struct, frozen=True):
-    """What came at once; lines of one stream and one millisecond are one chunk. `until`: when the last of
-    them was written, as the engine says it."""
+    """Log lines that arrived together.
+
+    Lines from the same stream and millisecond form one chunk. `until` is the engine's timestamp of
+    the last line.
+    """
 
     chunks: list[LogChunk]
     until: bytes
 
 
 async def read_output(
-    engine: Engine, marks: Marks, task_id: TaskId, wanted: LogRequest
+    engine: Engine, marks: NodeLabels, task_id: TaskId, wanted: LogRequest
 ) -> AsyncIterator[LogChunk]:
-    """cube.ports.driver.Driver.logs. Follows into a later attempt that is there when one has ended."""
+    """Implement cube.ports.driver.Driver.logs.
+
+    When a followed attempt exits, continue with the next attempt if it already exists.
+    """
     found = await _containers_of(engine, marks, task_id)
     if not found:
         return
@@ -68,49 +74,53 @@ async def read_output(
                     yield chunk
     if not wanted.follow:
         return
-    # From the last line that was sent; with none sent and a tail of 0, from now.
+    # Follow from the last line sent, or from now if the tail is 0.
     live = LogRequest(wanted.streams, 0 if wanted.tail == 0 else None, since_ns, follow=True)
-    one: Found | None = newest
-    while one is not None:
-        async for batch in _read(engine, one, live):
+    container: Found | None = newest
+    while container is not None:
+        async for batch in _read(engine, container, live):
             for chunk in batch.chunks:
                 yield chunk
-        ended = one.attempt
+        ended = container.attempt
         later = await _containers_of(engine, marks, task_id)
-        one = next((other for other in later if other.attempt > ended), None)
+        container = next((other for other in later if other.attempt > ended), None)
         live = msgspec.structs.replace(live, tail=None, since_ns=wanted.since_ns)
 
 
-async def _containers_of(engine: Engine, marks: Marks, task_id: TaskId) -> list[Found]:
+async def _containers_of(engine: Engine, marks: NodeLabels, task_id: TaskId) -> list[Found]:
     return await engine.call(partial(containers.listing, marks=marks, task_id=task_id))
 
 
 async def _last_lines(
     engine: Engine, found: list[Found], wanted: LogRequest, count: int
 ) -> tuple[list[LogChunk], str]:
-    """Of all attempts together, oldest first; and when the last of them was written, empty: there is
-    none."""
+    """Return the last `count` lines across all attempts, oldest first.
+
+    Also return the timestamp of the last line, or "" if there are no lines.
+    """
     chunks: list[LogChunk] = []
     until = b""
-    for one in reversed(found):
+    for container in reversed(found):
         missing = count - sum(chunk.data.count(b"\n") for chunk in chunks)
         if missing <= 0:
             break
-        # The engine counts both streams, so it can only help when both are wanted.
-        is_both = len(set(wanted.streams)) > 1
-        asked = msgspec.structs.replace(wanted, tail=missing if is_both else None)
+        # The engine's tail counts both streams, so it is usable only when both are requested.
+        wants_both_streams = len(set(wanted.streams)) > 1
+        attempt_request = msgspec.structs.replace(
+            wanted, tail=missing if wants_both_streams else None
+        )
         kept: deque[LogChunk] = deque()
         lines = size_bytes = 0
-        async for batch in _read(engine, one, asked):
+        async for batch in _read(engine, container, attempt_request):
             until = until if chunks else batch.until
             for chunk in batch.chunks:
                 kept.append(chunk)
                 lines += chunk.data.count(b"\n")
                 size_bytes += len(chunk.data)
                 while size_bytes > TAIL_BYTES_MAX or lines - kept[0].data.count(b"\n") > missing:
-                    gone = kept.popleft().data
-                    lines -= gone.count(b"\n")
-                    size_bytes -= len(gone)
+                    dropped = kept.popleft().data
+                    lines -= dropped.count(b"\n")
+                    size_bytes -= len(dropped)
         chunks = [*kept, *chunks]
     return last_lines(chunks, count), until.decode(errors="replace")
 
@@ -129,7 +139,7 @@ async def _read(engine: Engine, one: Found, wanted: LogRequest) -> AsyncIterator
 
 
 def _read_blocking(engine: Engine, one: Found, wanted: LogRequest, channel: Channel[Batch]) -> None:
-    """On a thread: finishes the channel. A container that is gone has no output."""
+    """Read a container's log into the channel, on a thread. A missing container has no output."""
     failure: DriverFailed | None = None
     try:
         with _request(engine, one.id, wanted) as response:
@@ -140,26 +150,26 @@ def _read_blocking(engine: Engine, one: Found, wanted: LogRequest, channel: Chan
                 failure = refused(docker.errors.APIError(response.reason, response, response.text))
             else:
                 if wanted.follow:
-                    wait_for_ever(response)
+                    disable_read_timeout(response)
                 for entries in read_entries(response, has_tty=one.has_tty):
                     batch = batch_of(entries)
                     size = sum(len(chunk.data) + CHUNK_COST_BYTES for chunk in batch.chunks)
                     if entries and not channel.put(batch, size):
                         break
-    except (*WEATHER, ValueError) as error:
+    except (*ENGINE_ERRORS, ValueError) as error:
         if not channel.is_closed:
             failure = engine_down(f"lost the output: {describe(error)}")
     channel.finish(failure)
 
 
 def _request(engine: Engine, container_id: str, wanted: LogRequest) -> requests.Response:
-    """Not the SDK's logs(): that one drops which stream a piece is of."""
+    """Request a container's log. The SDK's logs() is avoided because it drops stream names."""
     client = engine.client()
     return client.get(
         f"{client.base_url}/v{client.api_version}/containers/{container_id}/logs",
         params=_parameters(wanted),
         stream=True,
-        timeout=(CONNECT_S, READ_SILENCE_S),
+        timeout=(CONNECT_S, READ_TIMEOUT_S),
     )
 
 
@@ -178,7 +188,10 @@ def _parameters(wanted: LogRequest) -> dict[str, str | int]:
 
 
 def batch_of(entries: list[tuple[str, bytes]]) -> Batch:
-    """`entries`: (stream, data), each a line or 16 KiB of a longer one, after its time."""
+    """Group (stream, data) entries into a batch.
+
+    Each entry is a timestamp followed by a line, or by 16 KiB of a longer line.
+    """
     chunks: list[LogChunk] = []
     parts: list[bytes] = []
     latest: tuple[str, bytes] | None = None  # stream and millisecond of `parts`

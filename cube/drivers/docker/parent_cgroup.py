@@ -1,9 +1,10 @@
-"""The parent cgroup of this host's containers, on cgroup v2.
+"""Manage the parent cgroup of this host's containers, on cgroup v2.
 
-The kernel weighs a group only against its siblings, and protects its memory only as far as its
-parent's is protected. So containers get a top-level parent with the sum of their reservations, on
-the same scale as the parent of process tasks. The two are separate because systemd owns the groups
-below a slice. The model is the kubelet's `kubepods.slice`. Nothing here can fail a task.
+The kernel weighs a cgroup only against its siblings, and protects its memory only up to its
+parent's protection. Containers therefore get a top-level parent with the sum of their reservations,
+on the same scale as the parent of process tasks. The two parents are separate because systemd owns
+the cgroups below a slice. This follows the kubelet's `kubepods.slice`. No error in this module can
+fail a task.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from cube.model.resources import Resources
 log = logging.getLogger(__name__)
 
 ENGINE_CONFIG = Path("/etc/docker/daemon.json")
-UPDATE_DELAY_S = 1.0  # containers that start or end together cost one update
+UPDATE_DELAY_S = 1.0  # batches the updates for containers that start or exit together
 RETRY_S = 30.0
 SYSTEMCTL_TIMEOUT_S = 10.0
 
@@ -51,9 +52,10 @@ def parent_for(facts: Mapping[str, str], hostname: str) -> str:
 
 
 def start_below(parent: str, config: Raw, start: Callable[[Raw], Observation]) -> Observation:
-    """Start a container below `parent`, or without it if the engine refuses.
+    """Start a container below `parent`, or without a parent if the engine rejects that.
 
-    Every refusal counts, because engines and runtimes word their cgroup errors differently.
+    Any API error triggers the fallback, because engines and runtimes word cgroup errors
+    differently.
     """
     if not parent:
         return start(config)
@@ -62,13 +64,13 @@ def start_below(parent: str, config: Raw, start: Callable[[Raw], Observation]) -
     try:
         return start({**config, "HostConfig": host_config})
     except docker.errors.APIError as error:
-        seen = start(config)
-        log.warning("docker_cgroup_parent_refused task=%s cause=%s", seen.task_id, error)
-        return seen
+        observation = start(config)
+        log.warning("docker_cgroup_parent_refused task=%s cause=%s", observation.task_id, error)
+        return observation
 
 
 class ParentGroup:
-    """Keeps the parent's weight and protected memory at the sum of its containers' reservations.
+    """The parent cgroup, with a weight and memory protection that match its containers' total.
 
     The members are read from the kernel, so agents that share an engine compute the same sum.
     """
@@ -93,7 +95,9 @@ class ParentGroup:
             return ""
         with contextlib.suppress(OSError, ValueError, AttributeError):
             if json.loads(self._engine_config.read_bytes()).get("cgroup-parent"):
-                return ""  # containers must not escape the limits of an administrator's own group
+                # containers must not escape the limits of a cgroup that the administrator
+                # configured
+                return ""
         return parent_for(facts, socket.gethostname())
 
     def update_soon(self) -> None:
@@ -119,7 +123,7 @@ class ParentGroup:
                 await asyncio.sleep(RETRY_S)
 
     async def update(self) -> None:
-        """Set the parent's values now. Raises DriverFailed, OSError or SubprocessError."""
+        """Update the parent cgroup now. Raise DriverFailed, OSError or SubprocessError on failure."""
         facts = await self._engine().facts()
         if not self._directory.is_dir() or not parent_for(facts, socket.gethostname()):
             return
@@ -132,7 +136,7 @@ class ParentGroup:
             member: known for member in members if (known := self._reserved.get(member))
         }
         for member in members - reserved.keys():
-            with contextlib.suppress(docker.errors.NotFound):  # removed, or of another engine
+            with contextlib.suppress(docker.errors.NotFound):  # removed, or owned by another engine
                 limits = client.inspect_container(member)["HostConfig"]
                 cpu_milli = round(limits["CpuShares"] * 1000 / CPU_SHARES_PER_CORE)
                 reserved[member] = Resources(cpu_milli, limits["MemoryReservation"])

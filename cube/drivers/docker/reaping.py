@@ -1,4 +1,4 @@
-"""The end of containers whose node was removed from the cluster."""
+"""Remove containers whose node was removed from the cluster."""
 
 from __future__ import annotations
 
@@ -8,20 +8,19 @@ from collections.abc import Set
 import docker.errors
 
 from cube.drivers.docker.engine.engine import Client
-from cube.drivers.docker.labels import LABEL_CLUSTER, LABEL_NODE, Marks
+from cube.drivers.docker.labels import LABEL_CLUSTER, LABEL_NODE, NodeLabels
 from cube.model.ids import ClusterId, NodeId
 
 log = logging.getLogger(__name__)
 
 
 def reap(client: Client, cluster_id: ClusterId, removed: Set[NodeId]) -> int:
-    """All containers of these nodes of this cluster are gone, those that were kept for their output, too.
-    How many there were."""
+    """Delete all containers of the removed nodes, even those kept for logs. Return the count."""
     wanted = [f"{LABEL_CLUSTER}={cluster_id}", LABEL_NODE]
-    ended = 0
+    count = 0
     for item in client.containers(all=True, filters={"label": wanted}):
         node_id = NodeId((item.get("Labels") or {}).get(LABEL_NODE, ""))
-        found = Marks(cluster_id, node_id).found(item) if node_id in removed else None
+        found = NodeLabels(cluster_id, node_id).found(item) if node_id in removed else None
         if found is None:
             continue
         log.warning("container_reaped node=%s task=%s id=%s", node_id, found.task_id, found.id)
@@ -30,8 +29,8 @@ def reap(client: Client, cluster_id: ClusterId, removed: Set[NodeId]) -> int:
         except docker.errors.NotFound:
             continue
         except docker.errors.APIError as error:
-            # Another agent on this engine does the same at this moment.
+            # Another agent on this engine is already removing the container.
             if "already in progress" not in str(error.explanation):
                 raise
-        ended += 1
-    return ended
+        count += 1
+    return count

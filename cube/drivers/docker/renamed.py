@@ -1,5 +1,8 @@
-"""Containers of ours that somebody has renamed while they run: by their names they are found, so each gets
-its own back, before its task is taken for gone and a second one begins beside it."""
+"""Restore the names of running task containers that were renamed outside Cube.
+
+Containers are found by name. Without this, the task would appear to be gone, and a second container
+would start alongside the first.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from cube.drivers.docker.labels import (
     LABEL_ATTEMPT,
     LABEL_BOOT,
     LABEL_TASK,
-    Marks,
+    NodeLabels,
     Raw,
     container_name,
 )
@@ -21,25 +24,26 @@ from cube.model.ids import TaskId
 log = logging.getLogger(__name__)
 
 
-def named_back(client: Client, marks: Marks, listed: Raw) -> Raw:
-    """An item of GET /containers/json, with its own name if it is one of them."""
+def restore_name(client: Client, marks: NodeLabels, listed: Raw) -> Raw:
+    """Restore a renamed task container's name, and return its updated listing item."""
     labels = listed.get("Labels") or {}
-    is_whole = LABEL_BOOT in labels  # who marks a container of his own copies what he knows
-    if not marks.are_on(labels) or not is_whole or marks.found(listed) is not None:
+    # a user who copies Cube's labels is unlikely to include this one
+    has_all_labels = LABEL_BOOT in labels
+    if not marks.are_on(labels) or not has_all_labels or marks.found(listed) is not None:
         return listed
     if listed["State"] != "running" or _is_copy(client, listed):
         return listed
     name = container_name(TaskId(labels[LABEL_TASK]), int(labels[LABEL_ATTEMPT]))
     try:
         client.rename(listed["Id"], name)
-    except docker.errors.APIError:  # it has just ended, or another one has the name
+    except docker.errors.APIError:  # the container has just exited, or the name is taken
         return listed
     log.warning("docker_renamed_back container=%s names=%s", name, listed.get("Names"))
     return {**listed, "Names": [f"/{name}"]}
 
 
 def _is_copy(client: Client, listed: Raw) -> bool:
-    """Somebody runs an image that was made of a task's container (`docker commit`): it has its labels."""
+    """Return True if the container only inherited its labels from a `docker commit` image."""
     try:
         image: Raw = client.inspect_image(listed["ImageID"])  # type: ignore[no-untyped-call]
     except docker.errors.ImageNotFound:

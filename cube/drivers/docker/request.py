@@ -1,10 +1,13 @@
-"""From a launch to the engine's create request. Pure, but for the size of this host's memory."""
+"""Build the engine's container create request from a launch.
+
+The functions are pure, except that they read the size of this host's memory.
+"""
 
 from __future__ import annotations
 
 from cube.drivers.docker import mesh
 from cube.drivers.docker.engine.settings import DockerSettings
-from cube.drivers.docker.labels import OTHERS_NETWORK, Marks, network_names
+from cube.drivers.docker.labels import CONTAINER_NETWORK_PREFIX, NodeLabels, network_names
 from cube.host import oom_score
 from cube.model.errors import DriverFailed
 from cube.model.images.references import pinned
@@ -13,51 +16,63 @@ from cube.model.launch import Launch
 from cube.model.security import privileges as allowed
 
 CPU_PERIOD_US = 100_000  # the kernel's own default
-CPU_QUOTA_US_MIN = 1_000  # the kernel refuses less: 10 millicores
+CPU_QUOTA_US_MIN = 1_000  # the kernel's minimum, equal to 10 millicores
 CPU_SHARES_PER_CORE = 1024
-CPU_SHARES_MIN, CPU_SHARES_MAX = 2, 262_144  # the kernel refuses others
-MEMORY_BYTES_MIN = 6 << 20  # the engine refuses less, also where it is only reserved
+CPU_SHARES_MIN, CPU_SHARES_MAX = 2, 262_144  # the range that the kernel accepts
+MEMORY_BYTES_MIN = 6 << 20  # the engine's minimum, which also applies to reservations
 
 _NO_NEW_PRIVILEGES = "no-new-privileges"
-# Log drivers that keep files here and take these bounds. Others are the operator's own choice of where
-# output goes: the engine keeps a bounded copy beside them, which logs() reads.
+# Log drivers that store files locally and accept size limits. Any other driver is the operator's
+# choice and is left alone. The engine keeps a bounded local copy for those, which logs() reads.
 _BOUNDED_LOGS = frozenset({"json-file", "local"})
 
 
 def check_allowed(launch: Launch, allow: tuple[str, ...]) -> None:
-    """Raises DriverFailed: "not_allowed" names everything this node does not allow."""
+    """Raise DriverFailed("not_allowed"), listing all requested privileges that this node denies."""
     check_paths(launch.working_dir)
     check_paths(*(mount.target for mount in launch.mounts), *(file.target for file in launch.files))
-    missing = allowed.lacking(allowed.asks(launch.docker, launch.mounts), ",".join(allow))
+    missing = allowed.missing_privileges(
+        allowed.required_privileges(launch.docker, launch.mounts), ",".join(allow)
+    )
     if missing:
-        message = f"this node {allowed.refusal(missing)}"
+        message = f"this node {allowed.denial_message(missing)}"
         raise DriverFailed("not_allowed", message, transient=False)
 
 
 def check_paths(*paths: str) -> None:
-    """Of jobs of older releases too, and of images: new ones are refused when they are submitted."""
+    """Raise DriverFailed if any of the paths belongs to the kernel.
+
+    New jobs are checked on submission. This also covers images, and jobs from older releases.
+    """
     for path in paths:
-        if allowed.is_kernels(path):
+        if allowed.is_proc_path(path):
             message = f"{path} belongs to the kernel; nothing can be mounted there"
             raise DriverFailed("path_refused", message, transient=False)
 
 
 def container_config(
-    launch: Launch, marks: Marks, settings: DockerSettings, log_driver: str, mac_address: str = ""
+    launch: Launch,
+    marks: NodeLabels,
+    settings: DockerSettings,
+    log_driver: str,
+    mac_address: str = "",
 ) -> dict[str, object]:
-    """The body of POST /containers/create. What the launch leaves empty is the image's. `log_driver`:
-    the engine's default one."""
+    """Return the body of POST /containers/create.
+
+    Fields that the launch leaves empty default to the image's values. `log_driver` is the engine's
+    default log driver.
+    """
     options = launch.docker
     fixed: dict[str, object] = {
         "Image": pinned(launch.image, launch.image_digest),
         "Env": [f"{name}={value}" for name, value in launch.env.items()],
-        # Ours win: the user's labels cannot make a container look like another node's.
+        # Cube's labels win, so that user labels cannot make a container look like another node's.
         "Labels": {**options.labels, **marks.labels(launch)},
         "HostConfig": _host_config(launch, settings, marks, log_driver),
         "AttachStdout": False,
         "AttachStderr": False,
     }
-    asked: dict[str, object] = {
+    optional: dict[str, object] = {
         "Cmd": list(launch.command),
         "Entrypoint": list(launch.entrypoint),
         "User": launch.user,
@@ -72,11 +87,14 @@ def container_config(
         "OpenStdin": options.stdin_open,
         "ExposedPorts": {_engine_port(p.target, p.protocol): {} for p in launch.ports},
     }
-    return fixed | {key: value for key, value in asked.items() if value}
+    return fixed | {key: value for key, value in optional.items() if value}
 
 
 def _networking(launch: Launch, mac_address: str) -> dict[str, object]:
-    """The first of its networks: before API 1.44 the engine takes one (networks.join adds the others)."""
+    """Return the endpoint config for the task's first network.
+
+    Before API 1.44, the engine accepts only one. networks.join adds the others.
+    """
     if launch.network is None:
         return {}
     if launch.network.address:
@@ -88,32 +106,35 @@ def _networking(launch: Launch, mac_address: str) -> dict[str, object]:
 
 def _network_mode(launch: Launch) -> str:
     if launch.partner:
-        return f"{OTHERS_NETWORK}{launch.partner}"
+        return f"{CONTAINER_NETWORK_PREFIX}{launch.partner}"
     if launch.network is not None and launch.network.address:
         return launch.network.parent
     return launch.docker.network_mode or next(iter(network_names(launch)), "")
 
 
 def _publishes(launch: Launch) -> bool:
-    """The engine leads its host ports to the task; in the cluster's own network the host's rules do."""
+    """Return True if the engine forwards the task's host ports.
+
+    In the cluster's own network, the host's firewall rules forward them instead.
+    """
     is_in_mesh = launch.network is not None and launch.network.address
     return not is_in_mesh and launch.docker.network_mode != "host"
 
 
 def _host_config(
-    launch: Launch, settings: DockerSettings, marks: Marks, log_driver: str
+    launch: Launch, settings: DockerSettings, marks: NodeLabels, log_driver: str
 ) -> dict[str, object]:
     options = launch.docker
     fixed: dict[str, object] = {
-        "RestartPolicy": {"Name": "no"},  # that is the worker's business
+        "RestartPolicy": {"Name": "no"},  # the worker handles restarts
         "Privileged": options.privileged,
-        # Without an init most small programs ignore SIGTERM: the kernel withholds signals from a process 1
-        # that has no handler for them.
+        # Without an init, most small programs ignore SIGTERM, because the kernel does not deliver a
+        # signal to PID 1 unless it has a handler.
         "Init": options.init,
         "ReadonlyRootfs": options.read_only,
         "SecurityOpt": _security(launch),
     }
-    asked: dict[str, object] = {
+    optional: dict[str, object] = {
         "NetworkMode": _network_mode(launch),
         "LogConfig": _log_config(settings, log_driver),
         "Dns": list(options.dns),
@@ -137,18 +158,23 @@ def _host_config(
             for mount in (*launch.mounts, *launch.own_mounts)
             if not (mount.exec or mount.create)
         ],
-        # What Mounts has no word for before engine 27.
+        # Mounts cannot express the exec option before engine 27.
         "Tmpfs": {mount.target: _tmpfs(mount) for mount in launch.mounts if mount.exec},
-        # In this form engines of all releases make a directory that is missing.
+        # With Binds, every engine version creates a missing directory.
         "Binds": [_bind(mount) for mount in launch.mounts if mount.create],
         "PortBindings": _bindings(launch) if _publishes(launch) else {},
     }
-    rights = {} if options.privileged else _capabilities(options)
-    return fixed | rights | _limits(launch) | {key: value for key, value in asked.items() if value}
+    capabilities = {} if options.privileged else _capabilities(options)
+    return (
+        fixed
+        | capabilities
+        | _limits(launch)
+        | {key: value for key, value in optional.items() if value}
+    )
 
 
 def _log_config(settings: DockerSettings, log_driver: str) -> dict[str, object]:
-    """Empty: all of it is the engine's own."""
+    """Return the container's log config, or {} to use the engine's defaults."""
     if log_driver not in _BOUNDED_LOGS:
         return {}
     bounds = {"max-size": str(settings.log_file_bytes), "max-file": str(settings.log_files)}
@@ -156,7 +182,7 @@ def _log_config(settings: DockerSettings, log_driver: str) -> dict[str, object]:
 
 
 def _capabilities(options: DockerOptions) -> dict[str, object]:
-    """Everything is dropped, and what the task has is named, so that nothing depends on the engine."""
+    """Drop all capabilities and add back the task's, so that engine defaults never matter."""
     added = {allowed.capability(name) for name in options.cap_add}
     dropped = {allowed.capability(name) for name in options.cap_drop}
     if allowed.ALL in added:
@@ -171,15 +197,16 @@ def _limits(launch: Launch) -> dict[str, object]:
         shares = launch.cpu_milli * CPU_SHARES_PER_CORE // 1000
         limits["CpuShares"] = min(max(CPU_SHARES_MIN, shares), CPU_SHARES_MAX)
     if launch.cpu_max_milli:
-        # Not NanoCpus: the engine refuses those above the host's cores, where a quota just is no limit.
+        # Avoid NanoCpus, which the engine rejects above the host's core count. A quota that large
+        # simply has no effect.
         limits["CpuPeriod"] = CPU_PERIOD_US
         limits["CpuQuota"] = max(CPU_QUOTA_US_MIN, launch.cpu_max_milli * CPU_PERIOD_US // 1000)
     if launch.memory_bytes >= MEMORY_BYTES_MIN:
         limits["MemoryReservation"] = launch.memory_bytes
-    limits["OomScoreAdj"] = oom_score.of_task(launch.memory_bytes)
+    limits["OomScoreAdj"] = oom_score.task_score(launch.memory_bytes)
     if launch.memory_limit_bytes:
         limits["Memory"] = launch.memory_limit_bytes
-        # Memory and swap together: without memory_swap there is none.
+        # This is memory plus swap, so without memory_swap the task gets no swap.
         limits["MemorySwap"] = launch.memory_limit_bytes + launch.docker.memory_swap_bytes
     if launch.pids_limit:
         limits["PidsLimit"] = launch.pids_limit
@@ -189,7 +216,7 @@ def _limits(launch: Launch) -> dict[str, object]:
 def _security(launch: Launch) -> list[str]:
     if launch.docker.privileged:
         return list(launch.docker.security_opt)
-    asked = [word for word in launch.docker.security_opt if allowed.adds_rights(word)]
+    asked = [option for option in launch.docker.security_opt if allowed.adds_rights(option)]
     if any(w.startswith(_NO_NEW_PRIVILEGES) for w in asked):
         return asked
     return [*asked, _NO_NEW_PRIVILEGES]
@@ -199,7 +226,7 @@ def _bind(mount: MountSpec) -> str:
     return f"{mount.source}:{mount.target}{':ro' if mount.read_only else ''}"
 
 
-def _mount(mount: MountSpec, marks: Marks) -> dict[str, object]:
+def _mount(mount: MountSpec, marks: NodeLabels) -> dict[str, object]:
     body: dict[str, object] = {
         "Type": mount.type.value,
         "Target": mount.target,
@@ -238,7 +265,7 @@ def _engine_port(target: int, protocol: str) -> str:
 
 
 def _device(text: str) -> dict[str, str]:
-    """`/dev/x`, `/dev/x:/dev/y` or `/dev/x:/dev/y:rw`."""
+    """Parse a device mapping: `/dev/x`, `/dev/x:/dev/y` or `/dev/x:/dev/y:rw`."""
     on_host, _, rest = text.partition(":")
     inside, _, rights = rest.partition(":")
     return {
@@ -249,7 +276,7 @@ def _device(text: str) -> dict[str, str]:
 
 
 def _gpus(text: str) -> list[dict[str, object]]:
-    """`all`, a count, or ids with commas between them."""
+    """Return the GPU device requests for `all`, a count, or comma-separated ids."""
     if text in ("", "0"):
         return []
     request: dict[str, object] = {"Driver": "", "Capabilities": [["gpu"]]}

@@ -1,6 +1,7 @@
-"""Containers that Cube is done with, and that somebody has started again.
+"""Stop finished containers that were restarted outside Cube.
 
-An attempt that has ended does not run again: its task is over, or has another attempt on the same volume.
+A finished attempt must not run again, because its task is over or another attempt uses the same
+volume.
 """
 
 from __future__ import annotations
@@ -18,43 +19,45 @@ from cube.model.ids import TaskId
 
 log = logging.getLogger(__name__)
 
-STOP_S = 10  # until it is killed
-CALL_MS = 30_000  # for that, and what a loaded engine needs beside
+STOP_GRACE_S = 10  # grace period before SIGKILL
+CALL_TIMEOUT_MS = 30_000  # the grace period plus slack for a busy engine
 
 
-class Revived:
-    """Used on one event loop."""
+class RevivedContainers:
+    """Background tasks that stop manually restarted containers. Use from a single event loop."""
 
     def __init__(self, engine: Callable[[], Engine]) -> None:
         self._engine = engine
-        self._ending: dict[str, tuple[TaskId, asyncio.Task[None]]] = {}  # by container id
+        self._stopping: dict[str, tuple[TaskId, asyncio.Task[None]]] = {}  # by container id
 
     def end(self, task_id: TaskId, container_id: str) -> None:
-        """It will be stopped, if it runs. Told once, however often it is found meanwhile."""
-        if container_id not in self._ending:
+        """Stop the container in the background if it is running. Ignore duplicate requests."""
+        if container_id not in self._stopping:
             task = asyncio.create_task(self._end(task_id, container_id), name="docker revived")
-            self._ending[container_id] = task_id, task
+            self._stopping[container_id] = task_id, task
 
     async def _end(self, task_id: TaskId, container_id: str) -> None:
         try:
-            await self._engine().call(partial(_stop, task_id, container_id), timeout_ms=CALL_MS)
-        except DriverFailed as failure:  # the next look at everything finds it again
+            await self._engine().call(
+                partial(_stop, task_id, container_id), timeout_ms=CALL_TIMEOUT_MS
+            )
+        except DriverFailed as failure:  # the next rescan will find it again
             log.info("docker_revived_left container=%s code=%s", container_id[:12], failure.code)
         finally:
-            del self._ending[container_id]
+            del self._stopping[container_id]
 
     async def over(self, task_id: TaskId) -> None:
-        """None of the task's is being stopped any more."""
-        ending = [task for whose, task in self._ending.values() if whose == task_id]
-        if ending:
-            await asyncio.wait(ending)
+        """Wait until none of the task's containers is being stopped."""
+        stopping = [task for owner_id, task in self._stopping.values() if owner_id == task_id]
+        if stopping:
+            await asyncio.wait(stopping)
 
     async def close(self) -> None:
-        ending = [task for _, task in self._ending.values()]
-        for task in ending:
+        stopping = [task for _, task in self._stopping.values()]
+        for task in stopping:
             task.cancel()
-        if ending:
-            await asyncio.wait(ending)
+        if stopping:
+            await asyncio.wait(stopping)
 
 
 def _stop(task_id: TaskId, container_id: str, client: Client) -> None:
@@ -67,6 +70,6 @@ def _stop(task_id: TaskId, container_id: str, client: Client) -> None:
             task_id,
             container_id[:12],
         )
-        client.stop(container_id, timeout=STOP_S)
+        client.stop(container_id, timeout=STOP_GRACE_S)
     except docker.errors.NotFound:
         pass

@@ -1,4 +1,4 @@
-"""cube.ports.session.Session for containers."""
+"""The implementation of cube.ports.session.Session for containers."""
 
 from __future__ import annotations
 
@@ -9,38 +9,44 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 from cube.drivers.docker import containers
-from cube.drivers.docker.engine.connection import SWITCHED, WEATHER, Connection, connect
+from cube.drivers.docker.engine.connection import (
+    CONNECTION_ERRORS,
+    SWITCHING_PROTOCOLS,
+    Connection,
+    connect,
+)
 from cube.drivers.docker.engine.engine import Client, Engine
 from cube.drivers.docker.engine.failures import engine_down, explain
 from cube.drivers.docker.engine.frames import Frames
 from cube.drivers.docker.exec import ANSWER_S, DETACH_KEYS, Prepared, is_over, kill_exec
-from cube.drivers.docker.labels import Marks
+from cube.drivers.docker.labels import NodeLabels
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.sessions import NOT_EXECUTABLE, NOT_FOUND, ExecOrder, ExecOutput
 from cube.ports.session import CLOSE_GRACE_MS
 
-COULD_NOT_START = b"OCI runtime exec failed"  # then its output is a sentence of the engine's
-CODE_LOOKS = 40  # × 50 ms: the engine notes the code a little after the streams have ended
-PID_LOOKS = 20  # × 50 ms: a process prints a little before the engine has noted its pid
-LOOK_MS = 50
-SIZE_TRIES = 20  # × 50 ms: a terminal exists a little after the engine's answer
+# prefix of the engine's error message in the exec's output
+COULD_NOT_START = b"OCI runtime exec failed"
+EXIT_CODE_POLLS = 40  # × 50 ms; the engine records the exit code shortly after the streams end
+PID_POLLS = 20  # × 50 ms; a process may print before the engine has recorded its pid
+POLL_INTERVAL_MS = 50
+RESIZE_TRIES = 20  # × 50 ms; the terminal appears shortly after the engine responds
 
 
 async def open_session(
-    engine: Engine, marks: Marks, task_id: TaskId, attempt: int, order: ExecOrder
+    engine: Engine, marks: NodeLabels, task_id: TaskId, attempt: int, order: ExecOrder
 ) -> DockerSession:
-    """See Driver.open_exec."""
+    """Start an interactive exec in the attempt's container. See Driver.open_exec."""
 
     def prepare(client: Client) -> tuple[Prepared, str]:
         inspected = containers.running(client, marks, task_id, attempt)
-        made: Any = client.exec_create(
+        created: Any = client.exec_create(
             inspected["Id"], list(order.argv), stdin=True, tty=order.tty,
             environment={"TERM": order.term} if order.tty and order.term else None,
             detach_keys=DETACH_KEYS,
         )  # fmt: skip
-        engine.commands.add(made["Id"])
-        return Prepared(inspected["Id"], made["Id"]), client.api_version
+        engine.commands.add(created["Id"])
+        return Prepared(inspected["Id"], created["Id"]), client.api_version
 
     prepared, version = await engine.call(prepare)
     connection = await connect(engine)
@@ -51,15 +57,15 @@ async def open_session(
                 {"Connection": "Upgrade", "Upgrade": "tcp", "Content-Type": "application/json"},
                 json.dumps({"Detach": False, "Tty": order.tty}).encode(),
             )  # fmt: skip
-        if connection.status != SWITCHED:
+        if connection.status != SWITCHING_PROTOCOLS:
             raise await connection.problem()
-    except (*WEATHER, TimeoutError) as error:
-        await _give_up(engine, prepared, connection)
+    except (*CONNECTION_ERRORS, TimeoutError) as error:
+        await _abort_exec(engine, prepared, connection)
         raise engine_down(
             f"the command could not be started: {str(error) or 'timed out'}"
         ) from None
-    except asyncio.CancelledError:  # whoever asked has gone meanwhile
-        await _give_up(engine, prepared, connection)
+    except asyncio.CancelledError:  # the caller has disconnected
+        await _abort_exec(engine, prepared, connection)
         raise
     except DriverFailed:
         await connection.close()
@@ -68,22 +74,22 @@ async def open_session(
     return DockerSession(engine, prepared, connection, order)
 
 
-async def _give_up(engine: Engine, prepared: Prepared, connection: Connection) -> None:
-    """The engine may have begun with it, or be about to: nobody else would end it."""
+async def _abort_exec(engine: Engine, prepared: Prepared, connection: Connection) -> None:
+    """Close the connection and kill the exec, which the engine may still start or have started."""
     await connection.close()
     await kill_exec(engine, prepared)
     engine.commands.discard(prepared.exec_id)
 
 
 class DockerSession:
-    """Owns one connection; what the engine does not tell there, it is asked."""
+    """An interactive exec on its own connection. The exit code and pid are polled separately."""
 
     def __init__(
         self, engine: Engine, prepared: Prepared, connection: Connection, order: ExecOrder
     ) -> None:
         self._engine, self._prepared, self._connection = engine, prepared, connection
         self._is_terminal = order.tty
-        self._code: int | None = None  # when it could not be started
+        self._code: int | None = None  # set if the command could not be started
         self._has_ended = self._is_closed = False
         self._is_input_over = False
         self._sizing: asyncio.Task[None] | None = None
@@ -94,25 +100,28 @@ class DockerSession:
         is_first = True
         try:
             async for stream, data in self._pieces():
-                if is_first and data.startswith(COULD_NOT_START) and await self._never_began():
+                if is_first and data.startswith(COULD_NOT_START) and await self._never_started():
                     data = self._explain(data)
                     stream = "stdout" if self._is_terminal else "stderr"
                 is_first = False
                 yield ExecOutput(stream, data)
-        except WEATHER as error:
+        except CONNECTION_ERRORS as error:
             if not self._is_closed:
                 raise engine_down(f"lost the command's output: {error}") from None
         self._has_ended = True
 
-    async def _never_began(self) -> bool:
-        """What reads like the engine's own words may be the command's. One that prints at once does so
-        before the engine knows its pid."""
+    async def _never_started(self) -> bool:
+        """Return True if the command never started.
+
+        Output that looks like an engine error may come from the command itself. A command that
+        prints immediately does so before the engine knows its pid, so poll for the pid.
+        """
         try:
-            for _ in range(PID_LOOKS):
-                seen = await self._inspect()
-                if seen.get("Pid") or not seen.get("Running"):
-                    return not seen.get("Pid")
-                await asyncio.sleep(LOOK_MS / 1000)
+            for _ in range(PID_POLLS):
+                inspected_exec = await self._inspect()
+                if inspected_exec.get("Pid") or not inspected_exec.get("Running"):
+                    return not inspected_exec.get("Pid")
+                await asyncio.sleep(POLL_INTERVAL_MS / 1000)
         except DriverFailed:
             pass
         return False
@@ -124,18 +133,19 @@ class DockerSession:
                 yield piece
 
     def _explain(self, data: bytes) -> bytes:
-        """The engine's prose as a sentence; and which code it means."""
+        """Turn the engine's start error into a short message, and set the matching exit code."""
         text = " ".join(data.decode(errors="replace").split()).removesuffix(": unknown")
         known = explain(text)
         is_missing = known is not None and known[0] == "command_not_found"
         self._code = NOT_FOUND if is_missing else NOT_EXECUTABLE
-        what = text.rpartition("unable to start container process: ")[2]
+        reason = text.rpartition("unable to start container process: ")[2]
         end = "\r\n" if self._is_terminal else "\n"
-        return f"cube: {what}{end}".encode()
+        return f"cube: {reason}{end}".encode()
 
     async def write(self, data: bytes) -> None:
         if not (self._has_ended or self._is_input_over):
-            with contextlib.suppress(*WEATHER):  # it has ended: output() says so
+            # the command has exited, which output() will report
+            with contextlib.suppress(*CONNECTION_ERRORS):
                 await self._connection.write(data)
 
     async def end_input(self) -> None:
@@ -143,7 +153,7 @@ class DockerSession:
             await self.write(b"\x04")
         elif not self._is_input_over:
             self._is_input_over = True
-            with contextlib.suppress(*WEATHER):
+            with contextlib.suppress(*CONNECTION_ERRORS):
                 self._connection.write_eof()
 
     async def resize(self, rows: int, columns: int) -> None:
@@ -152,7 +162,7 @@ class DockerSession:
             self._sizing = asyncio.create_task(self._resize(rows, columns))
 
     async def _resize(self, rows: int, columns: int) -> None:
-        for _ in range(SIZE_TRIES):
+        for _ in range(RESIZE_TRIES):
             with contextlib.suppress(DriverFailed):
                 await self._engine.call(
                     lambda client: client.exec_resize(
@@ -160,7 +170,7 @@ class DockerSession:
                     )
                 )
                 return
-            await asyncio.sleep(LOOK_MS / 1000)
+            await asyncio.sleep(POLL_INTERVAL_MS / 1000)
 
     async def _stop_sizing(self) -> None:
         if self._sizing is not None:
@@ -170,15 +180,15 @@ class DockerSession:
     async def exit_code(self) -> int | None:
         if self._code is not None:
             return self._code
-        for _ in range(CODE_LOOKS):
+        for _ in range(EXIT_CODE_POLLS):
             try:
-                seen = await self._inspect()
+                inspected_exec = await self._inspect()
             except DriverFailed:
-                return None  # the container is gone, and the engine with what it knew of this
-            if not seen["Running"]:
-                code: int | None = seen["ExitCode"]
+                return None  # the container is gone, and the engine's record of the exec with it
+            if not inspected_exec["Running"]:
+                code: int | None = inspected_exec["ExitCode"]
                 return code
-            await asyncio.sleep(LOOK_MS / 1000)
+            await asyncio.sleep(POLL_INTERVAL_MS / 1000)
         return None
 
     async def _inspect(self) -> Any:
@@ -191,17 +201,17 @@ class DockerSession:
         await self._stop_sizing()
         if not self._has_ended:
             await self.end_input()
-            await self._end()
+            await self._wait_or_kill()
         await self._connection.close()
         self._engine.commands.discard(self._prepared.exec_id)
 
-    async def _end(self) -> None:
-        """By the end of its input, or killed."""
+    async def _wait_or_kill(self) -> None:
+        """Wait for the command to exit after its input was closed, and kill it if it does not."""
         try:
-            for _ in range(CLOSE_GRACE_MS // LOOK_MS):
+            for _ in range(CLOSE_GRACE_MS // POLL_INTERVAL_MS):
                 if is_over(await self._inspect()):
                     return
-                await asyncio.sleep(LOOK_MS / 1000)
+                await asyncio.sleep(POLL_INTERVAL_MS / 1000)
         except DriverFailed:
             return
         await kill_exec(self._engine, self._prepared)

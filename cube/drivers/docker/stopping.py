@@ -1,4 +1,4 @@
-"""Ending an attempt as its task asks: by its signal, or by KILL. No thread waits for it."""
+"""Stop an attempt with its stop signal, then with SIGKILL, without blocking a thread."""
 
 from __future__ import annotations
 
@@ -9,24 +9,24 @@ from functools import partial
 
 from cube.drivers.docker import containers
 from cube.drivers.docker.engine.engine import Client
-from cube.drivers.docker.exit_causes import Ends
-from cube.drivers.docker.labels import Marks, gone
+from cube.drivers.docker.exit_causes import ExitTracker
+from cube.drivers.docker.labels import NodeLabels, gone
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.launch import Observation, RunState
 from cube.ports.clock import Clock
 
-STOP_LOOK_MS = 1_000  # how often it is looked at, should the event be lost
-KILL_WAIT_MS = 30_000  # KILL takes effect at once, but for processes in uninterruptible sleep
+STOP_POLL_MS = 1_000  # fallback polling interval in case the exit event is lost
+KILL_WAIT_MS = 30_000  # SIGKILL is immediate, except for processes in uninterruptible sleep
 
 
-class Stops:
-    """Used on one event loop."""
+class ContainerStopper:
+    """A helper that stops containers and waits for them to exit. Use from a single event loop."""
 
     def __init__(
         self,
-        marks: Marks,
-        ends: Ends,
+        marks: NodeLabels,
+        ends: ExitTracker,
         inspect: Callable[[TaskId, int], Awaitable[Observation]],
         clock: Clock,
     ) -> None:
@@ -34,47 +34,50 @@ class Stops:
         self._waiting: dict[tuple[TaskId, int], set[asyncio.Event]] = {}
 
     def on_event(self, task_id: TaskId, attempt: int) -> None:
-        """The engine says that something became of it."""
+        """Wake the callers that are waiting for this attempt, because the engine reported a change."""
         for event in self._waiting.get((task_id, attempt), ()):
             event.set()
 
     async def stop(self, task_id: TaskId, attempt: int, name: str, timeout_ms: int) -> Observation:
-        """As cube.ports.driver has it. `name`: of the signal."""
+        """Stop the attempt with signal `name`, then SIGKILL after the timeout. See cube.ports.driver."""
         with self._listening(task_id, attempt) as event:
             for signal, wait_ms in ((name, timeout_ms), ("SIGKILL", KILL_WAIT_MS)):
                 if wait_ms == 0:
                     continue
                 with self._ends.asked(task_id, attempt):
-                    send = partial(_send, self._marks, task_id, attempt, signal)
-                    seen = await self._ends.ask(task_id, attempt, send)
-                if seen.state is RunState.RUNNING:
-                    seen = await self._end_of(task_id, attempt, event, wait_ms)
-                if seen.state is not RunState.RUNNING:
-                    return seen
+                    send = partial(_send_signal, self._marks, task_id, attempt, signal)
+                    observation = await self._ends.ask(task_id, attempt, send)
+                if observation.state is RunState.RUNNING:
+                    observation = await self._wait_for_exit(task_id, attempt, event, wait_ms)
+                if observation.state is not RunState.RUNNING:
+                    return observation
         raise DriverFailed(
             "kill_failed",
             f"attempt {attempt} of task {task_id} still runs {KILL_WAIT_MS // 1000}s after SIGKILL",
             transient=True,
         )
 
-    async def _end_of(
+    async def _wait_for_exit(
         self, task_id: TaskId, attempt: int, event: asyncio.Event, wait_ms: int
     ) -> Observation:
-        """What it is when it has ended, or when the time is over."""
+        """Wait until the attempt exits or the time runs out, and return its state."""
         deadline_ms = self._clock.monotonic_ms() + wait_ms
         while True:
             left_ms = max(0, deadline_ms - self._clock.monotonic_ms())
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(min(left_ms, STOP_LOOK_MS) / 1000):
+                async with asyncio.timeout(min(left_ms, STOP_POLL_MS) / 1000):
                     await event.wait()
             event.clear()
-            seen = await self._inspect(task_id, attempt)
-            if seen.state is not RunState.RUNNING or self._clock.monotonic_ms() >= deadline_ms:
-                return seen
+            observation = await self._inspect(task_id, attempt)
+            if (
+                observation.state is not RunState.RUNNING
+                or self._clock.monotonic_ms() >= deadline_ms
+            ):
+                return observation
 
     @contextlib.contextmanager
     def _listening(self, task_id: TaskId, attempt: int) -> Iterator[asyncio.Event]:
-        """An event that is set when the engine says that the attempt ended."""
+        """Yield an event that is set whenever the engine reports a change in the attempt."""
         event = asyncio.Event()
         waiting = self._waiting.setdefault((task_id, attempt), set())
         waiting.add(event)
@@ -86,14 +89,19 @@ class Stops:
                 self._waiting.pop((task_id, attempt), None)
 
 
-def _send(marks: Marks, task_id: TaskId, attempt: int, name: str, client: Client) -> Observation:
-    """What it is now; when it runs, the signal was sent. No name: the container's own."""
+def _send_signal(
+    marks: NodeLabels, task_id: TaskId, attempt: int, name: str, client: Client
+) -> Observation:
+    """Signal the attempt if it is running, and return its state from before the signal.
+
+    An empty `name` selects the container's own stop signal.
+    """
     inspected = containers.find(client, marks, task_id, attempt)
     if inspected is None:
         return gone(task_id, attempt)
-    seen = marks.observe(inspected, task_id, attempt)
-    if seen.state is RunState.RUNNING:
-        containers.signal(client, seen.handle, name or containers.stop_signal(inspected))
-    elif seen.state is RunState.GONE:
+    observation = marks.observe(inspected, task_id, attempt)
+    if observation.state is RunState.RUNNING:
+        containers.signal(client, observation.handle, name or containers.stop_signal(inspected))
+    elif observation.state is RunState.GONE:
         containers.discard_unstarted(client, inspected)
-    return seen
+    return observation

@@ -1,4 +1,4 @@
-"""What a container uses, as this host counts it, or else its engine."""
+"""Measure a container's resource usage from the host's cgroups, or else through the engine."""
 
 from __future__ import annotations
 
@@ -7,20 +7,21 @@ from typing import Any
 from cube.drivers.docker import containers
 from cube.drivers.docker.cgroups import usage_of
 from cube.drivers.docker.engine.engine import Client
-from cube.drivers.docker.labels import Marks, Raw
+from cube.drivers.docker.labels import NodeLabels, Raw
 from cube.model.ids import TaskId
 from cube.model.launch import TaskStats
 
-KNOWN_MAX = 1_000  # 1 MB
-ONE_SHOT_API = (1, 41)  # before, the engine waits two seconds for a second sample
+KNOWN_MAX = 1_000  # cached containers, about 1 MB
+ONE_SHOT_API = (1, 41)  # older engines wait two seconds for a second sample
 
 
-class Usages:
-    """See Driver.stats. Its calls are on threads."""
+class UsageReader:
+    """The implementation of Driver.stats for containers. Its methods run on threads."""
 
-    def __init__(self, marks: Marks) -> None:
+    def __init__(self, marks: NodeLabels) -> None:
         self._marks = marks
-        # Containers that this host counts: to ask the engine who they are takes ten times as long.
+        # Cached details of containers with local cgroups. Inspecting them each time would take ten
+        # times as long.
         self._known: dict[tuple[TaskId, int], Raw] = {}
 
     def look(self, client: Client, task_id: TaskId, attempt: int, at_ms: int) -> TaskStats:
@@ -30,7 +31,7 @@ class Usages:
             known = containers.running(client, self._marks, task_id, attempt)
             counted = usage_of(known, at_ms)
         if counted is None:
-            return _ask(client, known, at_ms)
+            return _stats_from_engine(client, known, at_ms)
         if len(self._known) >= KNOWN_MAX:
             self._known.clear()
         self._known[task_id, attempt] = {
@@ -41,41 +42,44 @@ class Usages:
         return counted
 
 
-def _ask(client: Client, inspected: Raw, at_ms: int) -> TaskStats:
+def _stats_from_engine(client: Client, inspected: Raw, at_ms: int) -> TaskStats:
     version = tuple(int(part) for part in client.api_version.split(".")[:2])
     one_shot = True if version >= ONE_SHOT_API else None
-    told: Any = client.stats(inspected["Id"], stream=False, one_shot=one_shot)
-    return stats_of(told, inspected["HostConfig"].get("Memory") or 0, at_ms)
+    raw_stats: Any = client.stats(inspected["Id"], stream=False, one_shot=one_shot)
+    return stats_of(raw_stats, inspected["HostConfig"].get("Memory") or 0, at_ms)
 
 
-def stats_of(told: dict[str, Any], limit_bytes: int, at_ms: int) -> TaskStats:
-    """The engine's answer, of which anything may be missing: on some hosts it cannot count all.
-    `limit_bytes`: the container's own, since the engine tells the host's memory for one without."""
-    memory: dict[str, Any] = told.get("memory_stats") or {}
+def stats_of(raw_stats: dict[str, Any], limit_bytes: int, at_ms: int) -> TaskStats:
+    """Convert the engine's stats response to TaskStats. Any field may be missing on some hosts.
+
+    `limit_bytes` is the container's own limit. It is passed separately because the engine reports
+    the host's memory for containers without a limit.
+    """
+    memory: dict[str, Any] = raw_stats.get("memory_stats") or {}
     details: dict[str, int] = memory.get("stats") or {}
     used = memory.get("usage")
     cache = details.get("inactive_file", details.get("total_inactive_file", 0))
-    cpu_ns = ((told.get("cpu_stats") or {}).get("cpu_usage") or {}).get("total_usage")
-    networks: dict[str, dict[str, int]] | None = told.get("networks")
+    cpu_ns = ((raw_stats.get("cpu_stats") or {}).get("cpu_usage") or {}).get("total_usage")
+    networks: dict[str, dict[str, int]] | None = raw_stats.get("networks")
     return TaskStats(
         at_ms=at_ms,
         cpu_ms=None if cpu_ns is None else cpu_ns // 1_000_000,
         memory_bytes=None if used is None else max(0, used - cache),
         memory_limit_bytes=limit_bytes or None,
-        pids=(told.get("pids_stats") or {}).get("current"),
-        read_bytes=_io(told, "read"),
-        written_bytes=_io(told, "write"),
+        pids=(raw_stats.get("pids_stats") or {}).get("current"),
+        read_bytes=_io(raw_stats, "read"),
+        written_bytes=_io(raw_stats, "write"),
         received_bytes=_sum(networks, "rx_bytes"),
         sent_bytes=_sum(networks, "tx_bytes"),
     )
 
 
-def _io(told: dict[str, Any], kind: str) -> int | None:
-    rows = (told.get("blkio_stats") or {}).get("io_service_bytes_recursive")
+def _io(raw_stats: dict[str, Any], kind: str) -> int | None:
+    rows = (raw_stats.get("blkio_stats") or {}).get("io_service_bytes_recursive")
     if rows is None:
         return None
     return sum(int(row["value"]) for row in rows if row["op"].lower() == kind)
 
 
 def _sum(networks: dict[str, dict[str, int]] | None, name: str) -> int | None:
-    return None if networks is None else sum(one.get(name, 0) for one in networks.values())
+    return None if networks is None else sum(network.get(name, 0) for network in networks.values())

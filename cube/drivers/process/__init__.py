@@ -1,1 +1,4 @@
-"""The process driver: plain processes with limits, that outlive the agent. See DESIGN.md."""
+"""The process driver, which runs plain processes with limits that outlive the agent.
+
+See DESIGN.md.
+"""

@@ -1,8 +1,9 @@
-"""An account of its own for each task, under an agent that is root: a number that nobody else has, neither
-on this host's list of accounts nor among its processes, nor any task of any agent of this host.
+"""Allocate a separate user id for each task when the agent runs as root.
 
-CLAIMS has a link for each number that is taken, to the directory `work` of its task. It counts for as long
-as that directory is there, whoever removes it: nothing has to be given back, and no agent has to live.
+The id is not used by any account or process on this host, or by a task of any of its agents.
+
+CLAIMS holds one symlink per allocated id, which points to the task's `work` directory. A claim is
+valid for as long as that directory exists, so ids need no explicit release and no running agent.
 """
 
 from __future__ import annotations
@@ -18,12 +19,14 @@ from pathlib import Path
 from cube.drivers.process.failures import transient
 from cube.model.network.ingress import PROXY_UID
 
-CLAIMS = "/var/lib/cube-accounts"  # of all agents of this host. On disk, as what the tasks own is
-_LAST = "last"  # a link to the number that was given last: each rests as long as the range allows
+# Shared by all agents on this host. It is on disk, like the files that the tasks own.
+CLAIMS = "/var/lib/cube-accounts"
+# Symlink to the most recently allocated id, so that ids are reused as late as possible.
+_LAST = "last"
 
 
 class Accounts:
-    """Those from `first` to `last`. Only for root."""
+    """An allocator of user ids in an inclusive range. It requires root."""
 
     def __init__(self, numbers: tuple[int, int], claims: Path) -> None:
         self._first, self._last = numbers
@@ -33,15 +36,18 @@ class Accounts:
         return self._first <= number <= self._last
 
     def of(self, work: Path) -> int:
-        """The number of the task that has this directory: the one that owns it, if that is its own, else
-        a new one. Raises DriverFailed when none is free, OSError."""
-        with self._held():
+        """Return the user id for the task that uses this work directory.
+
+        Reuse the directory's owner if the task has claimed that id, and otherwise allocate a new
+        id. Raise DriverFailed if none is free, and OSError on I/O errors.
+        """
+        with self._locked():
             number = os.lstat(work).st_uid
             with contextlib.suppress(FileNotFoundError):
                 if os.path.samefile(self._claims / str(number), work):
                     return number
-            candidates = [number] if number in self else []  # the directory was moved, say
-            for number in (*candidates, *self._round()):
+            candidates = [number] if number in self else []  # for example, the directory was moved
+            for number in (*candidates, *self._ids_round_robin()):
                 if self._is_free(number):
                     self._link(str(work), str(number))
                     self._link(str(number), _LAST)
@@ -51,25 +57,26 @@ class Accounts:
         )
 
     def tidy(self, number: int) -> None:
-        """A claim behind which nothing stands is gone. Forgotten, it would cost a link and no number."""
+        """Remove the id's claim if its directory is gone. A stale claim would not block the id."""
         if number in self:
-            with self._held(), contextlib.suppress(FileNotFoundError):
+            with self._locked(), contextlib.suppress(FileNotFoundError):
                 if not os.path.exists(self._claims / str(number)):
                     os.unlink(self._claims / str(number))
 
-    def _round(self) -> Iterator[int]:
-        """All, beginning after the one that was given last."""
-        begin = self._first
+    def _ids_round_robin(self) -> Iterator[int]:
+        """Yield all ids in the range, starting after the most recently allocated one."""
+        start = self._first
         with contextlib.suppress(FileNotFoundError):
             last = int(os.readlink(self._claims / _LAST))
-            begin = last + 1 if last in self else begin
-        yield from range(begin, self._last + 1)
-        yield from range(self._first, begin)
+            start = last + 1 if last in self else start
+        yield from range(start, self._last + 1)
+        yield from range(self._first, start)
 
     def _is_free(self, number: int) -> bool:
-        if os.path.exists(self._claims / str(number)):  # what it leads to, that is
+        # follows the link, so stale claims do not count
+        if os.path.exists(self._claims / str(number)):
             return False
-        return not (number == PROXY_UID or _runs(number) or _is_listed(number))
+        return not (number == PROXY_UID or _has_processes(number) or _is_listed(number))
 
     def _link(self, target: str, name: str) -> None:
         new = self._claims / ".new"
@@ -79,8 +86,8 @@ class Accounts:
         os.replace(new, self._claims / name)
 
     @contextlib.contextmanager
-    def _held(self) -> Iterator[None]:
-        """One agent of the host at a time."""
+    def _locked(self) -> Iterator[None]:
+        """Hold a lock that excludes the other agents on this host."""
         self._claims.mkdir(mode=0o700, parents=True, exist_ok=True)
         lock = os.open(self._claims, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
@@ -90,8 +97,8 @@ class Accounts:
             os.close(lock)
 
 
-def _runs(uid: int) -> bool:
-    """Some process has this account."""
+def _has_processes(uid: int) -> bool:
+    """Return True if any process runs as this user."""
     try:
         _ = os.getpriority(os.PRIO_USER, uid)
     except ProcessLookupError:
@@ -100,7 +107,7 @@ def _runs(uid: int) -> bool:
 
 
 def _is_listed(number: int) -> bool:
-    """It is somebody's, or some group's, here or in the directory of accounts that this host asks."""
+    """Return True if the id belongs to a user or group, locally or in a directory service."""
     for look_up in (pwd.getpwuid, grp.getgrgid):
         with contextlib.suppress(KeyError):
             _ = look_up(number)

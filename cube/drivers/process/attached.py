@@ -1,7 +1,7 @@
-"""Becoming a command that somebody talks to: beside a running task, with its own input.
+"""Execute an interactive command alongside a running task.
 
-Runs in the process that spawn() made, with the standard library alone (see supervisor.py). Its input
-is descriptor 3; on a terminal, that is the terminal.
+This code runs in the process that spawn() created, and uses only the standard library (see
+supervisor.py). The command's input is descriptor 3, which is the terminal if there is one.
 """
 
 from __future__ import annotations
@@ -14,18 +14,18 @@ import termios
 from cube.drivers.process.command import PR_SET_PDEATHSIG, STDIN_FD, become, prctl
 from cube.drivers.process.wire import Order, first, write_file
 
-NOT_EXECUTABLE, NOT_FOUND = 126, 127  # as every shell says it
+NOT_EXECUTABLE, NOT_FOUND = 126, 127  # the exit codes that shells use
 
 
 def run_attached(order: Order) -> None:
-    """Does not return."""
+    """Replace this process with the requested command. Never returns."""
     prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     if order.get("tty"):
         fcntl.ioctl(STDIN_FD, termios.TIOCSCTTY, 0)
     try:
         for directory in order.get("cgroup", []):
             write_file(os.fsdecode(directory) + "/cgroup.procs", b"0")
-    except OSError:  # the task has ended meanwhile: beside it there is no place any more
+    except OSError:  # the task has exited, and its cgroup is gone
         os._exit(NOT_EXECUTABLE)
     os.dup2(STDIN_FD, 0)
     os.close(STDIN_FD)

@@ -1,4 +1,7 @@
-"""What is known of attempts: on disk, and of their processes. Decides what is true; watches nothing."""
+"""Determine the state of attempts from their records on disk and from their processes.
+
+This module does not watch for changes.
+"""
 
 from __future__ import annotations
 
@@ -32,20 +35,20 @@ from cube.drivers.process.records import (
 from cube.drivers.process.usage import usage
 from cube.drivers.process.users import ROOT
 from cube.drivers.process.wire import VERSION, write_new, write_over
-from cube.host.trees import remove_tree, unfinished_in
+from cube.host.trees import remove_tree, unfinished_removals
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.launch import Observation, RunState, TaskStats
 from cube.ports.clock import Clock
 
 LOG = logging.getLogger(__name__)
 
-ORPHAN_ROUNDS = 100  # of killing what a dead supervisor left
+ORPHAN_ROUNDS = 100  # rounds of killing the processes that a dead supervisor left
 ORPHAN_ROUND_MS = 10
-QUIET_ROUNDS = 3  # one look through /proc can miss what forks meanwhile
+QUIET_ROUNDS = 3  # a single scan of /proc can miss processes that fork during it
 
-DISK_EXCEEDED = "disk_exceeded"  # the reason of an attempt that held more than it asked for
+DISK_EXCEEDED = "disk_exceeded"  # exit reason for an attempt that exceeded its disk limit
 REBOOTED = "host_rebooted"
-# Why the end of an attempt is not known, for people.
+# Messages that explain why an attempt's exit status is unknown.
 LOST = {
     REBOOTED: "its host was rebooted",
     "supervisor_lost": "its supervisor was killed, so its remaining processes were killed too",
@@ -56,7 +59,7 @@ Identity = tuple[TaskId, int]
 
 
 class Attempt(msgspec.Struct, frozen=True):
-    """One look at the records of one attempt. No claim: it is there, but cannot be understood."""
+    """A snapshot of one attempt's records. `claim` is None if that record is unreadable."""
 
     claim: Claim | None
     run: Run | None
@@ -65,7 +68,7 @@ class Attempt(msgspec.Struct, frozen=True):
 
 
 class Attempts:
-    """All attempts of this node below one directory."""
+    """The records of all of this node's attempts, stored under one directory."""
 
     def __init__(
         self,
@@ -81,21 +84,22 @@ class Attempts:
         self._directory = directory
         self._clock = clock
         self._boot_id = boot_id()
-        self._verdicts: dict[Identity, Verdict] = {}  # also of those that a full disk did not take
+        # includes verdicts that could not be written to a full disk
+        self._verdicts: dict[Identity, Verdict] = {}
         self.cgroups = cgroups
-        self.accounts = accounts  # of its tasks, where the agent is root
+        self.accounts = accounts  # user ids for tasks when the agent is root
 
     def paths(self, task_id: TaskId) -> TaskPaths:
         return TaskPaths(self._directory, task_id)
 
     def all(self) -> list[Identity]:
-        """In order of task and attempt."""
+        """Return all attempts, sorted by task and attempt number."""
         names = sorted(os.listdir(self._directory)) if self._directory.is_dir() else []
         ids = [TaskId(name) for name in names if SAFE_ID.fullmatch(name)]
         return [(task_id, number) for task_id in ids for number in self.paths(task_id).numbers()]
 
     def kept(self) -> list[TaskId]:
-        """In order: tasks with output and no attempt."""
+        """Return the sorted ids of tasks that have logs but no attempts."""
         names = sorted(os.listdir(self._directory)) if self._directory.is_dir() else []
         ids = [TaskId(name) for name in names if SAFE_ID.fullmatch(name)]
         return [
@@ -105,7 +109,7 @@ class Attempts:
         ]
 
     def look(self, identity: Identity) -> Attempt | None:
-        """None: nothing of ours has this identity."""
+        """Read an attempt's records. Return None if this node has no such attempt."""
         task_id, number = identity
         if not SAFE_ID.fullmatch(task_id):
             return None
@@ -113,10 +117,13 @@ class Attempts:
         claim = read_record(directory / "claim.json", Claim)
         if claim is None and not (directory / "claim.json").exists():
             return None
-        mark = (self._cluster_id, self._node_id, task_id, number)
-        if claim and (claim.cluster_id, claim.node_id, claim.task_id, claim.attempt) != mark:
+        expected_identity = (self._cluster_id, self._node_id, task_id, number)
+        if (
+            claim
+            and (claim.cluster_id, claim.node_id, claim.task_id, claim.attempt) != expected_identity
+        ):
             return None
-        # The end is read first: once there is one, run.json is complete too.
+        # Read exit.json first, because once it exists, run.json is complete too.
         ended = read_record(directory / "exit.json", Exit)
         run = read_record(directory / "run.json", Run)
         verdict = self._verdicts.get(identity)
@@ -125,7 +132,7 @@ class Attempts:
         return Attempt(claim, run, ended, verdict)
 
     def is_supervised(self, attempt: Attempt) -> bool:
-        """Its supervisor lives: this one, of this boot."""
+        """Return True if the attempt's supervisor process is still running in the current boot."""
         claim = attempt.claim
         if claim is None or claim.boot_id != self._boot_id:
             return False
@@ -136,7 +143,7 @@ class Attempts:
         if attempt is None:
             return Observation(task_id=task_id, attempt=number, state=RunState.GONE)
         run, ended = attempt.run, attempt.exit
-        seen = Observation(
+        observation = Observation(
             task_id=task_id,
             attempt=number,
             state=RunState.RUNNING,
@@ -145,12 +152,12 @@ class Attempts:
         )
         if ended is None:
             directories = self.cgroups.directories(group_name(identity))
-            return msgspec.structs.replace(seen, oom_kills=oom_kills(directories))
+            return msgspec.structs.replace(observation, oom_kills=oom_kills(directories))
         reason, message = ended.failure or ended.reason, ended.message or LOST.get(ended.reason, "")
         if attempt.verdict is not None:
             reason, message = attempt.verdict.reason, attempt.verdict.message
         return msgspec.structs.replace(
-            seen,
+            observation,
             state=RunState.EXITED,
             exit_code=ended.exit_code,
             oom_killed=ended.oom_killed,
@@ -161,34 +168,36 @@ class Attempts:
         )
 
     def living(self, identity: Identity, attempt: Attempt | None) -> set[int]:
-        """Every process of this attempt but its supervisor."""
+        """Return the pids of all of the attempt's processes except its supervisor."""
         directories = self.cgroups.directories(group_name(identity))
         if attempt is not None and attempt.claim is not None and self.is_supervised(attempt):
             return task_pids(attempt.claim.supervisor_pid, self._session(attempt.run), directories)
-        found = cgroup_pids(directories)
+        pids = cgroup_pids(directories)
         if self.cgroups.version == "none" and attempt is not None and attempt.run is not None:
-            found |= orphans(attempt.run.pid, attempt.run.start_time, identity[0])
-        return found
+            pids |= orphans(attempt.run.pid, attempt.run.start_time, identity[0])
+        return pids
 
     def usage(self, identity: Identity, limit_bytes: int) -> TaskStats:
         directories = self.cgroups.directories(group_name(identity))
-        # The groups have them all; without groups they are looked for among all of the host's.
+        # The cgroups list all the processes. Without cgroups, scan all processes on the host.
         pids = cgroup_pids(directories) or self.living(identity, self.look(identity))
         return usage(directories, pids, limit_bytes, self._clock.now_ms())
 
     def _session(self, run: Run | None) -> int:
-        """The command's session while the command lives; later its number may be another's."""
+        """Return the command's session id, or 0 once it has exited and the id may be reused."""
         return run.pid if run is not None and start_time(run.pid) == run.start_time else 0
 
     def kill_round(self, identity: Identity, attempt: Attempt | None) -> bool:
-        """KILL to all of it, once. True: there was something."""
+        """Send SIGKILL once to all of the attempt's processes. Return True if there were any."""
         living = self.living(identity, attempt)
         kill_round(living, self.cgroups.directories(group_name(identity)))
         return bool(living)
 
     async def conclude(self, identity: Identity, attempt: Attempt) -> Attempt | None:
-        """The attempt has no supervisor and no end: now it has one. All that was left is killed.
-        Returns what is known of it now; None: it was removed meanwhile."""
+        """Kill the processes of an attempt whose supervisor is gone, and record its exit.
+
+        Return the updated records, or None if the attempt was removed in the meantime.
+        """
         reason = self._reason(attempt)
         if reason != REBOOTED:
             quiet = 0
@@ -200,16 +209,19 @@ class Attempts:
                 await asyncio.sleep(ORPHAN_ROUND_MS / 1000)
             self.cgroups.remove(group_name(identity))
         end = Exit(VERSION, None, False, self._clock.now_ms(), reason=reason)
-        self._write_end(identity, end)
+        self._write_exit(identity, end)
         known = self.look(identity)
         if (
             known is not None and known.exit is None
-        ):  # the disk did not take it: it is true all the same
+        ):  # the record could not be written, but the attempt has still ended
             return msgspec.structs.replace(known, exit=end)
         return known
 
     def judge(self, identity: Identity, reason: str, message: str) -> None:
-        """Once the attempt has ended, this is why. A full disk keeps it from outliving the agent."""
+        """Record the reason to report when the attempt exits.
+
+        If the disk is full, the reason is kept only in memory and is lost when the agent restarts.
+        """
         verdict = self._verdicts[identity] = Verdict(VERSION, reason, message)
         path = self.paths(identity[0]).attempt(identity[1]) / "verdict.json"
         try:
@@ -218,7 +230,7 @@ class Attempts:
             LOG.warning("process_verdict_not_written task=%s attempt=%d %s", *identity, error)
 
     def was_over_disk(self, task_id: TaskId) -> bool:
-        """The last attempt of which something is known was ended for what it held."""
+        """Return True if the task's latest attempt was killed for exceeding its disk limit."""
         numbers = self.paths(task_id).numbers()
         last = self.look((task_id, numbers[-1])) if numbers else None
         return (
@@ -230,8 +242,8 @@ class Attempts:
             return "record_lost"
         return "supervisor_lost" if attempt.claim.boot_id == self._boot_id else REBOOTED
 
-    def _write_end(self, identity: Identity, end: Exit) -> None:
-        """Unless there is one by now: the supervisor's own last word is the better one."""
+    def _write_exit(self, identity: Identity, end: Exit) -> None:
+        """Write the exit record, unless the supervisor has already written a valid one."""
         path = self.paths(identity[0]).attempt(identity[1]) / "exit.json"
         try:
             if not write_new(str(path), msgspec.json.encode(end)) and not read_record(path, Exit):
@@ -240,9 +252,9 @@ class Attempts:
             LOG.warning("process_end_not_written task=%s attempt=%d error=%s", *identity, error)
 
     def forget(self, identity: Identity) -> None:
-        """Nothing of this attempt is left but its output. It must have ended."""
+        """Delete everything about a finished attempt except its logs."""
         self._forget_ended(identity)
-        # Who looks meanwhile finds nothing.
+        # The removal appears atomic to concurrent readers.
         remove_tree(self.paths(identity[0]).attempt(identity[1]))
 
     def _forget_ended(self, identity: Identity) -> None:
@@ -250,7 +262,7 @@ class Attempts:
         self.cgroups.remove(group_name(identity))
 
     def forget_task(self, task_id: TaskId, *, keep_logs: bool) -> None:
-        """Nothing of the task is left but, when asked, its output. All attempts must have ended."""
+        """Delete a task's files, except its logs if `keep_logs` is set. All attempts must be over."""
         paths = self.paths(task_id)
         for number in paths.numbers():
             self._forget_ended((task_id, number))
@@ -261,8 +273,8 @@ class Attempts:
             self.accounts.tidy(owner)
 
     def finish_removals(self) -> None:
-        """Of tasks that an agent was removing when it died."""
-        for name in unfinished_in(self._directory):
+        """Finish the task removals that were interrupted when an agent died."""
+        for name in unfinished_removals(self._directory):
             remove_tree(self._directory / name)
 
 

@@ -1,8 +1,9 @@
-"""Limits by control group, version 1 or 2, where this host lets us write them.
+"""Enforce resource limits with cgroup v1 or v2, if this host's cgroups are writable.
 
-A task's groups are `<hierarchy>/<parent>/<node id>/<task id>.<attempt>`: the name says whose it is,
-so what is left over after a crash is found and is ours. Joining, killing and removing are in host.py,
-which the supervisors use; this is the agent's half: which hierarchies there are, and the launch.
+A task's cgroups are `<hierarchy>/<parent>/<node id>/<task id>.<attempt>`. The path identifies the
+owner, so cgroups left over after a crash can be found and safely removed. This module is the
+agent's side, which detects the hierarchies and applies a launch's limits. Joining, killing and
+removing are in host.py, which the supervisors use.
 """
 
 from __future__ import annotations
@@ -21,17 +22,19 @@ from cube.model.launch import Launch
 
 CONTROLLERS = ("cpu", "memory", "pids")
 PERIOD_US = 100_000  # the kernel's default for both versions
-QUOTA_MIN_US = 1000  # the kernel refuses less
+QUOTA_MIN_US = 1000  # the kernel's minimum
 SHARES_MIN, SHARES_MAX = 2, 262_144
 WEIGHT_MIN, WEIGHT_MAX = 1, 10_000
-WEIGHT_PER_CORE = 100  # the default of a group, and so of all system services together
+WEIGHT_PER_CORE = 100  # the default weight of a cgroup, and thus of all system services together
 
 
 class Cgroups:
-    """Where this node's tasks get their groups. Version "none": they get none, and `reason` says why.
+    """The cgroup hierarchies in which this node's tasks run.
 
-    Invariant: `homes` are existing directories that we may write; on version 2 there is one, on
-    version 1 one for each controller in `controllers`.
+    If `version` is "none", tasks get no cgroups and `reason` explains why.
+
+    Invariant: `homes` are existing, writable directories. There is one on cgroup v2, and one for
+    each of `controllers` on cgroup v1.
     """
 
     def __init__(
@@ -44,31 +47,34 @@ class Cgroups:
         self._parents_lock = threading.Lock()  # an older sum must not overwrite a newer one
 
     def homes_of(self, node_id: str) -> list[Path]:
-        """Where another node of this host has its groups, if it has any."""
+        """Return the directories in which another node on this host would keep its cgroups."""
         assert SAFE_ID.fullmatch(node_id), node_id
         return [home.parent / node_id for home in self.homes.values()]
 
     def directories(self, name: str) -> list[str]:
-        """Where the group of this name is, or would be."""
+        """Return the directories of the named cgroup, whether or not they exist."""
         return [str(home / name) for home in self.homes.values()]
 
     def create(self, name: str, launch: Launch) -> list[str]:
-        """The group exists with the launch's limits; its directories. Raises DriverFailed when the kernel
-        refuses one: then nothing may be started without it, and no group is left."""
+        """Create the cgroup with the launch's limits, and return its directories.
+
+        If the kernel rejects a limit, remove the cgroup and raise DriverFailed. The task must not
+        start without its limits.
+        """
         try:
             return self._create(name, launch)
         except OSError as error:
             self.remove(name)
             text = f"cannot set {error.filename}: {error.strerror}"
-            may_pass = error.errno not in (errno.EINVAL, errno.ERANGE)
-            raise DriverFailed("limits_not_set", text, transient=may_pass) from error
+            is_transient = error.errno not in (errno.EINVAL, errno.ERANGE)
+            raise DriverFailed("limits_not_set", text, transient=is_transient) from error
 
     def _create(self, name: str, launch: Launch) -> list[str]:
-        made = []
+        created = []
         for controller, home in self.homes.items():
             directory = home / name
             directory.mkdir(parents=True, exist_ok=True)
-            made.append(str(directory))
+            created.append(str(directory))
             wanted = _settings_v1(launch) if controller else _settings_v2(launch)
             for file, value, is_optional in wanted:
                 if file.partition(".")[0] not in (
@@ -77,13 +83,14 @@ class Cgroups:
                     continue
                 _write(directory / file, value, is_optional=is_optional)
         self.update_parents()
-        return made
+        return created
 
     def update_parents(self) -> None:
-        """Give the node's group and Cube's the sum of their tasks' weights and protected memory.
+        """Set the node's and Cube's parent cgroups to their tasks' total weight and memory.low.
 
-        On version 2, a group is weighed only against its siblings, and protected only as far as its
-        parents are. A failure leaves the old values until the next change, and stops no task.
+        On cgroup v2, a cgroup is weighed only against its siblings, and its memory is protected
+        only as far as its parents' is. A failure leaves the old values until the next change, and
+        does not stop any task.
         """
         if self.version != "2":
             return
@@ -98,7 +105,7 @@ class Cgroups:
                     _write(parent / "memory.low", str(total), is_optional=True)
 
     def leftovers(self) -> Iterator[str]:
-        """Names of all groups of this node."""
+        """Yield the names of all of this node's cgroups."""
         names: set[str] = set()
         for home in self.homes.values():
             if home.is_dir():
@@ -106,12 +113,12 @@ class Cgroups:
         yield from sorted(names)
 
     def remove(self, name: str) -> None:
-        """Gone, unless something lives in it."""
+        """Remove the named cgroup, unless it still contains processes."""
         remove_cgroups(self.directories(name))
         self.update_parents()
 
     def remove_homes(self) -> None:
-        """The node's own directories are gone, unless a group is left in them."""
+        """Remove the node's own cgroup directories, unless they still contain cgroups."""
         remove_cgroups([str(home) for home in self.homes.values()])
 
     def pids(self, name: str) -> set[int]:
@@ -119,30 +126,30 @@ class Cgroups:
 
 
 def none(reason: str) -> Cgroups:
-    """No limits here, and why."""
+    """Return a Cgroups that enforces no limits, with the reason why."""
     return Cgroups("none", {}, (), reason)
 
 
 def detect(root: Path, parent: str, node_id: str) -> Cgroups:
-    """What this host offers. Makes the node's own directories; never raises."""
+    """Detect this host's cgroup support and create the node's directories. Never raise."""
     if (root / "cgroup.controllers").exists():
         return _detect_v2(root, parent, node_id)
-    homes, refused = {}, ""
+    homes, reason = {}, ""
     for controller in CONTROLLERS:
         if not (root / controller).is_dir():
-            refused = refused or f"{root / controller} is not mounted"
+            reason = reason or f"{root / controller} is not mounted"
             continue
         home = root / controller / parent / node_id
         try:
             home.mkdir(parents=True, exist_ok=True)
         except OSError as error:
-            refused = f"cannot make {home}: {error.strerror}"
+            reason = f"cannot make {home}: {error.strerror}"
         else:
             if os.access(home, os.W_OK):
                 homes[controller] = home
     if not homes:
-        return none(refused or f"{root} is not writable")
-    return Cgroups("1", homes, tuple(homes), refused)
+        return none(reason or f"{root} is not writable")
+    return Cgroups("1", homes, tuple(homes), reason)
 
 
 def _detect_v2(root: Path, parent: str, node_id: str) -> Cgroups:
@@ -151,19 +158,22 @@ def _detect_v2(root: Path, parent: str, node_id: str) -> Cgroups:
     home = root / parent / node_id
     try:
         home.mkdir(parents=True, exist_ok=True)
-        # A controller reaches a group only when every group above it passes it on.
+        # A controller is available in a cgroup only if every ancestor enables it.
         for above in (root, root / parent, home):
             for controller in usable:
                 _write(above / "cgroup.subtree_control", f"+{controller}", is_optional=False)
     except OSError as error:
         return none(f"cannot use {home}: {error.strerror}")
     groups = Cgroups("2", {"": home}, usable, "")
-    groups.update_parents()  # tasks may have ended while no agent ran
+    groups.update_parents()  # tasks may have exited while no agent was running
     return groups
 
 
 def _settings_v1(launch: Launch) -> list[tuple[str, str, bool]]:
-    """File, value, and whether a kernel may lack it (accounting of swap is optional)."""
+    """Return the cgroup v1 settings as (file, value, is_optional).
+
+    A setting is optional if the kernel may lack it, as with swap accounting.
+    """
     wanted = []
     if launch.cpu_milli:
         wanted.append(("cpu.shares", str(shares(launch.cpu_milli)), False))
@@ -181,7 +191,7 @@ def _settings_v1(launch: Launch) -> list[tuple[str, str, bool]]:
 
 
 def _settings_v2(launch: Launch) -> list[tuple[str, str, bool]]:
-    # Also without a reservation: the kernel's default is the weight of a whole core.
+    # Set the weight even without a reservation, because the default equals a whole core.
     wanted = [("cpu.weight", str(weight(launch.cpu_milli)), False)]
     if launch.cpu_max_milli:
         wanted.append(("cpu.max", f"{quota_us(launch.cpu_max_milli)} {PERIOD_US}", False))
@@ -196,12 +206,12 @@ def _settings_v2(launch: Launch) -> list[tuple[str, str, bool]]:
 
 
 def shares(cpu_milli: int) -> int:
-    """Version 1: 1024 a core, as Docker counts them."""
+    """Return the cgroup v1 CPU shares for a reservation, at 1024 per core as in Docker."""
     return min(max(cpu_milli * 1024 // 1000, SHARES_MIN), SHARES_MAX)
 
 
 def weight(cpu_milli: int) -> int:
-    """Return the version 2 weight of a reservation. As on version 1, a core has the default."""
+    """Return the cgroup v2 weight for a reservation. As on v1, one core gets the default."""
     return min(max(round(cpu_milli * WEIGHT_PER_CORE / 1000), WEIGHT_MIN), WEIGHT_MAX)
 
 
@@ -210,7 +220,7 @@ def quota_us(cpu_max_milli: int) -> int:
 
 
 def _sum(directory: Path, pattern: str) -> int:
-    """Add up the numbers in the matching files. Groups may be removed meanwhile."""
+    """Add up the numbers in the matching files, tolerating cgroups that vanish meanwhile."""
     total = 0
     with contextlib.suppress(OSError):
         for file in directory.glob(pattern):
@@ -223,5 +233,5 @@ def _write(path: Path, value: str, *, is_optional: bool) -> None:
     try:
         path.write_text(value)
     except OSError as error:
-        if not is_optional:  # an error in write() does not name its file
+        if not is_optional:  # errors from write() lack the file name, so add it
             raise OSError(error.errno, error.strerror, f"{path} to {value!r}") from error

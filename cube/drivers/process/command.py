@@ -1,6 +1,7 @@
-"""How a process becomes a task's command, or one beside it: its user, its limits, its directory, then exec.
+"""Set the user, limits and directory for a task's command or an exec, and then execute it.
 
-Runs in the process that will be the command, with the standard library alone (see supervisor.py).
+This code runs in the process that becomes the command, and uses only the standard library (see
+supervisor.py).
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from cube.drivers.process.wire import Order, first, ignoring, write_file
 
 PR_SET_PDEATHSIG = 1
 PR_SET_NO_NEW_PRIVS = 38
-# The system call's number, for which the C library has no name.
+# The keyctl system call's number by architecture. The C library has no wrapper for it.
 KEYCTL = {
     "x86_64": 250,
     "aarch64": 219,
@@ -25,14 +26,13 @@ KEYCTL = {
 }
 KEYCTL_JOIN_SESSION_KEYRING = 1
 NEVER_STARTED = 127
-ENDING = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)  # by which a supervisor does not end
-STDIN_FD = 3  # where a command that somebody talks to finds its input
+ENDING = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)  # signals that a supervisor survives
+STDIN_FD = 3  # input descriptor of an interactive command
 OOM_SCORE_ADJ_OF_TASKS = b"0"
 
 
 def become(order: Order) -> tuple[str, str, bool]:
-    """Exec the command of this order. Return only if that failed: a code, a message, and True if it may
-    work later."""
+    """Execute the order's command. On failure, return (code, message, is_transient)."""
     argv, cwd = order["argv"], first(order, "cwd")
     env = dict(e.partition(b"=")[::2] for e in order.get("env", []))
     for number in (signal.SIGPIPE, signal.SIGXFSZ, *ENDING):
@@ -41,11 +41,12 @@ def become(order: Order) -> tuple[str, str, bool]:
     set_oom_score_adj(OOM_SCORE_ADJ_OF_TASKS)
     if "oom_score_adj" in order:
         set_oom_score_adj(order["oom_score_adj"][0])
-    # The task's own directory may be in one that is root's alone. Any other one is entered by its account.
+    # The task's own directory may be inside a root-only directory, so enter it before switching
+    # users. Enter any other directory as the task's user.
     is_own = cwd == os.path.dirname(os.path.dirname(first(order, "dir"))) + "/work"
     if is_own and (failure := enter(cwd)):
         return "working_dir_missing", failure, False
-    for limit in order.get("rlimit", []):  # while it is still root, if it was
+    for limit in order.get("rlimit", []):  # before dropping root privileges
         failure = set_limit(limit)
         if failure:
             return "limits_not_set", failure, False
@@ -63,13 +64,13 @@ def become(order: Order) -> tuple[str, str, bool]:
         return "working_dir_missing", failure, False
     if (
         first(order, "mode") != "supervise"
-    ):  # beside a task; another user than before has it no more
+    ):  # for execs; switching users cleared the parent-death signal
         prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     return execute(argv, env)
 
 
 def enter(cwd: str) -> str:
-    """Enter the directory. Return why that failed, or ""."""
+    """Change to the directory. Return an error message, or "" on success."""
     try:
         os.chdir(cwd)
     except OSError as error:
@@ -78,23 +79,23 @@ def enter(cwd: str) -> str:
 
 
 def set_limit(limit: bytes) -> str:
-    """Set the limit of this process. Return why that failed, or ""."""
-    import resource  # a supervisor does without, and without its 70 KB
+    """Apply a resource limit to this process. Return an error message, or "" on success."""
+    import resource  # imported lazily to save 70 KB in each supervisor
 
     number, soft, hard, name = limit.decode().split(" ")
     try:
         resource.setrlimit(int(number), (int(soft), int(hard)))
     except (OSError, ValueError) as error:
-        have = resource.getrlimit(int(number))[1]
+        hard_limit = resource.getrlimit(int(number))[1]
         return (
-            f"cannot set ulimits.{name} to {soft} (hard: {hard}), the agent's own hard limit is {have}: "
+            f"cannot set ulimits.{name} to {soft} (hard: {hard}), the agent's own hard limit is {hard_limit}: "
             f"{error}"
         )
     return ""
 
 
 def execute(argv: list[bytes], env: dict[bytes, bytes]) -> tuple[str, str, bool]:
-    """Exec the command, as a shell finds it. Return only if that failed, as become() does."""
+    """Execute the command, searching PATH like a shell. Return only on failure, like become()."""
     name = os.fsdecode(argv[0])
     folders = [b""] if b"/" in argv[0] else env.get(b"PATH", os.defpath.encode()).split(b":")
     denied, absent = "", f"no {name} in PATH ({os.fsdecode(b':'.join(folders))})"
@@ -111,19 +112,19 @@ def execute(argv: list[bytes], env: dict[bytes, bytes]) -> tuple[str, str, bool]
                 absent = f"{name} does not exist"
         except PermissionError:
             if folder and not os.path.exists(path):
-                continue  # a folder of PATH that this user may not look into
+                continue  # this user may not search this PATH directory
             denied = f"{os.fsdecode(path)} is not executable; check the permissions of its path"
         except OSError as error:
-            may_pass = error.errno in (errno.ENOMEM, errno.EAGAIN, errno.EMFILE, errno.ENFILE)
+            is_transient = error.errno in (errno.ENOMEM, errno.EAGAIN, errno.EMFILE, errno.ENFILE)
             code = "argv_too_long" if error.errno == errno.E2BIG else "command_not_executable"
-            return code, f"cannot run {os.fsdecode(path)}: {error.strerror}", may_pass
+            return code, f"cannot run {os.fsdecode(path)}: {error.strerror}", is_transient
     if denied:
         return "command_not_executable", denied, False
     return "command_not_found", absent, False
 
 
 def become_beside(order: Order) -> None:
-    """Become a command where a running task is: same cgroups, user, directory, environment."""
+    """Execute a command with a running task's cgroups, user, directory and environment."""
     prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     for directory in order.get("cgroup", []):
@@ -135,14 +136,17 @@ def become_beside(order: Order) -> None:
 
 
 def prctl(option: int, value: int) -> None:
-    """Best effort: without it, daemons are found by cgroup alone."""
+    """Call prctl(2), ignoring errors. Without it, daemons can be found only by cgroup."""
     with ignoring(OSError, AttributeError):
         ctypes.CDLL(None).prctl(option, value, 0, 0, 0)
 
 
 def leave_keyring() -> None:
-    """What the kernel keeps for who started the agent (keys of file systems, tickets) is not handed on: who
-    inherits a session's keyring may read it, whoever he is now. Best effort: a container may forbid it."""
+    """Join a new session keyring, so that the task cannot read the agent's keys.
+
+    A process that inherits a session keyring can read its file system keys and tickets, even after
+    switching users. Errors are ignored, because a container may forbid the call.
+    """
     number = KEYCTL.get(os.uname().machine)
     if number is not None:
         with ignoring(OSError, AttributeError):
@@ -150,6 +154,6 @@ def leave_keyring() -> None:
 
 
 def set_oom_score_adj(value: bytes) -> None:
-    """Best effort: who is not root may not make itself a less likely victim than others."""
+    """Set this process's OOM score, ignoring errors, because only root may lower it."""
     with ignoring(OSError):
         write_file("/proc/self/oom_score_adj", value)

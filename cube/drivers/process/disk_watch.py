@@ -1,7 +1,8 @@
-"""How much a task keeps in its own directory, and the end of one that keeps more than it asked for.
+"""Measure the disk usage of each task's directory, and stop tasks that exceed their limit.
 
-Looked at by the agent, not by the supervisors: a walk through a directory is the dearest thing that is ever
-done for a task, so that there is one at a time on a node, and each task rests long after its own.
+The agent does this instead of the supervisors, because a directory walk is the most expensive
+operation done for a task. A node runs one walk at a time, and waits a long time before it walks the
+same task's directory again.
 """
 
 from __future__ import annotations
@@ -23,22 +24,25 @@ from cube.ports.clock import Clock
 
 LOG = logging.getLogger(__name__)
 
-BLOCK_BYTES = 512  # the unit of st_blocks, whatever the file system's own is
-ENTRIES_MAX = 1_000_000  # of one look: what has more is judged by these
-REST_SHARE = 20  # a task rests this many times as long as a look at it took: 5 % of a core at most
+BLOCK_BYTES = 512  # unit of st_blocks, regardless of the file system's block size
+ENTRIES_MAX = 1_000_000  # per scan; further entries are not counted
+IDLE_RATIO = 20  # wait this many times a scan's duration before the next: at most 5% of a core
 
 
 class Quota(msgspec.Struct, frozen=True):
-    """Of one running attempt. 0: not limited."""
+    """The disk limit of one running attempt. A limit of 0 means unlimited."""
 
     directory: Path
     limit_bytes: int
 
 
 class DiskWatch:
-    """`running`: identities of what runs now. `quota_of` may raise OSError, or DriverFailed when the
-    attempt has just ended. `end` is told of each that holds more than its limit, and how much; when it
-    raises DriverFailed it is told again at the next look."""
+    """A loop that enforces the disk limits of running attempts.
+
+    `running` returns the running attempts. `quota_of` may raise OSError, or DriverFailed if the
+    attempt has just exited. `end` is called with each attempt that is over its limit, and its
+    usage. If `end` raises DriverFailed, it is called again after the next scan.
+    """
 
     def __init__(
         self,
@@ -49,20 +53,20 @@ class DiskWatch:
         end: Callable[[Identity, Quota, int], Awaitable[None]],
     ) -> None:
         self._clock = clock
-        self._look_ms = look_ms
+        self._interval_ms = look_ms
         self._running, self._quota_of, self._end = running, quota_of, end
         self._quotas: dict[Identity, Quota] = {}
         self._due_ms: dict[Identity, int] = {}
-        self.looks = 0  # at single tasks, for tests
+        self.looks = 0  # number of directory scans, for tests
 
     async def run(self) -> None:
-        """For ever."""
+        """Check disk usage periodically until cancelled."""
         while True:
-            await asyncio.sleep(self._look_ms / 1000)
+            await asyncio.sleep(self._interval_ms / 1000)
             await self.look()
 
     async def look(self) -> None:
-        """Once at every attempt whose time has come."""
+        """Check the disk usage of each attempt that is due for a scan."""
         running = set(self._running())
         for known in (self._quotas, self._due_ms):
             for identity in known.keys() - running:
@@ -71,40 +75,43 @@ class DiskWatch:
             if self._clock.monotonic_ms() < self._due_ms.get(identity, 0):
                 continue
             try:
-                await self._look_at(identity)
+                await self._check_attempt(identity)
             except (DriverFailed, OSError) as error:
                 LOG.info("disk_not_looked_at task=%s attempt=%d %s", *identity, error)
 
-    async def _look_at(self, identity: Identity) -> None:
+    async def _check_attempt(self, identity: Identity) -> None:
         quota = self._quotas.get(identity)
         if quota is None:
             quota = self._quotas[identity] = await self._quota_of(identity)
         if not quota.limit_bytes:
             return
-        began_ms = self._clock.monotonic_ms()
-        held = await asyncio.to_thread(held_bytes, quota.directory)
+        started_ms = self._clock.monotonic_ms()
+        used_bytes = await asyncio.to_thread(held_bytes, quota.directory)
         now_ms = self._clock.monotonic_ms()
-        self._due_ms[identity] = now_ms + max(self._look_ms, REST_SHARE * (now_ms - began_ms))
+        self._due_ms[identity] = now_ms + max(self._interval_ms, IDLE_RATIO * (now_ms - started_ms))
         self.looks += 1
-        if held > quota.limit_bytes:
+        if used_bytes > quota.limit_bytes:
             LOG.warning(
                 "disk_exceeded task=%s attempt=%d bytes=%d limit=%d",
                 *identity,
-                held,
+                used_bytes,
                 quota.limit_bytes,
             )
-            await self._end(identity, quota, held)
+            await self._end(identity, quota, used_bytes)
 
 
 def held_bytes(directory: Path) -> int:
-    """What the files below take of the disk: their blocks, a file of several names once, nothing of
-    other file systems, no link followed, also while it changes. What cannot be read does not count."""
+    """Return the disk space that a directory tree uses, in bytes of allocated blocks.
+
+    Hard-linked files count once. Other file systems and unreadable entries are skipped. Symlinks
+    are never followed, even if the tree changes during the scan.
+    """
     try:
         top = os.open(directory, DIRECTORY)
         device = os.fstat(top).st_dev
     except OSError:
         return 0
-    held, seen = 0, set[int]()
+    used_bytes, seen_inodes = 0, set[int]()
     with contextlib.closing(walk(top)) as found:
         for _, entry in itertools.islice(found, ENTRIES_MAX):
             try:
@@ -112,9 +119,9 @@ def held_bytes(directory: Path) -> int:
             except OSError:
                 continue
             if stat.st_nlink > 1 and not entry.is_dir(follow_symlinks=False):
-                if stat.st_ino in seen:
+                if stat.st_ino in seen_inodes:
                     continue
-                seen.add(stat.st_ino)
+                seen_inodes.add(stat.st_ino)
             if stat.st_dev == device:
-                held += stat.st_blocks * BLOCK_BYTES
-    return held
+                used_bytes += stat.st_blocks * BLOCK_BYTES
+    return used_bytes

@@ -1,4 +1,4 @@
-"""Tasks as plain processes of this host. See DESIGN.md for how an attempt lives and dies."""
+"""Run tasks as plain processes on this host. See DESIGN.md for an attempt's lifecycle."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from cube.drivers.process.reaping import reap
 from cube.drivers.process.records import SAFE_ID
 from cube.drivers.process.session import ProcessSession, open_session
 from cube.drivers.process.settings import ProcessSettings
-from cube.drivers.process.starting import last_words, lay_out, spawn_supervisor
+from cube.drivers.process.starting import early_exit_message, prepare_attempt, spawn_supervisor
 from cube.drivers.process.users import ROOT
 from cube.drivers.process.wire import Order, first, read_all, unpack
 from cube.drivers.task_files import TaskFiles
@@ -57,24 +57,25 @@ from cube.ports.session import Session
 
 LOG = logging.getLogger(__name__)
 
-START_TIMEOUT_MS = 20_000  # a supervisor needs 20 ms; a host that swaps needs patience
-KILL_WAIT_MS = 15_000  # from KILL to the end: what takes longer hangs in the kernel
-KILL_ROUND_MS = 20  # between two looks for survivors
-POLL_MS = 20  # waiting for a supervisor that an earlier agent started
-SETTLE_AGAIN_MS = 1000  # between two tries to read how an attempt ended
-FINISH_WAIT_MS = 2000  # from an attempt's last record to its supervisor's own end
-FOLLOW_POLL_MS = 100  # between two looks for new output
-QUIET_POLL_MS = (
-    500  # of a task that says little: 40 tasks that were followed took a fifth of a core
-)
-READ_BYTES = 256 * 1024  # of output, at one go
-STATUS_BYTES = 64  # a supervisor's one word
-PASS, PASS_OTHERS = 0o011, 0o001  # through a directory, without seeing what is in it
+START_TIMEOUT_MS = 20_000  # a supervisor normally needs 20 ms, but much longer on a swapping host
+KILL_WAIT_MS = 15_000  # a process that outlives SIGKILL this long is stuck in the kernel
+KILL_ROUND_MS = 20  # interval between checks for surviving processes
+POLL_MS = 20  # polling interval for a supervisor that an earlier agent started
+EXIT_READ_RETRY_MS = 1000  # interval between tries to read an attempt's exit record
+FINISH_WAIT_MS = 2000  # time for a supervisor to exit after writing its last record
+FOLLOW_POLL_MS = 100  # interval between checks for new output
+QUIET_POLL_MS = 500  # for quiet tasks; following 40 tasks once took a fifth of a core
+READ_BYTES = 256 * 1024  # output read per call
+STATUS_BYTES = 64  # enough for a supervisor's one-word status
+TRAVERSE, TRAVERSE_BY_OTHERS = 0o011, 0o001  # execute bits: traverse a directory without listing it
 
 
 class ProcessDriver:
-    """cube.ports.driver.Driver for plain processes. All of its state is in `directory`, in the
-    kernel and in its supervisors; the object itself only watches."""
+    """The implementation of cube.ports.driver.Driver for plain processes.
+
+    All state lives in `directory`, in the kernel and in the supervisors. This object only observes
+    it.
+    """
 
     name = "process"
 
@@ -88,8 +89,11 @@ class ProcessDriver:
         lease_file: Path | None = None,
         files: TaskFiles | None = None,
     ) -> None:
-        """`lease_file`: where the agent writes leases, for tasks that need one; by default beside
-        `directory`. `files`: where secrets and configs are put."""
+        """Create the driver.
+
+        `lease_file` is where the agent writes leases for tasks that need one, by default next to
+        `directory`. `files` stores secrets and configs.
+        """
         assert SAFE_ID.fullmatch(node_id), node_id
         self._mark = (cluster_id, node_id)
         self._directory = directory.absolute()
@@ -120,28 +124,28 @@ class ProcessDriver:
             self._settings.memory_look_ms,
             lambda: self._watches,
             lambda identity: self.cgroup_directories(*identity),
-            self._hint,
+            self._notify_change,
         )
         self._watchers = (self.disk_watch.run, memory_watch.run)
-        self._looking: list[asyncio.Task[None]] = []
-        self.fault = "not opened"  # empty: it can run tasks
+        self._watcher_tasks: list[asyncio.Task[None]] = []
+        self.fault = "not opened"  # empty if the driver can run tasks
 
     def permit(self, allow: tuple[str, ...], users: tuple[str, ...], user: str) -> None:
-        """What tasks may ask for, from the next one on."""
+        """Set the privileges and users that tasks may request, for tasks started from now on."""
         self._settings = msgspec.structs.replace(
             self._settings, allow=allow, users=users, user=user
         )
 
     @property
     def cgroup_version(self) -> str:
-        """1, 2 or none."""
+        """Return the cgroup version in use: "1", "2" or "none"."""
         return self._attempts.cgroups.version
 
     def cgroup_directories(self, task_id: TaskId, attempt: int) -> list[str]:
-        """Where the kernel accounts for this attempt; none where there are no groups."""
+        """Return the attempt's cgroup directories, or an empty list if cgroups are unavailable."""
         return self._attempts.cgroups.directories(group_name((task_id, attempt)))
 
-    # -- the driver itself ------------------------------------------------------------------------
+    # -- lifecycle ---------------------------------------------------------------------------------
 
     async def open(self, on_change: Callable[[Observation], None]) -> None:
         self._on_change = on_change
@@ -149,17 +153,17 @@ class ProcessDriver:
         if self.fault:
             LOG.error("process_driver_unusable reason=%r", self.fault)
         loop = asyncio.get_running_loop()
-        self._looking = [loop.create_task(run()) for run in self._watchers]
+        self._watcher_tasks = [loop.create_task(run()) for run in self._watchers]
 
     def _set_up(self) -> str:
-        """Directories and groups are there; else what is wrong."""
+        """Create the driver's directories and cgroups. Return an error message, or "" on success."""
         try:
             self._directory.mkdir(parents=True, exist_ok=True)
-            self._directory.chmod(0o711)  # tasks of other users pass through to their work/
+            self._directory.chmod(0o711)  # other users' tasks must traverse it to reach work/
             if os.geteuid() == ROOT:
                 if os.lstat(self._directory).st_uid != ROOT:
                     return f"{self._directory} must belong to root"
-                self._open_the_way()
+                self._allow_traversal()
             os.close(os.pidfd_open(os.getpid()))
         except OSError as error:
             return f"{error.filename or 'pidfd_open'}: {error.strerror}"
@@ -168,12 +172,15 @@ class ProcessDriver:
         )
         return ""
 
-    def _open_the_way(self) -> None:
-        """To the tasks' own directories, for their accounts: what else the data directory has is closed by
-        its own modes. What is above it is not ours to open."""
+    def _allow_traversal(self) -> None:
+        """Let task users traverse the data directory to reach their own directories.
+
+        Its other contents are protected by their own modes. Directories above it are not changed,
+        and only cause a warning.
+        """
         above = self._directory.parent
-        above.chmod(stat.S_IMODE(above.stat().st_mode) | PASS)
-        closed = [str(one) for one in above.parents if not one.stat().st_mode & PASS_OTHERS]
+        above.chmod(stat.S_IMODE(above.stat().st_mode) | TRAVERSE)
+        closed = [str(one) for one in above.parents if not one.stat().st_mode & TRAVERSE_BY_OTHERS]
         if closed:
             LOG.warning(
                 "process_directories_closed directory=%s: tasks get to their own files only by relative "
@@ -186,15 +193,15 @@ class ProcessDriver:
         for watch in self._watches.values():
             watch.close()
         self._watches.clear()
-        ending = [*self._settling, *self._looking]
-        for task in ending:
+        tasks = [*self._settling, *self._watcher_tasks]
+        for task in tasks:
             task.cancel()
-        await asyncio.gather(*ending, return_exceptions=True)
+        await asyncio.gather(*tasks, return_exceptions=True)
 
     async def fingerprint(self) -> DriverInfo:
         groups = self._attempts.cgroups
         attributes = {"cgroup": groups.version}
-        if os.geteuid() == ROOT:  # others can run a task as nobody but themselves
+        if os.geteuid() == ROOT:  # a non-root agent can run tasks only as itself
             attributes[ALLOW] = ",".join(self._settings.words)
         if groups.controllers:
             attributes["cgroup_controllers"] = ",".join(groups.controllers)
@@ -207,19 +214,19 @@ class ProcessDriver:
     async def recover(self) -> list[Observation]:
         await asyncio.to_thread(self._attempts.finish_removals)
         found = [await self.inspect(*identity) for identity in self._attempts.all()]
-        found = [seen for seen in found if seen.state is not RunState.GONE]
-        await self._sweep({(seen.task_id, seen.attempt) for seen in found})
-        tasks = {seen.task_id for seen in found}
+        found = [observation for observation in found if observation.state is not RunState.GONE]
+        await self._sweep({(observation.task_id, observation.attempt) for observation in found})
+        tasks = {observation.task_id for observation in found}
         self._files.sweep(lambda task_id: task_id in tasks or task_id in self._locks)
         return found
 
     @host_errors
     async def kept(self) -> list[TaskId]:
-        """As cube.ports.kept.OutputKeeper has it."""
+        """Return the removed tasks whose logs are kept. See cube.ports.kept.OutputKeeper."""
         return await asyncio.to_thread(self._attempts.kept)
 
     async def _sweep(self, known: set[Identity]) -> None:
-        """Groups of this node whose attempt nobody knows any more are empty and gone."""
+        """Kill the processes in this node's cgroups that have no known attempt, and remove them."""
         for name in list(self._attempts.cgroups.leftovers()):
             task_id, _, number = name.rpartition(".")
             if not SAFE_ID.fullmatch(task_id) or not number.isdigit():
@@ -228,7 +235,8 @@ class ProcessDriver:
             if identity in known:
                 continue
             async with self._lock(identity[0]):
-                if self._attempts.look(identity) is None:  # no start was under way meanwhile
+                # recheck, in case a start was in progress
+                if self._attempts.look(identity) is None:
                     LOG.warning("process_leftover_killed task=%s attempt=%s", *identity)
                     await asyncio.to_thread(self._attempts.kill_round, identity, None)
                     self._attempts.cgroups.remove(name)
@@ -245,20 +253,20 @@ class ProcessDriver:
         orders.check(launch, self._settings)
         identity = (launch.task_id, launch.attempt)
         async with self._lock(launch.task_id):
-            seen = await self._earlier_start(identity)
-            if seen is not None:
-                return seen
+            observation = await self._earlier_start(identity)
+            if observation is not None:
+                return observation
             await self._check_other_attempts(identity)
             await self._spawn(launch)
-            seen = await self._outcome(identity)
+            observation = await self._outcome(identity)
             for number in self._attempts.paths(launch.task_id).numbers():
                 if number < launch.attempt:
                     await asyncio.to_thread(self._attempts.forget, (launch.task_id, number))
-        LOG.info("process_started task=%s attempt=%d pid=%s", *identity, seen.handle)
-        return seen
+        LOG.info("process_started task=%s attempt=%d pid=%s", *identity, observation.handle)
+        return observation
 
     async def _earlier_start(self, identity: Identity) -> Observation | None:
-        """What became of an earlier start of this attempt; None: none that counts."""
+        """Return the result of an earlier start of this attempt, or None to start it again."""
         if (await self.inspect(*identity)).state is RunState.GONE:
             return None
         try:
@@ -279,28 +287,30 @@ class ProcessDriver:
             await self._finished((task_id, number))
 
     async def _outcome(self, identity: Identity) -> Observation:
-        """What a start came to, once that is known. Raises DriverFailed when the command was not
-        run, with what the supervisor said."""
+        """Wait for the result of a start.
+
+        Raise DriverFailed with the supervisor's error if the command could not be run.
+        """
         async with deadline(START_TIMEOUT_MS, "start_timeout", "the supervisor is not responding"):
             while True:
-                seen = await self.inspect(*identity)
-                if seen.handle or seen.state is not RunState.RUNNING:
+                observation = await self.inspect(*identity)
+                if observation.handle or observation.state is not RunState.RUNNING:
                     break
                 await asyncio.sleep(POLL_MS / 1000)
         attempt = self._attempts.look(identity)
         if attempt is not None and attempt.exit is not None and attempt.exit.failure:
             end = attempt.exit
             raise DriverFailed(end.failure, end.message, transient=end.is_transient)
-        return seen
+        return observation
 
     async def _spawn(self, launch: Launch) -> None:
-        """A supervisor has been started, and has said that it runs the command, or that it cannot."""
+        """Start a supervisor, and wait until it reports whether the command is running."""
         identity = (launch.task_id, launch.attempt)
         order = await asyncio.to_thread(
-            lay_out, launch, self._attempts, self._files, self._settings, self._lease_file
+            prepare_attempt, launch, self._attempts, self._files, self._settings, self._lease_file
         )
         read_fd, write_fd = os.pipe()
-        word = bytearray()
+        status = bytearray()
         try:
             try:
                 own = self._watch(
@@ -311,28 +321,29 @@ class ProcessDriver:
             async with deadline(
                 START_TIMEOUT_MS, "start_timeout", "the supervisor is not responding"
             ):
-                await read_pipe(read_fd, word, STATUS_BYTES)
+                await read_pipe(read_fd, status, STATUS_BYTES)
         finally:
             os.close(read_fd)
-        if word != b"running":
-            # Not the attempt's watch: by now that may be of another supervisor, which runs.
-            await _over(own)
+        if status != b"running":
+            # Wait on this supervisor's own watch. The attempt's watch may by now belong to another
+            # supervisor that is still running.
+            await _wait_for_exit(own)
             self._watch_claimed(identity)
         if self._attempts.look(identity) is None:
-            words = last_words(self._attempts, identity)
+            message = early_exit_message(self._attempts, identity)
             await asyncio.to_thread(self._attempts.forget, identity)
-            raise transient("supervisor_failed", words)
+            raise transient("supervisor_failed", message)
 
     # -- watching ---------------------------------------------------------------------------------
 
     def _watch(self, identity: Identity, pid: int) -> ProcessWatch:
-        """Watch our own new child: its pid cannot belong to another process before we reap it."""
+        """Watch a newly spawned child. Its pid cannot be reused until the child is reaped."""
         watch = ProcessWatch(os.pidfd_open(pid), lambda: self._on_end(identity))
         self._watches[identity] = watch
         return watch
 
     def _watch_claimed(self, identity: Identity) -> ProcessWatch | None:
-        """The supervisor that claimed this attempt is watched. None: it has ended."""
+        """Return a watch on the supervisor that claimed this attempt, or None if it has exited."""
         known = self._watches.get(identity)
         if known is not None:
             return known
@@ -355,48 +366,48 @@ class ProcessDriver:
         task.add_done_callback(self._settling.discard)
 
     async def _settle(self, identity: Identity) -> None:
-        seen = await self._read_end(identity)
-        if seen.state is RunState.RUNNING:  # another supervisor had claimed it
+        observation = await self._read_exit(identity)
+        if observation.state is RunState.RUNNING:  # another supervisor claimed the attempt
             return
         LOG.info(
             "process_ended task=%s attempt=%d exit_code=%s reason=%s",
             *identity,
-            seen.exit_code,
-            seen.reason,
+            observation.exit_code,
+            observation.reason,
         )
-        self._on_change(seen)
-        # The supervisor has removed the task's group.
+        self._on_change(observation)
+        # The supervisor has removed the task's cgroup.
         await asyncio.to_thread(self._attempts.cgroups.update_parents)
 
-    def _hint(self, identity: Identity) -> None:
-        """Something about a running attempt has changed; inspect() has it."""
+    def _notify_change(self, identity: Identity) -> None:
+        """Notify on_change that a running attempt has changed. inspect() returns the details."""
         task_id, attempt = identity
         self._on_change(Observation(task_id=task_id, attempt=attempt, state=RunState.RUNNING))
 
-    async def _read_end(self, identity: Identity) -> Observation:
-        """As inspect(), however long the host lets us read nothing: nobody else would look."""
+    async def _read_exit(self, identity: Identity) -> Observation:
+        """Inspect an exited attempt, retrying until it works, since nothing else reports the exit."""
         while True:
             try:
                 return await self.inspect(*identity)
             except DriverFailed as failed:
                 LOG.warning("process_end_unread task=%s attempt=%d %s", *identity, failed.message)
-                await asyncio.sleep(SETTLE_AGAIN_MS / 1000)
+                await asyncio.sleep(EXIT_READ_RETRY_MS / 1000)
 
     @host_errors
     async def inspect(self, task_id: TaskId, attempt: int) -> Observation:
         identity = (task_id, attempt)
         known = self._attempts.look(identity)
         if known is not None and known.exit is None and self._watch_claimed(identity) is None:
-            known = self._attempts.look(identity)  # it may have ended between the two looks
+            known = self._attempts.look(identity)  # it may have exited since the first read
             if known is not None and known.exit is None:
                 known = await self._attempts.conclude(identity, known)
         return self._attempts.observation(identity, known)
 
     async def _finished(self, identity: Identity) -> None:
-        """The supervisor of an ended attempt has ended too."""
+        """Wait for the supervisor of a finished attempt to exit."""
         watch = self._watches.get(identity)
         if watch is not None:
-            await _over(watch)
+            await _wait_for_exit(watch)
 
     # -- disk -------------------------------------------------------------------------------------
 
@@ -410,7 +421,7 @@ class ProcessDriver:
         await asyncio.to_thread(self._attempts.judge, identity, DISK_EXCEEDED, text)
         await self.stop(*identity, "SIGKILL", 0)
 
-    # -- ending -----------------------------------------------------------------------------------
+    # -- stopping ----------------------------------------------------------------------------------
 
     @host_errors
     async def stop(
@@ -419,7 +430,7 @@ class ProcessDriver:
         number = signal_number(stop_signal or "SIGTERM")
         identity = (task_id, attempt)
         async with self._lock(task_id):
-            pass  # a start that was under way has come to something
+            pass  # wait for any start in progress to finish
         if (await self.inspect(task_id, attempt)).state is not RunState.RUNNING:
             return await self._end(identity)
         watch, known = self._watch_claimed(identity), self._attempts.look(identity)
@@ -437,28 +448,28 @@ class ProcessDriver:
     @host_errors
     async def signal(self, task_id: TaskId, attempt: int, name: str) -> None:
         number = signal_number(name)
-        seen = await self.inspect(task_id, attempt)
+        observation = await self.inspect(task_id, attempt)
         known = self._attempts.look((task_id, attempt))
-        if seen.state is not RunState.RUNNING or known is None or known.run is None:
+        if observation.state is not RunState.RUNNING or known is None or known.run is None:
             raise permanent("not_running", f"attempt {attempt} of {task_id} does not run")
         run = known.run
         is_stop = number in (signal.SIGSTOP, signal.SIGTSTP)
         await asyncio.to_thread(signal_session, run.pid, run.start_time, number, wake=not is_stop)
 
     async def _end(self, identity: Identity) -> Observation:
-        seen = await self.inspect(*identity)
+        observation = await self.inspect(*identity)
         await self._finished(identity)
-        return seen
+        return observation
 
     async def _kill(self, identity: Identity, watch: ProcessWatch) -> None:
-        """All of the attempt has ended, its supervisor too."""
+        """Kill all of the attempt's processes, and wait for its supervisor to exit."""
         async with deadline(KILL_WAIT_MS, "not_killed", "SIGKILL has no effect"):
             for _ in range(KILL_WAIT_MS // KILL_ROUND_MS // 2):
                 known = self._attempts.look(identity)
                 await asyncio.to_thread(self._attempts.kill_round, identity, known)
                 if await watch.within(KILL_ROUND_MS):
                     return
-            # All is dead, and the supervisor does not notice: it is not what it should be.
+            # The processes are dead but the supervisor has not exited, so it is stuck.
             LOG.error("process_supervisor_stuck task=%s attempt=%d", *identity)
             watch.kill()
             await watch.over.wait()
@@ -472,10 +483,10 @@ class ProcessDriver:
                 if (await self.inspect(task_id, number)).state is RunState.RUNNING:
                     raise transient("still_running", f"attempt {number} of {task_id} runs")
                 await self._finished((task_id, number))
-            self._files.remove(task_id)  # before another task may have its account
+            self._files.remove(task_id)  # before its user id can be given to another task
             await asyncio.to_thread(self._attempts.forget_task, task_id, keep_logs=keep_logs)
 
-    # -- beside the task --------------------------------------------------------------------------
+    # -- logs, exec and stats ----------------------------------------------------------------------
 
     async def logs(
         self,
@@ -493,7 +504,7 @@ class ProcessDriver:
         is_past, pause_ms = follow and tail is not None, FOLLOW_POLL_MS
         try:
             while True:
-                is_last_look = not follow or not await self._is_running(task_id)
+                is_last_read = not follow or not await self._is_running(task_id)
                 while chunks := await asyncio.to_thread(reader.read, READ_BYTES):
                     pause_ms = FOLLOW_POLL_MS // 2
                     for chunk in chunks:
@@ -501,7 +512,7 @@ class ProcessDriver:
                 if is_past:
                     yield END_OF_PAST
                 is_past = False
-                if is_last_look:
+                if is_last_read:
                     return
                 pause_ms = min(2 * pause_ms, QUIET_POLL_MS)
                 await asyncio.sleep(pause_ms / 1000)
@@ -514,7 +525,8 @@ class ProcessDriver:
         numbers = self._attempts.paths(task_id).numbers()
         if not numbers:
             return False
-        if (task_id, numbers[-1]) in self._watches:  # its supervisor lives: no need to read files
+        # the supervisor is alive, so skip reading files
+        if (task_id, numbers[-1]) in self._watches:
             return True
         return (await self.inspect(task_id, numbers[-1])).state is RunState.RUNNING
 
@@ -536,58 +548,62 @@ class ProcessDriver:
         identity = (task_id, attempt)
         task_order = await self._order_of(identity)
         session = open_session(task_order, order, f"{task_id}#{attempt} exec")
-        here = {one for one in self._sessions.get(identity, ()) if not one.is_over}
-        self._sessions[identity] = here | {session}
-        if self._watch_claimed(identity) is None:  # it has ended while this one started
+        open_sessions = {one for one in self._sessions.get(identity, ()) if not one.is_over}
+        self._sessions[identity] = open_sessions | {session}
+        # the attempt exited while the session was starting
+        if self._watch_claimed(identity) is None:
             self._end_sessions(identity)
         return session
 
     def _end_sessions(self, identity: Identity) -> None:
-        """The kernel ends those in the attempt's groups; but one may be on its way there, or there
-        are none."""
+        """Kill the attempt's exec sessions.
+
+        Killing the cgroup is not enough, because a session may not have joined it yet, or the host
+        may have no cgroups.
+        """
         for session in self._sessions.pop(identity, ()):
             session.kill()
 
     async def _order_of(self, identity: Identity) -> Order:
-        """The order that the running attempt was started with, from its supervisor's memory."""
-        seen = await self.inspect(*identity)
+        """Return the order that started the running attempt, read from its supervisor's memory."""
+        observation = await self.inspect(*identity)
         known = self._attempts.look(identity)
-        if seen.state is RunState.RUNNING and known is not None and known.claim is not None:
+        if observation.state is RunState.RUNNING and known is not None and known.claim is not None:
             try:
                 fd = os.open(
                     f"/proc/{known.claim.supervisor_pid}/fd/0", os.O_RDONLY | os.O_NONBLOCK
                 )
                 try:
-                    if self._attempts.is_supervised(known):  # still: the pid was not another's
+                    if self._attempts.is_supervised(known):  # recheck, in case the pid was reused
                         return unpack(read_all(fd))
                 finally:
                     os.close(fd)
             except OSError:
-                pass  # it has ended just now
+                pass  # the supervisor has just exited
         raise permanent("not_running", f"attempt {identity[1]} of {identity[0]} does not run")
 
     async def give_up(self) -> None:
-        """No group of this node is left: it will run no tasks any more. All must have ended."""
+        """Remove this node's cgroups when it is retired. All of its tasks must have exited."""
         await asyncio.to_thread(self._attempts.cgroups.remove_homes)
 
     @host_errors
     async def reap(self, removed: Set[NodeId]) -> int:
-        """As cube.ports.reaper.Reaper has it: of every data directory on this host."""
+        """Kill removed nodes' tasks in any data directory on this host. See cube.ports.reaper.Reaper."""
         known = {node_id for node_id in removed if SAFE_ID.fullmatch(node_id)} - {self._mark[1]}
         ended = await asyncio.to_thread(reap, self._mark[0], known, self._attempts.cgroups)
         self._files.reap(known)
         return ended
 
-    # -- small things -----------------------------------------------------------------------------
+    # -- helpers -----------------------------------------------------------------------------------
 
     def _lock(self, task_id: TaskId) -> asyncio.Lock:
-        """One start or removal of a task at a time. Kept only while somebody holds it."""
+        """Return the lock that serializes a task's start and removal. Unused locks are discarded."""
         lock = self._locks.get(task_id)
         if lock is None:
             lock = self._locks[task_id] = asyncio.Lock()
         return lock
 
 
-async def _over(supervisor: ProcessWatch) -> None:
+async def _wait_for_exit(supervisor: ProcessWatch) -> None:
     async with deadline(FINISH_WAIT_MS, "supervisor_busy", "it does not stop"):
         await supervisor.over.wait()

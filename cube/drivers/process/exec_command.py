@@ -1,4 +1,4 @@
-"""A command run beside a task: a check, or what somebody types."""
+"""Run a non-interactive command alongside a task, for a health check or a user's exec."""
 
 from __future__ import annotations
 
@@ -10,12 +10,14 @@ from cube.drivers.process.processes import ProcessWatch, drain_pipe, read_pipe
 from cube.drivers.process.spawning import spawn
 from cube.model.launch import ExecResult
 
-OUTPUT_BYTES = 4096  # kept, of both streams together
+OUTPUT_BYTES = 4096  # output kept, for both streams together
 
 
 async def run_beside(order: bytes, timeout_ms: int, label: str) -> ExecResult:
-    """The command of this order has ended, or was killed at its deadline. What it leaves behind in
-    the background is not waited for: it ends with the task."""
+    """Run the order's command until it exits, and kill it at the deadline.
+
+    Background processes that it leaves behind are not waited for. They are killed with the task.
+    """
     read_fd, write_fd = os.pipe()
     try:
         pid = spawn(order, write_fd, write_fd, label)
@@ -32,7 +34,7 @@ async def run_beside(order: bytes, timeout_ms: int, label: str) -> ExecResult:
         is_in_time = await watch.within(timeout_ms)
     finally:
         if not watch.over.is_set():
-            os.killpg(pid, signal.SIGKILL)  # not reaped yet: the pid is still its own
+            os.killpg(pid, signal.SIGKILL)  # not reaped yet, so the pid cannot have been reused
             await asyncio.shield(watch.over.wait())
         reading.cancel()
         await asyncio.gather(reading, return_exceptions=True)

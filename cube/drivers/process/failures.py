@@ -1,4 +1,4 @@
-"""How this driver fails: always by DriverFailed, never by what the host raised."""
+"""Helpers that make the process driver raise only DriverFailed, never a raw OS error."""
 
 from __future__ import annotations
 
@@ -15,36 +15,36 @@ R = TypeVar("R")
 
 
 def permanent(code: str, message: str) -> DriverFailed:
-    """Trying again will not help."""
+    """Return a DriverFailed for an error that retrying will not fix."""
     return DriverFailed(code, message, transient=False)
 
 
 def transient(code: str, message: str) -> DriverFailed:
-    """Trying again may help."""
+    """Return a DriverFailed for an error that retrying may fix."""
     return DriverFailed(code, message, transient=True)
 
 
 def refused(error: OSError) -> DriverFailed:
-    """The host said no: full disk, failing disk, no process or descriptor left."""
+    """Convert an OS error, such as a full disk or no free descriptors, to a transient failure."""
     return transient("host_refused", f"{error.filename or 'the host'}: {error.strerror}")
 
 
 def host_errors(call: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, Coroutine[Any, Any, R]]:
-    """`call`, with what the host raises as DriverFailed."""
+    """Wrap a coroutine function so that it raises DriverFailed instead of OSError."""
 
     @functools.wraps(call)
-    async def called(*args: P.args, **kwargs: P.kwargs) -> R:
+    async def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
         try:
             return await call(*args, **kwargs)
         except OSError as error:
             raise refused(error) from error
 
-    return called
+    return wrapper
 
 
 @contextlib.asynccontextmanager
 async def deadline(timeout_ms: int, code: str, message: str) -> AsyncIterator[None]:
-    """What takes longer is weather."""
+    """Raise a transient DriverFailed if the block takes longer than `timeout_ms`."""
     try:
         async with asyncio.timeout(timeout_ms / 1000):
             yield

@@ -1,6 +1,6 @@
-"""What the kernel says of processes and cgroups, and how all of a task is killed.
+"""Read process and cgroup information from the kernel, and kill all processes of a task.
 
-Stdlib only: supervisors import it (see supervisor.py).
+Supervisors import this module, so it uses only the standard library (see supervisor.py).
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ import time
 
 from cube.drivers.process.wire import READ_BYTES, ignoring, write_file
 
-MARK_QUIET_LOOKS = 3  # while an exec maps the new program, its environment reads as empty
-MARK_LOOK_S = 0.02  # together longer than an exec takes on a busy host, page faults and all
-MARK_LOOKS = 200  # what survives 4 s of KILL hangs in the kernel
+EMPTY_SCANS_REQUIRED = 3  # a process's environment reads as empty during an exec
+SCAN_INTERVAL_S = 0.02  # the quiet scans together must outlast an exec on a busy host
+SCANS_MAX = 200  # a process that survives 4 s of SIGKILL is stuck in the kernel
 
 
 def read_text(path: str) -> str:
-    """The file's text; empty when it cannot be read: in /proc, what one looks at may just end."""
+    """Return a file's text, or "" if it cannot be read. Files in /proc can vanish at any time."""
     try:
         fd = os.open(path, os.O_RDONLY)
     except OSError:
@@ -35,7 +35,10 @@ def read_text(path: str) -> str:
 
 
 def stat_of(pid: int) -> tuple[str, int, int, int] | None:
-    """State letter, parent, session and start time (ticks since boot); None when there is none."""
+    """Return a process's (state, parent, session, start time), or None if it does not exist.
+
+    The start time is in clock ticks since boot.
+    """
     fields = read_text(f"/proc/{pid}/stat").rpartition(")")[2].split()
     if len(fields) < 20:
         return None
@@ -43,7 +46,10 @@ def stat_of(pid: int) -> tuple[str, int, int, int] | None:
 
 
 def start_time(pid: int) -> int:
-    """With the pid and the boot id this names one process for ever. 0: there is none."""
+    """Return a process's start time, or 0 if it does not exist.
+
+    Together with the pid and the boot id, the start time uniquely identifies a process.
+    """
     stat = stat_of(pid)
     return stat[3] if stat is not None else 0
 
@@ -71,8 +77,11 @@ def cgroup_pids(directories: list[str]) -> set[int]:
 
 
 def task_pids(supervisor: int, session: int, directories: list[str]) -> set[int]:
-    """Every living process of the task: in its cgroups, below its supervisor (which adopts what
-    daemonises itself), or in the command's session (0: none). Never the supervisor."""
+    """Return the pids of all live processes of a task, except its supervisor.
+
+    These are the processes in its cgroups, the descendants of its supervisor (which adopts
+    daemonized processes), and the members of the command's session (0 for none).
+    """
     stats = all_stats()
     found = {p for p in cgroup_pids(directories) if p in stats}
     found |= {p for p, stat in stats.items() if session and stat[2] == session}
@@ -86,32 +95,38 @@ def task_pids(supervisor: int, session: int, directories: list[str]) -> set[int]
 
 
 def marked_pids(task_id: str) -> set[int]:
-    """Every living process that was started with this task's id in its environment: the only trace
-    of what is neither in a cgroup of ours nor below a supervisor. One look may miss a process that
-    forks or is on its way through an exec: who kills goes on until several looks found nothing."""
-    mark = f"CUBE_TASK_ID={task_id}"
+    """Return the pids of live processes that have this task's id in their environment.
+
+    This is the only way to find processes that are outside the task's cgroups and not below a
+    supervisor. A single scan may miss a process during a fork or exec, so a caller that kills must
+    repeat until several scans find nothing.
+    """
+    marker = f"CUBE_TASK_ID={task_id}"
     found = set()
     for pid, stat in all_stats().items():
-        if not is_dead(stat[0]) and mark in read_text(f"/proc/{pid}/environ").split("\0"):
+        if not is_dead(stat[0]) and marker in read_text(f"/proc/{pid}/environ").split("\0"):
             found.add(pid)
     return found - {os.getpid()}
 
 
 def kill_marked(task_id: str) -> None:
-    """KILL to all that bears the mark, until MARK_QUIET_LOOKS in a row found nothing."""
+    """Kill all processes with the task's id in their environment, until repeated scans find none."""
     quiet = 0
-    for _ in range(MARK_LOOKS):
+    for _ in range(SCANS_MAX):
         found = marked_pids(task_id)
         kill_round(found, [])
         quiet = 0 if found else quiet + 1
-        if quiet == MARK_QUIET_LOOKS:
+        if quiet == EMPTY_SCANS_REQUIRED:
             return
-        time.sleep(MARK_LOOK_S)
+        time.sleep(SCAN_INTERVAL_S)
 
 
 def kill_round(pids: set[int], directories: list[str]) -> None:
-    """KILL to all of them, and from now on nothing in the cgroups can fork. In this order: a command
-    whose fork fails may end with a code of its own before the KILL arrives."""
+    """Send SIGKILL to the processes, then prevent further forks in the cgroups.
+
+    The order matters. A command whose fork fails could otherwise exit with its own code before
+    SIGKILL arrives.
+    """
     for pid in pids:
         with ignoring(ProcessLookupError, PermissionError):
             os.kill(pid, signal.SIGKILL)
@@ -122,20 +137,20 @@ def kill_round(pids: set[int], directories: list[str]) -> None:
 
 
 def oom_kills(directories: list[str]) -> int:
-    """How many processes the kernel killed in these cgroups for want of memory."""
+    """Return the number of processes that the OOM killer has killed in these cgroups."""
     for directory in directories:
         for name in ("memory.events", "memory.oom_control"):
             for line in read_text(f"{directory}/{name}").splitlines():
-                word, _, count = line.partition(" ")
-                if word == "oom_kill":
+                key, _, count = line.partition(" ")
+                if key == "oom_kill":
                     return int(count)
     return 0
 
 
 def remove_cgroups(directories: list[str]) -> None:
-    """Gone, unless something lives in them."""
+    """Remove the cgroups, except those that still contain processes."""
     for directory in directories:
-        for _ in range(20):  # the kernel may take a moment after the last process
+        for _ in range(20):  # the cgroup may stay busy briefly after its last process exits
             try:
                 os.rmdir(directory)
             except FileNotFoundError:

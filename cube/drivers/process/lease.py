@@ -1,8 +1,10 @@
-"""The node's lease file: when the last acknowledged heartbeat was sent. The agent writes it; the
-supervisors of tasks that need a lease read it, so that they end also when the agent is dead, and so does
-the next agent. Written over in place, at one length: that needs no room on a full disk.
+"""The node's lease file, which records when the last acknowledged heartbeat was sent.
 
-Stdlib only: supervisors import it (see supervisor.py).
+The agent writes the file. Supervisors of tasks that need a lease read it, so that those tasks stop
+even if the agent is dead. The next agent reads it too. The file has a fixed length and is
+overwritten in place, so writes succeed on a full disk.
+
+Supervisors import this module, so it uses only the standard library (see supervisor.py).
 """
 
 from __future__ import annotations
@@ -12,21 +14,22 @@ import os
 from cube.drivers.process.host import boot_id, read_text
 from cube.drivers.process.wire import Order, first, write_file
 
-FILE = "lease"  # below the data directory
-_DIGITS = 20  # of milliseconds since boot
-# An agent that lives stops the task itself, at the lease's end. After this long, or half of the
-# stop_timeout, it is taken for dead: a command that takes a second signal ill gets none too soon.
-AGENT_FIRST_MS = 1000
-KILL_AGAIN_MS = 50  # until it has ended
+FILE = "lease"  # in the data directory
+_DIGITS = 20  # width of the timestamp, in milliseconds since boot
+# A live agent stops the task itself when the lease expires. The supervisor assumes that the agent
+# is dead only after this long, or half of stop_timeout if that is shorter. The delay protects
+# commands that react badly to a second signal.
+AGENT_GRACE_MS = 1000
+KILL_RETRY_MS = 50  # interval for repeating SIGKILL until the task exits
 
 
 def write_lease(path: str, sent_ms: int) -> None:
-    """Raises OSError."""
+    """Write the time of the last acknowledged heartbeat. Raise OSError on failure."""
     write_file(path, f"{boot_id()} {sent_ms:0{_DIGITS}d}\n".encode(), os.O_CREAT)
 
 
 def read_lease(path: str) -> int | None:
-    """On this host's monotonic clock. None: there is none of this boot, or it cannot be read."""
+    """Return the lease time on the monotonic clock, or None if unreadable or from another boot."""
     boot, _, sent = read_text(path).partition("\n")[0].partition(" ")
     if boot != boot_id() or len(sent) != _DIGITS or not sent.isdigit():
         return None
@@ -34,7 +37,10 @@ def read_lease(path: str) -> int | None:
 
 
 class LeaseWatch:
-    """When a supervisor ends its task for want of a lease. Once begun, that is not taken back."""
+    """A timer that tells a supervisor when to stop its task because the lease has expired.
+
+    Once stopping has begun, a renewed lease does not cancel it.
+    """
 
     def __init__(self, order: Order) -> None:
         self._file = os.fsdecode(order["lease_file"][0])
@@ -48,15 +54,15 @@ class LeaseWatch:
         return self._from_ms + self._lost_after_ms
 
     def due_ms(self, now_ms: int) -> int:
-        """How long from now until the next look()."""
+        """Return the number of milliseconds until look() should be called again."""
         wait_ms = self._stop_timeout_ms
         if not self.is_stopping:
-            wait_ms = min(AGENT_FIRST_MS, wait_ms // 2)
+            wait_ms = min(AGENT_GRACE_MS, wait_ms // 2)
         left_ms = self._end_ms + wait_ms - now_ms
-        return max(left_ms, KILL_AGAIN_MS if self.is_stopping else 0)
+        return max(left_ms, KILL_RETRY_MS if self.is_stopping else 0)
 
     def look(self, now_ms: int) -> str:
-        """`stop` (once) or `kill` when it is time for that, else nothing."""
+        """Return the action that is due: "stop" (only once), "kill", or "" for none."""
         if self.is_stopping:
             return "kill" if now_ms >= self._end_ms + self._stop_timeout_ms else ""
         if self.due_ms(now_ms) > 0:

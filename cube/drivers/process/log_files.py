@@ -1,6 +1,6 @@
-"""A task's output read back: over rotated files and attempts, both streams merged by time.
+"""Read a task's output across rotated files and attempts, merging both streams by time.
 
-Only reads, and never waits; the files are written by supervisors meanwhile (output.py).
+This module only reads and never waits. Supervisors write the files concurrently (see output.py).
 """
 
 from __future__ import annotations
@@ -18,14 +18,17 @@ import msgspec
 from cube.drivers.process.output import INDEX_BYTES, segment_numbers, segment_path
 from cube.model.launch import LogChunk
 
-CHUNK_BYTES = 64 * 1024  # of one LogChunk
-TAIL_BYTES_MAX = 8 << 20  # searched for the last lines; older ones are left out
-TAIL_PIECES_MAX = 65_536  # likewise: a task that writes a little often has many small ones
+CHUNK_BYTES = 64 * 1024  # maximum size of a LogChunk
+TAIL_BYTES_MAX = 8 << 20  # data searched for the last lines; older lines are dropped
+TAIL_PIECES_MAX = 65_536  # also limits the tail, since frequent small writes make many pieces
 STREAMS = ("stdout", "stderr")
 
 
 class Piece(msgspec.Struct, frozen=True):
-    """Bytes of one segment that were written at one time (to 10 ms). `dropped_bytes`: before them."""
+    """A range of one segment that was written within the same 10 ms.
+
+    `dropped_bytes` is the amount of output that was lost just before it.
+    """
 
     at_ms: int
     stream: str
@@ -36,17 +39,19 @@ class Piece(msgspec.Struct, frozen=True):
 
 
 class StreamReader:
-    """One stream's pieces, each once, oldest first."""
+    """A reader that yields each piece of one stream once, oldest first."""
 
     def __init__(self, directory: Path, stream: str) -> None:
         self._directory, self._stream = str(directory), stream
         self._segment = self._offset = self._entries = self._at_ms = 0
-        self._largest = 0  # segment that was seen: what one that was not seen will have had
+        self._largest = 0  # largest segment seen, used to estimate the size of missed ones
         self._dropped = 0
 
     def new_pieces(self) -> Iterator[Piece]:
-        """What was written since it was last called, as it is asked for: it may be left at any piece.
-        What was dropped meanwhile is skipped, and counted."""
+        """Lazily yield the pieces written since the last call. The caller may stop at any piece.
+
+        Output that was rotated away in the meantime is skipped and counted as dropped.
+        """
         try:
             numbers = segment_numbers(self._directory, self._stream)
         except FileNotFoundError:
@@ -56,11 +61,12 @@ class StreamReader:
                 continue
             if number > self._segment:
                 self._enter(number, numbers[0])
-            yield from self._of_segment()
+            yield from self._segment_pieces()
 
     def _enter(self, number: int, oldest: int) -> None:
-        """From the end of one segment to the next that is there."""
-        if self._segment and oldest > self._segment:  # it went away before it was read to its end
+        """Advance to the next existing segment, and count any output that was missed."""
+        # the current segment was deleted before it was fully read
+        if self._segment and oldest > self._segment:
             self._note_size(number)
             self._dropped += max(0, self._largest - self._offset)
             self._dropped += (number - self._segment - 1) * self._largest
@@ -71,10 +77,11 @@ class StreamReader:
         with contextlib.suppress(FileNotFoundError):
             self._largest = max(self._largest, os.stat(path).st_size)
 
-    def _of_segment(self) -> Iterator[Piece]:
+    def _segment_pieces(self) -> Iterator[Piece]:
         path = segment_path(self._directory, self._stream, self._segment)
         try:
-            size = os.stat(path + ".log").st_size  # before the index: then all of it is indexed
+            # read the size first, so that the index covers all of it
+            size = os.stat(path + ".log").st_size
             with open(path + ".idx", "rb") as index:
                 index.seek(self._entries * INDEX_BYTES)
                 entries = index.read()
@@ -82,10 +89,10 @@ class StreamReader:
             return
         self._largest = max(self._largest, size)
         for start in range(0, len(entries) - INDEX_BYTES + 1, INDEX_BYTES):
-            begins = int.from_bytes(entries[start : start + 8], "big")
-            if begins > size:
+            entry_offset = int.from_bytes(entries[start : start + 8], "big")
+            if entry_offset > size:
                 break
-            yield from self._up_to(begins)
+            yield from self._up_to(entry_offset)
             self._at_ms = int.from_bytes(entries[start + 8 : start + INDEX_BYTES], "big")
             self._entries += 1
         yield from self._up_to(size)
@@ -99,8 +106,11 @@ class StreamReader:
 
 
 class LogReader:
-    """The output of one task. Each call of read() gives what comes next. Holds little, however much
-    there is: pieces are found as they are read, and of a tail TAIL_BYTES_MAX are looked at."""
+    """An incremental reader of one task's output.
+
+    Memory use is bounded regardless of the amount of output. Pieces are discovered as they are
+    read, and a tail considers at most TAIL_BYTES_MAX.
+    """
 
     def __init__(
         self, directory: Path, streams: tuple[str, ...], tail: int | None, since_ms: int
@@ -109,18 +119,19 @@ class LogReader:
         self._readers = [StreamReader(directory, s) for s in STREAMS if s in streams]
         self._since_ms = since_ms
         self._files: dict[tuple[str, int], int] = {}
-        self._lost: dict[str, int] = {}  # bytes whose segment went away after they were found
-        # read() runs in a thread that outlives a cancelled call: it must not see its files closed.
+        self._lost: dict[str, int] = {}  # bytes whose segment was deleted before they could be read
+        # read() runs on a thread that may outlive a cancelled call, so its files must not be closed
+        # while it runs.
         self._files_lock = threading.Lock()
-        self._coming = self._look()
-        self._waiting: list[Piece] = []  # the last lines of the past, the next one last
-        self._cut = b""  # what of the first waiting piece is wanted, when only a part is
+        self._upcoming = self._look()
+        self._waiting: list[Piece] = []  # pieces of the tail, in reverse order
+        self._cut = b""  # the wanted part of the tail's first piece, if it is cut
         if tail is not None:
-            self._waiting = _last(self._coming)
+            self._waiting = _tail_pieces(self._upcoming)
             self._keep_last(tail)
 
     def read(self, bytes_max: int) -> list[LogChunk]:
-        """The next chunks, about this much; empty when there is nothing now."""
+        """Return the next chunks, about `bytes_max` in total, or [] if there is no new output."""
         with self._files_lock:
             return self._read(bytes_max)
 
@@ -128,10 +139,10 @@ class LogReader:
         chunks: list[LogChunk] = []
         total = 0
         while total < bytes_max:
-            piece = self._waiting.pop() if self._waiting else next(self._coming, None)
+            piece = self._waiting.pop() if self._waiting else next(self._upcoming, None)
             if piece is None:
-                self._coming = self._look()
-                piece = next(self._coming, None) if not chunks else None
+                self._upcoming = self._look()
+                piece = next(self._upcoming, None) if not chunks else None
             if piece is None:
                 break
             data, self._cut = self._cut or self._data(piece), b""
@@ -150,13 +161,15 @@ class LogReader:
             self._files.clear()
 
     def _look(self) -> Iterator[Piece]:
-        """New pieces of all streams."""
+        """Return the new pieces of all streams, merged by time."""
         merged = heapq.merge(*(_timed(r.new_pieces()) for r in self._readers), key=lambda p: p[0])
         return (piece for _, piece in merged if piece.at_ms >= self._since_ms)
 
     def _keep_last(self, lines: int) -> None:
-        """Forget all that waits but the last lines. A line is counted where it ends: at its
-        newline, or at the end of its stream."""
+        """Trim the pending pieces to the last `lines` lines.
+
+        A line is counted where it ends, at a newline or at the end of its stream.
+        """
         left, at_end = lines, set(STREAMS)
         for position, piece in enumerate(self._waiting):
             data = self._data(piece)
@@ -175,7 +188,7 @@ class LogReader:
                 left -= 1
 
     def _data(self, piece: Piece) -> bytes:
-        """Empty when its segment has been dropped."""
+        """Return a piece's data, or b"" if its segment has been deleted."""
         key = (piece.stream, piece.segment)
         if key not in self._files:
             path = segment_path(str(self._directory), piece.stream, piece.segment) + ".log"
@@ -188,8 +201,8 @@ class LogReader:
         return os.pread(self._files[key], piece.length, piece.offset)
 
 
-def _last(pieces: Iterator[Piece]) -> list[Piece]:
-    """The last of them, in reverse."""
+def _tail_pieces(pieces: Iterator[Piece]) -> list[Piece]:
+    """Return the last pieces that fit within the tail limits, newest first."""
     kept: deque[Piece] = deque()
     size = 0
     for piece in pieces:
@@ -202,7 +215,7 @@ def _last(pieces: Iterator[Piece]) -> list[Piece]:
 
 
 def _timed(pieces: Iterator[Piece]) -> Iterator[tuple[int, Piece]]:
-    """Each with a time that never goes back: a stream stays in its own order when clocks do not."""
+    """Pair each piece with a non-decreasing time, so that clock changes cannot reorder a stream."""
     latest_ms = 0
     for piece in pieces:
         latest_ms = max(latest_ms, piece.at_ms)

@@ -1,4 +1,4 @@
-"""Finds out that the kernel has killed processes of a task that goes on: nobody tells."""
+"""Poll for OOM kills in tasks that keep running, which nothing else reports."""
 
 from __future__ import annotations
 
@@ -10,8 +10,11 @@ from cube.drivers.process.host import oom_kills
 
 
 class MemoryWatch:
-    """`running`: identities of what runs now. `directories`: their control groups. `tell` is called once
-    for each attempt whose count has grown since the last look."""
+    """A loop that watches the OOM kill counts of running attempts.
+
+    `running` returns the running attempts, and `directories` returns an attempt's cgroups. `tell`
+    is called once for each attempt whose count has grown since the last check.
+    """
 
     def __init__(
         self,
@@ -20,23 +23,23 @@ class MemoryWatch:
         directories: Callable[[Identity], list[str]],
         tell: Callable[[Identity], None],
     ) -> None:
-        self._look_ms = look_ms
-        self._running, self._directories, self._tell = running, directories, tell
+        self._interval_ms = look_ms
+        self._running, self._directories, self._notify = running, directories, tell
         self._counts: dict[Identity, int] = {}
 
     async def run(self) -> None:
-        """For ever."""
+        """Check the OOM kill counts periodically until cancelled."""
         while True:
-            await asyncio.sleep(self._look_ms / 1000)
+            await asyncio.sleep(self._interval_ms / 1000)
             await self.look()
 
     async def look(self) -> None:
-        """Once at all: one small file each."""
+        """Check every running attempt once, which reads one small file for each."""
         groups = {identity: self._directories(identity) for identity in self._running()}
         before, self._counts = self._counts, await asyncio.to_thread(_count, groups)
         for identity, count in self._counts.items():
             if count > before.get(identity, 0):
-                self._tell(identity)
+                self._notify(identity)
 
 
 def _count(groups: dict[Identity, list[str]]) -> dict[Identity, int]:

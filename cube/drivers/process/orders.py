@@ -1,4 +1,4 @@
-"""From a Launch to the order a supervisor gets: everything looked up, nothing left to decide."""
+"""Convert a Launch to a supervisor's order, in which all lookups and decisions are made."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from cube.model.job import Ulimit
 from cube.model.launch import Launch
 from cube.model.parsing import signals
 
-INHERITED = ("PATH", "HOME", "LANG")  # of the agent's environment; nothing else
-# Of a task's order, what holds for a command beside it.
-BESIDE = (
+INHERITED = ("PATH", "HOME", "LANG")  # the only variables inherited from the agent
+# The fields of a task's order that also apply to its execs.
+EXEC_FIELDS = (
     "dir", "cwd", "env", "cgroup", "rlimit", "uid", "gid", "group", "no_new_privileges", "oom_score_adj",
 )  # fmt: skip
 Fields = list[tuple[str, bytes]]
 
 
 def check(launch: Launch, settings: ProcessSettings) -> None:
-    """Raises DriverFailed for what a process can never be given."""
+    """Raise DriverFailed if the launch requests something that a process cannot have."""
     if not SAFE_ID.fullmatch(launch.task_id) or launch.attempt < 1:
         raise permanent("bad_id", f"not a task's identity: {launch.task_id!r}.{launch.attempt}")
     argv = launch.entrypoint + launch.command
@@ -47,11 +47,14 @@ def check(launch: Launch, settings: ProcessSettings) -> None:
             raise permanent(
                 "ulimit_unknown", f"this host does not support the limit {limit.name!r}"
             )
-    user_of(launch, settings)  # whether working_dir is there, the task's own account finds out
+    user_of(launch, settings)  # working_dir is checked later, as the task's user
 
 
 def environment(launch: Launch, user: User | None) -> dict[str, str]:
-    """The launch's own, and of the agent's PATH, HOME and LANG; another user has another HOME."""
+    """Return the launch's environment, plus the agent's PATH, HOME and LANG as defaults.
+
+    A task that runs as another user gets that user's HOME.
+    """
     inherited = {name: os.environ[name] for name in INHERITED if name in os.environ}
     if user is not None:
         inherited["HOME"] = user.home
@@ -67,7 +70,7 @@ def order_fields(
     lease_file: Path,
     stop_signal: int,
 ) -> Fields:
-    """What the supervisor is told. Some of it serves execute() again (beside_order)."""
+    """Return the fields of a supervisor's order. beside_order reuses some of them for execs."""
     fields: Fields = [
         ("mode", b"supervise"),
         ("cluster_id", launch.cluster_id.encode()),
@@ -80,7 +83,7 @@ def order_fields(
         ("segments", str(settings.log_segments).encode()),
         ("cwd", os.fsencode(_absolute(launch.working_dir) or paths.work)),
     ]
-    fields.append(("oom_score_adj", str(oom_score.of_task(launch.memory_bytes)).encode()))
+    fields.append(("oom_score_adj", str(oom_score.task_score(launch.memory_bytes)).encode()))
     if launch.memory_limit_bytes:
         fields.append(("memory_limit_bytes", str(launch.memory_limit_bytes).encode()))
     if launch.lease is not None:
@@ -91,7 +94,7 @@ def order_fields(
             ("stop_signal", str(stop_signal).encode()),
             ("stop_timeout_ms", str(launch.stop_timeout_ms).encode()),
         ]
-    fields += [("argv", os.fsencode(word)) for word in launch.entrypoint + launch.command]
+    fields += [("argv", os.fsencode(argument)) for argument in launch.entrypoint + launch.command]
     env = environment(launch, user)
     fields += [("env", os.fsencode(f"{name}={value}")) for name, value in env.items()]
     fields += [("cgroup", os.fsencode(directory)) for directory in cgroup]
@@ -107,7 +110,10 @@ def order_fields(
 
 
 def _ulimits(launch: Launch, settings: ProcessSettings) -> tuple[Ulimit, ...]:
-    """The agent may open more files than what it starts is used to."""
+    """Return the launch's ulimits, with a default for nofile.
+
+    The agent's own limit on open files may be higher than programs expect.
+    """
     if not settings.files_max or any(limit.name == "nofile" for limit in launch.ulimits):
         return launch.ulimits
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
@@ -119,7 +125,7 @@ def rlimit_name(name: str) -> str:
 
 
 def rlimit(limit: Ulimit) -> bytes:
-    """The kernel's number of it, soft, hard, and its name, which is for people."""
+    """Encode a limit as its resource number, soft and hard values, and name for error messages."""
     number = getattr(resource, rlimit_name(limit.name))
     return f"{number} {limit.soft} {limit.hard} {limit.name}".encode()
 
@@ -130,20 +136,22 @@ def beside_order(
     mode: str = "beside",
     more: Sequence[tuple[str, bytes]] = (),
 ) -> bytes:
-    """The order to become `argv` where the task of `order` is. Of `more`, an environment variable
-    replaces the task's."""
-    kept = [(key, value) for key in BESIDE for value in order.get(key, [])]
-    words = [("argv", os.fsencode(word)) for word in argv]
-    return pack([("mode", mode.encode()), *kept, *more, *words])
+    """Return an order that runs `argv` in the same context as the task of `order`.
+
+    An environment variable in `more` overrides the task's.
+    """
+    inherited = [(key, value) for key in EXEC_FIELDS for value in order.get(key, [])]
+    argv_fields = [("argv", os.fsencode(argument)) for argument in argv]
+    return pack([("mode", mode.encode()), *inherited, *more, *argv_fields])
 
 
 def _absolute(working_dir: str) -> str:
-    """Relative ones are below the root, as in a container."""
+    """Resolve a relative working directory against the root, as in a container."""
     return os.path.join("/", working_dir) if working_dir else ""
 
 
 def signal_number(name: str) -> int:
-    """As cube.model.parsing.signals has it. Raises DriverFailed."""
+    """Return a signal's number, or raise DriverFailed. See cube.model.parsing.signals."""
     number = signals.signal_number(name)
     if number is None:
         raise permanent("bad_signal", f"unknown signal {name!r}")

@@ -1,7 +1,7 @@
-"""Where a task's output is kept: per stream a few bounded files of plain text, each with an index
-of times. This is the writing half; log_files.py reads.
+"""Write a task's output to a few size-limited text files per stream, each with a time index.
 
-Stdlib only: supervisors import it (see supervisor.py).
+log_files.py reads these files. Supervisors import this module, so it uses only the standard library
+(see supervisor.py).
 """
 
 from __future__ import annotations
@@ -10,9 +10,9 @@ import os
 
 from cube.drivers.process.wire import ignoring
 
-INDEX_BYTES = 16  # an entry: offset and ms since the epoch, 8 bytes each, big-endian
-INDEX_EVERY_MS = 10  # finer would let a chatty task write more index than text
-INDEX_SHARE = 8  # an index may take 1/8 of its segment, then the segment is full
+INDEX_BYTES = 16  # per entry: offset and ms since the epoch, 8 bytes each, big-endian
+INDEX_INTERVAL_MS = 10  # with finer steps, a chatty task could write more index than text
+INDEX_SHARE = 8  # a segment rotates when its index reaches 1/8 of the segment size
 
 
 def segment_path(directory: str, stream: str, number: int) -> str:
@@ -20,7 +20,10 @@ def segment_path(directory: str, stream: str, number: int) -> str:
 
 
 def segment_numbers(directory: str, stream: str) -> list[int]:
-    """In order. A stream's text is in `stdout.000007.log`, its times in `stdout.000007.idx`."""
+    """Return a stream's segment numbers in ascending order.
+
+    A segment's text is in a file like `stdout.000007.log`, and its times in `stdout.000007.idx`.
+    """
     names = os.listdir(directory)
     found = [
         n[len(stream) + 1 : -4] for n in names if n.startswith(stream + ".") and n.endswith(".log")
@@ -29,10 +32,10 @@ def segment_numbers(directory: str, stream: str) -> list[int]:
 
 
 class StreamFiles:
-    """One stream's bounded files, written on from where the last attempt stopped.
+    """The rotating log files of one stream, continued from where the last attempt stopped.
 
-    Invariant: at most `segments` files of at most `segment_bytes`. A disk that is full costs
-    output, never the task: what cannot be written is dropped.
+    Invariant: there are at most `segments` files of at most `segment_bytes` each. Output that
+    cannot be written is dropped, so a full disk never fails the task.
     """
 
     def __init__(self, directory: str, stream: str, segment_bytes: int, segments: int) -> None:
@@ -56,7 +59,7 @@ class StreamFiles:
         is_full = self._size + len(data) > self._segment_bytes
         if is_full or self._index_size >= self._segment_bytes // INDEX_SHARE:
             self._rotate()
-        if abs(now_ms - self._indexed_ms) >= INDEX_EVERY_MS or self._index_size == 0:
+        if abs(now_ms - self._indexed_ms) >= INDEX_INTERVAL_MS or self._index_size == 0:
             self._index(now_ms)
         while data:
             written = os.write(self._text_fd, data)
@@ -86,9 +89,9 @@ class StreamFiles:
         for number in segment_numbers(self._directory, self._stream):
             if number <= self._number - self._segments:
                 path = segment_path(self._directory, self._stream, number)
-                for ending in (".idx", ".log"):
+                for suffix in (".idx", ".log"):
                     with ignoring(FileNotFoundError):
-                        os.unlink(path + ending)
+                        os.unlink(path + suffix)
         self._open()
 
     def close(self) -> None:

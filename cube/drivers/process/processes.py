@@ -1,4 +1,4 @@
-"""Processes by identity: a pid alone may mean another process by the time it is used."""
+"""Signal and watch processes by pid and start time, because a pid alone may be reused."""
 
 from __future__ import annotations
 
@@ -11,20 +11,22 @@ import signal
 from collections.abc import Callable
 
 from cube.drivers.process.host import all_stats, is_dead, marked_pids, start_time, stat_of
-from cube.host.descriptors import is_lack
+from cube.host.descriptors import is_resource_exhaustion
 from cube.model.ids import TaskId
 
 
 def open_pidfd(pid: int, started: int) -> int | None:
-    """A handle on this very process; None when it is not there, or only its zombie. Raises OSError when
-    this process lacks descriptors or memory to look: whoever lives must not be taken for dead then."""
+    """Return a pidfd for this exact process, or None if it is gone or a zombie.
+
+    Raise OSError if descriptors or memory run out, so that a live process is not mistaken for dead.
+    """
     try:
         fd = os.pidfd_open(pid)
     except OSError as error:
-        if is_lack(error):
+        if is_resource_exhaustion(error):
             raise
         return None
-    stat = stat_of(pid)  # read after the handle was taken: now the pid cannot change its meaning
+    stat = stat_of(pid)  # read after opening the pidfd, so that pid reuse is detected
     if stat is None and not _has_ended(fd):
         os.close(fd)
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE), f"/proc/{pid}/stat")
@@ -42,7 +44,7 @@ def _has_ended(pidfd: int) -> bool:
 
 
 def _reap(pid: int, parent: int) -> None:
-    """Bury a zombie that is ours: a supervisor of ours that ended while nobody watched it."""
+    """Reap a zombie child, such as a supervisor that exited while it was not being watched."""
     if parent == os.getpid():
         with contextlib.suppress(ChildProcessError):
             os.waitpid(pid, os.WNOHANG)
@@ -57,7 +59,7 @@ def is_process(pid: int, started: int) -> bool:
 
 
 def send_signal(pid: int, started: int, number: int) -> bool:
-    """This very process got the signal. False: it has ended."""
+    """Send a signal to this exact process. Return False if it has exited."""
     fd = open_pidfd(pid, started)
     if fd is None:
         return False
@@ -71,7 +73,10 @@ def send_signal(pid: int, started: int, number: int) -> bool:
 
 
 def signal_session(pid: int, started: int, number: int, *, wake: bool = True) -> None:
-    """Every process group of the session that this process leads gets the signal, and is woken."""
+    """Signal every process group in the session that this process leads.
+
+    With `wake`, also send SIGCONT so that stopped processes handle the signal.
+    """
     if not is_process(pid, started):
         return
     groups = {pid}
@@ -79,16 +84,19 @@ def signal_session(pid: int, started: int, number: int, *, wake: bool = True) ->
         if session == pid:
             with contextlib.suppress(ProcessLookupError):
                 groups.add(os.getpgid(member))
-    for each in (number, signal.SIGCONT) if wake else (number,):
+    for signal_number in (number, signal.SIGCONT) if wake else (number,):
         for group in groups:
             with contextlib.suppress(ProcessLookupError, PermissionError):
-                os.killpg(group, each)
+                os.killpg(group, signal_number)
 
 
 def orphans(pid: int, started: int, task_id: TaskId) -> set[int]:
-    """What lives on of a command whose supervisor is dead, found without cgroups: its session while
-    its leader lives (a session's id may be given again after that), and whatever has CUBE_TASK_ID
-    of this task in the environment it was started with."""
+    """Return the surviving processes of a command whose supervisor died, without using cgroups.
+
+    These are the processes that were started with this task's CUBE_TASK_ID, and the members of the
+    command's session. The session counts only while its leader is alive, because its id may be
+    reused afterwards.
+    """
     found = marked_pids(task_id)
     if pid != 0 and start_time(pid) == started:
         found |= {p for p, stat in all_stats().items() if stat[2] == pid and not is_dead(stat[0])}
@@ -96,11 +104,14 @@ def orphans(pid: int, started: int, task_id: TaskId) -> set[int]:
 
 
 class ProcessWatch:
-    """`over` is set, and `on_end` called, once the watched process has ended. It reaps our children."""
+    """A watcher that sets `over` and calls `on_end` when a process exits.
+
+    It also reaps the process if that is a child of this process.
+    """
 
     def __init__(self, pidfd: int, on_end: Callable[[], None]) -> None:
         self.over = asyncio.Event()
-        self.exit_code: int | None = None  # of our own child, once it is over
+        self.exit_code: int | None = None  # set on exit, for child processes only
         self._pidfd = pidfd
         self._on_end = on_end
         self._loop = asyncio.get_running_loop()
@@ -117,7 +128,7 @@ class ProcessWatch:
         self._on_end()
 
     async def within(self, timeout_ms: int) -> bool:
-        """Whether it is over, as soon as it is, or after this time."""
+        """Wait up to `timeout_ms` for the process to exit. Return True if it has exited."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_ms / 1000):
                 await self.over.wait()
@@ -129,7 +140,7 @@ class ProcessWatch:
                 signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
 
     def resume(self) -> None:
-        """It goes on, should anybody have stopped it."""
+        """Send SIGCONT, in case the process has been stopped."""
         if self._pidfd >= 0:
             with contextlib.suppress(ProcessLookupError):
                 signal.pidfd_send_signal(self._pidfd, signal.SIGCONT)
@@ -141,9 +152,11 @@ class ProcessWatch:
             self._pidfd = -1
 
 
-async def read_pipe(fd: int, kept: bytearray, bytes_max: int) -> None:
-    """All that is written until the last writer closes is in `kept`; of more than `bytes_max` the
-    beginning. The caller closes `fd`."""
+async def read_pipe(fd: int, buffer: bytearray, bytes_max: int) -> None:
+    """Read a pipe until EOF, keeping the first `bytes_max` bytes in `buffer`.
+
+    The caller must close `fd`.
+    """
     loop, ready = asyncio.get_running_loop(), asyncio.Event()
     os.set_blocking(fd, False)
     loop.add_reader(fd, ready.set)
@@ -151,20 +164,20 @@ async def read_pipe(fd: int, kept: bytearray, bytes_max: int) -> None:
         while True:
             await ready.wait()
             ready.clear()
-            if not drain_pipe(fd, kept, bytes_max):
+            if not drain_pipe(fd, buffer, bytes_max):
                 return
     finally:
         loop.remove_reader(fd)
 
 
-def drain_pipe(fd: int, kept: bytearray, bytes_max: int) -> bool:
-    """What is in the pipe now is in `kept`. False: the last writer has closed."""
-    for _ in range(64):  # then others get a turn: a writer may be faster than we are
+def drain_pipe(fd: int, buffer: bytearray, bytes_max: int) -> bool:
+    """Append the pipe's available data to `buffer`. Return False at EOF."""
+    for _ in range(64):  # bounded, so that a fast writer cannot starve the event loop
         try:
             data = os.read(fd, 65536)
         except BlockingIOError:
             return True
         if not data:
             return False
-        kept += data[: max(0, bytes_max - len(kept))]
+        buffer += data[: max(0, bytes_max - len(buffer))]
     return True

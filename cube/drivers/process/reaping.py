@@ -1,9 +1,11 @@
-"""The end of processes whose node was removed from the cluster. Nobody knows that node's data directory:
-what it left is found by its supervisors, each of which has its order in its memory, and by its groups.
+"""Kill the processes of nodes that were removed from the cluster.
 
-An order is believed only of a process of our own user in our own pid namespace: another could make one up
-to have things killed.
-Nothing of what it says is followed but the names, and those only to groups of the node they name.
+The data directory of a removed node is unknown. Its processes are found through their supervisors,
+each of which keeps its launch order in memory, and through its cgroups.
+
+An order is trusted only if the process runs as the agent's user and in the agent's pid namespace,
+because any other process could forge one to get processes killed. Only the ids in an order are
+used, and only to find the cgroups of the node that it names.
 """
 
 from __future__ import annotations
@@ -37,14 +39,14 @@ from cube.model.ids import ClusterId, NodeId, TaskId
 
 LOG = logging.getLogger(__name__)
 
-ORDER_LINK = "/memfd:cube-order"  # what a supervisor's descriptor 0 is called in /proc
-ORDER_BYTES_MAX = 8 << 20  # more than a kernel takes as words and environment of a command
-ROUNDS = 250  # × 20 ms: what survives 5 s of KILL hangs in the kernel
-ROUND_S = 0.02
+ORDER_LINK = "/memfd:cube-order"  # link target of a supervisor's descriptor 0 in /proc
+ORDER_BYTES_MAX = 8 << 20  # above the kernel's limit for argv plus environment
+KILL_ROUNDS = 250  # × 20 ms; a process that survives 5 s of SIGKILL is stuck in the kernel
+KILL_INTERVAL_S = 0.02
 
 
 class LiveAttempt(msgspec.Struct, frozen=True):
-    """An attempt with a living supervisor."""
+    """An attempt whose supervisor is still running."""
 
     node_id: NodeId
     task_id: TaskId
@@ -54,21 +56,24 @@ class LiveAttempt(msgspec.Struct, frozen=True):
 
 
 def reap(cluster_id: ClusterId, removed: Set[NodeId], groups: Cgroups) -> int:
-    """Nothing of these nodes of this cluster runs, and their groups are gone. How many attempts did."""
-    ended = 0
-    for left in _supervised(cluster_id, removed):
-        names = left.node_id, left.task_id, left.attempt
+    """Kill the removed nodes' processes and delete their cgroups.
+
+    Return the number of attempts that were still running.
+    """
+    killed_count = 0
+    for live_attempt in _find_live_attempts(cluster_id, removed):
+        names = live_attempt.node_id, live_attempt.task_id, live_attempt.attempt
         LOG.warning("process_reaped node=%s task=%s attempt=%d", *names)
-        _end(left, groups)
-        ended += 1
+        _kill_attempt(live_attempt, groups)
+        killed_count += 1
     for node_id in removed:
-        ended += _end_groups(groups.homes_of(node_id))
-    return ended
+        killed_count += _kill_cgroups(groups.homes_of(node_id))
+    return killed_count
 
 
-def _supervised(cluster_id: ClusterId, removed: Set[NodeId]) -> Iterator[LiveAttempt]:
-    for pid, seen in all_stats().items():
-        order = None if is_dead(seen[0]) else _order_of(pid)
+def _find_live_attempts(cluster_id: ClusterId, removed: Set[NodeId]) -> Iterator[LiveAttempt]:
+    for pid, proc_stat in all_stats().items():
+        order = None if is_dead(proc_stat[0]) else _read_order(pid)
         if order is None:
             continue
         task_id, attempt = first(order, "task_id"), first(order, "attempt")
@@ -76,11 +81,15 @@ def _supervised(cluster_id: ClusterId, removed: Set[NodeId]) -> Iterator[LiveAtt
             continue
         node_id = NodeId(first(order, "node_id"))
         if node_id in removed and SAFE_ID.fullmatch(task_id) and attempt.isdecimal():
-            yield LiveAttempt(node_id, TaskId(task_id), int(attempt), pid, seen[3])
+            yield LiveAttempt(node_id, TaskId(task_id), int(attempt), pid, proc_stat[3])
 
 
-def _order_of(pid: int) -> Order | None:
-    """None: it is no supervisor's, or a container's, whose root is our own user where we are root."""
+def _read_order(pid: int) -> Order | None:
+    """Return the launch order of a supervisor, or None if the process is not a trusted one.
+
+    Processes in containers are ignored: if the agent runs as root, a container's root user has the
+    same uid.
+    """
     link = f"/proc/{pid}/fd/0"
     try:
         if os.stat(f"/proc/{pid}").st_uid != os.geteuid():
@@ -89,9 +98,9 @@ def _order_of(pid: int) -> Order | None:
             return None
         if not os.readlink(link).startswith(ORDER_LINK):
             return None
-        if not _is_wholly_ours(pid):
+        if not _has_only_agent_uid(pid):
             return None
-        # By now it may be anything, such as a pipe that nobody writes to.
+        # The descriptor may have been replaced by now, e.g. by a pipe that would block forever.
         fd = os.open(link, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)
     except OSError:
         return None
@@ -106,36 +115,48 @@ def _order_of(pid: int) -> Order | None:
         os.close(fd)
 
 
-def _is_wholly_ours(pid: int) -> bool:
-    """Also by who started it: a program that is root for everybody has what its caller gave it."""
+def _has_only_agent_uid(pid: int) -> bool:
+    """Return True if all uids of the process, including the real one, are the agent's.
+
+    A setuid-root program inherits its descriptors from an unprivileged caller.
+    """
     for line in read_text(f"/proc/{pid}/status").splitlines():
         if line.startswith("Uid:"):
             return {int(uid) for uid in line.split()[1:]} == {os.geteuid()}
     return False
 
 
-def _end(left: LiveAttempt, groups: Cgroups) -> None:
-    """The command and all below it are dead; their supervisor has seen that and ended, or was killed.
-    It is killed last: while it lives it takes in what daemonises itself."""
-    name = group_name((left.task_id, left.attempt))
-    directories = [str(home / name) for home in groups.homes_of(left.node_id)]
-    supervisor = left.supervisor_pid, left.supervisor_start_time
-    _ = send_signal(*supervisor, signal.SIGCONT)  # should anybody have stopped it
-    for _ in range(ROUNDS):
+def _kill_attempt(live_attempt: LiveAttempt, groups: Cgroups) -> None:
+    """Kill an attempt's command and its descendants, and wait for the supervisor to exit.
+
+    A stuck supervisor is killed last, because it adopts daemonised processes while it runs.
+    """
+    name = group_name((live_attempt.task_id, live_attempt.attempt))
+    directories = [str(home / name) for home in groups.homes_of(live_attempt.node_id)]
+    supervisor = live_attempt.supervisor_pid, live_attempt.supervisor_start_time
+    _ = send_signal(*supervisor, signal.SIGCONT)  # in case the supervisor was stopped
+    for _ in range(KILL_ROUNDS):
         if not is_process(*supervisor):
             break
-        kill_round(task_pids(left.supervisor_pid, 0, directories), directories)
-        time.sleep(ROUND_S)
+        kill_round(task_pids(live_attempt.supervisor_pid, 0, directories), directories)
+        time.sleep(KILL_INTERVAL_S)
     else:
-        LOG.error("process_supervisor_stuck task=%s attempt=%d", left.task_id, left.attempt)
+        LOG.error(
+            "process_supervisor_stuck task=%s attempt=%d",
+            live_attempt.task_id,
+            live_attempt.attempt,
+        )
         _ = send_signal(*supervisor, signal.SIGKILL)
     if not directories:
-        kill_marked(left.task_id)
+        kill_marked(live_attempt.task_id)
 
 
-def _end_groups(homes: list[Path]) -> int:
-    """What has lost its supervisor is in groups that are called as attempts are."""
-    ended = 0
+def _kill_cgroups(homes: list[Path]) -> int:
+    """Kill unsupervised processes in attempts' cgroups, and delete the cgroups.
+
+    Return the number of cgroups that still had processes.
+    """
+    killed_count = 0
     for home in homes:
         try:
             names = [entry.name for entry in os.scandir(home) if entry.is_dir()]
@@ -146,13 +167,13 @@ def _end_groups(homes: list[Path]) -> int:
             if not SAFE_ID.fullmatch(task_id) or not number.isdecimal():
                 continue
             directory = str(home / name)
-            for turn in range(ROUNDS):
+            for turn in range(KILL_ROUNDS):
                 pids = cgroup_pids([directory])
                 if not pids:
                     break
-                ended += turn == 0
+                killed_count += turn == 0
                 kill_round(pids, [directory])
-                time.sleep(ROUND_S)
+                time.sleep(KILL_INTERVAL_S)
             remove_cgroups([directory])
         remove_cgroups([str(home)])
-    return ended
+    return killed_count

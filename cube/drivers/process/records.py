@@ -1,16 +1,16 @@
-"""What is on disk of an attempt, and what it means. The supervisor writes, the agent reads.
+"""The on-disk records of an attempt, which the supervisor writes and the agent reads.
 
-<directory>/<task id>/                 one directory per task
-    logs/                              output of all attempts: output.py, log_files.py
-    work/                              the working directory, kept across attempts
-    attempts/<n>/claim.json            who supervises it; made once, whole, by whoever comes first
-    attempts/<n>/run.json              the command's process; there before the command does anything
-    attempts/<n>/verdict.json  why it was ended from outside, when there is more to say than its code
-    attempts/<n>/exit.json             how it ended
-    attempts/<n>/supervisor.log        empty, unless a supervisor itself went wrong
+    <directory>/<task id>/           one directory per task
+        logs/                        output of all attempts (output.py, log_files.py)
+        work/                        working directory, kept across attempts
+        attempts/<n>/claim.json      the supervisor; created atomically, first writer wins
+        attempts/<n>/run.json        the command's process; written before the command runs
+        attempts/<n>/verdict.json    why it was killed, if the exit code does not explain it
+        attempts/<n>/exit.json       how the attempt ended
+        attempts/<n>/supervisor.log  empty unless the supervisor itself failed
 
-Every file is written whole under another name first, so that only a crash of the host can leave
-half of one: such a file reads as absent.
+Every file is first written under a temporary name, so only a host crash can leave a partial file. A
+partial file is treated as missing.
 """
 
 from __future__ import annotations
@@ -22,10 +22,11 @@ from typing import TypeVar
 import msgspec
 
 from cube.drivers.process.wire import VERSION
-from cube.host.descriptors import is_lack
+from cube.host.descriptors import is_resource_exhaustion
 from cube.model.ids import TaskId
 
-# One path component, never a dot name: ids come from the cluster's state, not from us.
+# Matches a single path component other than "." or "..". Ids come from the cluster state, so they
+# are validated before use in a path.
 SAFE_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,127}")
 
 
@@ -48,8 +49,12 @@ class Run(msgspec.Struct, frozen=True):
 
 
 class Exit(msgspec.Struct, frozen=True):
-    """`failure` is a DriverFailed code: the command was never run, and `message` says why.
-    `reason` says why the exit code is not known. `interrupted`: who else ended it, for people."""
+    """The record of how an attempt ended.
+
+    If the command never ran, `failure` is a DriverFailed code and `message` explains it. `reason`
+    explains a missing exit code. `interrupted` is a human-readable description of the outside event
+    that stopped the command.
+    """
 
     version: int
     exit_code: int | None
@@ -63,7 +68,7 @@ class Exit(msgspec.Struct, frozen=True):
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """Written before the KILL that it explains."""
+    """The reason for killing an attempt, recorded before SIGKILL is sent."""
 
     version: int
     reason: str
@@ -74,12 +79,15 @@ R = TypeVar("R", Claim, Run, Exit, Verdict)
 
 
 def read_record(path: Path, kind: type[R]) -> R | None:
-    """None: there is none that can be understood. Raises OSError when this process lacks descriptors or
-    memory to look: nothing may be taken for absent then."""
+    """Read a record, or return None if it is missing, corrupt or of a newer version.
+
+    Raise OSError if this process is out of descriptors or memory, because the record may still
+    exist in that case.
+    """
     try:
         record = msgspec.json.decode(path.read_bytes(), type=kind)
     except OSError as error:
-        if is_lack(error):
+        if is_resource_exhaustion(error):
             raise
         return None
     except msgspec.DecodeError:
@@ -88,7 +96,7 @@ def read_record(path: Path, kind: type[R]) -> R | None:
 
 
 class TaskPaths:
-    """Where a task's things are. The id has been checked: nothing of it leads elsewhere."""
+    """The paths of a task's files. The task id is validated to prevent path traversal."""
 
     def __init__(self, directory: Path, task_id: TaskId) -> None:
         assert SAFE_ID.fullmatch(task_id), task_id
@@ -101,7 +109,7 @@ class TaskPaths:
         return self.attempts / str(number)
 
     def numbers(self) -> list[int]:
-        """The attempts that something is known of, in order."""
+        """Return the sorted numbers of the attempts that have a directory."""
         try:
             names = [entry.name for entry in self.attempts.iterdir()]
         except (FileNotFoundError, NotADirectoryError):

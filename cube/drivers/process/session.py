@@ -1,4 +1,4 @@
-"""cube.ports.session.Session for plain processes: pipes, or a terminal of its own."""
+"""Exec sessions (cube.ports.session.Session) for plain processes, over pipes or a terminal."""
 
 from __future__ import annotations
 
@@ -19,17 +19,18 @@ from cube.drivers.process.wire import Order
 from cube.model.sessions import ExecOrder, ExecOutput
 from cube.ports.session import CLOSE_GRACE_MS
 
-READ_BYTES = 32 * 1024  # of output at a time
-PIPE_BYTES = 256 * 1024  # then the command waits: on a busy host, fewer turns of four processes
-END_OF_TRANSMISSION = b"\x04"  # ^D: on a terminal, the end of input
+READ_BYTES = 32 * 1024  # maximum size of one read of output
+# Writes block beyond this size. A large pipe saves context switches on a busy host.
+PIPE_BYTES = 256 * 1024
+END_OF_TRANSMISSION = b"\x04"  # ^D, which signals end of input on a terminal
 
 
 def open_session(task_order: Order, order: ExecOrder, label: str) -> ProcessSession:
-    """The command runs beside the task whose order this is. Raises OSError."""
-    more = [("env", os.fsencode(f"TERM={order.term}"))] if order.tty and order.term else []
+    """Start an exec command in the task that `task_order` describes. May raise OSError."""
+    extra_fields = [("env", os.fsencode(f"TERM={order.term}"))] if order.tty and order.term else []
     if order.tty:
-        more.append(("tty", b"1"))
-    packed = beside_order(task_order, order.argv, "attached", more)
+        extra_fields.append(("tty", b"1"))
+    packed = beside_order(task_order, order.argv, "attached", extra_fields)
     if order.tty:
         return _on_terminal(packed, task_order, order, label)
     return _on_pipes(packed, label)
@@ -53,7 +54,7 @@ def _on_terminal(packed: bytes, task_order: Order, order: ExecOrder, label: str)
 def _on_pipes(packed: bytes, label: str) -> ProcessSession:
     ins, outs, errs = os.pipe(), os.pipe(), os.pipe()
     for pipe in (ins, outs):
-        with contextlib.suppress(OSError):  # a user may have as many as the host allows
+        with contextlib.suppress(OSError):  # the host limits pipe memory per user
             fcntl.fcntl(pipe[0], fcntl.F_SETPIPE_SZ, PIPE_BYTES)
     try:
         pid = spawn(packed, outs[1], errs[1], label, ins[0])
@@ -73,26 +74,30 @@ def _set_size(fd: int, rows: int, columns: int) -> None:
 
 
 class ProcessSession:
-    """Owns the descriptors and the watch over its child, which leads a session of its own."""
+    """An exec session, which owns the descriptors and the exit watcher of a child process.
+
+    The child is the leader of a new POSIX session.
+    """
 
     def __init__(self, pid: int, stdin: int, outs: dict[int, str], *, is_terminal: bool) -> None:
         self._pid, self._started = pid, start_time(pid)
         self._stdin, self._outs, self._is_terminal = stdin, dict(outs), is_terminal
         self._open = {stdin, *outs}
         self._loop = asyncio.get_running_loop()
-        self._stirred = asyncio.Event()  # output(): something may be there to read
-        self._room = asyncio.Event()  # write(): something may fit
+        self._readable = asyncio.Event()  # wakes output() when data may be ready
+        self._writable = asyncio.Event()  # wakes write() when the pipe may have space
         for fd in self._open:
             os.set_blocking(fd, False)
-        self._watch = ProcessWatch(os.pidfd_open(pid), self._ended)
+        self._watch = ProcessWatch(os.pidfd_open(pid), self._on_exit)
 
-    def _ended(self) -> None:
-        self._stirred.set()
-        self._room.set()
+    def _on_exit(self) -> None:
+        self._readable.set()
+        self._writable.set()
 
     async def output(self) -> AsyncIterator[ExecOutput]:
         while True:
-            is_over = self._watch.over.is_set()  # before the look: what it wrote is there by now
+            # Check for exit before reading, so that the final output is not missed.
+            is_over = self._watch.over.is_set()
             found = False
             for fd, stream in list(self._outs.items()):
                 data = self._read(fd)
@@ -102,31 +107,34 @@ class ProcessSession:
             if not found and is_over:
                 return
             if not found:
-                await self._something()
+                await self._wait_readable()
 
     def _read(self, fd: int) -> bytes:
-        """Empty: nothing now; at its end the descriptor is not looked at any more."""
+        """Read the available output, or return b"" if there is none. Stop polling `fd` at EOF."""
         try:
             data = os.read(fd, READ_BYTES)
         except BlockingIOError:
             return b""
-        except OSError:  # a terminal that nobody has open any more
+        except OSError:  # the other side of the terminal was closed
             data = b""
         if not data:
             del self._outs[fd]
         return data
 
-    async def _something(self) -> None:
-        """There may be output, or the end. Descriptors are watched no longer than this: what is not
-        taken must not wake anybody."""
-        self._stirred.clear()
+    async def _wait_readable(self) -> None:
+        """Wait until output may be available or the process has exited.
+
+        Descriptors are watched only during the wait, so unread output cannot keep waking the event
+        loop.
+        """
+        self._readable.clear()
         if self._watch.over.is_set():
             return
         watched = list(self._outs)
         for fd in watched:
-            self._loop.add_reader(fd, self._stirred.set)
+            self._loop.add_reader(fd, self._readable.set)
         try:
-            await self._stirred.wait()
+            await self._readable.wait()
         finally:
             for fd in watched:
                 self._loop.remove_reader(fd)
@@ -137,15 +145,15 @@ class ProcessSession:
             try:
                 view = view[os.write(self._stdin, view) :]
             except BlockingIOError:
-                await self._until_room()
-            except OSError:  # it has closed its input
+                await self._wait_writable()
+            except OSError:  # the command closed its stdin
                 return
 
-    async def _until_room(self) -> None:
-        self._room.clear()
-        self._loop.add_writer(self._stdin, self._room.set)
+    async def _wait_writable(self) -> None:
+        self._writable.clear()
+        self._loop.add_writer(self._stdin, self._writable.set)
         try:
-            await self._room.wait()
+            await self._writable.wait()
         finally:
             self._loop.remove_writer(self._stdin)
 
@@ -166,7 +174,7 @@ class ProcessSession:
 
     async def close(self) -> None:
         for fd in list(self._open):
-            self._close_fd(fd)  # of a terminal: whoever is on it is hung up
+            self._close_fd(fd)  # closing a terminal sends SIGHUP to its processes
         if not self._watch.over.is_set():
             await asyncio.to_thread(signal_session, self._pid, self._started, signal.SIGHUP)
             if not await self._watch.within(CLOSE_GRACE_MS):
@@ -178,7 +186,7 @@ class ProcessSession:
         return self._watch.over.is_set()
 
     def kill(self) -> None:
-        """All of it, now: the task beside which it was has ended."""
+        """Kill all of the session's processes immediately, because its task has exited."""
         if not self.is_over:
             signal_session(self._pid, self._started, signal.SIGKILL)
 
@@ -189,5 +197,5 @@ class ProcessSession:
             self._loop.remove_reader(fd)
             self._loop.remove_writer(fd)
             os.close(fd)
-            self._stirred.set()
-            self._room.set()
+            self._readable.set()
+            self._writable.set()

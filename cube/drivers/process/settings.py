@@ -1,4 +1,4 @@
-"""What a node's configuration says of its processes: [drivers.process], [logs]."""
+"""Process driver settings, from [drivers.process] and [logs] in the node configuration."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from cube.model.security.privileges import (
     ACCOUNTS_DEFAULT,
     USERS_DEFAULT,
     account_range,
-    process_words,
+    allowed_process_privileges,
 )
 
 CGROUP_ROOT = "/sys/fs/cgroup"
@@ -17,24 +17,29 @@ CGROUP_PARENT = "cube"
 
 
 class ProcessSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Disk for output: 2 streams × log_segments × log_segment_bytes a task (and 1/8 for times)."""
+    """The settings of the process driver.
+
+    Each task's logs use up to 2 streams × log_segments × log_segment_bytes of disk, plus 1/8 for
+    timestamps.
+    """
 
     log_segment_bytes: int = 10 * 1024 * 1024
     log_segments: int = 2
     cgroup_root: str = CGROUP_ROOT
-    cgroup_parent: str = CGROUP_PARENT  # a group of this name below each hierarchy's root
-    allow: tuple[str, ...] = ()  # of cube.model.security.privileges.PROCESS_ALLOW_WORDS
-    users: tuple[str, ...] = USERS_DEFAULT  # whom tasks may name, under an agent that is root
-    user: str = ""  # of tasks that name none; empty: each has an account of its own
-    accounts: tuple[int, int] = account_range(ACCOUNTS_DEFAULT)  # from which to which, for those
-    claims: str = CLAIMS  # the directory in which the agents of a host agree on them
-    closed: str = ""  # why no new tasks are taken; empty: they are
-    files_max: int = 0  # soft limit of tasks that ask for none; 0: the agent's own
-    disk_look_ms: int = 10_000  # between two looks at what a task keeps in its directory, at least
-    # Between two looks for processes that were killed for want of memory.
+    cgroup_parent: str = CGROUP_PARENT  # parent cgroup below each hierarchy's root
+    allow: tuple[str, ...] = ()  # values from cube.model.security.privileges.PROCESS_ALLOW_WORDS
+    users: tuple[str, ...] = USERS_DEFAULT  # users that tasks may request if the agent runs as root
+    user: str = ""  # default user of tasks; if empty, each task gets its own account
+    # first and last uid of per-task accounts
+    accounts: tuple[int, int] = account_range(ACCOUNTS_DEFAULT)
+    claims: str = CLAIMS  # directory where the agents on a host reserve per-task uids
+    closed: str = ""  # reason for rejecting new tasks; empty if they are accepted
+    files_max: int = 0  # default soft limit on open files; 0 inherits the agent's
+    disk_look_ms: int = 10_000  # minimum interval between checks of a task's disk usage
+    # Interval between checks for OOM-killed processes.
     memory_look_ms: int = 5_000
 
     @property
     def words(self) -> tuple[str, ...]:
-        """See process_words."""
-        return process_words(self.allow, self.users, self.user)
+        """Return the privileges that this node allows; see `allowed_process_privileges`."""
+        return allowed_process_privileges(self.allow, self.users, self.user)

@@ -1,4 +1,4 @@
-"""Starting supervisors, and commands beside tasks. No process is ever started by a shell."""
+"""Spawn supervisors and exec commands, always without a shell."""
 
 from __future__ import annotations
 
@@ -11,18 +11,23 @@ import cube
 from cube.drivers.process.command import STDIN_FD
 from cube.drivers.process.supervisor import BOOTSTRAP
 
-# Found once: an upgrade of the files must not change what a running agent starts.
+# Resolved at import, so that upgrading the package does not change the code that a running agent
+# spawns.
 PACKAGE_ROOT = str(Path(cube.__file__).parent.parent)
-# What the agent ignores, its tasks need not: a shell's `cube agent &` ignores SIGINT and SIGQUIT.
-RESET = tuple(sorted(signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}))
+# Tasks must not inherit ignored signals. For example, `cube agent &` in a shell ignores SIGINT and
+# SIGQUIT.
+SIGNALS_TO_RESET = tuple(sorted(signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}))
 
 
 def spawn(order: bytes, out: int, err: int, label: str, stdin: int | None = None) -> int:
-    """The pid of a new supervisor in a session of its own: a child of ours, to be reaped by a ProcessWatch.
-    It has the order as its descriptor 0, and nothing else of ours but `out` and `err`, and `stdin`
-    as its descriptor 3. `label` shows in the host's process list."""
+    """Spawn a supervisor in a new POSIX session and return its pid.
+
+    The caller must reap the child with a ProcessWatch. The child inherits only the order
+    (descriptor 0), `out`, `err` and `stdin` (descriptor 3). `label` appears in the host's process
+    list.
+    """
     order_fd = os.memfd_create("cube-order")
-    given = [] if stdin is None else [(os.POSIX_SPAWN_DUP2, stdin, STDIN_FD)]
+    stdin_actions = [] if stdin is None else [(os.POSIX_SPAWN_DUP2, stdin, STDIN_FD)]
     try:
         _write_all(order_fd, order)
         return os.posix_spawn(
@@ -33,11 +38,11 @@ def spawn(order: bytes, out: int, err: int, label: str, stdin: int | None = None
                 (os.POSIX_SPAWN_DUP2, order_fd, 0),
                 (os.POSIX_SPAWN_DUP2, out, 1),
                 (os.POSIX_SPAWN_DUP2, err, 2),
-                *given,  # last: the number may be that of one before
+                *stdin_actions,  # last, as it may overwrite a source descriptor above
             ],
             setsid=True,
             setsigmask=(),
-            setsigdef=RESET,
+            setsigdef=SIGNALS_TO_RESET,
         )
     finally:
         os.close(order_fd)

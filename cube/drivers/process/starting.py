@@ -1,4 +1,4 @@
-"""What is there before an attempt's supervisor is, and the start of that."""
+"""Prepare an attempt's directories and cgroups, and start its supervisor."""
 
 from __future__ import annotations
 
@@ -16,26 +16,26 @@ from cube.drivers.process.settings import ProcessSettings
 from cube.drivers.process.spawning import spawn
 from cube.drivers.process.users import ROOT, User, own_user, user_of
 from cube.drivers.process.wire import pack
-from cube.drivers.task_files import PASSED_BY_GROUP, PASSED_BY_US, TaskFiles
-from cube.host.trees import give_tree, remove_tree
+from cube.drivers.task_files import TRAVERSE_GROUP, TRAVERSE_OWNER, TaskFiles
+from cube.host.trees import chown_tree, remove_tree
 from cube.model.launch import Launch
 
-LAST_WORDS_BYTES = 2000  # of a supervisor's own log, in an error message
+LOG_TAIL_BYTES = 2000  # how much of the supervisor's log an error message includes
 
 
-def lay_out(
+def prepare_attempt(
     launch: Launch,
     attempts: Attempts,
     files: TaskFiles,
     settings: ProcessSettings,
     lease_file: Path,
 ) -> bytes:
-    """Directories and groups are there; returns the order."""
+    """Create the attempt's directories and cgroups, and return the supervisor's packed order."""
     paths = attempts.paths(launch.task_id)
     attempt_dir = paths.attempt(launch.attempt)
     if attempts.was_over_disk(launch.task_id) and paths.work.exists():
         owner = os.lstat(paths.work).st_uid
-        remove_tree(paths.work)  # with what is in it no attempt could ever run again
+        remove_tree(paths.work)  # Otherwise every later attempt would exceed the disk limit too.
         paths.work.mkdir(mode=0o700)
         os.chown(paths.work, owner, -1)
     for directory, mode in (
@@ -52,9 +52,9 @@ def lay_out(
     if user is not None:
         _make_owner(paths.work, user)
     if user is None:
-        _ = files.write(launch, None, mode=PASSED_BY_US)
+        _ = files.write(launch, None, mode=TRAVERSE_OWNER)
     else:
-        _ = files.write(launch, (user.uid, user.gid), mode=PASSED_BY_GROUP, group=user.gid)
+        _ = files.write(launch, (user.uid, user.gid), mode=TRAVERSE_GROUP, group=user.gid)
     folders = {
         f"CUBE_{kind.value.upper()}S_DIR": str(folder)
         for kind, folder in files.folders(launch).items()
@@ -75,12 +75,15 @@ def lay_out(
 
 
 def _make_owner(work: Path, user: User) -> None:
-    """What is in it from an attempt of another account (an older agent's, or the node's configuration was
-    another one) goes with it."""
+    """Transfer ownership of the working directory and its contents to `user`.
+
+    An earlier attempt may have used another account, under an older agent or a different node
+    configuration.
+    """
     if os.lstat(work).st_uid == user.uid:
         return
     try:
-        give_tree(work, user.uid, user.gid)
+        chown_tree(work, user.uid, user.gid)
     except OSError as error:
         if error.errno != errno.EINVAL:
             raise
@@ -93,7 +96,7 @@ def _make_owner(work: Path, user: User) -> None:
 
 
 def spawn_supervisor(attempts: Attempts, launch: Launch, order: bytes, status_fd: int) -> int:
-    """Its pid. It says one word to `status_fd`."""
+    """Spawn the attempt's supervisor and return its pid. It reports its status on `status_fd`."""
     path = attempts.paths(launch.task_id).attempt(launch.attempt) / "supervisor.log"
     log_fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
     try:
@@ -102,11 +105,11 @@ def spawn_supervisor(attempts: Attempts, launch: Launch, order: bytes, status_fd
         os.close(log_fd)
 
 
-def last_words(attempts: Attempts, identity: Identity) -> str:
-    """Of a supervisor that has ended before it said anything."""
+def early_exit_message(attempts: Attempts, identity: Identity) -> str:
+    """Return the error message for a supervisor that exited before reporting its status."""
     path = attempts.paths(identity[0]).attempt(identity[1]) / "supervisor.log"
     try:
         text = path.read_text(errors="replace")
     except OSError:
         text = ""
-    return f"the supervisor exited at once: {text[-LAST_WORDS_BYTES:] or 'no output'}"
+    return f"the supervisor exited at once: {text[-LOG_TAIL_BYTES:] or 'no output'}"

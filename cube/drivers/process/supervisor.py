@@ -1,22 +1,23 @@
-"""One process per attempt of a task, outside the task's limits, that outlives the agent.
+"""The supervisor, a process that runs one attempt of a task and can outlive the agent.
 
-It claims the attempt (only one supervisor can), starts the command, writes the command's output to bounded
-files, and waits for it to end. Then it kills everything that the command left behind, records how it ended,
-and ends too. The agent learns of that through a pidfd.
+The supervisor runs outside the task's resource limits. It claims the attempt (only one supervisor
+can), starts the command, writes its output to size-limited files and waits for it to exit. It then
+kills any leftover processes, records the result and exits. The agent detects the exit through a
+pidfd.
 
-Run by `python -I -S -c BOOTSTRAP`. Every task pays for it, so it imports only small parts of the standard
-library (no json, re, enum or contextlib: 3 MB of private memory instead of 5) and its sister modules
-command, host, lease, output and wire. It must survive an upgrade of the agent: it imports everything at
-the start, and what it reads and writes is versioned.
+It is run with `python -I -S -c BOOTSTRAP`. Every task has one, so it imports only small parts of
+the standard library (avoiding json, re, enum and contextlib cuts private memory from 5 MB to 3 MB)
+and the sibling modules command, host, lease, output and wire. To survive an agent upgrade, it
+imports everything at startup and uses versioned formats.
 
-File descriptors: 0 is the order, a memfd that stays open, because the agent reads the environment back
-from it and secrets must not touch the disk. 1 is the pipe on which the agent waits for the start. 2 is a
-log for errors of this program itself.
+Descriptor 0 is a memfd with the launch order. It stays open because the agent reads the environment
+back from it, and secrets must not touch the disk. Descriptor 1 is the pipe on which the agent waits
+for the start. Descriptor 2 is the supervisor's own error log.
 """
 
 from __future__ import annotations
 
-# The C half of `signal`: without its enums a supervisor is 0.7 MB smaller and 3 ms faster.
+# Use the C module behind `signal`. Skipping the enums saves 0.7 MB and 3 ms per supervisor.
 import _signal as signal  # type: ignore[import-not-found]
 import os
 import select
@@ -63,24 +64,24 @@ BOOTSTRAP = (
     "import sys; sys.path.insert(0, sys.argv[1]); "
     "from cube.drivers.process.supervisor import main; main()"
 )
-KILL_ROUNDS = 200  # × 1–50 ms: what survives 10 s of KILL hangs in the kernel
-DRAIN_READS_MAX = 64  # 4 MiB: no pipe of an unprivileged user holds more than 1
-RECORD_BYTES = 4096  # one block; JSON does not mind blanks behind it
-MESSAGE_CHARS_MAX = 500  # escaped at worst six bytes each
+KILL_ROUNDS = 200  # × 1–50 ms; a process that survives 10 s of SIGKILL is stuck in the kernel
+DRAIN_READS_MAX = 64  # 4 MiB in total; an unprivileged user's pipe holds at most 1 MiB
+RECORD_BYTES = 4096  # one disk block; JSON allows trailing spaces as padding
+MESSAGE_CHARS_MAX = 500  # each character takes at most six bytes when escaped
 PR_SET_CHILD_SUBREAPER = 36
-# A host that shuts down sends TERM to every process, supervisors too, and KILL 90 s later. A command that
-# ends in between was interrupted, whatever its exit code.
+# On shutdown, the host sends SIGTERM to every process, including supervisors, and SIGKILL 90 s
+# later. A command that exits in between counts as interrupted, regardless of its exit code.
 SHUTDOWN_MS = 100_000
 
 
-# When memory runs out the kernel shall take the task, not who tells of its end: as the kubelet has it
-# for what holds a pod together. Only root may ask for this; what a task has is in its order
-# (cube/host/oom_score.py).
+# The OOM killer should pick the task, not the supervisor that reports its exit. The kubelet uses
+# the same value for a pod's sandbox. Only root can set it. The task's own score is in its launch
+# order (see cube/host/oom_score.py).
 OOM_SCORE_ADJ = b"-998"
 
 
 class Supervisor:
-    """The life of one attempt."""
+    """The supervisor of one attempt, from claiming it to recording its exit."""
 
     def __init__(self, order: Order) -> None:
         self._order = order
@@ -91,47 +92,47 @@ class Supervisor:
         self._streams: dict[int, StreamFiles] = {}
         self._wake_fd = -1
         self._lease = LeaseWatch(order) if "lease_file" in order else None
-        self._told_to_end_ms = -SHUTDOWN_MS  # when TERM came last
+        self._last_sigterm_ms = -SHUTDOWN_MS  # time of the last SIGTERM
 
     def run(self) -> None:
         prctl(PR_SET_CHILD_SUBREAPER, 1)
-        set_oom_score_adj(OOM_SCORE_ADJ_OF_TASKS)  # at least not the agent's
+        set_oom_score_adj(OOM_SCORE_ADJ_OF_TASKS)  # fallback, to avoid inheriting the agent's score
         set_oom_score_adj(OOM_SCORE_ADJ)
         for number in ENDING:
-            signal.signal(number, signal.SIG_IGN)  # it ends with its command, not before
+            signal.signal(number, signal.SIG_IGN)  # never exit before the command does
         signal.signal(signal.SIGTERM, self._on_term)
         if not self._claim():
-            self._tell(b"claimed")
+            self._report_status(b"claimed")
             return
         failure = self._start()
         if failure is not None:
-            code, message, may_pass = failure
-            self._kill_the_rest()  # a child that was not let through its gate, at most
-            self._record_end(None, code, message, may_pass)
+            code, message, is_transient = failure
+            self._kill_leftovers()  # kills the child if it is still waiting to exec
+            self._record_end(None, code, message, is_transient)
             self._finish()
-            self._tell(b"failed")
+            self._report_status(b"failed")
             return
-        self._tell(b"running")
+        self._report_status(b"running")
         exit_code = self._watch()
-        self._kill_the_rest()
+        self._kill_leftovers()
         self._drain()
         self._record_end(exit_code)
         self._finish()
 
     def _on_term(self, *_: object) -> None:
-        self._told_to_end_ms = monotonic_ms()
+        self._last_sigterm_ms = monotonic_ms()
 
     def _interruption(self) -> str:
-        """Who else than the command ends it now; empty: nobody that is known."""
+        """Describe the outside event that is stopping the command, or return "" if there is none."""
         if self._lease is not None and self._lease.is_stopping:
             return "its node had no contact with a leader"
-        is_shut_down = monotonic_ms() - self._told_to_end_ms < SHUTDOWN_MS
+        is_shut_down = monotonic_ms() - self._last_sigterm_ms < SHUTDOWN_MS
         return "its host was shut down" if is_shut_down else ""
 
     def _claim(self) -> bool:
-        me = os.getpid()
+        own_pid = os.getpid()
         write_file(self._reserved, b" " * RECORD_BYTES, os.O_CREAT)
-        is_ours = write_new(
+        is_claimed = write_new(
             self._directory + "/claim.json",
             to_json(
                 {
@@ -141,34 +142,37 @@ class Supervisor:
                     "task_id": first(self._order, "task_id"),
                     "attempt": int(first(self._order, "attempt")),
                     "boot_id": boot_id(),
-                    "supervisor_pid": me,
-                    "supervisor_start_time": start_time(me),
+                    "supervisor_pid": own_pid,
+                    "supervisor_start_time": start_time(own_pid),
                 }
             ),
         )
-        if not is_ours:
+        if not is_claimed:
             os.unlink(self._reserved)
-        return is_ours
+        return is_claimed
 
     def _start(self) -> tuple[str, str, bool] | None:
-        """The command runs; or why not. It is written down before it can do anything: its process
-        waits at a gate, and ends by itself when this one dies before opening it."""
+        """Start the command. Return None on success, or (code, message, is_transient) on failure.
+
+        The child is recorded on disk before it can do anything: it blocks on a gate pipe, and exits
+        if the supervisor dies before opening the gate.
+        """
         outs = [os.pipe(), os.pipe()]
         gate, errors = os.pipe(), os.pipe()
         self._listen_for_children()
-        # What is sent to the command before it can end by it waits until then.
-        before = signal.pthread_sigmask(signal.SIG_BLOCK, ENDING)
+        # Block termination signals until the child has restored their default handlers.
+        old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, ENDING)
         try:
             self._pid = os.fork()
         except OSError as error:
-            signal.pthread_sigmask(signal.SIG_SETMASK, before)
+            signal.pthread_sigmask(signal.SIG_SETMASK, old_mask)
             return "out_of_processes", f"cannot fork: {error.strerror}", True
         if self._pid == 0:
             for number in ENDING:
                 signal.signal(number, signal.SIG_DFL)
-            signal.pthread_sigmask(signal.SIG_SETMASK, before)
-            self._be_the_command(outs[0][1], outs[1][1], gate, errors[1])
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+            signal.pthread_sigmask(signal.SIG_SETMASK, old_mask)
+            self._exec_command(outs[0][1], outs[1][1], gate, errors[1])
+        signal.pthread_sigmask(signal.SIG_SETMASK, old_mask)
         for fd in (outs[0][1], outs[1][1], gate[0], errors[1]):
             os.close(fd)
         self._open_streams(outs[0][0], outs[1][0])
@@ -178,14 +182,14 @@ class Supervisor:
         except OSError as error:
             os.close(gate[1])
             return "limits_not_set", f"cannot join a control group: {error.strerror}", True
-        # Whoever reads of the run signals the session of that name: there must be one.
+        # Wait for the child's setsid(), because readers of run.json signal the session by that pid.
         os.read(errors[0], 1)
         try:
             self._record_run()
         except OSError as error:
             os.close(gate[1])
             return "host_refused", f"{self._directory}: {error.strerror}", True
-        with ignoring(BrokenPipeError):  # it has ended by a signal already
+        with ignoring(BrokenPipeError):  # a signal has already killed the child
             os.write(gate[1], b"!")
         os.close(gate[1])
         report = b""
@@ -194,8 +198,8 @@ class Supervisor:
         os.close(errors[0])
         if not report:
             return None
-        code, message, may_pass = report.decode("utf-8", "replace").split("\0")
-        return code, message, may_pass == "1"
+        code, message, is_transient = report.decode("utf-8", "replace").split("\0")
+        return code, message, is_transient == "1"
 
     def _record_run(self) -> None:
         write_over(
@@ -210,7 +214,7 @@ class Supervisor:
             ),
         )
 
-    def _be_the_command(self, out: int, err: int, gate: tuple[int, int], errors: int) -> None:
+    def _exec_command(self, out: int, err: int, gate: tuple[int, int], errors: int) -> None:
         try:
             signal.set_wakeup_fd(-1)
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
@@ -221,8 +225,10 @@ class Supervisor:
                 os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
                 os.dup2(out, 1)
                 os.dup2(err, 2)
-                code, message, may_pass = become(self._order)
-                os.write(errors, f"{code}\0{message}\0{int(may_pass)}".encode("utf-8", "replace"))
+                code, message, is_transient = become(self._order)
+                os.write(
+                    errors, f"{code}\0{message}\0{int(is_transient)}".encode("utf-8", "replace")
+                )
         finally:
             os._exit(NEVER_STARTED)
 
@@ -250,22 +256,22 @@ class Supervisor:
             status = self._reap()
             if status is not None:
                 return status
-            self._keep_lease()
-            for fd, _ in poll.poll(self._until_look_ms()):
+            self._enforce_lease()
+            for fd, _ in poll.poll(self._poll_timeout_ms()):
                 if fd == self._wake_fd:
-                    self._forget_wake_ups()
+                    self._drain_wakeup_fd()
                 elif not self._copy(fd):
                     poll.unregister(fd)
 
-    def _until_look_ms(self) -> int | None:
+    def _poll_timeout_ms(self) -> int | None:
         return None if self._lease is None else self._lease.due_ms(monotonic_ms())
 
-    def _keep_lease(self) -> None:
-        """A task that needs a lease ends when there is none: with or without an agent."""
+    def _enforce_lease(self) -> None:
+        """Stop the task if its required lease has expired, even if no agent is running."""
         if self._lease is None:
             return
-        what = self._lease.look(monotonic_ms())
-        if what == "stop":
+        action = self._lease.look(monotonic_ms())
+        if action == "stop":
             stop_signal = int(first(self._order, "stop_signal"))
             groups = {self._pid}
             for pid, stat in all_stats().items():
@@ -276,7 +282,7 @@ class Supervisor:
                 for number in (stop_signal, signal.SIGCONT):
                     with ignoring(ProcessLookupError, PermissionError):
                         os.killpg(group, number)
-        elif what == "kill":
+        elif action == "kill":
             kill_round(task_pids(os.getpid(), self._pid, self._cgroups), self._cgroups)
 
     def _reap(self) -> int | None:
@@ -289,13 +295,13 @@ class Supervisor:
                 code = os.waitstatus_to_exitcode(status)
                 return code if code >= 0 else 128 - code
 
-    def _forget_wake_ups(self) -> None:
+    def _drain_wakeup_fd(self) -> None:
         with ignoring(BlockingIOError):
             while os.read(self._wake_fd, 4096):
                 pass
 
     def _copy(self, fd: int) -> bool:
-        """One piece of output is kept. False: there will be no more."""
+        """Copy one chunk of output to the log files. Return False at EOF."""
         try:
             data = os.read(fd, READ_BYTES)
         except BlockingIOError:
@@ -304,20 +310,23 @@ class Supervisor:
             self._streams[fd].write(data, time.time_ns() // 1_000_000)
         return bool(data)
 
-    def _kill_the_rest(self) -> None:
-        """Kill everything that the command started, until the kernel says that no child is left (its
-        orphans became ours) and the cgroups are empty. A look through /proc can miss a new process."""
-        me = os.getpid()
+    def _kill_leftovers(self) -> None:
+        """Kill all processes that the command left behind.
+
+        A scan of /proc can miss a new process, so repeat until the cgroups are empty and the kernel
+        reports no children. Orphans are reparented to the supervisor.
+        """
+        own_pid = os.getpid()
         for turn in range(KILL_ROUNDS):
             if not self._has_children() and not cgroup_pids(self._cgroups):
                 break
-            kill_round(task_pids(me, 0, self._cgroups), self._cgroups)
+            kill_round(task_pids(own_pid, 0, self._cgroups), self._cgroups)
             time.sleep(0.001 if turn < 10 else 0.05)
-        if not self._cgroups:  # commands beside the task were the agent's children, not ours
+        if not self._cgroups:  # exec commands are children of the agent, not the supervisor
             kill_marked(first(self._order, "task_id"))
 
     def _has_children(self) -> bool:
-        """Reap those that have exited; return True if any are left."""
+        """Reap exited children, and return True if any children remain."""
         try:
             while os.waitpid(-1, os.WNOHANG) != (0, 0):
                 pass
@@ -326,7 +335,7 @@ class Supervisor:
         return True
 
     def _drain(self) -> None:
-        """What was written before the end is kept. All writers are dead: reading never waits."""
+        """Copy the remaining output to the logs. All writers have exited, so reads never block."""
         for fd in self._streams:
             for _ in range(DRAIN_READS_MAX):
                 if not self._copy(fd):
@@ -334,9 +343,13 @@ class Supervisor:
             self._streams[fd].close()
 
     def _record_end(
-        self, exit_code: int | None, failure: str = "", message: str = "", may_pass: bool = False
+        self,
+        exit_code: int | None,
+        failure: str = "",
+        message: str = "",
+        is_transient: bool = False,
     ) -> None:
-        """In blocks that were reserved at the start: a full disk does not cost the exit code."""
+        """Write the exit record into preallocated space, so a full disk cannot lose the exit code."""
         record = to_json(
             {
                 "version": VERSION,
@@ -345,7 +358,7 @@ class Supervisor:
                 "finished_at_ms": time.time_ns() // 1_000_000,
                 "failure": failure,
                 "message": message[:MESSAGE_CHARS_MAX],
-                "is_transient": may_pass,
+                "is_transient": is_transient,
                 "interrupted": self._interruption(),
             }
         )
@@ -353,13 +366,13 @@ class Supervisor:
         os.rename(self._reserved, self._directory + "/exit.json")
 
     def _finish(self) -> None:
-        """Nothing is left of it in the kernel."""
+        """Remove the attempt's cgroups."""
         remove_cgroups(self._cgroups)
 
-    def _tell(self, word: bytes) -> None:
-        """The agent that asked knows; when it has died meanwhile, nobody needs to."""
+    def _report_status(self, status: bytes) -> None:
+        """Report the start status to the agent, ignoring the error if the agent has died."""
         with ignoring(BrokenPipeError):
-            os.write(1, word)
+            os.write(1, status)
         os.dup2(2, 1)
 
 
@@ -368,21 +381,25 @@ def monotonic_ms() -> int:
 
 
 def close_from(lowest: int) -> None:
-    """Nothing is open from this descriptor on. Not closerange(): where the kernel has no such call it
-    tries every number up to the limit, of which an agent may have a million."""
+    """Close all descriptors numbered `lowest` or higher.
+
+    os.closerange() is avoided because, without kernel support, it tries every number up to the
+    descriptor limit, which may be a million.
+    """
     for name in os.listdir("/proc/self/fd"):
         if int(name) >= lowest:
-            with ignoring(OSError):  # the one that this list was read from
+            with ignoring(OSError):  # listdir's own descriptor is already closed
                 os.close(int(name))
 
 
 def main() -> None:
-    """Descriptor 0 is the order: what it says has been done. Does not return from an attached one."""
+    """Execute the order on descriptor 0. In attached mode, this never returns."""
     order = unpack(read_all(0))
     mode = first(order, "mode")
     close_from(STDIN_FD + (mode == "attached"))
     if mode == "attached":
-        from cube.drivers.process.attached import run_attached  # none of a supervisor's concern
+        # Imported lazily, because ordinary supervisors do not need it.
+        from cube.drivers.process.attached import run_attached
 
         run_attached(order)
     if mode == "beside":

@@ -1,4 +1,4 @@
-"""What a task uses: from its control groups where it has some, else from its processes."""
+"""Measure a task's resource usage from its cgroups, or from its processes if it has none."""
 
 from __future__ import annotations
 
@@ -13,8 +13,11 @@ TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
 def usage(directories: list[str], pids: Iterable[int], limit_bytes: int, at_ms: int) -> TaskStats:
-    """`pids`: all its processes. Bytes of input and output are those of the processes that live: the
-    host's groups do not all count them. A process has the host's network, so nobody counts that."""
+    """Return the resource usage of the task whose processes are `pids`.
+
+    I/O bytes cover only live processes, because not every host's cgroups count I/O. Network traffic
+    is not measured, because processes share the host's network.
+    """
     alive = list(pids)
     read, written = _io_of(alive)
     cpu_ms = _first(cpu_ms_of(directory) for directory in directories)
@@ -35,7 +38,7 @@ def _first(found: Iterable[int | None]) -> int | None:
 
 
 def cpu_ms_of(directory: str) -> int | None:
-    """Of a control group, since it was made."""
+    """Return the CPU time that a cgroup has used since it was created."""
     nanoseconds = read_text(f"{directory}/cpuacct.usage").strip()
     if nanoseconds.isdigit():
         return int(nanoseconds) // 1_000_000
@@ -44,7 +47,7 @@ def cpu_ms_of(directory: str) -> int | None:
 
 
 def memory_of(directory: str) -> int | None:
-    """Without what the kernel gives back when somebody else wants it, as everybody counts it."""
+    """Return a cgroup's memory usage, excluding reclaimable file cache as other tools do."""
     for name, cache in (
         ("memory.current", "inactive_file"),
         ("memory.usage_in_bytes", "total_inactive_file"),
@@ -57,15 +60,16 @@ def memory_of(directory: str) -> int | None:
 
 def _field(path: str, name: str) -> int | None:
     for line in read_text(path).splitlines():
-        word, _, value = line.partition(" ")
-        if word == name and value.isdigit():
+        key, _, value = line.partition(" ")
+        if key == name and value.isdigit():
             return int(value)
     return None
 
 
 def _cpu_ms_of_process(pid: int) -> int:
     fields = read_text(f"/proc/{pid}/stat").rpartition(")")[2].split()
-    return sum(map(int, fields[11:15])) * 1000 // TICKS_PER_S  # its own, and of children it buried
+    # Include the CPU time of children that the process has reaped.
+    return sum(map(int, fields[11:15])) * 1000 // TICKS_PER_S
 
 
 def _memory_of_process(pid: int) -> int:
@@ -74,9 +78,9 @@ def _memory_of_process(pid: int) -> int:
 
 
 def _io_of(pids: Iterable[int]) -> tuple[int | None, int | None]:
-    """None, None: the kernel tells nobody, or not us."""
+    """Return the bytes read and written, or (None, None) if the counters are unavailable."""
     read = written = 0
-    is_told = False
+    has_counters = False
     for pid in pids:
         lines = dict(
             line.split(": ", 1)
@@ -84,7 +88,7 @@ def _io_of(pids: Iterable[int]) -> tuple[int | None, int | None]:
             if ": " in line
         )
         if "read_bytes" in lines:
-            is_told = True
+            has_counters = True
             read += int(lines["read_bytes"])
             written += int(lines["write_bytes"])
-    return (read, written) if is_told else (None, None)
+    return (read, written) if has_counters else (None, None)

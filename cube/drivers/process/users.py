@@ -1,4 +1,4 @@
-"""Who a task runs as."""
+"""Determine the user account that a task runs as."""
 
 from __future__ import annotations
 
@@ -19,37 +19,40 @@ from cube.model.security.privileges import (
     ANY_USER,
     AS_USER,
     PROCESS_ALLOW_WORDS,
-    asks_as_process,
-    lacking,
-    refusal,
+    denial_message,
+    missing_privileges,
+    required_process_privileges,
 )
 
-ROOT = 0  # the id of the user and of the group that may do everything
+ROOT = 0  # uid and gid of the superuser
 
 
 class User(msgspec.Struct, frozen=True):
     uid: int
     gid: int
-    groups: tuple[int, ...]  # all that it is in, `gid` too
-    home: str  # empty: unknown
-    is_own: bool = False  # the task's alone, and nameless
+    groups: tuple[int, ...]  # all of the user's groups, including `gid`
+    home: str  # empty if unknown
+    is_own: bool = False  # True for an unnamed account dedicated to one task
 
 
 def user_of(launch: Launch, settings: ProcessSettings) -> User | None:
-    """Whom the job names for the task, or the node: `name`, `uid`, `name:group` or `uid:gid`. None: nobody,
-    or the agent's own user. Raises DriverFailed for who is unknown here or not allowed."""
-    asked = launch.user or settings.user
-    if not asked:
+    """Return the user that the job, or else the node configuration, specifies for the task.
+
+    The accepted forms are `name`, `uid`, `name:group` and `uid:gid`. Return None if no user is
+    specified or it is the agent's own. Raise DriverFailed if the user is unknown or not allowed.
+    """
+    requested = launch.user or settings.user
+    if not requested:
         return None
-    user = _look_up(asked)
+    user = _look_up(requested)
     if os.geteuid() != ROOT:
-        if user.uid == os.geteuid() and ":" not in asked:
+        if user.uid == os.geteuid() and ":" not in requested:
             return None
         raise permanent(
-            "user_not_allowed", f"to start tasks as {asked!r}, the agent must run as root"
+            "user_not_allowed", f"to start tasks as {requested!r}, the agent must run as root"
         )
-    if missing := _missing(asked, user, settings):
-        message = f"this node {refusal(missing, 'process')}; user is {asked!r}"
+    if missing := _missing_privileges(requested, user, settings):
+        message = f"this node {denial_message(missing, 'process')}; user is {requested!r}"
         raise permanent("not_allowed", message)
     if not launch.user and ROOT in (user.uid, user.gid):
         raise permanent(
@@ -59,32 +62,35 @@ def user_of(launch: Launch, settings: ProcessSettings) -> User | None:
 
 
 def own_user(work: Path, accounts: Accounts) -> User:
-    """The account of the task that has this directory, which is there. Raises DriverFailed, OSError."""
+    """Return the dedicated account of the task that owns the existing directory `work`.
+
+    May raise DriverFailed or OSError.
+    """
     number = accounts.of(work)
     return User(number, number, (), str(work), is_own=True)
 
 
-def _missing(asked: str, user: User, settings: ProcessSettings) -> tuple[str, ...]:
-    """What this node would have to allow, and does not."""
-    words = settings.words
-    if ROOT in (user.uid, user.gid):  # whatever it is called
-        return lacking(PROCESS_ALLOW_WORDS, ",".join(words))
-    if missing := lacking(asks_as_process(asked), ",".join(words)):
+def _missing_privileges(requested: str, user: User, settings: ProcessSettings) -> tuple[str, ...]:
+    """Return the privileges that running as `user` requires but this node does not allow."""
+    allowed = settings.words
+    if ROOT in (user.uid, user.gid):  # root under any name
+        return missing_privileges(PROCESS_ALLOW_WORDS, ",".join(allowed))
+    if missing := missing_privileges(required_process_privileges(requested), ",".join(allowed)):
         return missing
     first, last = settings.accounts
-    # These ids are, or will be, another task's.
+    # These ids are reserved for other tasks.
     if any(first <= number <= last or number == PROXY_UID for number in (user.uid, user.gid)):
-        return lacking(PROCESS_ALLOW_WORDS, ",".join(words))
+        return missing_privileges(PROCESS_ALLOW_WORDS, ",".join(allowed))
     is_named = any(
-        word in words for word in (AS_USER + asked, AS_USER + ANY_USER, *PROCESS_ALLOW_WORDS)
+        word in allowed for word in (AS_USER + requested, AS_USER + ANY_USER, *PROCESS_ALLOW_WORDS)
     )
-    if is_named or user.gid in _look_up(asked.partition(":")[0]).groups:
+    if is_named or user.gid in _look_up(requested.partition(":")[0]).groups:
         return ()
-    return (AS_USER + asked,)  # the account is allowed, and not in this group
+    return (AS_USER + requested,)  # the user is allowed but is not a member of this group
 
 
-def _look_up(asked: str) -> User:
-    name, _, group = asked.partition(":")
+def _look_up(requested: str) -> User:
+    name, _, group = requested.partition(":")
     try:
         entry = pwd.getpwuid(int(name)) if name.isdigit() else pwd.getpwnam(name)
     except (KeyError, OverflowError):

@@ -1,6 +1,6 @@
-"""What supervisor and driver say to each other: the order, and the records of an attempt.
+"""The formats shared by supervisor and driver: the launch order and an attempt's records.
 
-Stdlib only: supervisors import it (see supervisor.py).
+Supervisors import this module, so it uses only the standard library (see supervisor.py).
 """
 
 from __future__ import annotations
@@ -8,14 +8,14 @@ from __future__ import annotations
 import errno
 import os
 
-VERSION = 1  # of every record; a supervisor may be older than the agent that reads it
+VERSION = 1  # record format version; a supervisor may be older than the agent
 READ_BYTES = 64 * 1024  # a pipe's default capacity
 
 Order = dict[str, list[bytes]]
 
 
 class ignoring:  # noqa: N801 - used as contextlib.suppress is, which costs each supervisor 3 ms
-    """contextlib.suppress, without what contextlib imports."""
+    """A replacement for contextlib.suppress that avoids the cost of importing contextlib."""
 
     def __init__(self, *kinds: type[BaseException]) -> None:
         self._kinds = kinds
@@ -28,7 +28,7 @@ class ignoring:  # noqa: N801 - used as contextlib.suppress is, which costs each
 
 
 def pack(fields: list[tuple[str, bytes]]) -> bytes:
-    """`key=value` fields, each ended by NUL, which neither argv nor an environment can contain."""
+    """Encode `key=value` fields, each terminated by NUL, which argv and environments cannot hold."""
     return b"".join(key.encode() + b"=" + value + b"\0" for key, value in fields)
 
 
@@ -45,7 +45,7 @@ def first(order: Order, key: str) -> str:
 
 
 def read_all(fd: int) -> bytes:
-    """The whole of a seekable file, whatever its position."""
+    """Read a whole seekable file, regardless of its current offset."""
     parts, offset = [], 0
     while part := os.pread(fd, READ_BYTES, offset):
         parts.append(part)
@@ -54,7 +54,7 @@ def read_all(fd: int) -> bytes:
 
 
 def to_json(record: dict[str, str | int | bool | None]) -> bytes:
-    """A flat object. Text that is not ASCII is shown escaped: it is for people."""
+    """Encode a flat object as JSON. Non-ASCII text is backslash-escaped, as only humans read it."""
     return b"{" + b",".join(quote(k) + b":" + _value(v) for k, v in record.items()) + b"}"
 
 
@@ -76,23 +76,23 @@ def quote(text: str) -> bytes:
 
 
 def write_new(path: str, content: bytes) -> bool:
-    """The file exists with this content, whole; False when there was one already."""
-    draft = f"{path}.{os.getpid()}"
-    write_file(draft, content, os.O_CREAT | os.O_TRUNC)
+    """Create a file atomically. Return False if it already exists."""
+    temp_path = f"{path}.{os.getpid()}"
+    write_file(temp_path, content, os.O_CREAT | os.O_TRUNC)
     try:
-        os.link(draft, path)
+        os.link(temp_path, path)
     except FileExistsError:
         return False
     finally:
-        os.unlink(draft)
+        os.unlink(temp_path)
     return True
 
 
 def write_over(path: str, content: bytes) -> None:
-    """The file has this content: readers see the old one or the new one."""
-    draft = f"{path}.{os.getpid()}"
-    write_file(draft, content, os.O_CREAT | os.O_TRUNC)
-    os.rename(draft, path)
+    """Replace a file atomically, so that readers see either the old or the new content."""
+    temp_path = f"{path}.{os.getpid()}"
+    write_file(temp_path, content, os.O_CREAT | os.O_TRUNC)
+    os.rename(temp_path, path)
 
 
 def write_file(path: str, content: bytes, flags: int = 0) -> None:

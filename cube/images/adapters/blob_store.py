@@ -1,7 +1,7 @@
-"""ports.blob_parts.BlobStore: one file a blob in a directory of the agent's own.
+"""A ports.blob_parts.BlobStore that keeps each blob in a file in a private directory.
 
-All that touches the disk runs on threads of this module: a disk that hangs holds up neither the loop nor
-what else the agent does on threads.
+All disk I/O runs in a dedicated thread pool, so a hung disk blocks neither the event loop nor the
+agent's other threads.
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ from cube.model.units import format_size
 from cube.ports.blob_parts import DiskFailed
 from cube.ports.blobs import PIECE_BYTES
 
-THREADS = 4  # a disk does not get faster with more
-# Written, but not on the disk: a sync of the Raft log may have to wait for twice as much, and no more.
+THREADS = 4  # more threads would not make the disk faster
+# Sync after this many bytes. An fsync of the Raft log then waits for at most twice this much data.
 UNSYNCED_BYTES = 32 << 20
-SLOWLY_BYTES_PER_S = 32 << 20  # what is read again only to be sure of it
-ARRIVING, DAMAGED = "arriving", "damaged"  # directories beside the blobs
+SLOWLY_BYTES_PER_S = 32 << 20  # rate limit for re-verifying stored blobs
+ARRIVING, DAMAGED = "arriving", "damaged"  # subdirectories of the blob directory
 _NAME = re.compile(r"[0-9a-f]{64}")
 _FILE = os.O_CLOEXEC | os.O_NOFOLLOW
-_NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
+_NO_SPACE_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 _PREFIX = "sha256:"
 
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
-class Look(NamedTuple):
-    """Of a file: whoever changes its bytes changes one of these."""
+class FileFingerprint(NamedTuple):
+    """The file metadata that reveals whether a file's contents have changed."""
 
     size_bytes: int
     modified_ns: int
@@ -48,14 +48,17 @@ class Look(NamedTuple):
     inode: int
 
 
-def _look(fd: int) -> Look:
+def _fingerprint(fd: int) -> FileFingerprint:
     found = os.fstat(fd)
-    return Look(found.st_size, found.st_mtime_ns, found.st_ctime_ns, found.st_ino)
+    return FileFingerprint(found.st_size, found.st_mtime_ns, found.st_ctime_ns, found.st_ino)
 
 
 class FileBlobs:
-    """`free_bytes` of a path. Writing stops while less than `free_min_bytes` would be left: the Raft log is
-    on the same disk, and an agent cannot live without that."""
+    """A blob store in a local directory.
+
+    `free_bytes` returns the free space at a path. Writes fail if they would leave less than
+    `free_min_bytes`, because the agent needs the same disk for its Raft log.
+    """
 
     def __init__(
         self, directory: Path, free_min_bytes: int, free_bytes: Callable[[str], int | None]
@@ -66,7 +69,8 @@ class FileBlobs:
         self._pool = ThreadPoolExecutor(THREADS, thread_name_prefix="blobs")
         self._is_open = False
         self._sizes: dict[str, int] = {}
-        self._right: dict[str, Look] = {}  # whose bytes were right when the file looked like this
+        # file fingerprint at the last successful hash check, by digest
+        self._verified: dict[str, FileFingerprint] = {}
 
     async def run(
         self,
@@ -74,9 +78,11 @@ class FileBlobs:
         undo: Callable[[T], None] | None = None,
         stop: threading.Event | None = None,
     ) -> T:
-        """On a thread. It ends before this does, whoever is cancelled: descriptors are closed after it.
-        `undo`: what is done with a result that nobody gets then. `stop` tells the work so.
-        Raises DiskFailed for an OSError."""
+        """Run `work` in the thread pool, converting OSError to DiskFailed.
+
+        On cancellation, set `stop`, wait for `work` to finish and pass its result to `undo`.
+        Waiting lets the caller close descriptors safely afterwards.
+        """
         future = asyncio.get_running_loop().run_in_executor(self._pool, work)
         try:
             return await asyncio.shield(future)
@@ -88,15 +94,15 @@ class FileBlobs:
                 undo(future.result())
             raise
         except OSError as error:
-            raise DiskFailed(self._sentence(error)) from error
+            raise DiskFailed(self._error_message(error)) from error
 
-    def _sentence(self, error: OSError) -> str:
-        if error.errno in _NO_ROOM:
+    def _error_message(self, error: OSError) -> str:
+        if error.errno in _NO_SPACE_ERRNOS:
             return f"no room for images: the disk of {self._directory} is full"
         return f"cannot use {self._directory}: {error.strerror or error}"
 
     def close_later(self, fd: int) -> None:
-        """Not on the loop: the last one to close a removed file waits until its room is given back."""
+        """Close a descriptor in a thread, because closing a deleted file blocks while it is freed."""
         try:
             self._pool.submit(os.close, fd)
         except RuntimeError:  # the agent is stopping
@@ -107,7 +113,7 @@ class FileBlobs:
 
     async def open(self) -> None:
         self._sizes = await self.run(self._open)
-        self._right.clear()
+        self._verified.clear()
         self._is_open = True
 
     def _open(self) -> dict[str, int]:
@@ -130,15 +136,15 @@ class FileBlobs:
         assert _NAME.fullmatch(name), digest
         return self._directory / name
 
-    # What is here
+    # Stored blobs
 
     async def check(self, digest: str, *, again: bool = False) -> str:
         found = await self._open_known(digest)
         if found is None:
             return ""
-        fd, look = found
+        fd, fingerprint = found
         try:
-            if not again and self._right.get(digest) == look:
+            if not again and self._verified.get(digest) == fingerprint:
                 return str(self._path(digest))
             stop = threading.Event()
             try:
@@ -147,29 +153,32 @@ class FileBlobs:
                 self.lose(digest, failure)
                 return ""
             is_right = found_digest == digest
-            await self.judge(digest, look, is_right=is_right)
-            return str(self._path(digest)) if digest in self._right else ""
+            await self.judge(digest, fingerprint, is_right=is_right)
+            return str(self._path(digest)) if digest in self._verified else ""
         finally:
             os.close(fd)
 
     async def reader(self, digest: str) -> FileReader | None:
-        """A file that was right once and has changed since is hashed first; one of before the agent's start
-        is not: who waits for it would wait for seconds."""
+        """Open a blob for reading, or return None if it is missing or corrupt.
+
+        A file that has changed since it was verified is hashed first. Files from before the agent
+        started are not, because that would delay the caller by seconds.
+        """
         found = await self._open_known(digest)
         if found is None:
             return None
-        fd, look = found
-        if self._right.get(digest, look) != look:
+        fd, fingerprint = found
+        if self._verified.get(digest, fingerprint) != fingerprint:
             os.close(fd)
             return await self.reader(digest) if await self.check(digest) else None
-        return FileReader(self, fd, digest, look)
+        return FileReader(self, fd, digest, fingerprint)
 
-    def known_path(self, digest: str, look: Look | None) -> str:
-        """Of a blob whose file looks as it did when its bytes were right; else empty."""
-        is_right = look is not None and self._right.get(digest) == look
+    def known_path(self, digest: str, fingerprint: FileFingerprint | None) -> str:
+        """Return the blob's path if the file is unchanged since it was verified, else ""."""
+        is_right = fingerprint is not None and self._verified.get(digest) == fingerprint
         return str(self._path(digest)) if is_right else ""
 
-    async def _open_known(self, digest: str) -> tuple[int, Look] | None:
+    async def _open_known(self, digest: str) -> tuple[int, FileFingerprint] | None:
         if digest not in self._sizes:
             return None
         found = await self.run(
@@ -179,47 +188,51 @@ class FileBlobs:
             self._forget(digest)
         return found
 
-    def _open_file(self, digest: str) -> tuple[int, Look] | None:
+    def _open_file(self, digest: str) -> tuple[int, FileFingerprint] | None:
         try:
             fd = os.open(self._path(digest), os.O_RDONLY | _FILE)
         except FileNotFoundError:
             return None
-        return fd, _look(fd)
+        return fd, _fingerprint(fd)
 
-    async def judge(self, digest: str, look: Look, *, is_right: bool) -> None:
-        """The file that looked like this has been hashed. A wrong one is set aside: nobody gets it.
-        The newest such file is kept for who wonders why."""
+    async def judge(self, digest: str, look: FileFingerprint, *, is_right: bool) -> None:
+        """Record the result of hashing a blob's file, and quarantine the file if it is corrupt.
+
+        Only the most recent corrupt file is kept, for diagnosis.
+        """
         if is_right:
-            self._right[digest] = look
+            self._verified[digest] = look
             return
-        aside = self._directory / DAMAGED
+        quarantine = self._directory / DAMAGED
 
         def move() -> bool:
             opened = self._open_file(digest)
             if opened is None:
                 return False
             os.close(opened[0])
-            if opened[1].inode != look.inode:  # a right one has taken its place
+            if opened[1].inode != look.inode:  # a valid copy has already replaced it
                 return False
-            for former in os.scandir(aside):
+            for former in os.scandir(quarantine):
                 with contextlib.suppress(FileNotFoundError):
                     os.unlink(former.path)
-            os.rename(self._path(digest), aside / self._path(digest).name)
+            os.rename(self._path(digest), quarantine / self._path(digest).name)
             return True
 
         if await self.run(move):
             self._forget(digest)
-            _log.error("blob_damaged digest=%s kept_in=%s", digest, aside)
+            _log.error("blob_damaged digest=%s kept_in=%s", digest, quarantine)
 
     def lose(self, digest: str, failure: DiskFailed) -> None:
-        """It cannot be read, as with a bad sector. The file stays until another node's copy replaces it, or
-        the disk comes to itself."""
+        """Forget a blob that cannot be read, for example because of a bad sector.
+
+        The file stays until another node's copy replaces it or the disk recovers.
+        """
         self._forget(digest)
         _log.error("blob_unreadable digest=%s cause=%s", digest, failure)
 
     def _forget(self, digest: str) -> None:
         self._sizes.pop(digest, None)
-        self._right.pop(digest, None)
+        self._verified.pop(digest, None)
 
     async def remove(self, digest: str) -> None:
         def unlink() -> None:
@@ -229,7 +242,7 @@ class FileBlobs:
         self._forget(digest)
         await self.run(unlink)
 
-    # What comes
+    # Incoming blobs
 
     async def begin(self) -> FileArriving:
         if not self._is_open:
@@ -241,7 +254,7 @@ class FileBlobs:
         return FileArriving(self, path, fd)
 
     def check_room(self, wanted_bytes: int) -> None:
-        """Raises DiskFailed. Asks the kernel, not the disk."""
+        """Raise DiskFailed if there is not enough free space. This does no disk I/O."""
         free_bytes = self._free_bytes(str(self._directory))
         if free_bytes is not None and free_bytes - wanted_bytes < self.free_min_bytes:
             raise DiskFailed(
@@ -250,21 +263,21 @@ class FileBlobs:
             )
 
     async def take(self, path: Path, fd: int, digest: str) -> None:
-        """The file at `path`, whose bytes are right, is the blob."""
+        """Store the verified file at `path` as the blob `digest`."""
 
-        def rename() -> Look:
+        def rename() -> FileFingerprint:
             os.fsync(fd)
             os.rename(path, self._path(digest))
             sync_path(self._directory)
-            return _look(fd)
+            return _fingerprint(fd)
 
-        look = await self.run(rename)
-        self._right[digest] = look
-        self._sizes[digest] = look.size_bytes
+        fingerprint = await self.run(rename)
+        self._verified[digest] = fingerprint
+        self._sizes[digest] = fingerprint.size_bytes
 
 
 def _hash_of(fd: int, stop: threading.Event, *, slowly: bool) -> str:
-    """Raises InterruptedError."""
+    """Return the file's digest. Raise InterruptedError if `stop` is set."""
     found, at = hashlib.sha256(), 0
     while piece := os.pread(fd, PIECE_BYTES, at):
         found.update(piece)
@@ -275,15 +288,19 @@ def _hash_of(fd: int, stop: threading.Event, *, slowly: bool) -> str:
 
 
 class FileReader:
-    """See BlobReader. `digest` empty: of bytes that are still arriving, which nobody can judge."""
+    """A BlobReader for a file. `digest` is empty for an incomplete blob, which cannot be verified."""
 
     def __init__(
-        self, store: FileBlobs, fd: int, digest: str = "", look: Look | None = None
+        self,
+        store: FileBlobs,
+        fd: int,
+        digest: str = "",
+        fingerprint: FileFingerprint | None = None,
     ) -> None:
         self._store = store
         self._fd = fd
         self._digest = digest
-        self._look = look
+        self._look = fingerprint
         self._hash = hashlib.sha256()
         self._hashed_bytes = 0
 
@@ -310,7 +327,7 @@ class FileReader:
         return piece
 
     def _read(self, first: int, count: int) -> tuple[bytes, bool | None]:
-        """And whether all of it was right, once that is known."""
+        """Read a chunk. Also return whether the digest matches, or None until that is known."""
         piece = os.pread(self._fd, count, first)
         if self._look is None or first != self._hashed_bytes:
             return piece, None
@@ -325,11 +342,11 @@ class FileReader:
         if fd >= 0:
             self._store.close_later(fd)
 
-    __del__ = close  # a generator that never began has no finally
+    __del__ = close  # a generator that never started does not run its finally block
 
 
 class FileArriving:
-    """See Arriving."""
+    """A blob that is being written to a temporary file. See `Arriving` for the interface."""
 
     def __init__(self, store: FileBlobs, path: Path, fd: int) -> None:
         self._store = store
@@ -337,7 +354,8 @@ class FileArriving:
         self._fd = fd
         self._hash = hashlib.sha256()
         self._unsynced_bytes = 0
-        self._syncing: asyncio.Task[None] | None = None  # while more is written
+        # background fsync that overlaps with writes
+        self._syncing: asyncio.Task[None] | None = None
         self.size_bytes = 0
 
     async def append(self, data: bytes | bytearray) -> None:
@@ -346,11 +364,11 @@ class FileArriving:
         await self._store.run(lambda: self._append(data))
         self._unsynced_bytes += len(data)
         if self._unsynced_bytes >= UNSYNCED_BYTES:
-            await self._synced()
+            await self._wait_for_sync()
             self._unsynced_bytes = 0
             self._syncing = asyncio.create_task(self._store.run(lambda: os.fdatasync(self._fd)))
 
-    async def _synced(self) -> None:
+    async def _wait_for_sync(self) -> None:
         syncing, self._syncing = self._syncing, None
         if syncing is not None:
             await syncing
@@ -360,7 +378,8 @@ class FileArriving:
         while rest:
             rest = rest[os.pwrite(self._fd, rest, self.size_bytes + len(data) - len(rest)) :]
         self._hash.update(data)
-        self.size_bytes += len(data)  # here: who waits for this may be cancelled, and go on later
+        # Update the size in the thread, because the caller may be cancelled and resume later.
+        self.size_bytes += len(data)
 
     def reader(self) -> FileReader:
         assert self._fd >= 0, "it is neither finished nor discarded"
@@ -370,7 +389,7 @@ class FileArriving:
         try:
             if _PREFIX + self._hash.hexdigest() != digest:
                 return False
-            await self._synced()
+            await self._wait_for_sync()
             await self._store.take(self._path, self._fd, digest)
             return True
         finally:
@@ -380,7 +399,7 @@ class FileArriving:
         if self._fd < 0:
             return
         with contextlib.suppress(DiskFailed):
-            await self._synced()
+            await self._wait_for_sync()
         fd, self._fd = self._fd, -1
 
         def remove() -> None:

@@ -1,4 +1,4 @@
-"""ports.blob_parts.BlobPeers and ports.sharing.SharingPeers over the peers' HTTP API."""
+"""Implementations of BlobPeers and SharingPeers that use the peers' HTTP API."""
 
 from __future__ import annotations
 
@@ -22,21 +22,21 @@ from cube.ports.blob_parts import (
     SourceRequest,
 )
 from cube.ports.blobs import PIECE_BYTES
-from cube.sockets import widen
+from cube.sockets import enlarge_receive_buffer
 
-CONNECT_S = 3.0
+CONNECT_TIMEOUT_S = 3.0
 ANSWER_S = 3.0
-FETCH_S = 5.0  # it answers after 2 s at the latest
-HOLD_S = 30.0  # it answers after 5 s, unless its disk is busy
-STALLED_S = 10.0  # then another node may send the rest
-CONNECTIONS_MAX = 256  # to other nodes at once, of transfers and short questions
+FETCH_TIMEOUT_S = 5.0  # the peer responds within 2 s
+HOLD_TIMEOUT_S = 30.0  # the peer responds within 5 s unless its disk is busy
+STALL_TIMEOUT_S = 10.0  # after this, another node can send the rest of the blob
+CONNECTIONS_MAX = 256  # total across all peers, for both transfers and short requests
 
 
 class HttpBlobs(HttpPeers):
-    """Connections of their own: layers must not keep heartbeats waiting."""
+    """A blob client with its own connection pool, so that layer transfers do not delay heartbeats."""
 
     def _usual_connector(self) -> aiohttp.BaseConnector:
-        """As many to one node as there are: a question does not wait for the layers on their way."""
+        """Return a connector with no per-host limit, so short requests do not wait for transfers."""
         return aiohttp.TCPConnector(limit=CONNECTIONS_MAX, ssl=self._tls)
 
     async def size(self, address: str, digest: str) -> int | None:
@@ -48,16 +48,18 @@ class HttpBlobs(HttpPeers):
         return decoded(body, BlobSource, address).node_id
 
     async def hold(self, address: str, digest: str, request: HoldRequest) -> Holding:
-        body = await self._call("POST", address, f"blobs/{digest}/hold", request, HOLD_S)
+        body = await self._call("POST", address, f"blobs/{digest}/hold", request, HOLD_TIMEOUT_S)
         return decoded(body, Holding, address)
 
     async def fetch(self, address: str, request: FetchRequest) -> Fetched:
-        body = await self._call("POST", address, "images/fetch", request, FETCH_S)
+        body = await self._call("POST", address, "images/fetch", request, FETCH_TIMEOUT_S)
         return decoded(body, Fetched, address)
 
     @contextlib.asynccontextmanager
     async def read(self, address: str, digest: str, first: int) -> AsyncIterator[Sending | None]:
-        timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_S, sock_read=STALLED_S)
+        timeout = aiohttp.ClientTimeout(
+            total=None, connect=CONNECT_TIMEOUT_S, sock_read=STALL_TIMEOUT_S
+        )
         split_address(address)
         try:
             async with self._open().get(
@@ -73,10 +75,12 @@ class HttpBlobs(HttpPeers):
                 size = response.headers.get(BLOB_BYTES, "")
                 if response.status != 200 or not size.isdecimal():
                     raise Unavailable(f"{address} answered {response.status}")
-                widen(None if response.connection is None else response.connection.transport)
+                enlarge_receive_buffer(
+                    None if response.connection is None else response.connection.transport
+                )
                 yield Sending(int(size), _pieces(response, address))
         except TimeoutError as error:
-            raise Unavailable(f"no response from {address} within {STALLED_S}s") from error
+            raise Unavailable(f"no response from {address} within {STALL_TIMEOUT_S}s") from error
         except (aiohttp.ClientError, OSError) as error:
             raise Unavailable(f"no response from {address}: {error}") from error
 
@@ -86,6 +90,6 @@ async def _pieces(response: aiohttp.ClientResponse, address: str) -> AsyncIterat
         async for piece in response.content.iter_any():
             yield piece
     except TimeoutError as error:
-        raise Unavailable(f"{address} sent nothing for {STALLED_S}s") from error
+        raise Unavailable(f"{address} sent nothing for {STALL_TIMEOUT_S}s") from error
     except (aiohttp.ClientError, OSError) as error:
         raise Unavailable(f"{address} broke off: {error}") from error

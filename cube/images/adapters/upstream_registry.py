@@ -1,7 +1,7 @@
-"""ports.sharing.PublicRegistries over HTTPS: what an engine does to pull without a login.
+"""An implementation of ports.sharing.PublicRegistries that pulls anonymously over HTTPS.
 
-Source: opencontainers/distribution-spec, "Pulling"; distribution/distribution, "Token Authentication
-Specification".
+Sources: "Pulling" in opencontainers/distribution-spec, and "Token Authentication Specification" in
+distribution/distribution.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from cube.model.images.references import DEFAULT_REGISTRY
 from cube.model.images.repository import BLOB_DIGEST, digest_of
 from cube.ports.blobs import PIECE_BYTES
 
-# Where a registry is that does not answer at its name.
-ELSEWHERE = MappingProxyType({DEFAULT_REGISTRY: "https://registry-1.docker.io"})
+# URLs of registries that are not hosted at their own name.
+REGISTRY_URLS = MappingProxyType({DEFAULT_REGISTRY: "https://registry-1.docker.io"})
 MANIFEST_TYPES = ", ".join((OCI_INDEX, DOCKER_INDEX, OCI_IMAGE, DOCKER_IMAGE))
-CONNECT_S = 10.0
-SILENCE_S = 30.0  # then the engine asks the registry itself
+CONNECT_TIMEOUT_S = 10.0
+READ_TIMEOUT_S = 30.0  # after this, the engine pulls from the registry directly
 REDIRECTS_MAX = 5
-TOKENS_MAX = 100  # one for each repository; they end after some minutes
+TOKENS_MAX = 100  # one token per repository; tokens expire after a few minutes
 TOKEN_BYTES_MAX = 64 << 10
 _LOOPBACK = frozenset({"127.0.0.1", "::1", "localhost"})
 _PARAMETER = re.compile(r'(\w+)="([^"]*)"')
@@ -49,13 +49,13 @@ class _Token(msgspec.Struct, frozen=True):
 
 
 class UpstreamRegistries:
-    """Used on one event loop. It never has a login: what needs one is not to be had here."""
+    """A client for public registries, bound to one event loop. It cannot pull private images."""
 
-    def __init__(self, elsewhere: Mapping[str, str] = ELSEWHERE) -> None:
-        """`elsewhere`: URLs by registry, for those that are not at https://REGISTRY."""
-        self._elsewhere = elsewhere
+    def __init__(self, elsewhere: Mapping[str, str] = REGISTRY_URLS) -> None:
+        """Initialise the client. `elsewhere` has the URLs of registries not at https://REGISTRY."""
+        self._registry_urls = elsewhere
         self._session: aiohttp.ClientSession | None = None
-        self._tokens: dict[str, str] = {}  # by repository
+        self._tokens: dict[str, str] = {}  # bearer token, by repository
 
     async def close(self) -> None:
         if self._session is not None:
@@ -63,7 +63,7 @@ class UpstreamRegistries:
             self._session = None
 
     async def digest_of(self, repository: str, tag: str) -> str:
-        # HEAD: registries that limit pulls count those that GET a manifest.
+        # Use HEAD, because registries count each GET of a manifest against the pull rate limit.
         async with self._ask("HEAD", repository, f"manifests/{tag}") as response:
             digest = response.headers.get("Docker-Content-Digest", "")
         if BLOB_DIGEST.fullmatch(digest):
@@ -78,7 +78,7 @@ class UpstreamRegistries:
 
     async def _manifest(self, repository: str, reference: str) -> bytes:
         async with self._ask("GET", repository, f"manifests/{reference}") as response:
-            return await _bounded(response, MANIFEST_BYTES_MAX)
+            return await _read_limited(response, MANIFEST_BYTES_MAX)
 
     async def blob(self, repository: str, digest: str) -> AsyncGenerator[bytes, None]:
         async with self._ask("GET", repository, f"blobs/{digest}") as response:
@@ -89,9 +89,9 @@ class UpstreamRegistries:
     async def _ask(
         self, method: str, repository: str, path: str
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """A good answer. Everything else, also while it is read, is Unavailable."""
+        """Yield a successful response. Raise Unavailable on any failure, including while reading."""
         registry, _, name = repository.partition("/")
-        base = self._elsewhere.get(registry, f"https://{registry}")
+        base = self._registry_urls.get(registry, f"https://{registry}")
         url = f"{base}/v2/{name}/{path}"
         try:
             async with contextlib.AsyncExitStack() as stack:
@@ -110,7 +110,7 @@ class UpstreamRegistries:
     async def _send(
         self, stack: contextlib.AsyncExitStack, method: str, url: str, token: str
     ) -> aiohttp.ClientResponse:
-        """Redirects are followed, to whom the token is nobody's business."""
+        """Send a request and follow redirects, without forwarding the token."""
         headers = {"Accept": MANIFEST_TYPES, "Accept-Encoding": "identity"}
         if token:
             headers["Authorization"] = f"Bearer {token}"
@@ -133,14 +133,16 @@ class UpstreamRegistries:
         if urlsplit(url).scheme != "https" and host not in _LOOPBACK:
             raise Unavailable(f"{host} is asked over HTTPS only")
         if self._session is None:
-            timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_S, sock_read=SILENCE_S)
+            timeout = aiohttp.ClientTimeout(
+                total=None, connect=CONNECT_TIMEOUT_S, sock_read=READ_TIMEOUT_S
+            )
             agent = {"User-Agent": f"cube/{__version__}"}
             self._session = aiohttp.ClientSession(
                 timeout=timeout,
                 headers=agent,
-                auto_decompress=False,  # digests are of what is sent
+                auto_decompress=False,  # digests cover the bytes as sent
             )
-        # Not the session's trust_env, which would also send logins of ~/.netrc.
+        # Avoid the session's trust_env, which would also send credentials from ~/.netrc.
         is_direct = host in _LOOPBACK or bool(urllib.request.proxy_bypass(host))
         proxy = None if is_direct else urllib.request.getproxies().get("https")
         return self._session.request(
@@ -148,22 +150,22 @@ class UpstreamRegistries:
         )
 
     async def _token(self, refusal: aiohttp.ClientResponse, name: str) -> str:
-        """Whom the registry trusts gives one to anybody, for what anybody may read. Raises Unavailable."""
+        """Fetch an anonymous pull token from the registry's auth server. May raise Unavailable."""
         scheme, _, rest = refusal.headers.get("WWW-Authenticate", "").partition(" ")
-        told = dict(_PARAMETER.findall(rest))
-        if scheme.lower() != "bearer" or "realm" not in told:
+        challenge = dict(_PARAMETER.findall(rest))
+        if scheme.lower() != "bearer" or "realm" not in challenge:
             raise Unavailable(f"{refusal.url.host} requires a login")
         query = {"scope": f"repository:{name}:pull"}
-        if "service" in told:
-            query["service"] = told["service"]
-        async with self._request("GET", told["realm"], {}, query) as response:
+        if "service" in challenge:
+            query["service"] = challenge["service"]
+        async with self._request("GET", challenge["realm"], {}, query) as response:
             _check(response, name, "token")
-            data = await _bounded(response, TOKEN_BYTES_MAX)
+            data = await _read_limited(response, TOKEN_BYTES_MAX)
         try:
-            given = msgspec.json.decode(data, type=_Token)
+            token_response = msgspec.json.decode(data, type=_Token)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             raise Unavailable(f"{refusal.url.host}: unreadable token: {error}") from None
-        token = given.token or given.access_token
+        token = token_response.token or token_response.access_token
         if not token or not token.isascii() or not token.isprintable():
             raise Unavailable(f"{refusal.url.host} requires a login")
         return token
@@ -176,7 +178,7 @@ class UpstreamRegistries:
 
 
 def _check(response: aiohttp.ClientResponse, repository: str, path: str) -> None:
-    """Raises Unavailable."""
+    """Raise Unavailable unless the response has status 200."""
     host = response.url.host
     if response.status == 429:
         raise Unavailable(f"{host} limits the rate of pulls; try again later, or use a login")
@@ -186,11 +188,11 @@ def _check(response: aiohttp.ClientResponse, repository: str, path: str) -> None
         raise Unavailable(f"{host} answered {response.status}")
 
 
-async def _bounded(response: aiohttp.ClientResponse, most_bytes: int) -> bytes:
-    """The whole body. Raises Unavailable."""
+async def _read_limited(response: aiohttp.ClientResponse, max_bytes: int) -> bytes:
+    """Read the whole body. Raise Unavailable if it exceeds `max_bytes`."""
     data = bytearray()
     async for piece in response.content.iter_chunked(PIECE_BYTES):
         data += piece
-        if len(data) > most_bytes:
-            raise Unavailable(f"{response.url.host} sent more than {most_bytes} bytes")
+        if len(data) > max_bytes:
+            raise Unavailable(f"{response.url.host} sent more than {max_bytes} bytes")
     return bytes(data)

@@ -1,10 +1,11 @@
-"""Which nodes have which blobs, and whom a node takes one from. Pure; images/blob_keeper acts on it.
+"""Decide which nodes store each blob and where a node downloads it from.
 
-Nobody writes down where a blob lies: that follows from its digest and from the nodes there are.
+This module is pure; images/blob_keeper acts on its decisions. Blob locations are not recorded. They
+follow from rendezvous hashing over the nodes with free space, so moving a copy needs no commit. A
+copy is removed only after two holders confirm theirs, and a node that is down remains a holder for
+ten minutes.
 
-Rendezvous hashing over the nodes that have room decides, so nothing is committed when copies move. A copy
-goes only after two holders have confirmed theirs, and a node that is down stays a holder for ten minutes.
-Nodes that want the same blob form a chain (Spread): each sends it about once.
+Nodes that want the same blob form a chain (see Spread), so each sends it about once.
 """
 
 from __future__ import annotations
@@ -22,71 +23,81 @@ from cube.model.images.repository import Blob, Repository
 from cube.model.lifecycle import NodeStatus
 from cube.model.units import plural
 
-COPIES = 2  # the death of any one machine is survived
-# A node that is down for less comes back with what it has: a restart is not worth moving gigabytes.
+COPIES = 2  # enough to survive the loss of any one machine
+# A node stays a holder during a shorter outage, because a restart does not justify moving
+# gigabytes.
 DOWN_FOR_MS = 600_000
-UNNEEDED_MS = 86_400_000  # a push may be under way: 10 GB over a slow line take hours
-UNNEEDED_SHORT_MS = 3_600_000  # likewise on a full disk
-CACHED_MS = 3_600_000  # from the last use of a copy that others hold
-CACHED_SHORT_MS = 60_000  # likewise on a full disk: its reader may come for the rest
-CLEAR_PERCENT = 5  # points below the limit: a node just at it would come and go with every layer
+UNNEEDED_MS = 86_400_000  # a push may still be running; 10 GB takes hours over a slow link
+UNNEEDED_DISK_FULL_MS = 3_600_000  # retention of unreferenced blobs when the disk is full
+CACHED_MS = 3_600_000  # how long a surplus copy is kept after its last use
+# retention of a surplus copy on a full disk; a reader may still resume
+CACHED_DISK_FULL_MS = 60_000
+CLEAR_PERCENT = 5  # hysteresis in percentage points, so a node at the limit does not flap
 NEVER_PERCENT = 100
-NAMED_MAX = 3  # nodes in a warning
+NAMED_MAX = 3  # maximum number of nodes named in a warning
 
 
-class RoomGauge:
-    """Whether a disk takes more images: not while it is fuller than `percent`, nor until it is
-    CLEAR_PERCENT emptier than that."""
+class DiskSpaceGauge:
+    """A gauge that decides whether a disk can accept more images.
+
+    The disk counts as full above `percent`, and until usage drops CLEAR_PERCENT points below that.
+    """
 
     def __init__(self, percent: int) -> None:
         self._percent = percent
         self._is_full = False
 
     def step(self, room: DiskRoom | None, coming_bytes: int = 0) -> str:
-        """Why not, now that it is so full; empty: it does. `coming_bytes`: what it lacks of its share.
-        A full disk without room for that would soon be full again, and give away what it has just taken."""
-        why = ""
+        """Return the reason why the disk cannot accept images, or "" if it can.
+
+        `coming_bytes` is the missing part of the node's share. A full disk stays full until that
+        fits too, or it would soon fill up and give away what it had just fetched.
+        """
+        reason = ""
         if room is not None and self._percent < NEVER_PERCENT and room.total_bytes:
             least = self._percent - CLEAR_PERCENT if self._is_full else self._percent
             room_bytes = room.total_bytes * least // 100 - room.total_bytes + room.free_bytes
             if room_bytes < 0:
-                why = f"its disk is more than {self._percent}% full ([images] disk_percent)"
+                reason = f"its disk is more than {self._percent}% full ([images] disk_percent)"
             elif self._is_full and room_bytes < coming_bytes:
-                why = f"its disk would be more than {self._percent}% full again ([images] disk_percent)"
-        self._is_full = bool(why)
-        return why
+                reason = f"its disk would be more than {self._percent}% full again ([images] disk_percent)"
+        self._is_full = bool(reason)
+        return reason
 
 
 def may_hold(node: Node, now_ms: int) -> bool:
-    """It is a member, not away for long, and has room."""
+    """Return True if the node is a member, has free space and has not been down for long."""
     if node.status is NodeStatus.LEFT or node.facts.images_full:
         return False
     return node.status is not NodeStatus.DOWN or now_ms - node.status_at_ms < DOWN_FOR_MS
 
 
 def responding(state: ClusterState) -> list[Node]:
-    """Members that can be asked, by the state."""
+    """Return the nodes that are neither down nor removed according to the cluster state."""
     away = (NodeStatus.LEFT, NodeStatus.DOWN)
-    return [one for one in state.nodes.values() if one.status not in away]
+    return [node for node in state.nodes.values() if node.status not in away]
 
 
 def places(state: ClusterState) -> tuple[NodeId, ...]:
-    """The nodes among which blobs are spread."""
-    return tuple(sorted(one.id for one in state.nodes.values() if may_hold(one, state.now_ms)))
+    """Return the ids of the nodes that can store blobs."""
+    return tuple(sorted(node.id for node in state.nodes.values() if may_hold(node, state.now_ms)))
 
 
-def room_warning(nodes: Mapping[NodeId, Node]) -> str:
-    """Of nodes that take no more images; empty: all do."""
+def disk_full_warning(nodes: Mapping[NodeId, Node]) -> str:
+    """Return a warning about nodes that accept no more images, or "" if there are none."""
     full = sorted(
         (node.name, node.facts.images_full) for node in nodes.values() if node.facts.images_full
     )
-    named = "; ".join(f"{name}: {why}" for name, why in full[:NAMED_MAX])
+    named = "; ".join(f"{name}: {reason}" for name, reason in full[:NAMED_MAX])
     more = f"; and {len(full) - NAMED_MAX} more" if len(full) > NAMED_MAX else ""
     return f"no room for more images on {plural(len(full), 'node')} ({named}{more})" if full else ""
 
 
 def ranked(digest: str, nodes: Iterable[NodeId]) -> list[NodeId]:
-    """The first are its holders. When a node comes or goes, only its share moves: rendezvous hashing."""
+    """Rank nodes for a blob by rendezvous hashing. The first COPIES nodes are its holders.
+
+    When a node joins or leaves, only its own share of blobs moves.
+    """
     return sorted(nodes, key=lambda node: _weight(digest, node))
 
 
@@ -95,26 +106,26 @@ def _weight(digest: str, node: NodeId) -> tuple[bytes, NodeId]:
 
 
 def is_holder(me: NodeId, digest: str, nodes: Collection[NodeId]) -> bool:
-    """As ranked() says it, but after a dozen of nodes where there are hundreds."""
+    """Return True if `me` holds the blob. This agrees with ranked(), but usually exits early."""
     if me not in nodes:
         return False
-    mine, before = _weight(digest, me), 0
+    own_weight, before = _weight(digest, me), 0
     for node in nodes:
-        before += _weight(digest, node) < mine
+        before += _weight(digest, node) < own_weight
         if before == COPIES:
             return False
     return True
 
 
 def lacking_bytes(wanted: Mapping[str, int], here: Mapping[str, int], others: int) -> int:
-    """What a node lacks of its share, about, if it is a holder beside so many others."""
+    """Estimate how many bytes of its share a node is missing, given `others` other holders."""
     return max(
         0, sum(wanted.values()) * min(COPIES, others + 1) // (others + 1) - sum(here.values())
     )
 
 
 def needed(repositories: Mapping[str, Repository]) -> dict[str, int]:
-    """Sizes of the blobs that the cluster's images take, by digest."""
+    """Return the sizes of the blobs that the cluster's images use, by digest."""
     return {
         blob.digest: blob.size_bytes
         for repository in repositories.values()
@@ -124,8 +135,11 @@ def needed(repositories: Mapping[str, Repository]) -> dict[str, int]:
 
 
 class Upkeep(msgspec.Struct, frozen=True):
-    """What a node has to do. `fetch`: it is to hold them. `drop`: nobody needs them. `leave`: others are to
-    hold them, and it may drop its copy once those have them."""
+    """A node's blob maintenance plan.
+
+    `fetch` lists the missing blobs that it should hold, and `drop` the unreferenced ones. `leave`
+    lists copies that it can delete once their holders have them.
+    """
 
     fetch: tuple[Blob, ...] = ()
     drop: tuple[str, ...] = ()
@@ -133,67 +147,83 @@ class Upkeep(msgspec.Struct, frozen=True):
 
 
 def share_of(me: NodeId, wanted: Iterable[str], nodes: Sequence[NodeId]) -> frozenset[str]:
-    """Those that this node is to hold. `nodes`: see places(). Some 10 ms for a thousand digests."""
+    """Return the digests that this node should hold. This takes about 10 ms per thousand.
+
+    `nodes` is the result of places().
+    """
     return frozenset(digest for digest in wanted if is_holder(me, digest, nodes))
 
 
 def upkeep(
     wanted: Mapping[str, int], share: Set[str], idle_ms: Mapping[str, int], *, is_short: bool
 ) -> Upkeep:
-    """`wanted`: see needed(). `share`: see share_of(). `idle_ms`: since the last use of each blob that is
-    here. `is_short`: the disk is too full."""
-    cached_ms = CACHED_SHORT_MS if is_short else CACHED_MS
-    unneeded_ms = UNNEEDED_SHORT_MS if is_short else UNNEEDED_MS
+    """Plan which blobs a node should fetch, delete or hand over.
+
+    `wanted` comes from needed() and `share` from share_of(). `idle_ms` is the idle time of each
+    local blob. `is_short` means that the disk is too full.
+    """
+    cached_ms = CACHED_DISK_FULL_MS if is_short else CACHED_MS
+    unneeded_ms = UNNEEDED_DISK_FULL_MS if is_short else UNNEEDED_MS
     return Upkeep(
-        fetch=tuple(Blob(one, wanted[one]) for one in sorted(share) if one not in idle_ms),
+        fetch=tuple(
+            Blob(digest, wanted[digest]) for digest in sorted(share) if digest not in idle_ms
+        ),
         drop=tuple(
-            one for one, idle in idle_ms.items() if one not in wanted and idle >= unneeded_ms
+            digest
+            for digest, idle in idle_ms.items()
+            if digest not in wanted and idle >= unneeded_ms
         ),
         leave=tuple(
-            one
-            for one, idle in idle_ms.items()
-            if one in wanted and one not in share and idle >= cached_ms
+            digest
+            for digest, idle in idle_ms.items()
+            if digest in wanted and digest not in share and idle >= cached_ms
         ),
     )
 
 
 class Spread:
-    """Whom each node takes one blob from while many want it. One node that has it decides for all.
+    """A plan for distributing one blob to many nodes, coordinated by a node that has the blob.
 
-    Whoever has sent it least sends it next, also who is just getting it: so each sends about once, and
-    the whole takes little longer than one transfer."""
+    The node that has sent the blob least often sends it next, even if it is still receiving it.
+    Each node therefore sends it about once, and distribution takes little longer than a single
+    transfer.
+    """
 
     def __init__(self) -> None:
-        self._source: dict[NodeId, NodeId] = {}  # of each node that was told one; in that order
+        # assigned source, by receiving node, in order of assignment
+        self._source: dict[NodeId, NodeId] = {}
         self._sent: Counter[NodeId] = Counter()
-        self._doubts: Counter[NodeId] = Counter()  # how often a node could not be had
+        self._failures: Counter[NodeId] = Counter()  # number of failed downloads, by source node
 
     def choose(self, asker: NodeId, have: Collection[NodeId], avoid: Set[NodeId]) -> NodeId | None:
-        """`have`: nodes that have all of it. `avoid`: who did not send it. None: there is nobody."""
+        """Assign a source to `asker` and return it, or return None if there is no candidate.
+
+        `have` lists the nodes with a complete copy, and `avoid` those that failed to send it.
+        """
         former = self._source.pop(asker, None)
         if former is not None and former in avoid:
-            self._doubts[former] += 1
-        below = self._below(asker)
+            self._failures[former] += 1
+        downstream = self._downstream(asker)
         found = [
             node
             for node in dict.fromkeys((*have, *self._source))
-            if node not in below and node not in avoid
+            if node not in downstream and node not in avoid
         ]
         if not found:
             return None
-        chosen = min(found, key=lambda node: (self._doubts[node], self._sent[node]))
+        chosen = min(found, key=lambda node: (self._failures[node], self._sent[node]))
         self._sent[chosen] += 1
         self._source[asker] = chosen
         return chosen
 
-    def _below(self, asker: NodeId) -> set[NodeId]:
-        """The asker, and who gets the blob through it: none of them can send it what it lacks."""
-        takers: dict[NodeId, list[NodeId]] = {}
+    def _downstream(self, asker: NodeId) -> set[NodeId]:
+        """Return `asker` and the nodes downstream of it, none of which can serve as its source."""
+        receivers: dict[NodeId, list[NodeId]] = {}
         for node, source in self._source.items():
-            takers.setdefault(source, []).append(node)
-        below, looked = {asker}, [asker]
-        while looked:
-            more = [node for node in takers.get(looked.pop(), ()) if node not in below]
-            below.update(more)
-            looked += more
-        return below
+            receivers.setdefault(source, []).append(node)
+        downstream, pending = {asker}, [asker]
+        while pending:
+            more = [node for node in receivers.get(pending.pop(), ()) if node not in downstream]
+            downstream.update(more)
+            pending += more
+        return downstream

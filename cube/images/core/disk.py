@@ -1,22 +1,25 @@
-"""When a disk is too full for more tasks, and when it no longer is."""
+"""Decide when a disk is too full for new tasks, and when it has recovered."""
 
 from __future__ import annotations
 
-CLEAR_PERCENT = 125  # of the least room: a disk just above it would come and go with every log line
+CLEAR_PERCENT = 125  # percentage of the minimum free space; prevents flapping near the limit
 
 
-class DiskFloor:
-    """Of one file system. It is short below `free_min_bytes`, and until a quarter more than that is free
-    again. 0: it never is."""
+class LowSpaceDetector:
+    """A low-disk-space detector for one file system.
+
+    Space is low below `free_min_bytes`, and until 25% more than that is free. A minimum of 0
+    disables the check.
+    """
 
     def __init__(self, free_min_bytes: int) -> None:
         self._free_min_bytes = free_min_bytes
-        self._is_short = False
+        self._is_low = False
 
     def step(self, free_bytes: int) -> bool:
-        """Whether it is short, now that so much is free."""
+        """Record the current free space, and return True if it is low."""
         if free_bytes < self._free_min_bytes:
-            self._is_short = True
+            self._is_low = True
         elif free_bytes * 100 >= self._free_min_bytes * CLEAR_PERCENT:
-            self._is_short = False
-        return self._is_short
+            self._is_low = False
+        return self._is_low

@@ -1,11 +1,12 @@
-"""Which images of this node may be removed. Pure, as the machine is; images/image_gc_loop acts on it.
+"""Decide which of this node's images may be removed.
 
-Only what a pull of Cube's own brought here is ever removed, and only under the names that Cube gave
-it: a further name is somebody's wish to keep it. What cannot be known for sure counts as use.
+This module is pure; images/image_gc_loop acts on its decisions. Only images that Cube pulled are
+removed, and only if they have no names besides those that Cube gave them. When in doubt, an image
+counts as in use.
 
-Uses are seen once a minute and stamped with the wall clock, which outlives the agent. An image that is
-pulled manually after Cube has brought it is still Cube's to remove; `docker tag` gives it a name that
-keeps it.
+Usage is sampled once a minute and stamped with the wall clock, so it stays valid across agent
+restarts. Manually pulling an image that Cube already pulled does not protect it; use `docker tag`
+for that.
 """
 
 from __future__ import annotations
@@ -19,14 +20,17 @@ from cube.model.diagnostics.node_gc import DiskRoom, ImageVerdict
 from cube.model.images.references import ImagePulled, ImageSeen, canonical, digest_in, repository
 from cube.model.units import format_duration
 
-RECORDS_MAX = 5_000  # images of one node; what is pulled beyond is never removed
-NAMES_MAX = 100  # likewise, of one image
-NEVER_PERCENT = 100  # a disk is never fuller
+RECORDS_MAX = 5_000  # images tracked per node; any further ones are never removed
+NAMES_MAX = 100  # names tracked per image
+NEVER_PERCENT = 100  # a threshold that disk usage can never exceed
 
 
 class ImageSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """`[gc]`. Images go that nothing used for `unused_for_ms`, while the disk is fuller than
-    `disk_percent` or has little more than `free_min_bytes` free."""
+    """The `[gc]` settings for images.
+
+    Images unused for `unused_for_ms` are removed while disk usage exceeds `disk_percent` or free
+    space is close to `free_min_bytes`.
+    """
 
     unused_for_ms: int = 86_400_000
     disk_percent: int = 80
@@ -34,17 +38,19 @@ class ImageSettings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ImageRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """An image that Cube pulled on this node. `names`: canonical, each given by a pull of Cube's."""
+    """An image that Cube pulled on this node, with the canonical names that it was pulled under."""
 
     id: str
     names: tuple[str, ...]
     pulled_at_ms: int
-    used_at_ms: int  # when it was last seen in use; its pull counts
+    used_at_ms: int  # when it was last pulled or seen in use
 
 
 class ImageMemory:
-    """What is known of the images that Cube pulled through one driver. Times are the wall clock's:
-    they outlive the agent."""
+    """The records of the images that Cube pulled through one driver.
+
+    Timestamps use the wall clock, so they stay valid across agent restarts.
+    """
 
     def __init__(self, records: Sequence[ImageRecord], unused_for_ms: int) -> None:
         self._records = {one.id: one for one in records[:RECORDS_MAX]}
@@ -52,11 +58,11 @@ class ImageMemory:
 
     @property
     def records(self) -> tuple[ImageRecord, ...]:
-        """By id."""
+        """Return the image records, sorted by id."""
         return tuple(self._records[key] for key in sorted(self._records))
 
     def pulled(self, pulled: ImagePulled, now_ms: int) -> None:
-        """It is ours when it came by this pull. One that was here and is not ours stays so."""
+        """Record a pull. An image that was already present and untracked stays untracked."""
         known = self._records.get(pulled.id)
         if known is not None:
             names = tuple(sorted({*known.names, pulled.name}))[:NAMES_MAX]
@@ -71,11 +77,12 @@ class ImageMemory:
     def look(
         self, seen: Sequence[ImageSeen], wanted: Set[str], asked_at_ms: int, now_ms: int
     ) -> list[ImageVerdict]:
-        """What the engine has, asked for at `asked_at_ms`, each with a verdict; those that may go
-        first, the longest unused before others. `wanted`: canonical names and digests that tasks of
-        this host go by, also those that have ended and are remembered.
+        """Return a verdict for each of the engine's images, removable and longest unused first.
 
-        An image that is not there any more is not ours any more, should it come back."""
+        `seen` is the image list that was requested at `asked_at_ms`. `wanted` has the canonical
+        names and digests that this host's tasks refer to, including finished tasks in the history.
+        Images that have disappeared are no longer tracked, even if they come back.
+        """
         here = {one.id for one in seen}
         for record in self.records:
             if record.id not in here and record.pulled_at_ms < asked_at_ms:
@@ -85,10 +92,10 @@ class ImageMemory:
 
     def _judge(self, image: ImageSeen, wanted: Set[str], now_ms: int) -> ImageVerdict:
         record = self._records.get(image.id)
-        names = _meanings(image.names)
+        names = _references(image.names)
         users = image.users or sorted(names & wanted)
         if record is not None:
-            # A clock that was set back must not keep an image for ever.
+            # Clamp the time, so that setting the clock back cannot keep an image forever.
             used_at_ms = now_ms if users else min(record.used_at_ms, now_ms)
             record = self._records[image.id] = msgspec.structs.replace(
                 record, used_at_ms=used_at_ms, pulled_at_ms=min(record.pulled_at_ms, now_ms)
@@ -98,10 +105,10 @@ class ImageMemory:
             names=image.names,
             size_bytes=image.size_bytes,
             used_at_ms=0 if record is None else record.used_at_ms,
-            keep=self._why_kept(image, record, names, wanted, now_ms),
+            keep=self._reason_to_keep(image, record, names, wanted, now_ms),
         )
 
-    def _why_kept(
+    def _reason_to_keep(
         self,
         image: ImageSeen,
         record: ImageRecord | None,
@@ -115,7 +122,7 @@ class ImageMemory:
             return f"used by container {image.users[0]}"
         if names & wanted:
             return "used by a task of this node, or by its history"
-        if foreign := _foreign(image.names, record.names):
+        if foreign := _foreign_name(image.names, record.names):
             return f"tagged {foreign}, which was not done by Cube"
         if image.is_base:
             return "another image is based on it"
@@ -125,44 +132,57 @@ class ImageMemory:
             return f"last used {format_duration(unused_ms)} ago, less than {least}"
         return ""
 
-    def may_go(self, verdict: ImageVerdict, wanted: Set[str], now_ms: int) -> bool:
-        """Still, after a while in which others may have gone: no task has come that goes by it."""
+    def may_remove(self, verdict: ImageVerdict, wanted: Set[str], now_ms: int) -> bool:
+        """Check again, just before removal, that no new task has started to use the image."""
         record = self._records.get(verdict.id)
         if verdict.keep or record is None or now_ms - record.used_at_ms < self.unused_for_ms:
             return False
-        return not _meanings(verdict.names) & wanted
+        return not _references(verdict.names) & wanted
 
     def removed(self, image_id: str) -> None:
-        """It is gone."""
+        """Stop tracking an image that was removed."""
         self._records.pop(image_id, None)
 
 
-def _meanings(names: Sequence[str]) -> set[str]:
-    """What a task may go by: canonical names, and digests alone, since an image that came from the cluster
-    has another name here than in the job."""
+def _references(names: Sequence[str]) -> set[str]:
+    """Return the canonical names and bare digests by which a task may refer to an image.
+
+    Digests are needed because an image from the cluster's registry has a different name locally
+    than in the job.
+    """
     return {canonical(name) for name in names} | ({digest_in(name) for name in names} - {""})
 
 
-def _foreign(names: Sequence[str], ours: Sequence[str]) -> str:
-    """A name of the image's that no pull of ours gave it. Digests are given by the way."""
-    repositories = {_anywhere(name) for name in ours}
+def _foreign_name(names: Sequence[str], ours: Sequence[str]) -> str:
+    """Return an image name that Cube did not assign, or "" if there is none.
+
+    Digest references in a repository that Cube pulled from are a side effect of the pull.
+    """
+    repositories = {_normalized_repository(name) for name in ours}
     for name in names:
         full = canonical(name)
-        if full not in ours and ("@" not in full or _anywhere(full) not in repositories):
+        if full not in ours and (
+            "@" not in full or _normalized_repository(full) not in repositories
+        ):
             return name
     return ""
 
 
-def _anywhere(name: str) -> str:
-    """The repository; of those that nodes' own registries give, the same at each of their ports: agents
-    that share an engine pull through one each."""
+def _normalized_repository(name: str) -> str:
+    """Return the repository of `name`, without the port if it is a node's local registry.
+
+    Agents that share an engine each pull through their own port.
+    """
     registry, _, path = repository(name).partition("/")
     return f"127.0.0.1/{path}" if registry.startswith("127.") else f"{registry}/{path}"
 
 
-def room_wanted_bytes(room: DiskRoom, settings: ImageSettings) -> int:
-    """How much is to be free, before images stay. Unused ones go before a node has to refuse tasks
-    for want of room (DiskFloor). 0: images never go by themselves."""
+def free_space_target_bytes(room: DiskRoom, settings: ImageSettings) -> int:
+    """Return the free space below which images are removed, or 0 if cleanup is disabled.
+
+    The threshold is high enough that unused images are removed before the node has to reject tasks
+    (see `LowSpaceDetector`).
+    """
     if settings.disk_percent >= NEVER_PERCENT:
         return 0
     by_percent = room.total_bytes * (100 - settings.disk_percent) // 100

@@ -1,4 +1,4 @@
-"""Health checks in the words in which people know them."""
+"""Describe health checks in a form that users recognise."""
 
 from __future__ import annotations
 
@@ -7,26 +7,29 @@ from typing import assert_never
 from cube.model.job import CheckSpec, CheckType, DriverName
 from cube.model.task import TaskPort
 
-ASKED_CHARS_MAX = 80  # of a path or command there: enough to find it in the job file
+DESCRIPTION_CHARS_MAX = 80  # enough of a path or command to find it in the job file
 _SHELLS = frozenset({"sh", "/bin/sh", "bash", "/bin/bash"})
 
 
 def target_of(port: TaskPort, driver: str) -> int:
-    """The port as the program in the task knows it, and so do people."""
+    """Return the port number as the task's program sees it, which is the one users know."""
     return port.target if port.target and driver != DriverName.PROCESS else port.host
 
 
-def asked(check: CheckSpec, target: int) -> str:
-    """`GET :8000/healthz`, `tcp :5432`, `pg_isready -U shop`. `target`: see target_of()."""
+def describe_check(check: CheckSpec, target: int) -> str:
+    """Describe a check, such as `GET :8000/healthz`, `tcp :5432` or `pg_isready -U shop`.
+
+    `target` is the result of target_of().
+    """
     match check.type:
         case CheckType.HTTP:
             text = f"GET :{target}{check.path}"
         case CheckType.TCP:
             text = f"tcp :{target}"
         case CheckType.EXEC:
-            words = check.command
-            is_script = len(words) == 3 and words[0] in _SHELLS and words[1] == "-c"
-            text = " ".join((words[2] if is_script else " ".join(words)).split())
+            argv = check.command
+            is_script = len(argv) == 3 and argv[0] in _SHELLS and argv[1] == "-c"
+            text = " ".join((argv[2] if is_script else " ".join(argv)).split())
         case _:
             assert_never(check.type)
-    return text if len(text) <= ASKED_CHARS_MAX else text[: ASKED_CHARS_MAX - 1] + "…"
+    return text if len(text) <= DESCRIPTION_CHARS_MAX else text[: DESCRIPTION_CHARS_MAX - 1] + "…"

@@ -1,4 +1,4 @@
-"""What a dry run says: what would come of one command, had it been given now."""
+"""The result types of a dry run, which predicts what a command would do if it were run now."""
 
 from __future__ import annotations
 
@@ -10,10 +10,13 @@ from cube.model.outcome import Outcome
 
 
 class GroupEffect(msgspec.Struct, frozen=True):
-    """Slots of one group, each counted once at most: in what is not counted, nothing changes.
+    """Counts of a group's slots by predicted change. Each slot is counted at most once.
 
-    `create`: a task where none was. `stop`: a slot that is not wanted any more. `update_in_place`:
-    the same task, of another version. `replace`: another task. `unplaced`: wanted, and no place.
+    - `create`: an empty slot gets a task.
+    - `stop`: the slot is no longer wanted.
+    - `update_in_place`: the task stays but moves to another version.
+    - `replace`: the slot gets a different task.
+    - `unplaced`: the slot is wanted but cannot be placed.
     """
 
     create: int = 0
@@ -24,13 +27,15 @@ class GroupEffect(msgspec.Struct, frozen=True):
 
     @property
     def changes(self) -> bool:
-        """Some task would begin, end or be of another version."""
+        """Return True if any task would start, stop or change its version."""
         return bool(self.create or self.stop or self.update_in_place or self.replace)
 
 
 class Move(msgspec.Struct, frozen=True):
-    """One slot whose task is another afterwards. Names of nodes; `came_from` "": it had none;
-    `node` "": it gets none."""
+    """A slot whose task would change, with the names of its old and new nodes.
+
+    `came_from` is empty if the slot had no task, and `node` is empty if it gets none.
+    """
 
     group: str
     slot: int
@@ -39,9 +44,12 @@ class Move(msgspec.Struct, frozen=True):
 
 
 class JobEffect(msgspec.Struct, frozen=True):
-    """Groups in which something changes or that have slots without a place, by name; moves by group
-    and slot. `displaced`: slots that had a task and end without a place. `fails`: why its rollout
-    would fail in the end, if so; that it is taken back then is not in the rest."""
+    """The predicted effect of a command on one job.
+
+    `groups` has the groups with changes or unplaced slots. `moves` is sorted by group and slot.
+    `displaced` counts the slots that had a task and end up unplaced. `fails` is the reason why the
+    rollout would fail, if any; the other fields ignore the resulting rollback.
+    """
 
     job: str
     groups: dict[str, GroupEffect]
@@ -52,10 +60,14 @@ class JobEffect(msgspec.Struct, frozen=True):
 
 
 class DryRun(msgspec.Struct, frozen=True):
-    """`outcome`: what the command itself would be answered; a refusal: the rest is empty. `jobs`: by
-    name, those the command is about and others that it changes. `cut`: why the simulation ended
-    before everything was at rest; empty when it was. `index`: of the state it began at. `submitted`: the
-    job's newest version after a SubmitJob."""
+    """The result of a dry run.
+
+    - `outcome`: the command's response. If it is a rejection, the other results are empty.
+    - `index`: the index of the state that the simulation started from.
+    - `jobs`: the targeted jobs and any others that change, sorted by name.
+    - `cut`: why the simulation stopped before the cluster settled; empty if it settled.
+    - `submitted`: the job's newest version after a SubmitJob.
+    """
 
     outcome: Outcome
     index: int

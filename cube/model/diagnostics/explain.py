@@ -1,4 +1,4 @@
-"""Why a task is not placed or keeps failing: what `cube why` shows."""
+"""The explanations that `cube why` shows for tasks that are unplaced or keep failing."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from cube.model.ids import NodeId
 
 
 class Obstacle(enum.StrEnum):
-    """What keeps a node from taking a task: the codes of a node's reasons."""
+    """A reason code for why a node cannot run a task."""
 
     NOT_READY = "not_ready"
     INELIGIBLE = "ineligible"
@@ -26,27 +26,30 @@ class Obstacle(enum.StrEnum):
     PORT = "port"
     PORT_RANGE = "port_range"
     HELD = "held"
-    IN_USE = "in_use"  # a volume or directory, by a task that is to end
+    IN_USE = "in_use"  # a stopping task still uses a volume or directory
 
 
 class ExplanationKind(enum.StrEnum):
-    """What an explanation is about."""
+    """The kind of problem that an explanation describes."""
 
-    UNPLACED = "unplaced"  # no node fits
-    WAITING = "waiting"  # for a dependency, a delay, a rollout: nothing has failed
-    FAILING = "failing"  # it fails, or has just failed
-    FLAPPING = "flapping"  # it runs now, and has failed lately
-    MEMORY = "memory"  # it runs, and processes of it are killed for want of it
-    STOPPED = "stopped"  # on request
-    NETWORK = "network"  # it runs, and others do not reach it; no slots
-    CERTIFICATE = "certificate"  # that of a site is late
-    # The job is as it is wanted, because its newest version failed; no slots.
+    UNPLACED = "unplaced"  # no node can run the task
+    WAITING = "waiting"  # waiting for a dependency, delay or rollout; nothing has failed
+    FAILING = "failing"  # the task is failing or has just failed
+    FLAPPING = "flapping"  # the task is running but has failed recently
+    MEMORY = "memory"  # the task is running, but some of its processes were OOM-killed
+    STOPPED = "stopped"  # stopped on request
+    NETWORK = "network"  # running but unreachable from other tasks; has no slots
+    CERTIFICATE = "certificate"  # a site's certificate is overdue
+    # The job is in its desired state, but only because its newest version failed. Has no slots.
     ROLLED_BACK = "rolled_back"
 
 
 class Reason(msgspec.Struct, frozen=True):
-    """`code`: of a node, an Obstacle; of a task, what its driver says; depends_on, backoff, avoided,
-    volume, … `need` and `have` are for people."""
+    """One cause of a problem, with human-readable `need` and `have` values.
+
+    `code` is an Obstacle for a node, the driver's error code for a task, or another code such as
+    depends_on, backoff, avoided or volume.
+    """
 
     code: str
     message: str
@@ -55,7 +58,7 @@ class Reason(msgspec.Struct, frozen=True):
 
 
 class NodeExplanation(msgspec.Struct, frozen=True):
-    """No reasons: the node would take it."""
+    """The reasons why one node cannot run a task. If there are none, the node could run it."""
 
     node_id: NodeId
     node: str
@@ -63,15 +66,18 @@ class NodeExplanation(msgspec.Struct, frozen=True):
 
 
 class Explanation(msgspec.Struct, frozen=True):
-    """About the slots of one group that share a cause. `since_ms` 0: unknown. `suggestions`: smallest
-    changes that would help, best first."""
+    """An explanation for the slots of one group that share a cause.
+
+    `since_ms` is 0 if unknown. `suggestions` lists the smallest changes that would help, best
+    first.
+    """
 
     job: str
     group: str
     slots: tuple[int, ...]
     kind: ExplanationKind
     summary: str
-    reasons: tuple[Reason, ...] = ()  # not tied to a node
+    reasons: tuple[Reason, ...] = ()  # reasons that are not specific to a node
     nodes: tuple[NodeExplanation, ...] = ()
     suggestions: tuple[str, ...] = ()
     since_ms: int = 0

@@ -1,21 +1,21 @@
-"""What strangers can cause as often as they like, told once a minute."""
+"""Limit logging to once a minute for events that unauthenticated clients can trigger at will."""
 
 from __future__ import annotations
 
-TELL_EVERY_MS = 60_000  # one line a minute fills no disk, and shows that it goes on
+LOG_INTERVAL_MS = 60_000  # one line a minute shows an ongoing problem without filling the disk
 
 
 class LogThrottle:
-    """Counts, and says when a count is worth a line: the first at once."""
+    """A counter that decides when a repeated event should be logged. The first is always logged."""
 
     def __init__(self) -> None:
-        self._untold = 0
-        self._told_ms: int | None = None
+        self._unlogged_count = 0
+        self._last_logged_ms: int | None = None
 
     def note(self, now_ms: int) -> int:
-        """It happened once more. How often since the last line, when it is time for one; else 0."""
-        self._untold += 1
-        if self._told_ms is not None and now_ms - self._told_ms < TELL_EVERY_MS:
+        """Count an event. Return the count since the last log line if a new one is due, else 0."""
+        self._unlogged_count += 1
+        if self._last_logged_ms is not None and now_ms - self._last_logged_ms < LOG_INTERVAL_MS:
             return 0
-        count, self._untold, self._told_ms = self._untold, 0, now_ms
+        count, self._unlogged_count, self._last_logged_ms = self._unlogged_count, 0, now_ms
         return count

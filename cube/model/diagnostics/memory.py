@@ -1,12 +1,15 @@
-"""The sentence about tasks that need more memory than there is for them."""
+"""Format the message for tasks that run out of memory."""
 
 from __future__ import annotations
 
 from cube.model.units import format_size
 
 
-def kills_told(count: int, limit_bytes: int) -> str:
-    """`33 processes killed at its memory limit of 64 MiB`. 0: it has no limit of its own."""
+def describe_oom_kills(count: int, limit_bytes: int) -> str:
+    """Return a message such as `33 processes killed at its memory limit of 64 MiB`.
+
+    A `limit_bytes` of 0 means that the task has no limit of its own.
+    """
     killed = "1 process killed" if count == 1 else f"{count} processes killed"
     if limit_bytes:
         return f"{killed} at its memory limit of {format_size(limit_bytes)}"

@@ -1,4 +1,4 @@
-"""What a node could be rid of: images that nothing uses any more, and what finished tasks left."""
+"""Types that describe a node's garbage: unused images and the leftovers of finished tasks."""
 
 from __future__ import annotations
 
@@ -8,18 +8,24 @@ from cube.model.ids import TaskId
 
 
 class ImageVerdict(msgspec.Struct, frozen=True, kw_only=True):
-    """`keep`: why it stays; empty: it may go. `used_at_ms` 0: nobody knows."""
+    """The decision on whether an image can be removed.
+
+    `keep` is the reason to keep it, or empty if it is removable. `used_at_ms` is 0 if unknown.
+    """
 
     id: str
     names: tuple[str, ...]
-    size_bytes: int  # what other images share with it included
+    size_bytes: int  # includes layers shared with other images
     used_at_ms: int = 0
     keep: str = ""
 
 
 class OutputVerdict(msgspec.Struct, frozen=True, kw_only=True):
-    """What is left of a task of which no attempt is on the node any more. `keep` as above; it may go
-    once the cluster has forgotten the task. `name`: while it has not."""
+    """The decision on whether the leftovers of a finished task can be removed.
+
+    They are removable once the cluster has forgotten the task. Until then, `keep` gives the reason
+    to keep them and `name` is the task's name.
+    """
 
     driver: str
     task_id: TaskId
@@ -29,28 +35,34 @@ class OutputVerdict(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DiskRoom(msgspec.Struct, frozen=True, kw_only=True):
-    """Of one file system, as users may fill it."""
+    """The size and free space of a file system, as available to unprivileged users."""
 
     total_bytes: int
     free_bytes: int
 
 
 class Waste(msgspec.Struct, frozen=True, kw_only=True):
-    """All that the node has of either kind. `path`: where its images are; `room` None: that is not on
-    this machine. By itself the node removes images while less than `room_wanted_bytes` is free.
-    `problems`: what could not be looked at, as sentences."""
+    """All images and task leftovers on a node, each with a verdict.
+
+    `path` is the image directory, and `room` is None if it is on another machine. The node removes
+    images automatically while less than `room_wanted_bytes` is free. `problems` has messages about
+    anything that could not be inspected.
+    """
 
     images: tuple[ImageVerdict, ...] = ()
     outputs: tuple[OutputVerdict, ...] = ()
     path: str = ""
     room: DiskRoom | None = None
-    room_wanted_bytes: int = 0  # 0: never
+    room_wanted_bytes: int = 0  # 0 disables automatic removal
     problems: tuple[str, ...] = ()
 
 
 class Cleaned(msgspec.Struct, frozen=True, kw_only=True):
-    """What went. `freed_bytes`: by how much more is free where the images are, whoever freed or filled
-    it meanwhile. `is_more`: it goes on; ask again."""
+    """The items that a cleanup removed.
+
+    `freed_bytes` is the change in free space on the image disk, including any concurrent activity.
+    If `is_more` is set, the cleanup is unfinished and should be requested again.
+    """
 
     images: tuple[ImageVerdict, ...] = ()
     outputs: tuple[OutputVerdict, ...] = ()

@@ -1,4 +1,4 @@
-"""Turn the nodes' reports on the path between tasks into faults, each with a cause and a remedy."""
+"""Diagnose network faults between tasks from the nodes' probe reports, and suggest remedies."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from cube.model.lifecycle import NodeStatus
 from cube.model.network.addressing import Firewall, PathReport
 from cube.model.units import listed
 
-NAMED_MAX = 3  # nodes in one sentence
+NAMED_MAX = 3  # maximum number of nodes named in one message
 WARNINGS_MAX = 3
 
 
 class PathFault(msgspec.Struct, frozen=True):
-    """A node whose tasks are cut off. `remedy` begins with where to act."""
+    """A node whose tasks are cut off from the network. `remedy` starts with the node to fix."""
 
     node: Node
     summary: str
@@ -24,7 +24,7 @@ class PathFault(msgspec.Struct, frozen=True):
 
 
 def answers_probes(state: ClusterState, node: Node) -> bool:
-    """Return whether a missing reply from this node says something about the path to it."""
+    """Return True if the node should answer probes, so that a missing reply indicates a fault."""
     is_up = node.status is NodeStatus.READY and not node.restarting_until_ms
     return is_up and node.facts.mesh.path is not None and in_mesh(state.settings, node)
 
@@ -61,12 +61,12 @@ def path_faults(state: ClusterState) -> list[PathFault]:
 
 
 def path_warnings(state: ClusterState) -> list[str]:
-    """Return the lines for `cube status` and the dashboard."""
+    """Return the network fault warnings for `cube status` and the dashboard."""
     return [f"{fault.summary}; {fault.remedy}" for fault in path_faults(state)[:WARNINGS_MAX]]
 
 
 def firewalld_command(interface: str) -> str:
-    """Return the command that lets firewalld pass the traffic of interfaces with this prefix."""
+    """Return the command that makes firewalld allow traffic on interfaces with this prefix."""
     return (
         f"firewall-cmd --zone=trusted --add-interface={interface}+ "
         "&& firewall-cmd --runtime-to-permanent"

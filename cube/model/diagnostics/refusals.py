@@ -1,13 +1,12 @@
-"""Why tasks are not started, by the codes of drivers (cube/adapters, cube/services): does it pass, and what
-helps?"""
+"""Classify the drivers' start error codes by whether they are transient and what fixes them."""
 
 from __future__ import annotations
 
 PORT_TAKEN = "port_taken"
 
-# Known to pass by themselves: such a start is tried again without end, with growing pauses, and is no
-# failure. What is not known to pass counts as one, or a task that nobody can start is tried for ever.
-PASSING = frozenset(
+# Known transient errors. The start is retried indefinitely with backoff and does not count as a
+# failure. All other errors do count, so that a task that can never start is not retried forever.
+TRANSIENT = frozenset(
     {
         PORT_TAKEN,
         "disk_full",
@@ -20,7 +19,7 @@ PASSING = frozenset(
         "network_not_ready",
         "no_account",
         "no_directory",
-        "no_driver",  # the node says so of itself as well, and gets no more tasks
+        "no_driver",  # the node also reports the missing driver, so it gets no more tasks
         "out_of_processes",
         "partner_gone",
         "pull_failed",
@@ -34,8 +33,8 @@ PASSING = frozenset(
     }
 )
 
-# Of an image that no node gets.
-OF_IMAGE = frozenset(
+# Errors that are caused by the image and would occur on every node.
+IMAGE_ERRORS = frozenset(
     {
         "image_denied",
         "image_invalid",
@@ -47,8 +46,8 @@ OF_IMAGE = frozenset(
     }
 )
 
-# Of what a node lacks, and another one may have.
-OF_NODE = frozenset(
+# Errors that are specific to the node, so the task may work on another one.
+NODE_ERRORS = frozenset(
     {
         PORT_TAKEN,
         "device_missing",
@@ -63,7 +62,7 @@ OF_NODE = frozenset(
     }
 )
 
-# The key of the group to look at.
+# The job file key to check, by error code.
 KEYS = {
     "command_missing": "command",
     "command_not_found": "command",
@@ -78,10 +77,10 @@ KEYS = {
     "device_missing": "docker",
     "network_missing": "docker.network_mode",
 }
-BAD_OPTION = frozenset({"engine_refused", "bad_option"})  # the message says which key
+BAD_OPTION = frozenset({"engine_refused", "bad_option"})  # the error message names the key
 
-# Their message says what to do.
-TELLS_WHAT_TO_DO = frozenset(
+# Errors whose message already explains how to fix them.
+SELF_EXPLANATORY = frozenset(
     {
         "registry_unreachable",
         "registry_off",

@@ -1,4 +1,4 @@
-"""What an agent without root lacks. Said where it starts: a server is then no surprise after a laptop."""
+"""The limitations of an agent without root, shown at startup so that they come as no surprise."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""What a job asks for and this release does not do yet: said by path, never ignored silently.
+"""Warn about job settings that are valid but that this release does not fully honour.
 
-One row per key. Whoever makes a key work deletes its row.
+Each warning names the setting's path, so nothing is ignored silently. There is one table row per
+key; delete the row once the key is fully supported.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from cube.model.parsing.tree_reader import join
 from cube.model.storage.volumes import shared_by
 from cube.model.units import listed
 
-# Those under which services that programs call are common; nearly any word is a domain by now.
+# Only the top-level domains commonly used for APIs, because almost any word is one nowadays.
 _TOP_LEVEL_DOMAINS = frozenset(
     {"ai", "app", "cloud", "co", "com", "dev", "edu", "gov", "info", "io", "me", "net", "org", "sh"}
 )
@@ -33,17 +34,22 @@ _GROUP: tuple[tuple[str, Callable[[GroupSpec], bool], str], ...] = (
 
 
 def warnings(spec: JobSpec) -> list[str]:
-    """`path: sentence` for each key that is valid and not honoured. Defaults never warn."""
-    found = [*_hidden_domains(spec), *_apart(spec), *_on_one_node(spec)]
+    """Return a `path: message` warning for each valid key that is not fully honoured.
+
+    Default values never cause a warning.
+    """
+    found = [*_hidden_domains(spec), *_unshared_volumes(spec), *_on_one_node(spec)]
     for name, group in spec.groups.items():
         base = f"groups.{name}"
-        found += [f"{base}.{path}: {why}" for path, asked, why in _GROUP if asked(group)]
+        found += [
+            f"{base}.{path}: {message}" for path, applies, message in _GROUP if applies(group)
+        ]
         if spec.is_everywhere(group) and group.update.order is UpdateOrder.START_FIRST:
             found.append(
                 f"{base}.update.order: updates stop the old task first: a node has one task of it"
             )
         if group.driver is DriverName.DOCKER:
-            found += _in_containers(base, group)
+            found += _secrets_in_env(base, group)
         if group.driver is DriverName.PROCESS:
             for port_name, port in group.ports.items():
                 if port.target not in (0, port.host):
@@ -57,7 +63,7 @@ def warnings(spec: JobSpec) -> list[str]:
 
 
 def _hidden_domains(spec: JobSpec) -> list[str]:
-    """Warn of a job whose service names are also likely names on the internet."""
+    """Warn if the job's service names are likely to shadow internet domain names."""
     if spec.name not in _TOP_LEVEL_DOMAINS or not spec.groups:
         return []
     return [
@@ -66,12 +72,12 @@ def _hidden_domains(spec: JobSpec) -> list[str]:
     ]
 
 
-def _apart(spec: JobSpec) -> list[str]:
-    """Volumes of one name that several groups mount, and may get on several nodes."""
+def _unshared_volumes(spec: JobSpec) -> list[str]:
+    """Warn if several groups mount the same unshared volume, and so may get separate copies."""
     found: list[str] = []
     first: dict[str, str] = {}
     for name, group in spec.groups.items():
-        if spec.is_everywhere(group):  # each node has a volume of its own
+        if spec.is_everywhere(group):  # each node has its own volume anyway
             continue
         for number, mount in enumerate(group.mounts):
             if not mount.is_sticky or mount.shared:
@@ -86,20 +92,20 @@ def _apart(spec: JobSpec) -> list[str]:
 
 
 def _on_one_node(spec: JobSpec) -> list[str]:
-    """Warn of groups whose replicas give no protection from the loss of a node."""
+    """Warn about groups whose replicas give no protection against the loss of a node."""
     found = []
     for name, group in spec.groups.items():
         shared = list(shared_by(group))
         if shared and group.count > 1 and not spec.is_everywhere(group):
-            what = f"volume {shared[0]}" if len(shared) == 1 else f"volumes {listed(shared, 3)}"
+            volumes = f"volume {shared[0]}" if len(shared) == 1 else f"volumes {listed(shared, 3)}"
             found.append(
                 f"groups.{name}.mounts: all {group.count} tasks run on the one node that has the shared "
-                f"{what}, so all of them stop when that node fails"
+                f"{volumes}, so all of them stop when that node fails"
             )
     return found
 
 
-def _in_containers(base: str, group: GroupSpec) -> list[str]:
+def _secrets_in_env(base: str, group: GroupSpec) -> list[str]:
     found = []
     for variable, value in group.env.items():
         if isinstance(value, SecretRef):

@@ -1,7 +1,8 @@
-"""Better words for texts that the replicated state keeps.
+"""Reword messages that are stored in the replicated state before they are displayed.
 
-What `apply` writes (refusals, messages of tasks, runs and deployments) is data: agents of two releases
-must write the same bytes. So it stays as it was first spelled, and is reworded where people read it.
+The messages that `apply` writes (rejections, and messages of tasks, runs and deployments) are data,
+and agents of different releases must write identical bytes. The stored text therefore never
+changes.
 """
 
 from __future__ import annotations
@@ -9,9 +10,9 @@ from __future__ import annotations
 import functools
 import re
 
-_KNOWN_MAX = 4096  # texts whose rewording is remembered: most of a cluster's texts are the same few
+_CACHE_SIZE = 4096  # cache size; a cluster mostly repeats the same few messages
 
-# Each pattern is for a whole text, and text from a user is never part of what is replaced.
+# Each pattern matches a whole message, and user-supplied text is never rewritten.
 _REWORDED = (
     (r"(.*; )?version (\d+) is back", r"\1rolled back to v\2"),
     (r"paused by hand", "paused manually"),
@@ -63,11 +64,11 @@ _REWORDED = (
 _PATTERNS = tuple((re.compile(pattern, re.DOTALL), better) for pattern, better in _REWORDED)
 
 
-@functools.lru_cache(_KNOWN_MAX)
+@functools.lru_cache(_CACHE_SIZE)
 def reworded(text: str) -> str:
-    """The text as people read it. Unknown texts stay as they are."""
-    for pattern, better in _PATTERNS:
+    """Return the display form of a stored message. Unknown messages are returned unchanged."""
+    for pattern, replacement in _PATTERNS:
         found = pattern.fullmatch(text)
         if found is not None:
-            return found.expand(better)
+            return found.expand(replacement)
     return text

@@ -1,7 +1,7 @@
-"""The only wire format: one version byte, then msgpack by the model's own types.
+"""The model's wire format, which is a version byte followed by msgpack.
 
-A field that this program does not know is passed over: until every node knows it, it is at its default
-(model.levels).
+Unknown fields are ignored. This is safe because a new field keeps its default until every node
+supports it (see model.levels).
 """
 
 from __future__ import annotations
@@ -22,18 +22,20 @@ _COMMAND_DECODER = msgspec.msgpack.Decoder(Command)
 
 
 def encode(value: object) -> bytes:
-    """Equal values give equal bytes, whatever the order of their mappings."""
+    """Encode a value deterministically, regardless of the order of its mappings."""
     return bytes((FORMAT_VERSION,)) + _ENCODER.encode(value)
 
 
 def encode_map_head(length: int) -> bytes:
-    """What encode() begins with for a map or struct of `length` fields; behind it belong as many
-    names and values, each by encode_part(). So a large value can be encoded piece by piece."""
+    """Return the version byte and header for a map or struct with `length` fields.
+
+    Follow it with the names and values from encode_part() to encode a large value incrementally.
+    """
     return bytes((FORMAT_VERSION,)) + struct.pack(">BH", 0xDE, length)
 
 
 def encode_list_head(length: int) -> bytes:
-    """As encode_map_head(), for a list inside it."""
+    """Return the header of a nested list with `length` items, for incremental encoding."""
     return struct.pack(">BI", 0xDD, length)
 
 
@@ -42,7 +44,7 @@ def encode_part(value: object) -> bytes:
 
 
 def decode(data: bytes, decoder: msgspec.msgpack.Decoder[_T]) -> _T:
-    """The value that encode() was given. Raises BadPacket on anything else."""
+    """Decode the output of encode(). Raise BadPacket for any other input."""
     if not data or data[0] != FORMAT_VERSION:
         raise BadPacket(
             f"format version {data[0] if data else 'missing'}, expected {FORMAT_VERSION}"
@@ -51,7 +53,7 @@ def decode(data: bytes, decoder: msgspec.msgpack.Decoder[_T]) -> _T:
 
 
 def decode_part(data: memoryview | msgspec.Raw, decoder: msgspec.msgpack.Decoder[_T]) -> _T:
-    """The value that encode_part() was given. Raises BadPacket on anything else."""
+    """Decode the output of encode_part(). Raise BadPacket for any other input."""
     try:
         return decoder.decode(data)
     except (msgspec.MsgspecError, RecursionError, ValueError) as error:
@@ -63,5 +65,5 @@ def encode_command(command: Command) -> bytes:
 
 
 def decode_command(data: bytes) -> Command:
-    """Raises BadPacket."""
+    """Decode a command. Raise BadPacket if the data is invalid."""
     return decode(data, _COMMAND_DECODER)

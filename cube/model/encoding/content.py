@@ -1,8 +1,7 @@
-"""What a value contains, however it came to be and whichever release holds it.
+"""A canonical form of model values that is the same in every release.
 
-A field counts only if it differs from its default, and by its name. So a release that has a field more
-agrees with one that has not, as long as nobody uses it: on digests, and on sizes that decide something in
-apply.
+Fields are identified by name, and those at their default are omitted. A release with an additional,
+unused field therefore computes the same digests, and the same sizes for decisions in apply.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ _PLAIN = frozenset((str, int, bool, bytes, float, type(None)))
 
 
 class _Shape(NamedTuple):
-    """Of a struct: its fields' names as they are encoded, in order, and their defaults."""
+    """A struct type's encoded field names, in order, and their defaults."""
 
     tag: object
     names: tuple[str, ...]
@@ -29,7 +28,7 @@ class _Shape(NamedTuple):
 
 
 def default_of(field: msgspec.structs.FieldInfo) -> object:
-    """NODEFAULT for one that must be given."""
+    """Return a field's default value, or NODEFAULT if the field is required."""
     factory = field.default_factory
     return field.default if factory is msgspec.NODEFAULT else factory()
 
@@ -38,7 +37,7 @@ def default_of(field: msgspec.structs.FieldInfo) -> object:
 def _shape_of(kind: type[msgspec.Struct]) -> _Shape:
     fields = msgspec.structs.fields(kind)
     names = tuple(field.name for field in fields)
-    # A getter of one name returns no tuple.
+    # Pad the names, because attrgetter does not return a tuple for a single name.
     values = operator.attrgetter(*names, "__class__", "__class__")
     return _Shape(
         kind.__struct_config__.tag,
@@ -49,26 +48,26 @@ def _shape_of(kind: type[msgspec.Struct]) -> _Shape:
 
 
 def content(value: Any) -> object:
-    """The value as maps, lists and scalars, without what is at its default."""
+    """Convert a value to maps, lists and scalars, omitting fields that have their default."""
     if type(value) in _PLAIN:
         return value
     if isinstance(value, msgspec.Struct):
         tag, names, defaults, values = _shape_of(type(value))
         found = {
-            name: one if type(one) in _PLAIN else content(one)
-            for name, one, default in zip(names, values(value), defaults, strict=False)
-            if one is not default and one != default
+            name: item if type(item) in _PLAIN else content(item)
+            for name, item, default in zip(names, values(value), defaults, strict=False)
+            if item is not default and item != default
         }
         if tag is not None:
             found[""] = tag
         return found
     if isinstance(value, dict):
-        return {key: content(one) for key, one in value.items()}
+        return {key: content(item) for key, item in value.items()}
     if isinstance(value, (tuple, list)):
-        return [content(one) for one in value]
-    return value  # an enumeration, a set of scalars
+        return [content(item) for item in value]
+    return value  # an enum or a set of scalars
 
 
 def encode_content(value: object) -> bytes:
-    """Equal contents give equal bytes. Not for decoding."""
+    """Encode a value's canonical form for hashing or measuring. It cannot be decoded."""
     return codec.encode_part(content(value))

@@ -1,12 +1,11 @@
-"""A saved state as a file: a header that says what it is, then the state as a snapshot has it. Pure.
+"""The file format of a saved cluster state: a header followed by a state snapshot.
 
-    "CUBESAV1", CRC-32 of the header, its length (4 bytes each, little-endian), the header (msgpack),
-    then `size` bytes whose BLAKE2b digest the header has
+The file holds "CUBESAV1", the header's CRC-32 and length (4 bytes each, little-endian), the msgpack
+header, and then `size` bytes of state whose BLAKE2b digest is in the header.
 
-Nothing in it opens anything: secrets in the state are sealed with the cluster key, which is not.
-
-The header has a MAC, whose key is derived from the cluster key. It covers the digest, and so the state.
-Files of release 0.2.0 have no MAC.
+The file contains no usable credentials, because secrets are sealed with the cluster key, which is
+not included. The header has a MAC whose key is derived from the cluster key. The MAC covers the
+digest, and therefore the state. Files from release 0.2.0 have no MAC.
 """
 
 from __future__ import annotations
@@ -25,15 +24,19 @@ MAGIC = b"CUBESAV1"
 FORMAT_VERSION = 1
 _PREFIX = struct.Struct("<8sII")
 PREFIX_BYTES = _PREFIX.size
-HEADER_BYTES_MAX = 4_096  # a cluster's name and a few numbers
-DIGEST_BYTES = 16  # as cube.statemachine.snapshot.digest: equal states, equal digests
+HEADER_BYTES_MAX = 4_096  # the header holds only the cluster's name and a few numbers
+DIGEST_BYTES = 16  # same as cube.statemachine.snapshot.digest, so the digests are comparable
 MAC_BYTES = 32
-STATE_BYTES_MAX = 4 << 30  # a state must fit into the memory of every node several times
-SAVED_AT_MS_MAX = 253_402_300_799_000  # the last second that `datetime` can show
+STATE_BYTES_MAX = 4 << 30  # every node must be able to hold several copies of the state in memory
+SAVED_AT_MS_MAX = 253_402_300_799_000  # the last second that `datetime` can represent
 
 
 class SavedHeader(msgspec.Struct, frozen=True, kw_only=True):
-    """`digest` is of the state, in hex; `size` its bytes; `term` of the entry at `index`."""
+    """The header of a saved state file.
+
+    `digest` is the state's hash in hex, and `size` its length in bytes. `term` is the term of the
+    log entry at `index`.
+    """
 
     version: int = FORMAT_VERSION
     cluster_id: str
@@ -46,14 +49,14 @@ class SavedHeader(msgspec.Struct, frozen=True, kw_only=True):
     jobs: int
     nodes: int
     tasks: int
-    program: str  # the version of Cube that saved it
-    mac: str = ""  # in hex; empty in files of release 0.2.0
+    program: str  # the Cube version that saved the file
+    mac: str = ""  # in hex; empty in files from release 0.2.0
 
 
 def signed(header: SavedHeader, cluster_key: bytes) -> SavedHeader:
-    """Return the header with its MAC."""
+    """Return a copy of the header with its MAC set."""
     key = hashlib.blake2b(key=cluster_key, digest_size=MAC_BYTES, person=b"cube-backup").digest()
-    # Listed by name, so that a field of a later release does not invalidate existing files.
+    # List the fields explicitly, so that adding one later does not invalidate existing files.
     fields = (
         header.version,
         header.cluster_id,
@@ -85,7 +88,7 @@ def check_signature(header: SavedHeader, *cluster_keys: bytes) -> None:
 
 
 class DigestOf:
-    """Of bytes that come in pieces."""
+    """The incrementally computed digest and size of a byte stream."""
 
     def __init__(self) -> None:
         self._hash = hashlib.blake2b(digest_size=DIGEST_BYTES)
@@ -101,14 +104,14 @@ class DigestOf:
 
 
 def encode_head(header: SavedHeader) -> bytes:
-    """What the file begins with."""
+    """Encode the start of the file: the magic bytes, checksum, length and header."""
     body = msgspec.msgpack.encode(header)
     assert len(body) <= HEADER_BYTES_MAX
     return _PREFIX.pack(MAGIC, zlib.crc32(body), len(body)) + body
 
 
 def head_bytes(prefix: bytes) -> int:
-    """How long the head is whose first PREFIX_BYTES these are. Raises BadPacket."""
+    """Return the length of the file's head, given its first PREFIX_BYTES. May raise BadPacket."""
     if len(prefix) < PREFIX_BYTES or prefix[: len(MAGIC)] != MAGIC:
         raise BadPacket("not a saved state of this release")
     _, _, length = _PREFIX.unpack_from(prefix)
@@ -118,7 +121,7 @@ def head_bytes(prefix: bytes) -> int:
 
 
 def decode_head(head: bytes) -> SavedHeader:
-    """Raises BadPacket."""
+    """Decode and validate the file's header. Raise BadPacket if it is invalid."""
     length = head_bytes(head)
     _, checksum, _ = _PREFIX.unpack_from(head)
     body = head[PREFIX_BYTES:length]
@@ -134,7 +137,7 @@ def decode_head(head: bytes) -> SavedHeader:
 
 
 def check(header: SavedHeader, found: DigestOf) -> None:
-    """`found` is of all that follows the head. Raises BadPacket."""
+    """Raise BadPacket unless the size and digest of the state match the header."""
     if found.size != header.size:
         raise BadPacket(f"it has {found.size} bytes of state, and should have {header.size}")
     if found.hex != header.digest:
@@ -142,7 +145,7 @@ def check(header: SavedHeader, found: DigestOf) -> None:
 
 
 def read_whole(data: bytes) -> tuple[SavedHeader, bytes]:
-    """The header and the state of a file that is in memory. Raises BadPacket."""
+    """Return the header and state of an in-memory file. Raise BadPacket if it is invalid."""
     header = decode_head(data)
     state = data[head_bytes(data) :]
     found = DigestOf()

@@ -1,7 +1,7 @@
-"""What a pushed manifest says: which blobs an image takes, for which platforms. Values in, values out.
+"""Parse Docker and OCI image manifests and indexes to find an image's blobs and platforms.
 
-Docker's and OCI's image manifests, and the indexes of both. Source: opencontainers/image-spec, "Image
-Manifest" and "Image Index"; distribution/distribution, "Image Manifest Version 2, Schema 2".
+Sources: "Image Manifest" and "Image Index" in opencontainers/image-spec, and "Image Manifest
+Version 2, Schema 2" in distribution/distribution.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ _CONFIGS = frozenset(
 )
 _SCHEMA_1 = re.compile(r"application/vnd\.docker\.distribution\.manifest\.v1\+(json|prettyjws)")
 _PLATFORM = re.compile(r"[a-z0-9][a-z0-9._-]{0,31}(/[a-z0-9][a-z0-9._-]{0,31}){1,2}")
-_UNKNOWN = "unknown/unknown"  # an attestation that lies beside the images
-MANIFEST_BYTES_MAX = 4 << 20  # as the distribution specification wants at least
-SIZE_BYTES_MAX = 1 << 50  # more is a mistake or a trick; sums still fit
+_UNKNOWN = "unknown/unknown"  # the platform of attestations, which are listed alongside the images
+MANIFEST_BYTES_MAX = 4 << 20  # the minimum that the distribution specification requires
+SIZE_BYTES_MAX = 1 << 50  # anything larger is an error or an attack; sums cannot overflow
 
 
 class Platform(msgspec.Struct, frozen=True):
-    """`text` is such as linux/arm64/v8; empty where it is not one."""
+    """An image platform. `text` is a string such as linux/arm64/v8, or empty if it is invalid."""
 
     os: str = ""
     architecture: str = ""
@@ -45,7 +45,7 @@ class Platform(msgspec.Struct, frozen=True):
 
 
 class Descriptor(msgspec.Struct, frozen=True, rename="camel"):
-    """`urls`: others have it, and may be the only ones."""
+    """A reference to a blob or manifest. If `urls` is set, it may be available only at those URLs."""
 
     digest: str
     size: int
@@ -59,9 +59,12 @@ class Descriptor(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class Manifest(msgspec.Struct, frozen=True):
-    """`manifests` are an index's, `blobs` an image's configuration and layers, each once. `subject`: the
-    digest of what it is about, such as the image that it signs. `artifact_type`: as the list of
-    referrers has it."""
+    """A parsed image manifest or index.
+
+    An index has `manifests`; an image has `blobs`, its configuration and layers without duplicates.
+    `subject` is the digest that it refers to, such as the image that it signs. `artifact_type` is
+    the type shown in referrers lists.
+    """
 
     media_type: str
     blobs: tuple[Descriptor, ...] = ()
@@ -76,7 +79,7 @@ class _Subject(msgspec.Struct, frozen=True):
     digest: str
 
 
-class _Written(msgspec.Struct, frozen=True, rename="camel"):
+class _RawManifest(msgspec.Struct, frozen=True, rename="camel"):
     schema_version: int = 2
     media_type: str = ""
     config: Descriptor | None = None
@@ -88,80 +91,85 @@ class _Written(msgspec.Struct, frozen=True, rename="camel"):
 
 
 def parse_manifest(data: bytes, content_type: str) -> Manifest:
-    """`content_type`: what its sender says that it is; may be empty. Raises ValueError with a sentence."""
-    said = content_type.partition(";")[0].strip().lower()
-    if _SCHEMA_1.fullmatch(said):
-        raise ValueError(_OLD)
+    """Parse a manifest. Raise ValueError with a readable message if it is invalid.
+
+    `content_type` is the type that the sender declared, and may be empty.
+    """
+    declared_type = content_type.partition(";")[0].strip().lower()
+    if _SCHEMA_1.fullmatch(declared_type):
+        raise ValueError(_SCHEMA_1_ERROR)
     try:
-        written = msgspec.json.decode(data, type=_Written)
+        raw = msgspec.json.decode(data, type=_RawManifest)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise ValueError(f"invalid manifest: {str(error)[:200]}") from None
-    if written.schema_version == 1:
-        raise ValueError(_OLD)
-    kind = said or written.media_type
+    if raw.schema_version == 1:
+        raise ValueError(_SCHEMA_1_ERROR)
+    kind = declared_type or raw.media_type
     if kind not in MANIFESTS:
         raise ValueError(f"unknown type of manifest: {kind[:100]!r}")
-    if written.media_type not in ("", kind):
-        raise ValueError(f"sent as {kind}, but its mediaType is {written.media_type[:100]!r}")
-    return _index(written, kind) if kind in INDEXES else _image(written, kind)
+    if raw.media_type not in ("", kind):
+        raise ValueError(f"sent as {kind}, but its mediaType is {raw.media_type[:100]!r}")
+    return _index(raw, kind) if kind in INDEXES else _image(raw, kind)
 
 
-_OLD = "manifests of schema 1 are not supported; push with Docker 1.10 or newer"
+_SCHEMA_1_ERROR = "manifests of schema 1 are not supported; push with Docker 1.10 or newer"
 
 
-def _index(written: _Written, kind: str) -> Manifest:
-    # Some readers would take it for an image, others for an index: CVE-2021-41190.
-    if written.config is not None or written.layers is not None:
+def _index(raw: _RawManifest, kind: str) -> Manifest:
+    # Reject a document that could be read as either an image or an index (CVE-2021-41190).
+    if raw.config is not None or raw.layers is not None:
         raise ValueError("invalid manifest: an index has no config and no layers")
     return Manifest(
         media_type=kind,
-        manifests=_each_once(written.manifests or ()),
-        subject=_subject(written),
-        artifact_type=written.artifact_type or "",
-        annotations=written.annotations or {},
+        manifests=_deduplicate(raw.manifests or ()),
+        subject=_subject(raw),
+        artifact_type=raw.artifact_type or "",
+        annotations=raw.annotations or {},
     )
 
 
-def _image(written: _Written, kind: str) -> Manifest:
-    if written.manifests is not None:
+def _image(raw: _RawManifest, kind: str) -> Manifest:
+    if raw.manifests is not None:
         raise ValueError("invalid manifest: an image has no list of manifests")
-    if written.config is None:
+    if raw.config is None:
         raise ValueError("invalid manifest: an image needs a config")
     return Manifest(
         media_type=kind,
-        blobs=_each_once((written.config, *(written.layers or ()))),
-        config=written.config,
-        subject=_subject(written),
-        artifact_type=written.artifact_type or written.config.media_type,
-        annotations=written.annotations or {},
+        blobs=_deduplicate((raw.config, *(raw.layers or ()))),
+        config=raw.config,
+        subject=_subject(raw),
+        artifact_type=raw.artifact_type or raw.config.media_type,
+        annotations=raw.annotations or {},
     )
 
 
-def _subject(written: _Written) -> str:
-    if written.subject is None:
+def _subject(raw: _RawManifest) -> str:
+    if raw.subject is None:
         return ""
-    if not BLOB_DIGEST.fullmatch(written.subject.digest):
-        raise ValueError(f"invalid digest of the subject: {written.subject.digest[:100]!r}")
-    return written.subject.digest
+    if not BLOB_DIGEST.fullmatch(raw.subject.digest):
+        raise ValueError(f"invalid digest of the subject: {raw.subject.digest[:100]!r}")
+    return raw.subject.digest
 
 
-def _each_once(descriptors: tuple[Descriptor, ...]) -> tuple[Descriptor, ...]:
-    """Images repeat layers. Raises ValueError."""
+def _deduplicate(descriptors: tuple[Descriptor, ...]) -> tuple[Descriptor, ...]:
+    """Validate descriptors and drop duplicates, as images can repeat layers. May raise ValueError."""
     found: dict[str, Descriptor] = {}
-    for one in descriptors:
-        if not BLOB_DIGEST.fullmatch(one.digest):
-            raise ValueError(f"expected sha256: and 64 hex digits, got {one.digest[:100]!r}")
-        if not 0 <= one.size <= SIZE_BYTES_MAX:
-            raise ValueError(f"invalid size of {one.digest}: {one.size}")
-        if found.setdefault(one.digest, one).size != one.size:
-            raise ValueError(f"{one.digest} has two sizes: {found[one.digest].size} and {one.size}")
+    for descriptor in descriptors:
+        if not BLOB_DIGEST.fullmatch(descriptor.digest):
+            raise ValueError(f"expected sha256: and 64 hex digits, got {descriptor.digest[:100]!r}")
+        if not 0 <= descriptor.size <= SIZE_BYTES_MAX:
+            raise ValueError(f"invalid size of {descriptor.digest}: {descriptor.size}")
+        if found.setdefault(descriptor.digest, descriptor).size != descriptor.size:
+            raise ValueError(
+                f"{descriptor.digest} has two sizes: {found[descriptor.digest].size} and {descriptor.size}"
+            )
     if len(found) > BLOBS_MAX:
         raise ValueError(f"an image has at most {BLOBS_MAX} blobs, not {len(found)}")
     return tuple(found.values())
 
 
 def platform_of(config: bytes, media_type: str) -> str:
-    """Of an image, by its configuration; empty where that does not say."""
+    """Return the platform in an image's configuration, or "" if it has none."""
     if media_type not in _CONFIGS:
         return ""
     try:

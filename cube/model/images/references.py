@@ -1,4 +1,4 @@
-"""Images by name and by digest."""
+"""Parse and normalise image references."""
 
 from __future__ import annotations
 
@@ -9,13 +9,14 @@ import msgspec
 _HOST_PART = r"[A-Za-z0-9](?:[A-Za-z0-9-]*[A-Za-z0-9])?"
 _REGISTRY = rf"(?:{_HOST_PART}(?:\.{_HOST_PART})*|\[[0-9A-Fa-f:]+\])(?::[0-9]+)?"
 PATH_PART = r"[a-z0-9]+(?:(?:__|[._]|-+)[a-z0-9]+)*"
-# What may name an image; whether it does, only an engine knows. Source: distribution/reference, regexp.go.
+# The syntax of an image reference, from regexp.go in distribution/reference. Only an engine can
+# check that the image exists.
 REFERENCE = re.compile(
     rf"(?:{_REGISTRY}/)?{PATH_PART}(?:/{PATH_PART})*(?::[A-Za-z0-9_][A-Za-z0-9_.-]{{0,127}})?"
     r"(?:@[A-Za-z][A-Za-z0-9]*(?:[+._-][A-Za-z][A-Za-z0-9]*)*:[0-9a-fA-F]{32,})?"
 )
 REFERENCE_CHARS_MAX = 512
-# Of an image's manifest: the same wherever it is pulled from, and never of anything else.
+# A manifest digest, which identifies an image uniquely regardless of its registry.
 _DIGEST = re.compile(r"[a-z0-9]+(?:[+._-][a-z0-9]+)*:[0-9a-f]{32,128}")
 
 
@@ -24,13 +25,13 @@ def is_digest(text: str) -> bool:
 
 
 def digest_in(image: str) -> str:
-    """The digest that the reference itself names; empty when it goes by its tag."""
+    """Return the digest in an image reference, or "" if it has none."""
     digest = image.partition("@")[2]
     return digest if digest and is_digest(digest) else ""
 
 
 def pinned(image: str, digest: str) -> str:
-    """The reference of exactly that image. The tag in it is for people."""
+    """Return the reference pinned to `digest`, keeping the tag for readability."""
     return f"{image}@{digest}" if digest and "@" not in image else image
 
 
@@ -38,15 +39,17 @@ DEFAULT_REGISTRY = "docker.io"
 
 
 def split_registry(name: str) -> tuple[str, str]:
-    """The registry that the name begins with, empty where it names none, and the rest."""
+    """Split a name into its registry (empty if it has none) and the rest."""
     first, slash, rest = name.partition("/")
     is_registry = slash and ("." in first or ":" in first or first == "localhost")
     return (first, rest) if is_registry else ("", name)
 
 
 def canonical(reference: str) -> str:
-    """`registry/path:tag`, or `registry/path@digest` where there is a digest: the same for all ways to
-    write it. A digest says which image it is, so a tag beside it does not count."""
+    """Return the canonical form of a reference, `registry/path:tag` or `registry/path@digest`.
+
+    A digest fully identifies the image, so an accompanying tag is dropped.
+    """
     name, _, digest = reference.partition("@")
     registry, path = split_registry(name)
     registry = registry or DEFAULT_REGISTRY
@@ -59,26 +62,32 @@ def canonical(reference: str) -> str:
 
 
 def repository(canonical_name: str) -> str:
-    """Of a canonical name: without its tag or digest."""
+    """Return a canonical name without its tag or digest."""
     name = canonical_name.partition("@")[0]
     registry, _, path = name.partition("/")
     return f"{registry}/{path.partition(':')[0]}"
 
 
 class ImageSeen(msgspec.Struct, frozen=True, kw_only=True):
-    """An image on an engine. `names`: its tags and digests, as the engine writes them. `users`: the
-    containers that have it, anybody's, those that have ended too. `is_base`: others are built on it."""
+    """An image as listed by a container engine.
+
+    `names` are its tags and digests in the engine's format. `users` are all containers that use it,
+    including stopped and non-Cube ones. `is_base` means that other images are built on it.
+    """
 
     id: str
     names: tuple[str, ...] = ()
-    size_bytes: int = 0  # what other images share with it included
+    size_bytes: int = 0  # includes layers shared with other images
     users: tuple[str, ...] = ()
     is_base: bool = False
 
 
 class ImagePulled(msgspec.Struct, frozen=True, kw_only=True):
-    """A pull has given an image this name, which it had not before. `was_here`: it had others."""
+    """A notification that a pull gave an image a new name.
+
+    `was_here` is True if the image was already present under other names.
+    """
 
     id: str
-    name: str  # canonical
+    name: str  # in canonical form
     was_here: bool

@@ -1,6 +1,6 @@
-"""Images that the cluster has itself: names and digests as the distribution specification writes them.
+"""The cluster's own image repositories, with names and digests as in the distribution spec.
 
-Source: opencontainers/distribution-spec, "Pulling manifests".
+Source: "Pulling manifests" in opencontainers/distribution-spec.
 """
 
 from __future__ import annotations
@@ -16,35 +16,39 @@ from cube.model.images.references import DEFAULT_REGISTRY, PATH_PART, digest_in
 REPOSITORY = re.compile(rf"{PATH_PART}(?:/{PATH_PART})*")
 REPOSITORY_CHARS_MAX = 255
 TAG = re.compile(r"[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}")
-BLOB_DIGEST = re.compile(r"sha256:[0-9a-f]{64}")  # the one algorithm that every engine uses
+# SHA-256 is the only algorithm that every engine uses
+BLOB_DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
 REPOSITORIES_MAX = 1_000
-IMAGES_MAX = 1_000  # of one repository, used by jobs or not
-TAGS_MAX = 1_000  # likewise; the oldest make room
-REFERRERS_MAX = 500  # signatures and the like in one repository; the oldest make room
-BLOBS_MAX = 2_000  # of one image: 20 platforms with 100 layers
-BLOBS_IN_ALL_MAX = 200_000  # named by all images together: 15 MB of each snapshot of the state
-MEDIA_TYPE_CHARS_MAX = 255  # RFC 6838: two names of 127
-PLATFORMS_MAX = 100  # of one image
+IMAGES_MAX = 1_000  # per repository, whether or not jobs use them
+TAGS_MAX = 1_000  # per repository; the oldest tags are evicted
+REFERRERS_MAX = 500  # signatures and similar artifacts per repository; the oldest are evicted
+BLOBS_MAX = 2_000  # per image; enough for 20 platforms with 100 layers each
+BLOBS_IN_ALL_MAX = 200_000  # across all images; this adds 15 MB to each state snapshot
+MEDIA_TYPE_CHARS_MAX = 255  # RFC 6838 allows 127 characters each for type and subtype
+PLATFORMS_MAX = 100  # per image
 PLATFORM_CHARS_MAX = 100
 
 
 class Blob(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Bytes that are known by their digest."""
+    """The digest and size of a content-addressed blob."""
 
     digest: str
     size_bytes: int
 
 
 class PushedImage(msgspec.Struct, frozen=True, kw_only=True):
-    """`digest` is its manifest's. `blobs`: all that it takes, the manifest among them, each once, by
-    digest. `platforms`: such as linux/amd64; empty where it does not say. `subject`: the digest of the
-    image that it is about, such as the one that it signs. Writer: apply."""
+    """An image that was pushed to the cluster, identified by its manifest's `digest`.
+
+    `blobs` lists all of its blobs including the manifest, deduplicated and sorted by digest.
+    `platforms` has entries such as linux/amd64, if known. `subject` is the digest of an image that
+    this one refers to, for example as its signature. Writer: apply.
+    """
 
     digest: str
     media_type: str
     blobs: tuple[Blob, ...]
     platforms: tuple[str, ...] = ()
-    pushed_at_ms: int = 0  # the last time
+    pushed_at_ms: int = 0  # time of the most recent push
     actor: str = ""
     subject: str = ""
 
@@ -58,8 +62,11 @@ class PushedImage(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Repository(msgspec.Struct, frozen=True, kw_only=True):
-    """`images`: the one pushed last is the last. `tags`: name → digest of one of them. `tag_order`:
-    likewise their names, and perhaps some that are gone."""
+    """A repository of images, ordered from oldest to newest push.
+
+    `tags` maps tag names to digests. `tag_order` has the tag names in push order, and may include
+    removed ones.
+    """
 
     name: str
     images: tuple[PushedImage, ...] = ()
@@ -67,47 +74,52 @@ class Repository(msgspec.Struct, frozen=True, kw_only=True):
     tag_order: tuple[str, ...] = ()
 
     def image(self, reference: str) -> PushedImage | None:
-        """Of this tag or digest."""
+        """Return the image with this tag or digest, or None."""
         digest = self.tags.get(reference, reference)
-        return next((one for one in self.images if one.digest == digest), None)
+        return next((pushed for pushed in self.images if pushed.digest == digest), None)
 
     def versions(self) -> list[PushedImage]:
-        """Without what belongs to another one: its platforms, signatures and the like."""
-        digests = {one.digest for one in self.images}
+        """Return the top-level images, excluding per-platform manifests, signatures and the like."""
+        digests = {pushed.digest for pushed in self.images}
         parts = {
             blob.digest
-            for one in self.images
-            for blob in one.blobs
-            if blob.digest in digests and blob.digest != one.digest
+            for pushed in self.images
+            for blob in pushed.blobs
+            if blob.digest in digests and blob.digest != pushed.digest
         }
         parts.difference_update(self.tags.values())
         return [
-            one for one in self.images if one.digest not in parts and one.subject not in digests
+            pushed
+            for pushed in self.images
+            if pushed.digest not in parts and pushed.subject not in digests
         ]
 
 
 class Repositories(Protocol):
-    """By name."""
+    """A lookup of repositories by name."""
 
     def get(self, name: str, /) -> Repository | None: ...
 
 
-def meant(repositories: Repositories, image: str) -> str:
-    """The digest that the image's tag has among them now; empty: none, or it names a digest itself."""
+def resolve_tag(repositories: Repositories, image: str) -> str:
+    """Return the digest that the image's tag currently has in the cluster's repositories.
+
+    Return "" if the tag is unknown or the reference already contains a digest.
+    """
     own = None if digest_in(image) else split_own(image)
     repository = None if own is None else repositories.get(own[0])
     return "" if own is None or repository is None else repository.tags.get(own[1], "")
 
 
 def has(repositories: Repositories, image: str, digest: str) -> bool:
-    """The repository that `image` names is among them, and has exactly this digest."""
+    """Return True if the repository that `image` names exists and contains `digest`."""
     own = split_own(image)
     repository = None if own is None else repositories.get(own[0])
     return repository is not None and repository.image(digest) is not None
 
 
 def digest_of(data: bytes) -> str:
-    """By which a blob of these bytes is known."""
+    """Return the digest that identifies a blob with this content."""
     return f"sha256:{hashlib.sha256(data).hexdigest()}"
 
 
@@ -116,12 +128,12 @@ def is_repository(name: str) -> bool:
 
 
 def short(digest: str) -> str:
-    """As docker shows it to people. After an @ it is understood."""
+    """Abbreviate a digest as Docker does. The short form is also accepted after an @."""
     return digest.removeprefix("sha256:")[:12]
 
 
 def split(image: str) -> tuple[str, str]:
-    """Name and reference: a digest, else a tag, else nothing."""
+    """Split an image into its name and its digest or tag, which is empty if it has neither."""
     name, _, digest = image.partition("@")
     head, slash, last = name.rpartition("/")
     last, _, tag = last.partition(":")
@@ -129,11 +141,13 @@ def split(image: str) -> tuple[str, str]:
 
 
 def split_own(image: str) -> tuple[str, str] | None:
-    """Repository and reference (a digest, else a tag) that an `image` means in this cluster, should it
-    have that; None: it can only mean a registry's. `docker.io/…` written out always does."""
+    """Return the (repository, digest or tag) that `image` would have in the cluster's registry.
+
+    Return None if it can only be an external image, as with an explicit `docker.io/` prefix.
+    """
     name, reference = split(image)
     if name.startswith((f"{DEFAULT_REGISTRY}/", f"index.{DEFAULT_REGISTRY}/")):
         return None
     reference = reference or "latest"
-    is_one = is_repository(name) and (":" in reference or TAG.fullmatch(reference) is not None)
-    return (name, reference) if is_one else None
+    is_valid = is_repository(name) and (":" in reference or TAG.fullmatch(reference) is not None)
+    return (name, reference) if is_valid else None

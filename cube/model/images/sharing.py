@@ -1,4 +1,4 @@
-"""What nodes ask of each other about images of public registries."""
+"""The messages that nodes exchange to share images from public registries."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ class Part(enum.StrEnum):
 
 
 class FetchRequest(msgspec.Struct, frozen=True):
-    """`reference`: a tag for Part.TAG, else a digest."""
+    """A request to fetch from a public registry. `reference` is a tag for Part.TAG, else a digest."""
 
     part: Part
     repository: str
@@ -22,8 +22,11 @@ class FetchRequest(msgspec.Struct, frozen=True):
 
 
 class Fetched(msgspec.Struct, frozen=True):
-    """`digest`: the cluster's blobs have it (of a tag: this is what it means). `failure`: why the registry
-    did not give it. Both empty: it is still coming; ask again."""
+    """The response to a FetchRequest.
+
+    `digest` is set once the blob is in the cluster or the tag is resolved. `failure` is the
+    registry's error. If both are empty, the fetch is still running and the caller should ask again.
+    """
 
     digest: str = ""
     failure: str = ""

@@ -1,8 +1,8 @@
-"""Addresses of the network between tasks, as arithmetic on the cluster's range. Design: docs/network.md.
+"""Compute addresses on the task network from the cluster's range. See docs/network.md.
 
-A range is a /14, such as 10.212.0.0/14. Its first half has a /24 for each node's number: `.1` is the node's
-gateway, `.2` to `.254` are its tasks', and `.0` is its path probe's. Its third quarter has an address
-for each service, that is for each group of each job. The last quarter stays free.
+The range is a /14, such as 10.212.0.0/14. Its first half has one /24 per node number, in which `.0`
+is for the path probe, `.1` is the gateway and `.2` to `.254` are for tasks. The third quarter has
+one address per service, that is, per group of each job. The last quarter is unused.
 """
 
 from __future__ import annotations
@@ -14,22 +14,25 @@ import zlib
 
 import msgspec
 
-# The first one in which the founding node has no interface, route, peer or name server is the cluster's.
+# The cluster uses the first range in which the founding node has no interface, route, peer or name
+# server.
 RANGES = ("10.212.0.0/14", "10.164.0.0/14", "10.116.0.0/14", "10.68.0.0/14")
-NODE_NUMBER_MAX = 511  # /24s in half of a /14, less the one that begins with zero
+NODE_NUMBER_MAX = 511  # the number of /24s in half a /14, excluding number 0
 TASK_NUMBER_MIN, TASK_NUMBER_MAX = 2, 254
-SERVICE_NUMBER_MAX = 65_000  # a quarter of a /14, nearly
+SERVICE_NUMBER_MAX = 65_000  # just under a quarter of a /14
 GATEWAY_NUMBER = 1
-DOMAIN = "cube"  # of names between tasks: db.shop.cube
+DOMAIN = "cube"  # DNS suffix for names between tasks, as in db.shop.cube
 ALIASES_MAX = 16  # per group
 NETWORKS_MAX = 16  # per group
-UNREACHABLE_MAX = 8  # nodes in one PathReport
-PORTS_TAKEN_MAX = 64  # told by a node
+UNREACHABLE_MAX = 8  # nodes per PathReport
+PORTS_TAKEN_MAX = 64  # port conflicts that one node reports
 
 
 class MeshKind(enum.StrEnum):
-    """How a node takes part. `engine`: its tasks find each other through networks of its own engine, and
-    nothing of other nodes."""
+    """How a node takes part in the task network.
+
+    With `engine`, its tasks use the local engine's networks and cannot reach other nodes.
+    """
 
     KERNEL = "kernel"
     USERSPACE = "userspace"
@@ -38,14 +41,14 @@ class MeshKind(enum.StrEnum):
 
 
 class Transport(enum.StrEnum):
-    """What carries packets of tasks to other hosts. `plain`: VXLAN, which everybody on the way can read."""
+    """The tunnel protocol for task traffic between hosts. `plain` is unencrypted VXLAN."""
 
     WIREGUARD = "wireguard"
     PLAIN = "plain"
 
 
 class Firewall(enum.StrEnum):
-    """A firewall of a host that can drop packets although Cube's rules accept them."""
+    """A host firewall that can drop packets even though Cube's rules accept them."""
 
     NONE = "none"
     FIREWALLD = "firewalld"
@@ -54,10 +57,10 @@ class Firewall(enum.StrEnum):
 
 
 class PathReport(msgspec.Struct, frozen=True):
-    """The failures that a node's probe of the path between tasks has found.
+    """The failures that a node found by probing the task network.
 
-    `unreachable` has at most UNREACHABLE_MAX node numbers. `firewall` and `interface`, the prefix of the
-    node's interface names, are set only while something fails.
+    `unreachable` has at most UNREACHABLE_MAX node numbers. `firewall` and `interface` (the prefix
+    of the node's interface names) are set only while there is a failure.
     """
 
     resolver_fails: bool = False
@@ -67,33 +70,38 @@ class PathReport(msgspec.Struct, frozen=True):
 
 
 class Mesh(msgspec.Struct, frozen=True):
-    """A node's part in the network between tasks, as it says itself. `public_key`: base64, of WireGuard.
-    `ports_taken`: port_key of ports that lead to tasks elsewhere, and not here, because another program of
-    the host has them; PORTS_TAKEN_MAX at most. `port_users`: their names, in the same order."""
+    """A node's self-reported status in the task network.
+
+    `public_key` is its WireGuard key in base64. `ports_taken` has the port_key of up to
+    PORTS_TAKEN_MAX published ports that this node cannot serve because another program uses them.
+    `port_users` names those programs, in the same order.
+    """
 
     kind: MeshKind = MeshKind.NONE
     public_key: str = ""
-    port: int = 0  # UDP, at its advertise address
-    mtu: int = 0  # of tasks' interfaces
-    reason: str = ""  # why there is none, or why it is slow
+    port: int = 0  # UDP port at the node's advertise address
+    mtu: int = 0  # MTU of the tasks' interfaces
+    reason: str = ""  # why the network is unavailable or slow on this node
     ports_taken: tuple[int, ...] = ()
     port_users: tuple[str, ...] = ()
-    path: PathReport | None = None  # None: the node neither sends nor answers probes
+    path: PathReport | None = None  # None if the node neither sends nor answers probes
 
     def user_of(self, key: int) -> str:
-        """` (nginx)`: the program that has this one of `ports_taken`; empty: its name is not known."""
+        """Return a suffix such as ` (nginx)` naming the program that uses a port, or "" if unknown."""
         user = dict(zip(self.ports_taken, self.port_users, strict=False)).get(key, "")
         return f" ({user})" if user else ""
 
     @property
     def has_addresses(self) -> bool:
-        """Its tasks have addresses of the cluster's range."""
+        """Return True if the node's tasks get addresses from the cluster's range."""
         return self.kind in (MeshKind.KERNEL, MeshKind.USERSPACE)
 
 
 class NetworkSettings(msgspec.Struct, frozen=True):
-    """Agreed when the cluster is made. `range` empty: there is no network between tasks, as in clusters
-    that are older than it; it never changes otherwise."""
+    """The settings of the task network, chosen when the cluster is created.
+
+    `range` is empty if there is no task network, as in older clusters. Once set, it never changes.
+    """
 
     enabled: bool = False
     range: str = ""
@@ -101,7 +109,7 @@ class NetworkSettings(msgspec.Struct, frozen=True):
 
 
 def node_network(range_: str, node_number: int) -> str:
-    """`10.212.3.0/24`."""
+    """Return a node's subnet, such as `10.212.3.0/24`."""
     return f"{_at(range_, node_number << 8)}/24"
 
 
@@ -118,7 +126,7 @@ def task_address(range_: str, node_number: int, task_number: int) -> str:
 
 
 def tasks_network(range_: str) -> str:
-    """Of all tasks and gateways."""
+    """Return the subnet that contains all tasks and gateways."""
     return f"{_at(range_, 0)}/15"
 
 
@@ -131,16 +139,16 @@ def services_network(range_: str) -> str:
 
 
 def first_service_number(job: str, group: str) -> int:
-    """Where to begin looking for a free one: the same job has the same address again, as a rule."""
+    """Return the first service number to try, hashed so that a job usually keeps its address."""
     return zlib.crc32(f"{job}/{group}".encode()) % SERVICE_NUMBER_MAX + 1
 
 
 def _at(range_: str, offset: int) -> str:
-    number = _first(range_) + offset
+    number = _base_address(range_) + offset
     return f"{number >> 24}.{number >> 16 & 255}.{number >> 8 & 255}.{number & 255}"
 
 
 @functools.lru_cache(maxsize=len(RANGES))
-def _first(range_: str) -> int:
-    """Read once: a plan asks for ten thousand addresses."""
+def _base_address(range_: str) -> int:
+    """Return the range's first address as an integer, cached because one plan needs thousands."""
     return int(ipaddress.IPv4Address(range_.partition("/")[0]))

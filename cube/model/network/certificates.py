@@ -1,4 +1,4 @@
-"""Public certificates of sites: one for each host name, for the whole cluster, ordered over ACME."""
+"""Public TLS certificates for sites: one per host name, cluster-wide, ordered over ACME."""
 
 from __future__ import annotations
 
@@ -8,22 +8,25 @@ import msgspec
 
 LETS_ENCRYPT = "https://acme-v02.api.letsencrypt.org/directory"
 OFF = "off"
-# Secrets of the cluster's own: no job can name them.
+# Names of internal secrets, which no job can reference.
 ACCOUNT, ORDER = "acme/account", "acme/order"
 
-CHALLENGE_LIFETIME_MS = 600_000  # much longer than an authority takes to ask
-CHALLENGES_MAX = 16  # one order at a time, for one name, has one or two
+CHALLENGE_LIFETIME_MS = 600_000  # much longer than a CA needs to validate a challenge
+CHALLENGES_MAX = 16  # orders run one at a time and have one or two challenges each
 TOKEN_CHARS_MAX = 256
 ANSWER_CHARS_MAX = 512
-CERTIFICATES_MAX = 1_000  # names: as many as there may be secrets
+CERTIFICATES_MAX = 1_000  # host names; same as the limit on secrets
 NAME_CHARS_MAX = 253
-CA_CHARS_MAX = 32_768  # a few certificates
+CA_CHARS_MAX = 32_768  # enough for a few certificates
 
 
 class CertificateSettings(msgspec.Struct, frozen=True):
-    """Agreed by all nodes. `acme`: the directory URL of the authority, or `off`. `email`: whom it may write
-    to; empty: nobody. `acme_ca`: PEM, whom to believe to be the authority; empty: those that the host
-    believes."""
+    """Cluster-wide settings for ordering site certificates over ACME.
+
+    `acme` is the certificate authority's directory URL, or `off`. `email` is an optional contact
+    address. `acme_ca` holds the PEM certificates that verify the ACME server; if it is empty, the
+    host's trust store is used.
+    """
 
     email: str = ""
     acme: str = LETS_ENCRYPT
@@ -31,32 +34,36 @@ class CertificateSettings(msgspec.Struct, frozen=True):
 
 
 class CertificateStage(enum.StrEnum):
-    WAITING = "waiting"  # the name does not lead here
+    WAITING = "waiting"  # the host name does not point to this cluster
     ORDERING = "ordering"
-    FAILED = "failed"  # ordered again at `retry_at_ms`
+    FAILED = "failed"  # the order is retried at `retry_at_ms`
     VALID = "valid"
 
 
 class SiteCertificate(msgspec.Struct, frozen=True, kw_only=True):
-    """How far the certificate of one host name is. Writer: the leader. Times are the leader's clock.
+    """The status of one host name's certificate, written and timestamped by the leader.
 
-    `from_ms`, `until_ms`: of the certificate that there is, also while the next one is ordered; 0: there is
-    none. `authority`: the directory URL that it is from."""
+    `from_ms` and `until_ms` give the validity period of the current certificate, even during a
+    renewal, and are 0 if there is no certificate. `authority` is the issuer's directory URL.
+    """
 
     name: str
     stage: CertificateStage
-    message: str = ""  # why it waits or has failed
-    since_ms: int = 0  # in this stage
-    failures: int = 0  # in a row
+    message: str = ""  # why the order is waiting or has failed
+    since_ms: int = 0  # when the current stage began
+    failures: int = 0  # consecutive failed orders
     retry_at_ms: int = 0
     from_ms: int = 0
     until_ms: int = 0
     authority: str = ""
-    thefts: int = 0  # rises with each theft, so that an order that began earlier is refused
+    thefts: int = 0  # counts key thefts, so that orders started before a theft are rejected
 
 
 class Challenge(msgspec.Struct, frozen=True):
-    """Whoever asks any node for /.well-known/acme-challenge/TOKEN gets `answer`, until `until_ms`."""
+    """An ACME HTTP challenge that every node answers until `until_ms`.
+
+    A request for /.well-known/acme-challenge/TOKEN receives `answer`.
+    """
 
     token: str
     answer: str

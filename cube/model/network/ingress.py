@@ -1,4 +1,4 @@
-"""Sites: host names that lead to groups of jobs over HTTPS, and the job whose tasks serve them."""
+"""Sites (host names routed to job groups over HTTPS) and the proxy job that serves them."""
 
 from __future__ import annotations
 
@@ -23,27 +23,31 @@ from cube.model.resources import Resources
 INGRESS_JOB = "cube-ingress"
 INGRESS_GROUP = "proxy"
 HTTP_PORT, HTTPS_PORT = 80, 443
-# In the proxy's container: the agent's files (read-only) and the admin socket (sites.adapters.caddy).
+# Directories in the proxy's container for the agent's read-only files and for the admin socket (see
+# sites.adapters.caddy).
 DIRECTORY, ADMIN_DIRECTORY = "/run/cube", "/run/cube-admin"
-PROXY_UID = 69_999  # above the accounts of people and of systemd, below those of process tasks
+PROXY_UID = 69_999  # above human and systemd accounts, below the accounts of process tasks
 CONFIG_FILE, SOCKET = "caddy.json", "admin.sock"
-CHALLENGES = "challenges"  # a directory there: a file for each open one, which has its answer
+CHALLENGES = "challenges"  # subdirectory with one answer file per pending ACME challenge
 
 
 class IngressSettings(msgspec.Struct, frozen=True):
-    """Agreed by all nodes. `image`: what serves the sites; it has the program `caddy`."""
+    """Cluster-wide settings of the proxy. `image` must contain the `caddy` program."""
 
     image: str = "caddy:2"
 
     @property
     def source(self) -> str:
-        """The image as a job names it. One without a slash is Docker Hub's, even if somebody has pushed
-        another by that name to the cluster: the proxy has the sites' keys."""
+        """Return the image reference to use in the proxy's job.
+
+        A name without a slash always resolves to Docker Hub, even if an image of that name was
+        pushed to the cluster, because the proxy holds the sites' private keys.
+        """
         return self.image if "/" in self.image else f"{DEFAULT_REGISTRY}/library/{self.image}"
 
 
 class SiteName(NamedTuple):
-    """`path` is empty, or begins with a slash and has none at its end."""
+    """A site's host and path. The path is empty, or has a leading slash and no trailing one."""
 
     host: str
     path: str
@@ -53,22 +57,25 @@ class SiteName(NamedTuple):
 
 
 def site_name(text: str) -> SiteName:
-    """Of an entry of GroupSpec.ingress."""
+    """Parse an entry of GroupSpec.ingress into a host and a path."""
     host, slash, path = text.partition("/")
     return SiteName(host.lower(), f"{slash}{path}".rstrip("/"))
 
 
 def sites_of(spec: JobSpec) -> dict[SiteName, str]:
-    """The group that each site leads to: the first by name."""
-    found: dict[SiteName, str] = {}
+    """Map each site to the group that serves it. The first group by name wins a conflict."""
+    groups_by_site: dict[SiteName, str] = {}
     for name in sorted(spec.groups):
         for text in spec.groups[name].ingress:
-            found.setdefault(site_name(text), name)
-    return found
+            groups_by_site.setdefault(site_name(text), name)
+    return groups_by_site
 
 
 def site_port(group: GroupSpec) -> str:
-    """The name of the port that its sites lead to: http, or the only one. Empty: there is none."""
+    """Return the name of the port that serves the group's sites.
+
+    This is `http` or the only TCP port. Return an empty string if there is no such port.
+    """
     ports = [name for name, port in group.ports.items() if port.protocol is Protocol.TCP]
     if "http" in ports:
         return "http"
@@ -76,7 +83,7 @@ def site_port(group: GroupSpec) -> str:
 
 
 def ingress_job(image: str) -> JobSpec:
-    """As the cluster submits it. Only an operator may change it."""
+    """Return the proxy's job spec as the cluster submits it. Only operators may change the job."""
     group = GroupSpec(
         driver=DriverName.DOCKER,
         image=image,

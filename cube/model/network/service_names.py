@@ -1,4 +1,4 @@
-"""Services as `env` of a job file names them: `{ service = "shop.db.5432" }`."""
+"""Resolve service references in a job file's `env`, such as `{ service = "shop.db.5432" }`."""
 
 from __future__ import annotations
 
@@ -16,48 +16,53 @@ NAME_ACCEPTED = 'write "GROUP.PORT", or "JOB.GROUP.PORT" for another job\'s'
 
 
 class NoAddress(msgspec.Struct, frozen=True):
-    """Why there is no such address, as the end of a sentence."""
+    """The reason why a service reference has no address, phrased as the end of a sentence."""
 
     text: str
 
 
 class NamedPort(msgspec.Struct, frozen=True):
-    """A port of a group, as a job file has it. `name` is empty and `number` what was asked for where the
-    group does not list its ports: a container is reached on all of them."""
+    """A group's port as declared in a job file.
+
+    A container is reachable on all ports, even unlisted ones. For an unlisted port, `name` is empty
+    and `number` is the requested number.
+    """
 
     job: str
     group: str
     spec: GroupSpec
     name: str
-    number: int  # at the service's address
+    number: int  # port number on the service's address
 
     @property
     def host(self) -> int:
-        """The port that each of its tasks has on its host. 0: each has another."""
+        """Return the fixed host port of the group's tasks, or 0 if it differs between tasks."""
         port = self.spec.ports.get(self.name)
         return 0 if port is None else port.host or port.publish
 
 
 def split(text: str, own_job: str) -> tuple[str, str, str]:
-    """Job, group, port."""
+    """Split `[JOB.]GROUP.PORT` into job, group and port. The job defaults to `own_job`."""
     *job, group, port = text.split(".")
     return (job[0] if job else own_job), group, port
 
 
 def service_in(spec: JobSpec, group_name: str, port_name: str) -> NamedPort | NoAddress:
-    """`group_name`: the group's own name or an alias. `port_name`: its name in the job file, or its
-    number."""
+    """Look up a group's port in the spec, or return the reason why it has no address.
+
+    `group_name` may be an alias. `port_name` is the port's name in the job file or its number.
+    """
     name = _group_named(spec, group_name)
     if name is None:
         return NoAddress(f"job {spec.name} has no group {group_name}")
     group = spec.groups[name]
-    if group.partner in spec.groups:  # whose network it has
+    if group.partner in spec.groups:  # the group shares its partner's network
         name, group = group.partner, spec.groups[group.partner]
     numbered = {str(port.service_number): port_name for port_name, port in group.ports.items()}
     port = port_name if port_name in group.ports else numbered.get(port_name, "")
     if port:
-        if at := group.ports[port].service_number:
-            return NamedPort(spec.name, name, group, port, at)
+        if service_number := group.ports[port].service_number:
+            return NamedPort(spec.name, name, group, port, service_number)
         return NoAddress(
             f"port {port} of {spec.name}.{name} has no number that holds: give it a target"
         )
@@ -71,7 +76,7 @@ def _group_named(spec: JobSpec, name: str) -> str | None:
     if name in spec.groups:
         return name
     folded = name.lower()
-    for group, its in spec.groups.items():
-        if folded in (alias.lower() for alias in its.aliases):
+    for group, group_spec in spec.groups.items():
+        if folded in (alias.lower() for alias in group_spec.aliases):
             return group
     return None

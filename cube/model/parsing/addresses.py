@@ -1,6 +1,6 @@
-"""host:port as text and back: the one form in which Cube keeps, sends and shows addresses.
+"""Parse and format `host:port`, the only form in which Cube stores, sends and shows addresses.
 
-An IPv6 host stands in brackets, `[::1]:7700`, and so is a URL's authority as it is.
+IPv6 hosts are bracketed, as in `[::1]:7700`, so every address is also a valid URL authority.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ PORT_MAX = 65_535
 
 
 def is_loopback(host: str) -> bool:
-    """An address of this machine alone, or its name."""
+    """Return True if the host is a loopback address or `localhost`."""
     address = _ip(host)
     return host == "localhost" if address is None else address.is_loopback
 
 
 def is_unspecified(host: str) -> bool:
-    """Every address of the machine: to listen on, not to be asked at."""
+    """Return True if the host is a wildcard address, valid for listening but not connecting."""
     address = _ip(host)
     return address is not None and address.is_unspecified
 
@@ -32,13 +32,16 @@ def _ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
 
 
 def join_address(host: str, port: int) -> str:
-    """`10.0.0.1:7700`, `[::1]:7700`. `host` may have its brackets already."""
+    """Format an address such as `10.0.0.1:7700` or `[::1]:7700`. `host` may be bracketed."""
     bare = host.removeprefix("[").removesuffix("]")
     return f"[{bare}]:{port}" if ":" in bare else f"{bare}:{port}"
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Host without brackets, and port 1 to 65535. Raises ValueError for everything else."""
+    """Split an address into a host without brackets and a port from 1 to 65535.
+
+    Raise ValueError if the address is malformed.
+    """
     host, colon, port_text = address.rpartition(":")
     is_bracketed = host.startswith("[") and host.endswith("]")
     bare = host[1:-1] if is_bracketed else host

@@ -1,11 +1,13 @@
-"""Signals as Docker takes them: `SIGTERM`, `term`, `15`, `SIGRTMIN+3`. The numbers are those of Linux on
-x86 and ARM, whatever this program runs on."""
+"""Parse signals in the forms that Docker accepts: `SIGTERM`, `term`, `15`, `SIGRTMIN+3`.
+
+The numbers are those of Linux on x86 and ARM, regardless of the current platform.
+"""
 
 from __future__ import annotations
 
 import re
 
-_STANDARD = (  # from 1 on
+_STANDARD = (  # numbered from 1
     "HUP", "INT", "QUIT", "ILL", "TRAP", "ABRT", "BUS", "FPE", "KILL", "USR1", "SEGV", "USR2", "PIPE",
     "ALRM", "TERM", "STKFLT", "CHLD", "CONT", "STOP", "TSTP", "TTIN", "TTOU", "URG", "XCPU", "XFSZ",
     "VTALRM", "PROF", "WINCH", "IO", "PWR", "SYS",
@@ -13,15 +15,15 @@ _STANDARD = (  # from 1 on
 _NUMBERS = {name: number for number, name in enumerate(_STANDARD, 1)} | {
     "IOT": 6, "CLD": 17, "POLL": 29
 }  # fmt: skip
-REAL_TIME_MIN, REAL_TIME_MAX = 34, 64  # the C library keeps 32 and 33 for itself
-_LAST_FROM_MIN = 49  # the engine knows SIGRTMIN+15, and SIGRTMAX-14 for the next one
+REAL_TIME_MIN, REAL_TIME_MAX = 34, 64  # the C library reserves signals 32 and 33
+_LAST_FROM_MIN = 49  # Docker names signal 49 SIGRTMIN+15 and signal 50 SIGRTMAX-14
 _REAL_TIME = re.compile(r"RTMIN(?:\+([0-9]{1,2}))?|RTMAX(?:-([0-9]{1,2}))?")
 ACCEPTED = "SIGTERM, SIGINT, SIGQUIT, SIGHUP, SIGUSR1, SIGRTMIN+3, …, or a number from 1 to 64"
 
 
 def signal_number(text: str) -> int | None:
-    """None: there is no such signal."""
-    if not text.isascii():  # some letters become others in upper case
+    """Return the signal's number, or None if there is no such signal."""
+    if not text.isascii():  # upper() maps some non-ASCII letters to ASCII
         return None
     if text.isdecimal():
         return int(text) if len(text) <= 3 and 0 < int(text) <= REAL_TIME_MAX else None
@@ -37,7 +39,7 @@ def signal_number(text: str) -> int | None:
 
 
 def signal_name(text: str) -> str:
-    """The one name that a signal has in specs, which engines understand; empty: there is no such one."""
+    """Return the canonical signal name used in specs, or an empty string for an unknown signal."""
     number = signal_number(text)
     if number is None:
         return ""

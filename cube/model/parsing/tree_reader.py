@@ -1,8 +1,8 @@
-"""Reading a tree against a schema that is the reading itself, and noting every error on the way.
+"""Read and validate a parsed TOML or JSON tree, collecting all errors. The reads define the schema.
 
-A Table wraps one dict. Each read names a key, so that close() knows every key there is and can say
-of an unknown one what was probably meant. A read that fails notes an error and answers the default:
-the caller goes on, and asks ok() before it relates two values, so that one slip is one error.
+A Table wraps one dict. Each read registers its key, so close() knows all valid keys and can suggest
+one for a misspelled key. A failed read records an error and returns the default. Callers continue,
+and check ok() before comparing two values, so that one mistake causes only one error.
 """
 
 from __future__ import annotations
@@ -19,12 +19,13 @@ from cube.model import units
 from cube.model.errors import BadConfig, ConfigError
 from cube.model.parsing.tree_text import FILE, INT_DIGITS_MAX, RepeatedKeys
 
-ERRORS_MAX = 200  # of one file: the answer to a hostile file stays small
-INTEGER_MAX = (1 << 63) - 1  # what the codec and every engine can carry
-NUMBER_END = 10**INT_DIGITS_MAX - 1  # from here on treetext has cut its digits off
-LINE_CHARS_MAX = 4096  # a text, unless the reader says otherwise
-NEAR_MAX = 8  # errors of a file that say which of the user's own names was meant
-NAMES_LOOKED_AT = 64  # as many as a job has groups; of thousands those around it
+ERRORS_MAX = 200  # per file, so that the response to a malicious file stays small
+INTEGER_MAX = (1 << 63) - 1  # the largest integer that the codec and all engines support
+NUMBER_END = 10**INT_DIGITS_MAX - 1  # tree_text clamps larger numbers to this value
+LINE_CHARS_MAX = 4096  # default length limit for a string
+NAME_HINTS_MAX = 8  # errors per file that get a hint about a misspelled user-defined name
+# equals the limit on groups per job; longer lists are searched only near the name
+NAME_SEARCH_WINDOW = 64
 KEY_CHARS_SHOWN = 80
 VALUE_CHARS_SHOWN = 40
 
@@ -32,22 +33,30 @@ E = TypeVar("E", bound=enum.StrEnum)
 
 _BARE_KEY = re.compile(r"[A-Za-z0-9_-]+")
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]")
-_UNPRINTABLE = re.compile(r"[\x00\ud800-\udfff]")  # what no file, argv or environment can hold
+# characters that no file, argv or environment can hold
+_UNPRINTABLE = re.compile(r"[\x00\ud800-\udfff]")
 
 
 class Errors:
-    """Every error of one file, at most ERRORS_MAX and a count of the others."""
+    """A collector that keeps up to ERRORS_MAX errors of one file and counts the rest."""
 
     def __init__(self) -> None:
         self.found: list[ConfigError] = []
         self.more = 0
-        self._near = 0
+        self._hint_count = 0
 
     def near(self, name: str, names: Iterable[str], prefix: str = "") -> str:
-        """A hint to the one of the user's own names that was probably meant; empty: none, or enough have
-        been told. Among names that are long and alike one search takes a tenth of a second."""
-        self._near += 1
-        return _did_you_mean(near_name(name, names), prefix) if self._near <= NEAR_MAX else ""
+        """Return a "did you mean" hint for a user-defined name, or an empty string.
+
+        Only the first NEAR_MAX calls search, because a search among long, similar names takes 0.1
+        s.
+        """
+        self._hint_count += 1
+        return (
+            _did_you_mean(closest_name(name, names), prefix)
+            if self._hint_count <= NAME_HINTS_MAX
+            else ""
+        )
 
     def add(self, path: str, problem: str, hint: str = "") -> None:
         if len(self.found) < ERRORS_MAX:
@@ -60,7 +69,7 @@ class Errors:
         return len(self.found) >= ERRORS_MAX
 
     def raise_if_any(self) -> None:
-        """Raises BadConfig with every error so far."""
+        """Raise BadConfig with all recorded errors, if there are any."""
         if self.more:
             self.found.append(ConfigError(FILE, f"and {self.more} more errors"))
         if self.found:
@@ -68,7 +77,7 @@ class Errors:
 
 
 def join(path: str, key: str) -> str:
-    """`groups.web` and `count` give `groups.web.count`; a key that is not bare is quoted."""
+    """Append a key to a dotted path, quoting the key unless it is a bare TOML key."""
     if not _BARE_KEY.fullmatch(key):
         key = shown(key, KEY_CHARS_SHOWN)
     elif len(key) > KEY_CHARS_SHOWN:
@@ -77,7 +86,7 @@ def join(path: str, key: str) -> str:
 
 
 def shown(value: object, chars: int = VALUE_CHARS_SHOWN) -> str:
-    """A value as an error message may quote it: one line, bounded, for any value at all."""
+    """Format any value for an error message, on one line and with bounded length."""
     if isinstance(value, str):
         cut = value[:chars] + ("…" if len(value) > chars else "")
         return '"' + _CONTROL.sub("\ufffd", cut).replace('"', '\\"') + '"'
@@ -91,10 +100,10 @@ def shown(value: object, chars: int = VALUE_CHARS_SHOWN) -> str:
 
 
 def kind(value: object) -> str:
-    """What a person calls the type of this value."""
+    """Return a user-friendly name for the value's type."""
     if isinstance(value, bool):
         return "true or false"
-    if isinstance(value, int | float):  # a number that nobody can take is more than that
+    if isinstance(value, int | float):  # "a number" would be confusing for NaN or a huge integer
         return "a number" if as_text(value) is not None else shown(value)
     if isinstance(value, str):
         return "text"
@@ -106,7 +115,7 @@ def kind(value: object) -> str:
 
 
 def text_problem(value: str, *, chars_max: int = LINE_CHARS_MAX, lines: bool = False) -> str:
-    """Why this text cannot be taken, or "". `lines` allows line breaks, tabs and the like."""
+    """Return why the text is invalid, or an empty string. `lines` allows line breaks and tabs."""
     if len(value) > chars_max:
         return f"is {len(value)} characters long; at most {chars_max} are accepted"
     if (_UNPRINTABLE if lines else _CONTROL).search(value):
@@ -115,7 +124,7 @@ def text_problem(value: str, *, chars_max: int = LINE_CHARS_MAX, lines: bool = F
 
 
 def as_text(value: object) -> str | None:
-    """Text as it is; numbers and booleans as TOML writes them. None for anything else."""
+    """Convert a string, number or boolean to text as TOML spells it. Return None for other values."""
     if isinstance(value, str):
         return value
     if isinstance(value, bool):
@@ -128,7 +137,7 @@ def as_text(value: object) -> str | None:
 
 
 class Table:
-    """One table of the tree. `tree` that is not a table is an error, and reads as an empty one."""
+    """A reader for one table of the tree. A non-table value is an error and reads as empty."""
 
     def __init__(self, errors: Errors, path: str, tree: object) -> None:
         self.errors = errors
@@ -148,19 +157,19 @@ class Table:
     def is_empty(self) -> bool:
         return not self._tree
 
-    # -- about keys ---------------------------------------------------------------------------
+    # -- keys --------------------------------------------------------------------------------------
 
     def at(self, key: str) -> str:
-        """The path of a key of this table."""
+        """Return the full dotted path of a key in this table."""
         return join(self.path, key)
 
     def has(self, key: str) -> bool:
-        """True when the key is there. JSON's null counts as not there."""
+        """Return True if the key is present. JSON's null counts as absent."""
         self._known[key] = None
         return self._tree.get(key) is not None
 
     def ok(self, *keys: str) -> bool:
-        """True when none of these keys has an error, so that relating them makes sense."""
+        """Return True if none of the keys has an error, so that their values can be compared."""
         return self._failed.isdisjoint(keys)
 
     def error(self, key: str, problem: str, hint: str = "") -> None:
@@ -169,7 +178,10 @@ class Table:
         self.errors.add(self.at(key), problem, hint)
 
     def close(self, synonyms: Mapping[str, str] | None = None) -> None:
-        """Notes every key that nobody asked for. `synonyms` are what other tools call a key."""
+        """Record an error for each key that was never read.
+
+        `synonyms` maps the key names of other tools to Cube's names, for use in hints.
+        """
         known = list(self._known)
         for key in self._tree:
             if isinstance(key, str) and key in self._known:
@@ -180,12 +192,14 @@ class Table:
             if not isinstance(key, str):
                 self.errors.add(self.path, f"has a key that is {kind(key)}; keys are text")
                 continue
-            self.errors.add(self.at(key), "unknown key", _meant(key, known, synonyms or {}))
+            self.errors.add(
+                self.at(key), "unknown key", _unknown_key_hint(key, known, synonyms or {})
+            )
 
     # -- scalars ------------------------------------------------------------------------------
 
     def raw(self, key: str) -> object:
-        """The value as it stands, or None when it is not there."""
+        """Return the key's value without validation, or None if the key is absent."""
         self._known[key] = None
         return self._tree.get(key)
 
@@ -199,7 +213,7 @@ class Table:
         accepted: str = "",
         chars_max: int = LINE_CHARS_MAX,
     ) -> str:
-        """A single line of text that matches `pattern`; `accepted` says in words what that is."""
+        """Read a single line of text that matches `pattern`. `accepted` describes it for errors."""
         value = self.raw(key)
         if value is None:
             if required:
@@ -229,7 +243,8 @@ class Table:
         value = self.raw(key)
         if value is None:
             return default
-        if isinstance(value, float) and value.is_integer():  # as many programs write JSON
+        # many programs write whole numbers as floats in JSON
+        if isinstance(value, float) and value.is_integer():
             value = int(value)
         if isinstance(value, bool) or not isinstance(value, int):
             number = isinstance(value, float)
@@ -245,18 +260,20 @@ class Table:
     def choice(
         self, key: str, values: type[E], default: E, *, required: bool = False, but: str = ""
     ) -> E:
-        """One of an enumeration's texts, except `but`."""
+        """Read a member of the enum `values`, rejecting the value given in `but`."""
         value = self.raw(key)
         if value is None and not required:
             return default
-        words = [one.value for one in values if one.value != but]
-        accepted = f"accepted: {', '.join(words)}"
+        choices = [member.value for member in values if member.value != but]
+        accepted = f"accepted: {', '.join(choices)}"
         if value is None:
             self.error(key, "is required", accepted)
         elif not isinstance(value, str):
             self.error(key, f"must be text, not {kind(value)}", accepted)
-        elif value not in words:
-            self.error(key, f"{shown(value)} is not accepted", close_word(value, words) or accepted)
+        elif value not in choices:
+            self.error(
+                key, f"{shown(value)} is not accepted", spelling_hint(value, choices) or accepted
+            )
         else:
             return values(value)
         return default
@@ -264,7 +281,7 @@ class Table:
     # -- quantities ---------------------------------------------------------------------------
 
     def duration_ms(self, key: str, default_ms: int, lowest_ms: int = 0) -> int:
-        """`"10s"` or seconds, as milliseconds."""
+        """Read a duration such as `"10s"` or a number of seconds, and return milliseconds."""
         value = self._quantity(key, units.parse_duration_ms, default_ms)
         if self.ok(key) and self.has(key) and value < lowest_ms:
             self.error(key, f"must be at least {units.format_duration(lowest_ms)}")
@@ -272,18 +289,19 @@ class Table:
         return value
 
     def size_bytes(self, key: str, default_bytes: int) -> int:
-        """`"64MiB"` or bytes."""
+        """Read a size such as `"64MiB"` or a number of bytes, and return bytes."""
         return self._quantity(key, units.parse_size_bytes, default_bytes)
 
     def cpu_milli(self, key: str, default_milli: int) -> int:
-        """Cores, as millicores."""
+        """Read a number of cores and return millicores."""
         return self._quantity(key, units.parse_cpu_milli, default_milli)
 
     def _quantity(self, key: str, parse: Callable[[object], int], default: int) -> int:
         value = self.raw(key)
         if value is None:
             return default
-        if isinstance(value, int) and abs(value) > INTEGER_MAX:  # no float holds 10**400
+        # an integer such as 10**400 would overflow a float
+        if isinstance(value, int) and abs(value) > INTEGER_MAX:
             self.error(key, "is a number far out of range")
             return default
         if isinstance(value, str) and (problem := text_problem(value)):
@@ -298,7 +316,7 @@ class Table:
     # -- nested -------------------------------------------------------------------------------
 
     def items(self, key: str, items_max: int) -> list[tuple[str, object]]:
-        """The list's members, each with its path. No list, an empty list: none."""
+        """Return a (path, value) pair for each list item, or an empty list if the key is absent."""
         value = self.raw(key)
         if value is None:
             return []
@@ -320,12 +338,12 @@ class Table:
         pattern: re.Pattern[str] | None = None,
         accepted: str = "",
     ) -> tuple[str, ...]:
-        """A list of texts, `bytes_max` in all. `lines` allows line breaks in them."""
+        """Read a list of strings totalling at most `bytes_max` bytes. `lines` allows line breaks."""
         if isinstance(self._tree.get(key), str):
             self._known[key] = None
             self.error(key, "must be a list of texts, not text", 'write ["…", "…"]')
             return ()
-        words: list[str] = []
+        strings: list[str] = []
         total = 0
         for path, item in self.items(key, items_max):
             if not isinstance(item, str):
@@ -338,18 +356,18 @@ class Table:
                 self._failed.add(key)
                 self.errors.add(path, problem, accepted)
             elif isinstance(item, str):
-                words.append(item)
+                strings.append(item)
                 total += len(item.encode())
         if total > bytes_max:
             self.error(key, f"is {total} bytes long in all; at most {bytes_max} are accepted")
-        return tuple(words) if self.ok(key) else ()
+        return tuple(strings) if self.ok(key) else ()
 
     def inner(self, key: str, tree: object) -> Table:
-        """What is under this key, as a table."""
+        """Wrap `tree` in a Table whose path is the given key."""
         return Table(self.errors, self.at(key), tree)
 
     def table(self, key: str) -> Table:
-        """The table under this key; an empty one when it is not there."""
+        """Return the table under the key, or an empty table if the key is absent."""
         value = self.raw(key)
         inner = self.inner(key, {} if value is None else value)
         if value is not None and not isinstance(value, dict):
@@ -357,7 +375,7 @@ class Table:
         return inner
 
     def tables(self, key: str, items_max: int) -> list[Table]:
-        """A list of tables, as `[[…]]` writes it."""
+        """Read a list of tables, written `[[…]]` in TOML."""
         if isinstance(self._tree.get(key), dict):
             self._known[key] = None
             self.error(key, "must be a list of tables, not a table", "write [[…]] in TOML")
@@ -365,7 +383,7 @@ class Table:
         return [Table(self.errors, path, item) for path, item in self.items(key, items_max)]
 
     def entries(self, items_max: int, what: str) -> Iterator[tuple[str, object]]:
-        """Every key of this table with its value, for tables whose keys are the user's own names."""
+        """Yield every key and value of a table whose keys are user-defined names."""
         if len(self._tree) > items_max:
             self.errors.add(
                 self.path, f"has {len(self._tree)} {what}; at most {items_max} are accepted"
@@ -381,23 +399,25 @@ class Table:
         self.close()
 
 
-def near_name(name: str, names: Iterable[str]) -> str:
-    """The one of the names that is nearest, of those around it in the alphabet; empty: none is near."""
+def closest_name(name: str, names: Iterable[str]) -> str:
+    """Return the most similar name among the alphabetical neighbours of `name`, or ""."""
     name, known = name[:KEY_CHARS_SHOWN], sorted(names)
-    if len(known) > NAMES_LOOKED_AT:
-        first = max(0, bisect.bisect(known, name) - NAMES_LOOKED_AT // 2)
-        known = known[first : first + NAMES_LOOKED_AT]
-    found = difflib.get_close_matches(name, [one[:KEY_CHARS_SHOWN] for one in known], n=1)
+    if len(known) > NAME_SEARCH_WINDOW:
+        first = max(0, bisect.bisect(known, name) - NAME_SEARCH_WINDOW // 2)
+        known = known[first : first + NAME_SEARCH_WINDOW]
+    found = difflib.get_close_matches(
+        name, [candidate[:KEY_CHARS_SHOWN] for candidate in known], n=1
+    )
     return found[0] if found else ""
 
 
-def _meant(key: str, known: list[str], synonyms: Mapping[str, str]) -> str:
+def _unknown_key_hint(key: str, known: list[str], synonyms: Mapping[str, str]) -> str:
     accepted = f"accepted: {', '.join(known)}" if known else ""
-    return _did_you_mean(synonyms.get(key, "")) or close_word(key, known) or accepted
+    return _did_you_mean(synonyms.get(key, "")) or spelling_hint(key, known) or accepted
 
 
-def close_word(word: str, words: list[str]) -> str:
-    if len(word) < 3:  # `=` is as near to `>=` as to `==`
+def spelling_hint(word: str, words: list[str]) -> str:
+    if len(word) < 3:  # too short to guess: `=` is as close to `>=` as to `==`
         return ""
     near = difflib.get_close_matches(word[:KEY_CHARS_SHOWN].lower(), words, n=1, cutoff=0.6)
     return _did_you_mean("".join(near))

@@ -1,7 +1,7 @@
-"""Everything outside its own tasks that a job spec refers to, as names of cube.model.security.apps.
+"""List the external resources that a job spec refers to, as cube.model.security.apps names.
 
-tests/unit/statemachine/test_apps.py fails when a spec gets a field that is neither read here nor listed
-there as harmless.
+tests/unit/statemachine/test_apps.py fails if a new spec field is neither read here nor listed there
+as harmless.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from cube.model.job import DriverName, GroupSpec, JobSpec, MountType, Protocol
 from cube.model.network.ingress import sites_of
 from cube.model.network.service_names import split
 from cube.model.security.apps import NODE_IMAGES, NameKind
-from cube.model.security.privileges import asks
+from cube.model.security.privileges import required_privileges
 from cube.model.storage.stored_values import refs_of
 
 PRIORITY_MAX = 50  # the default; a higher priority preempts the tasks of other jobs
-# These need no grant. Nodes believe a registry that says that a job may have an image, so a registry
-# that the application runs itself could vouch for any image that a node has cached.
+# These registries need no grant. Nodes trust a registry's answer that a job may pull an image, so a
+# registry run by the application could unlock any image cached on a node.
 PUBLIC_REGISTRIES = frozenset(
     {
         DEFAULT_REGISTRY,
@@ -35,7 +35,7 @@ PUBLIC_REGISTRIES = frozenset(
         "registry.k8s.io",
     }
 )
-_IMAGE_ID = re.compile(r"(sha256:)?[0-9a-f]{1,64}")  # an engine accepts even one digit
+_IMAGE_ID = re.compile(r"(sha256:)?[0-9a-f]{1,64}")  # Docker accepts an id prefix of even one digit
 
 
 def names_in(spec: JobSpec) -> list[str]:
@@ -49,7 +49,9 @@ def names_in(spec: JobSpec) -> list[str]:
     if spec.priority > PRIORITY_MAX:
         names.add(NameKind.ALLOW.of("priority"))
     for group in spec.groups.values():
-        names.update(_neighbours(spec.name, group), _on_host(group), _image(group.image))
+        names.update(
+            _network_and_job_names(spec.name, group), _host_names(group), _image_names(group.image)
+        )
     return sorted(names)
 
 
@@ -65,7 +67,7 @@ def image_aliases(spec: JobSpec) -> list[str]:
     return sorted(map(NameKind.IMAGE.of, names))
 
 
-def _neighbours(job: str, group: GroupSpec) -> Iterator[str]:
+def _network_and_job_names(job: str, group: GroupSpec) -> Iterator[str]:
     yield from map(NameKind.NETWORK.of, group.networks or (job,))
     for dependency in group.depends_on:
         yield NameKind.JOB.of(dependency.rpartition("/")[0] or job)
@@ -73,25 +75,27 @@ def _neighbours(job: str, group: GroupSpec) -> Iterator[str]:
         yield NameKind.JOB.of(split(service, job)[0])
 
 
-def _on_host(group: GroupSpec) -> Iterator[str]:
+def _host_names(group: GroupSpec) -> Iterator[str]:
     for mount in group.mounts:
         if mount.type is MountType.VOLUME:
             yield NameKind.VOLUME.of(mount.source)
     for port in group.ports.values():
         suffix = "/udp" if port.protocol is Protocol.UDP else ""
-        yield from (NameKind.PORT.of(f"{one}{suffix}") for one in (port.host, port.publish) if one)
-    yield from map(NameKind.ALLOW.of, asks(group.docker, group.mounts))
+        yield from (
+            NameKind.PORT.of(f"{number}{suffix}") for number in (port.host, port.publish) if number
+        )
+    yield from map(NameKind.ALLOW.of, required_privileges(group.docker, group.mounts))
     if group.driver is DriverName.PROCESS:
         yield NameKind.ALLOW.of("process")
     if group.docker.network_mode in ("bridge", "default"):
         yield NameKind.ALLOW.of("bridge")
-    if group.docker.labels:  # programs such as Traefik take orders from labels
+    if group.docker.labels:  # programs such as Traefik are configured through labels
         yield NameKind.ALLOW.of("labels")
 
 
-def _image(image: str) -> Iterator[str]:
+def _image_names(image: str) -> Iterator[str]:
     host, slash, _ = image.partition("/")
-    # Docker also takes a first part with a capital letter for a host name.
+    # Docker also treats a first component with a capital letter as a host name.
     is_registry = split_registry(image)[0] or (slash and host != host.lower())
     if is_registry and host not in PUBLIC_REGISTRIES:
         yield NameKind.REGISTRY.of(host)

@@ -15,10 +15,11 @@ import msgspec
 from cube.model.security.privileges import ALLOW_WORDS
 
 APPS_MAX = 500
-NAMES_PER_APP_MAX = 1_000  # owned, and as many granted: they are in every snapshot
-VALUE_CHARS_MAX = 300  # a host name with a short path
+# applies to owned and granted names separately; all are in every snapshot
+NAMES_PER_APP_MAX = 1_000
+VALUE_CHARS_MAX = 300  # enough for a host name with a short path
 APP_ACCEPTED = "up to 40 lower-case letters, digits and hyphens, and not cube or cube-…"
-# Words for `allow=` that only applications need. Nodes allow these to every other job.
+# Values of `allow=` that only applications need. Nodes allow these features for all other jobs.
 APP_ALLOW_WORDS = ("bridge", "labels", "priority", "process")
 _APP = re.compile(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?")
 _PORT = re.compile(r"[1-9][0-9]{0,4}(/udp)?")
@@ -45,7 +46,7 @@ class NameKind(enum.StrEnum):
 
 # The grant for all images and registry logins that a node has.
 NODE_IMAGES = NameKind.REGISTRY.of("local")
-# The other kinds can only be granted.
+# The kinds of names that an application can own. The other kinds can only be granted.
 OWNABLE = (
     NameKind.JOB,
     NameKind.SECRET,
@@ -66,7 +67,7 @@ class AppAction(enum.StrEnum):
 
 
 class ChangeApp(msgspec.Struct, frozen=True, tag="app"):
-    """Grant or revoke the use of names, or give or take away their ownership."""
+    """A command that grants or revokes the use of names, or assigns or releases their ownership."""
 
     app: str
     action: AppAction
@@ -74,10 +75,11 @@ class ChangeApp(msgspec.Struct, frozen=True, tag="app"):
 
 
 class App(msgspec.Struct, frozen=True):
-    """The names that an application may change, and those that its jobs may only use. All are sorted.
+    """An application's owned names, which it may change, and granted names, which it may only use.
 
-    `claimed` lists the owned volumes that were taken at first use instead of being assigned. A node may
-    have older data under such a name, which the state knows nothing about.
+    All tuples are sorted. `claimed` lists the owned volumes that were taken at first use instead of
+    being assigned. A node may hold older data under such a name, which the state knows nothing
+    about.
     """
 
     owned: tuple[str, ...] = ()
@@ -85,7 +87,7 @@ class App(msgspec.Struct, frozen=True):
     claimed: tuple[str, ...] = ()
 
     def may_use(self, name: str) -> bool:
-        """Return whether a job of the application may name it. A granted host includes its paths."""
+        """Return whether the application's jobs may use the name. A granted host includes its paths."""
         host = name.partition("/")[0] if name.startswith(NameKind.SITE.of("")) else name
         return name in self.owned or name in self.granted or host in self.granted
 
@@ -111,7 +113,7 @@ def has_prefix(app: str, name: str) -> bool:
     kind, value = split_name(name)
     # Cube's own secrets, such as cert/HOST, have a slash.
     separators = "_.-/" if kind is NameKind.IMAGE else "_.-"
-    return value == app or value.startswith(tuple(app + one for one in separators))
+    return value == app or value.startswith(tuple(app + separator for separator in separators))
 
 
 def name_error(name: str, action: AppAction) -> str:
@@ -120,9 +122,9 @@ def name_error(name: str, action: AppAction) -> str:
     kind, _, value = name.partition("=")
     if kind not in kinds or not re.fullmatch(rf"[!-~]{{1,{VALUE_CHARS_MAX}}}", value):
         return f"write KIND=NAME, where KIND is one of {', '.join(kinds)}"
-    words = sorted({*ALLOW_WORDS, *APP_ALLOW_WORDS} - {"volumes"})
-    if kind == NameKind.ALLOW and value not in words:
-        return f"allow takes one of {', '.join(words)}"
+    allowed = sorted({*ALLOW_WORDS, *APP_ALLOW_WORDS} - {"volumes"})
+    if kind == NameKind.ALLOW and value not in allowed:
+        return f"allow takes one of {', '.join(allowed)}"
     if kind == NameKind.PORT and not _PORT.fullmatch(value):
         return "write port=8080 or port=8080/udp"
     if kind == NameKind.JOB and value.startswith("cube-"):

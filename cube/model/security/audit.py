@@ -1,23 +1,25 @@
-"""What the cluster is told of a write through the API: who asked, from where, for what.
+"""Audit notes, which record the caller, source address and action of each API write.
 
-A write that is a command carries its note in it, so every node tells the same story of it, and nothing more
-is written. Others (refusals, signals …) are told together, in commands that do nothing else.
+A write that becomes a command carries its note inside that command, so all nodes record the same
+details without an extra log entry. Other writes, such as rejected requests and signals, are batched
+into dedicated commands.
 """
 
 from __future__ import annotations
 
 import msgspec
 
-TEXT_CHARS_MAX = 200  # of each text: the log and each node's memory keep them
+TEXT_CHARS_MAX = 200  # per field, because the log and every node's memory hold the notes
 
 
 class AuditNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """`action` on `target`, in plain words, never with a value of env, a secret or a token. `node_id`: the
-    node that was asked. `request_id`: of the API's answer and of log lines.
+    """A readable record of an `action` on a `target`, free of env values, secrets and tokens.
 
-    `outcome`: done | refused | unknown; empty: that of the command which carries the note, and its actor.
-    `more`: writes of the same actor that were only counted; without an `action` nothing but their number is
-    told."""
+    `node_id` is the node that received the request. `request_id` also appears in the API response
+    and in log lines. `outcome` is done, refused or unknown; if it is empty, the outcome and actor
+    are those of the command that carries the note. `more` counts further writes by the same actor
+    that were not recorded individually. A note without an `action` reports only that count.
+    """
 
     action: str = ""
     target: str = ""

@@ -1,5 +1,7 @@
-"""What the log keeps of join tokens, and when one lets a node in. Their secret is in
-cube.model.security.trust."""
+"""Replicated records of join tokens, and the rules for admitting a node with one.
+
+The tokens' secrets are handled in cube.model.security.trust.
+"""
 
 from __future__ import annotations
 
@@ -7,28 +9,27 @@ import msgspec
 
 from cube.model.ids import NodeId
 
-JOIN_TOKENS_MAX = 100  # per cluster: one is for an hour and a host, unless somebody wants more
-JOIN_USES_MAX = (
-    250  # that are counted: the state keeps an id for each; a larger rollout takes "any"
-)
-JOIN_LIFETIME_MS = 3_600_000  # unless told otherwise: time to walk to the next host
+JOIN_TOKENS_MAX = 100  # per cluster; by default a token is valid for one hour and one host
+JOIN_USES_MAX = 250  # the state stores a node id per use; larger rollouts need "any"
+JOIN_LIFETIME_MS = 3_600_000  # the default; enough time to set up the next host
 
-PERMANENT = "of [cluster] secret_file, or made by an older version"  # its description
+# description of a permanent token
+PERMANENT = "of [cluster] secret_file, or made by an older version"
 
 
 class JoinTokenRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """A join token without its secret. Times are the leader's clock. Writer: manager.
+    """A join token without its secret. The manager writes it, using the leader's clock.
 
-    Invariant: `used_by` has no id twice, at most `uses` of them, and never more than JOIN_USES_MAX:
-    where any number may join, the oldest ids are dropped.
+    `used_by` has no duplicates and holds at most `uses` ids, and never more than JOIN_USES_MAX. For
+    a token with unlimited uses, the oldest ids are dropped.
     """
 
     hash: bytes  # SHA-256 of the secret
     created_at_ms: int = 0
-    expires_at_ms: int | None = None  # None: never
-    uses: int | None = None  # nodes that it lets in; None: any number
-    used_by: tuple[NodeId, ...] = ()  # the newest last
-    made_by: str = ""  # the command's actor
+    expires_at_ms: int | None = None  # None if the token never expires
+    uses: int | None = None  # number of nodes that may join; None means unlimited
+    used_by: tuple[NodeId, ...] = ()  # oldest first
+    made_by: str = ""  # actor that created the token
     description: str = ""
 
     def __repr__(self) -> str:
@@ -36,7 +37,7 @@ class JoinTokenRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def id(self) -> str:
-        """8 hex digits that say which token, and prove nothing."""
+        """Return 8 hex digits that identify the token but cannot be used to authenticate."""
         return join_token_id(self.hash)
 
     def is_expired(self, now_ms: int) -> bool:
@@ -44,11 +45,11 @@ class JoinTokenRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_used_up(self) -> bool:
-        """Only nodes that used it before may use it again."""
+        """Return True if the token now admits only nodes that have already used it."""
         return self.uses is not None and len(self.used_by) >= self.uses
 
     def refusal(self, node_id: NodeId, now_ms: int) -> str:
-        """Why the token does not let the node in; empty when it does."""
+        """Return why the token does not admit the node, or an empty string if it does."""
         if self.is_expired(now_ms):
             return "this join token has expired"
         if self.is_used_up and node_id not in self.used_by:
@@ -58,11 +59,14 @@ class JoinTokenRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def join_command(address: str, token: str, *, is_service: bool = False) -> str:
-    """What to type on the next host, as it is. The token is in the environment: arguments are shown to
-    every account of a host while the agent runs."""
+    """Return the shell command that joins a new host to the cluster.
+
+    The token is passed in the environment, because every user on a host can see the arguments of a
+    running agent.
+    """
     return f"CUBE_JOIN_TOKEN={token} cube agent {'install ' if is_service else ''}--join {address}"
 
 
 def join_token_id(hash_: bytes) -> str:
-    """Of the token whose secret has this hash."""
+    """Return the id of the token whose secret has the given hash."""
     return hash_[:4].hex()

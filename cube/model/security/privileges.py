@@ -1,7 +1,9 @@
-"""What a group asks of its host beyond the ordinary. A node's operator allows it or does not, each
-by a word of `[drivers.docker] allow` or `[drivers.process] allow`: the driver refuses what is not
-allowed, and the scheduler does not place it there (the node says what it allows in the attribute ALLOW
-of that driver)."""
+"""The host privileges that a group can request, and the checks against what a node allows.
+
+An operator enables each privilege by listing it in `[drivers.docker] allow` or `[drivers.process]
+allow`. The driver rejects tasks that need other privileges. The node publishes the list in the
+driver's ALLOW attribute, so that the scheduler does not place such tasks there.
+"""
 
 from __future__ import annotations
 
@@ -10,34 +12,35 @@ from collections.abc import Collection, Sequence
 from cube.model.job import ID_MAX, PARTNER_MODE, DockerOptions, MountSpec, MountType
 from cube.model.units import whole_number
 
-# In the order in which they are named to people.
+# Listed in the order in which they are shown to users.
 ALLOW_WORDS = (
     "bind",  # mounts of host directories
     "cap_add",  # capabilities beyond CAPABILITIES
     "devices",
     "gpus",
-    "host_namespaces",  # processes, shared memory, name, cgroups or users of the host
+    "host_namespaces",  # the host's PID, IPC, UTS, cgroup or user namespace
     "host_network",
-    "network",  # any network but bridge and none: a named one, or (host_network, too) another container's
+    "network",  # a named network, or another container's (which also needs host_network)
     "privileged",
     "security_opt",
-    "sysctls",  # kernel parameters beyond those of HARMLESS_SYSCTLS
-    "volumes",  # volumes that this cluster did not make: only the engine knows which they are
+    "sysctls",  # kernel parameters not in HARMLESS_SYSCTLS
+    "volumes",  # volumes not created by this cluster; only the engine can identify them
 )
-PROCESS_ALLOW_WORDS = ("root",)  # as user or group, where the agent is root itself; and so anybody
-AS_USER = "user:"  # before an account of [drivers.process] users, where it stands among such words
-ANY_USER = "*"  # in `users`: any account but root
-USERS_DEFAULT: tuple[str, ...] = ()  # not even `nobody`: many containers run with its uid
-NOBODY = 65_534  # on nearly all of them
-# Of tasks that name nobody, under a root agent. Not people's (up to 60000 on Debian, Ubuntu and Fedora),
-# nor systemd's (its DynamicUser ends with 65519, its containers begin with 524288), nor those that
-# useradd keeps for containers (from 100000 on).
+# lets a root agent run tasks as user or group root, and therefore as any account
+PROCESS_ALLOW_WORDS = ("root",)
+AS_USER = "user:"  # prefix that marks an account from [drivers.process] users in a privilege list
+ANY_USER = "*"  # in `users`, matches any account except root
+USERS_DEFAULT: tuple[str, ...] = ()  # excludes even `nobody`, whose uid many containers use
+NOBODY = 65_534  # uid of `nobody` on nearly all hosts
+# The uids that a root agent assigns to tasks without a `user`. The range avoids human accounts (up
+# to 60000 on Debian, Ubuntu and Fedora), systemd's accounts (DynamicUser ends at 65519, containers
+# start at 524288), and the ids that useradd reserves for containers (from 100000).
 ACCOUNTS_DEFAULT = "70000-99999"
-ACCOUNT_MIN = 1000  # below are the host's own services
-ALLOW = "allow"  # the driver's attribute: the words with commas between them
+ACCOUNT_MIN = 1000  # lower uids belong to system services
+ALLOW = "allow"  # driver attribute that lists the allowed privileges, separated by commas
 
-# What Docker documents as kept by default: enough for images that start as root and step down.
-# Everything else is dropped by name, whatever the engine's own default is.
+# Docker's documented default capabilities, which suffice for images that start as root and then
+# drop privileges. All others are dropped explicitly, regardless of the engine's own default.
 CAPABILITIES = frozenset(
     {"AUDIT_WRITE", "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "MKNOD", "NET_BIND_SERVICE",
      "NET_RAW", "SETFCAP", "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT"}
@@ -50,8 +53,8 @@ ALL_CAPABILITIES = CAPABILITIES | {
 }  # fmt: skip
 ALL = "ALL"
 
-# Parameters of the container's own namespaces that change how it serves, not where its packets go. Each
-# is how the names of one or several begin.
+# Name prefixes of namespaced kernel parameters that tune a container but cannot reroute its
+# packets.
 HARMLESS_SYSCTLS = (
     "fs.mqueue.", "kernel.msg", "kernel.sem", "kernel.shm", "net.core.somaxconn",
     "net.ipv4.ip_local_port_range", "net.ipv4.ip_unprivileged_port_start", "net.ipv4.ping_group_range",
@@ -65,13 +68,15 @@ _HARMLESS_SECURITY = frozenset({"no-new-privileges", "no-new-privileges:true"})
 
 
 def capability(name: str) -> str:
-    """`NET_ADMIN` for any of net_admin, CAP_NET_ADMIN."""
+    """Normalise a capability name, so that net_admin and CAP_NET_ADMIN become `NET_ADMIN`."""
     return name.upper().removeprefix("CAP_")
 
 
-def is_kernels(path: str) -> bool:
-    """In a container, at or below /proc, or a name of /dev that leads there: whoever begins or mounts
-    something there may get hold of what the engine has open (CVE-2024-21626)."""
+def is_proc_path(path: str) -> bool:
+    """Return True if a container path is in /proc, or is a /dev entry that links there.
+
+    A working directory or mount at such a path can expose the engine's open files (CVE-2024-21626).
+    """
     parts: list[str] = []
     for part in path.split("/"):
         if part == "..":
@@ -82,24 +87,24 @@ def is_kernels(path: str) -> bool:
 
 
 def adds_rights(security_opt: str) -> bool:
-    """It may take away what confines the container."""
+    """Return True if the security option might weaken the container's confinement."""
     return security_opt not in _HARMLESS_SECURITY
 
 
 def is_named_network(mode: str) -> bool:
-    """One that somebody has made on the node."""
+    """Return True if the network mode names a user-created network on the node."""
     return mode not in _PLAIN_NETWORKS and mode != "host" and ":" not in mode
 
 
-def _is_partners(mode: str) -> bool:
-    """That of another group of the job, which has been allowed its own."""
+def _is_partner_network(mode: str) -> bool:
+    """Return True if the mode shares the network of another group, which is checked separately."""
     return mode.startswith(f"{PARTNER_MODE}:")
 
 
-def asks(docker: DockerOptions, mounts: Sequence[MountSpec]) -> tuple[str, ...]:
-    """The ALLOW_WORDS that a node must have for it."""
+def required_privileges(docker: DockerOptions, mounts: Sequence[MountSpec]) -> tuple[str, ...]:
+    """Return the privileges from ALLOW_WORDS that these Docker options and mounts require."""
     mode = docker.network_mode
-    is_asked = {
+    is_required = {
         "bind": any(mount.type is MountType.BIND for mount in mounts),
         "cap_add": any(capability(name) not in CAPABILITIES for name in docker.cap_add),
         "devices": bool(docker.devices or docker.device_cgroup_rules),
@@ -109,17 +114,17 @@ def asks(docker: DockerOptions, mounts: Sequence[MountSpec]) -> tuple[str, ...]:
         ),
         # The other container may be on the host's network itself.
         "host_network": mode == "host" or mode.startswith("container:"),
-        "network": not (mode in _PLAIN_NETWORKS or mode == "host" or _is_partners(mode)),
+        "network": not (mode in _PLAIN_NETWORKS or mode == "host" or _is_partner_network(mode)),
         "privileged": docker.privileged,
         "security_opt": any(adds_rights(option) for option in docker.security_opt),
         "sysctls": any(not name.startswith(HARMLESS_SYSCTLS) for name in docker.sysctls),
         "volumes": False,
     }  # fmt: skip
-    return tuple(word for word in ALLOW_WORDS if is_asked[word])
+    return tuple(privilege for privilege in ALLOW_WORDS if is_required[privilege])
 
 
 def account_range(text: str) -> tuple[int, int]:
-    """The first and the last of `FIRST-LAST`. Raises ValueError with what is wrong, for people."""
+    """Parse `FIRST-LAST` into two uids. Raise ValueError with a user-facing message if invalid."""
     first, dash, last = text.partition("-")
     low, high = whole_number(first), whole_number(last)
     if not dash or low is None or high is None:
@@ -131,54 +136,66 @@ def account_range(text: str) -> tuple[int, int]:
     return low, high
 
 
-def asks_as_process(user: str) -> tuple[str, ...]:
-    """The words that a node must have for it, as far as the text itself says so: one of
-    PROCESS_ALLOW_WORDS, or the account."""
+def required_process_privileges(user: str) -> tuple[str, ...]:
+    """Return the privileges needed to run a process as `user`, judging by the string alone.
+
+    The result is PROCESS_ALLOW_WORDS for root, and otherwise an entry for the account.
+    """
     if not user:
         return ()
     is_root = any(part == "root" or part.strip("0") == "" for part in user.split(":"))
     return PROCESS_ALLOW_WORDS if is_root else (AS_USER + user,)
 
 
-def process_words(
+def allowed_process_privileges(
     allow: Collection[str], users: Collection[str], default: str = ""
 ) -> tuple[str, ...]:
-    """The process driver's attribute ALLOW, under an agent that is root: who is named in `allow`, in
-    `users`, and whom tasks run as that name none."""
+    """Return the entries of the process driver's ALLOW attribute for an agent that runs as root.
+
+    They cover `allow`, `users`, and the default account for tasks that specify no user.
+    """
     named = {*users, default} - {""}
     return (*sorted(allow), *(AS_USER + user for user in sorted(named)))
 
 
-def lacking(asked: Collection[str], allowed: str | None) -> tuple[str, ...]:
-    """Of what is asked, the words that are not in `allowed`, a driver's attribute ALLOW; None (an agent
-    of an older release): nothing is known to be lacking."""
-    if allowed is None or not asked:
+def missing_privileges(requested: Collection[str], allowed: str | None) -> tuple[str, ...]:
+    """Return the requested privileges that are missing from a driver's ALLOW attribute.
+
+    `allowed` is None for an agent of an older release, in which case nothing is reported missing.
+    """
+    if allowed is None or not requested:
         return ()
-    have = allowed.split(",")
-    return tuple(word for word in asked if not _has(word, have))
+    granted = allowed.split(",")
+    return tuple(privilege for privilege in requested if not _is_allowed(privilege, granted))
 
 
-def _has(word: str, have: Collection[str]) -> bool:
-    if word in have:
+def _is_allowed(privilege: str, granted: Collection[str]) -> bool:
+    if privilege in granted:
         return True
-    if not word.startswith(AS_USER):
+    if not privilege.startswith(AS_USER):
         return False
-    account = word.partition(":")[2].partition(":")[0]
-    # A group beside the account is one of its own: the driver sees to that, who knows them.
-    return any(one in have for one in (AS_USER + account, AS_USER + ANY_USER, *PROCESS_ALLOW_WORDS))
+    account = privilege.partition(":")[2].partition(":")[0]
+    # Ignore the group in `user:group`. Only the driver can verify that the account belongs to it.
+    return any(
+        entry in granted for entry in (AS_USER + account, AS_USER + ANY_USER, *PROCESS_ALLOW_WORDS)
+    )
 
 
-def refusal(words: Sequence[str], driver: str = "docker") -> str:
-    """For people, with the key that would change it."""
-    key, quoted = key_of(words, driver)
-    users = [word.removeprefix(AS_USER) for word in words if word.startswith(AS_USER)]
+def denial_message(privileges: Sequence[str], driver: str = "docker") -> str:
+    """Return an error message that names the denied privileges and the setting that allows them."""
+    key, quoted = allow_setting(privileges, driver)
+    users = [
+        privilege.removeprefix(AS_USER) for privilege in privileges if privilege.startswith(AS_USER)
+    ]
     if users:
         return f"lets no task run as {', '.join(users)}: its operator can set {key} = [{quoted}]"
-    return f"does not allow {', '.join(words)}: its operator can set {key} = [{quoted}]"
+    return f"does not allow {', '.join(privileges)}: its operator can set {key} = [{quoted}]"
 
 
-def key_of(words: Sequence[str], driver: str) -> tuple[str, str]:
-    """The key of a node's configuration that has such words, and these for its list."""
-    users = [word.removeprefix(AS_USER) for word in words if word.startswith(AS_USER)]
-    listed = ", ".join(f'"{word}"' for word in users or words)
+def allow_setting(privileges: Sequence[str], driver: str) -> tuple[str, str]:
+    """Return the node configuration key that allows these privileges, and their quoted values."""
+    users = [
+        privilege.removeprefix(AS_USER) for privilege in privileges if privilege.startswith(AS_USER)
+    ]
+    listed = ", ".join(f'"{privilege}"' for privilege in users or privileges)
     return f"[drivers.{driver}] {'users' if users else 'allow'}", listed

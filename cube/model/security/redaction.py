@@ -1,4 +1,4 @@
-"""Removes the values of secrets from text that a task or its engine wrote."""
+"""Remove secret values from text written by a task or its engine."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from urllib.parse import quote
 
 HIDDEN = "(hidden)"
 VALUE_CHARS_MIN = 4  # shorter values, such as "1", occur in every text
-FRAGMENT_CHARS = 8  # a part of a value with this length is hidden by itself
-CUT_CHARS_MIN = 200  # drivers and checks cut text at this length or later
+FRAGMENT_CHARS = 8  # any fragment of a secret with this length is also hidden
+CUT_CHARS_MIN = 200  # drivers and checks never truncate text to less than this
 
 
 def hide_values(text: str, values: Iterable[bytes]) -> str:
-    """Return the text without the values, their lines, and their longer parts.
+    """Return the text with secret values, their lines and their longer fragments hidden.
 
-    Whitespace is ignored, because drivers change it. If the text may have been cut, the beginning of a
-    value at its end is hidden, too.
+    Whitespace is ignored, because drivers change it. If the text may have been truncated, a
+    secret's prefix at the end of the text is also hidden.
     """
     positions = [at for at, char in enumerate(text) if not char.isspace()]
     dense = "".join(text[at] for at in positions)
@@ -34,7 +34,7 @@ def hide_values(text: str, values: Iterable[bytes]) -> str:
 
 
 def _forms(value: bytes) -> set[str]:
-    """Return the value as programs commonly print it."""
+    """Return the encodings in which programs commonly print the value."""
     text = value.decode(errors="replace")
     return {text, json.dumps(text)[1:-1], quote(value, safe=""), base64.b64encode(value).decode()}
 

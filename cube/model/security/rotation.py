@@ -1,8 +1,8 @@
-"""The cluster gets another CA and another cluster key, phase by phase: what the state has of it, and how
-it tells which keys and certificates a node has.
+"""Replicated state for the phased rotation of the cluster's CA and cluster key.
 
-All that is needed to go on is in the state, so that whoever leads can, except the new cluster key: that
-is in no log, because a node that was removed may have a copy of it and the old key.
+This includes which keys and certificates each node has. The state holds everything that a new
+leader needs to continue, except the new cluster key. That key is never logged, because a removed
+node may have both a copy of the log and the old key.
 """
 
 from __future__ import annotations
@@ -14,21 +14,24 @@ import hashlib
 import msgspec
 
 CA_ID_CHARS = 16
-ENVELOPE_VERSION = 2  # 1 has no key id; see sealed_with()
+ENVELOPE_VERSION = 2  # version 1 has no key id; see sealed_with()
 KEY_ID_BYTES = 4
 
 
 class RotationPhase(enum.StrEnum):
-    """Each begins once every registered node has done what the one before asks of it."""
+    """A phase of a CA rotation. It starts once all registered nodes complete the previous one."""
 
-    SPREAD = "spread"  # has the new cluster key, and trusts both CAs
-    RESEAL = "reseal"  # seals with the new key; all secrets are sealed with it
-    CERTIFY = "certify"  # shows a certificate of the new CA
+    SPREAD = "spread"  # nodes receive the new cluster key and trust both CAs
+    RESEAL = "reseal"  # nodes seal with the new key, and all secrets are resealed
+    CERTIFY = "certify"  # nodes present a certificate from the new CA
 
 
 class ResealedValue(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The same value of a secret in another envelope. `was`: the fingerprint that it has now; another
-    value under this version since then stays as it is."""
+    """A secret's value, sealed again with the new cluster key.
+
+    `was` is the fingerprint expected in the state. If this version has a different value by then,
+    it is left unchanged.
+    """
 
     name: str
     version: int
@@ -38,8 +41,11 @@ class ResealedValue(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class CaRotation(msgspec.Struct, frozen=True, kw_only=True):
-    """`ca_key_sealed`: with the new cluster key, whose id is `cluster_key_id`. `actor`, `reason`: who
-    wanted it, and why."""
+    """A CA rotation in progress.
+
+    `ca_key_sealed` is sealed with the new cluster key, whose id is `cluster_key_id`. `actor` and
+    `reason` record who requested the rotation and why.
+    """
 
     phase: RotationPhase = RotationPhase.SPREAD
     ca_certificate_pem: str
@@ -57,16 +63,19 @@ class CaRotation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeKeyFacts(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node says of its keys; nothing of it is secret. `certificate_key`: a hash of the public key
-    in its certificate, which never changes. `ca`: ca_id() of who issued the certificate.
-    `cluster_keys`: ids of the cluster keys that it has, the one that it seals with first."""
+    """The non-secret facts that a node reports about its keys.
+
+    `certificate_key` is a hash of its certificate's public key, which never changes. `ca` is the
+    ca_id() of the certificate's issuer. `cluster_keys` lists the ids of its cluster keys, starting
+    with the one used for sealing.
+    """
 
     certificate_key: str = ""
     ca: str = ""
     cluster_keys: tuple[str, ...] = ()
 
     def has_done(self, rotation: CaRotation) -> bool:
-        """The phase asks nothing more of this node."""
+        """Return True if this node has completed the rotation's current phase."""
         match rotation.phase:
             case RotationPhase.SPREAD:
                 return rotation.cluster_key_id in self.cluster_keys
@@ -79,15 +88,15 @@ class NodeKeyFacts(msgspec.Struct, frozen=True, kw_only=True):
 NO_KEY_FACTS = NodeKeyFacts()
 
 
-@functools.lru_cache(8)  # it is in each answer of the API
+@functools.lru_cache(8)  # called for every API response
 def ca_id(certificate_pem: str) -> str:
-    """A CA's name in the facts of nodes."""
+    """Return the short hash that identifies a CA in node facts."""
     digest = hashlib.sha256(certificate_pem.strip().encode()).hexdigest()
     return digest[:CA_ID_CHARS]
 
 
 def sealed_with(envelope: bytes) -> str:
-    """The id of the cluster key that it is sealed with; empty for one of before keys were renewed."""
+    """Return the id of the cluster key that sealed the envelope, or "" for a version 1 envelope."""
     if envelope[:1] != bytes((ENVELOPE_VERSION,)):
         return ""
     return envelope[1 : 1 + KEY_ID_BYTES].hex()

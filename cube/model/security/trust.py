@@ -1,8 +1,8 @@
-"""Who may do what, and what proves it: keys, tokens, certificates as values. Nothing here can
-encrypt or sign; cube.trust does.
+"""Value types for keys, tokens and certificates. Encryption and signing live in cube.trust.
 
-Secrets are bytes in structs whose repr does not show them. What enters the log is a hash (tokens)
-or sealed with the cluster key (the CA's key, the gossip keys), which is never in the log.
+Secrets are held as bytes in structs whose repr hides them. The log contains only hashes (of tokens)
+or values sealed with the cluster key (the CA's key and the gossip keys). The cluster key itself is
+never logged.
 """
 
 from __future__ import annotations
@@ -18,26 +18,26 @@ from cube.model.ids import ClusterId, NodeId
 from cube.model.security.join_tokens import PERMANENT, JoinTokenRecord
 from cube.model.security.rotation import CaRotation, RotationPhase
 
-KEY_BYTES = 32  # AES-256; also of an API token's secret
-SHARED_SECRET_CHARS_MIN = 32  # of [cluster] secret_file: nobody may guess it offline
+KEY_BYTES = 32  # AES-256; also the size of an API token's secret
+SHARED_SECRET_CHARS_MIN = 32  # [cluster] secret_file must resist offline guessing
 SHARED_SECRET_CHARS_MAX = 1_024
-JOIN_SECRET_BYTES = 16  # 128 bits: never guessed through a rate-limited door
+JOIN_SECRET_BYTES = 16  # 128 bits cannot be guessed through a rate-limited endpoint
 HASH_BYTES = 32  # SHA-256
-TOKEN_KEY_BYTES = 32  # Ed25519: what tickets of an API token are checked with
-TOKEN_ID_CHARS = 8  # hex; says which token, proves nothing
-TOKENS_MAX = 1_000  # per cluster: people and pipelines, not tasks
-GOSSIP_KEYS_MAX = 4  # the one in use, its successor, and the past one on its way out
-REMOVED_NODES_MAX = 10_000  # as many as a cluster may have nodes (cube.statemachine.handlers.nodes)
+TOKEN_KEY_BYTES = 32  # Ed25519 key that verifies an API token's tickets
+TOKEN_ID_CHARS = 8  # hex digits; the id identifies a token but is not secret
+TOKENS_MAX = 1_000  # per cluster; tokens are issued to people and pipelines, not tasks
+GOSSIP_KEYS_MAX = 4  # covers the current key, the next key and the key being retired
+REMOVED_NODES_MAX = 10_000  # same as the limit on nodes (cube.statemachine.handlers.nodes)
 DESCRIPTION_CHARS_MAX = 200
 PEM_CHARS_MAX = 16_384
-SEALED_BYTES_MAX = 4_096  # of a key in its envelope: a P-256 key is a tenth of it
+SEALED_BYTES_MAX = 4_096  # for a sealed key; a P-256 key needs a tenth of this
 
 NODE_CERTIFICATE_MS = 90 * 86_400_000
 CA_CERTIFICATE_DAYS = 20 * 365
-BACKDATE_MS = 3_600_000  # clocks differ by less
-# Who made a certificate may have had a clock that was ahead, and who reads it one that is behind. Not more:
-# some systems accept no certificate of more than 825 days.
-BORN_BEFORE_MS = 365 * 86_400_000
+BACKDATE_MS = 3_600_000  # more than the expected clock skew
+# The issuer's clock may be ahead and the verifier's clock behind. Do not increase this, because
+# some systems reject certificates that are valid for more than 825 days.
+VALID_BEFORE_ISSUE_MS = 365 * 86_400_000
 
 _JOIN_TOKEN = re.compile(r"CUBE-1-([0-9a-f]{64})-([0-9a-f]{32})")
 _API_TOKEN = re.compile(r"cube_([0-9a-f]{8})_([0-9a-f]{64})")
@@ -45,7 +45,7 @@ _NODE_URI = re.compile(r"cube://([!-.0-~]{1,64})/([a-z]{1,16})/([!-.0-~]{1,64})"
 
 
 class TokenRole(enum.StrEnum):
-    """Who holds an API token. Each may do what those before it may."""
+    """The role of an API token. Each role includes the permissions of the roles before it."""
 
     VIEWER = "viewer"
     DEPLOYER = "deployer"
@@ -53,14 +53,17 @@ class TokenRole(enum.StrEnum):
 
 
 class NodeRole(enum.StrEnum):
-    """What a certificate says its holder is. Every agent is a node: Raft alone says who votes."""
+    """The role stated in a certificate. Every agent is a node; only Raft tracks who is a voter."""
 
     NODE = "node"
 
 
 class TokenRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """An API token without its secret. `expires_at_ms` is the leader's clock; None: never. `key`: what
-    a ticket is checked with that the secret has signed; empty for a token of an older version."""
+    """An API token without its secret.
+
+    `expires_at_ms` uses the leader's clock and is None if the token never expires. `key` verifies
+    tickets signed with the secret, and is empty for tokens from older versions.
+    """
 
     id: str
     hash: bytes  # SHA-256 of the secret
@@ -79,7 +82,7 @@ class TokenRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class GossipKey(msgspec.Struct, frozen=True):
-    """A gossip key as the log has it: sealed with the cluster key. `id` is key_id() of it."""
+    """A gossip key as stored in the log, sealed with the cluster key. `id` is its key_id()."""
 
     id: str
     sealed: bytes
@@ -89,59 +92,63 @@ class GossipKey(msgspec.Struct, frozen=True):
 
 
 class TrustState(msgspec.Struct, frozen=True, kw_only=True):
-    """What the cluster agrees on. Writer: manager, but `removed_nodes`: apply of RemoveNode.
+    """The cluster's replicated CA, keys and tokens.
 
-    Invariants: `gossip_in_use` is the id of one of `gossip_keys`, or there are none. The last of
-    `gossip_keys` is the newest: while there are others, a rotation to it is under way. A removed id
-    never comes back; the record says since when (leader's clock).
+    The manager writes all fields except `removed_nodes`, which is updated by applying RemoveNode.
+
+    `gossip_in_use` is the id of one of `gossip_keys`, unless there are no keys. The last gossip key
+    is the newest; while older ones remain, a rotation is in progress. `removed_nodes` maps each
+    removed id to its removal time on the leader's clock. A removed id can never rejoin.
     """
 
     ca_certificate_pem: str = ""
     ca_key_sealed: bytes = b""
-    # The permanent join token: of [cluster] secret_file, or made by an older version. Empty: none.
+    # Hash of the permanent join token, which comes from [cluster] secret_file or an older version.
+    # Empty if there is no such token.
     join_token_hash: bytes = b""
-    join_token_sealed: bytes = b""  # an older version's; nothing reads it any more
+    join_token_sealed: bytes = b""  # written by older versions and no longer read
     gossip_keys: tuple[GossipKey, ...] = ()
     gossip_in_use: str = ""
-    gossip_changed_index: int = 0  # of the entry that changed the keys last
+    gossip_changed_index: int = 0  # index of the log entry that last changed the keys
     tokens: dict[str, TokenRecord] = {}
     removed_nodes: dict[NodeId, int] = {}
-    join_tokens: tuple[JoinTokenRecord, ...] = ()  # all others; the newest last
-    cluster_key_id: str = ""  # of the key that all is sealed with; empty: the cluster's first
-    rotation: CaRotation | None = None  # to another CA and cluster key
-    former_ca_pem: str = ""  # who had its key may come back with certificates of it
+    join_tokens: tuple[JoinTokenRecord, ...] = ()  # non-permanent tokens, oldest first
+    cluster_key_id: str = ""  # id of the current sealing key; empty for the cluster's first key
+    rotation: CaRotation | None = None  # CA and cluster key rotation in progress
+    # previous CA; a holder of its key may still present certificates from it
+    former_ca_pem: str = ""
 
     def __repr__(self) -> str:
         return f"TrustState({len(self.tokens)} tokens, {len(self.gossip_keys)} gossip keys)"
 
     @property
     def signing_ca(self) -> tuple[str, bytes]:
-        """Certificate and sealed key of the CA that certifies nodes now."""
-        if self.rotation is not None and self.lets_nodes_in:
+        """Return the certificate and sealed key of the CA that currently signs node certificates."""
+        if self.rotation is not None and self.admits_nodes:
             return self.rotation.ca_certificate_pem, self.rotation.ca_key_sealed
         return self.ca_certificate_pem, self.ca_key_sealed
 
     @property
-    def lets_nodes_in(self) -> bool:
-        """False while some node may not know the CA that new ones need a certificate of."""
+    def admits_nodes(self) -> bool:
+        """Return False while some node might not yet trust the CA that must certify new nodes."""
         return self.rotation is None or self.rotation.phase is RotationPhase.CERTIFY
 
     @property
-    def believed_cas(self) -> tuple[str, ...]:
-        """Whoever has a certificate of one of them may be a node. The newest first."""
+    def trusted_cas(self) -> tuple[str, ...]:
+        """Return the CA certificates that are trusted to identify nodes, newest first."""
         coming = () if self.rotation is None else (self.rotation.ca_certificate_pem,)
         return (*coming, self.ca_certificate_pem) if self.ca_certificate_pem else ()
 
     @property
     def outgoing_ca_pem(self) -> str:
-        """The CA that certifies nobody new any more; empty: there is none."""
+        """Return the CA that no longer certifies new nodes, or an empty string if there is none."""
         return self.former_ca_pem if self.rotation is None else self.ca_certificate_pem
 
     def is_removed(self, node_id: NodeId) -> bool:
         return node_id in self.removed_nodes
 
     def all_join_tokens(self) -> tuple[JoinTokenRecord, ...]:
-        """The permanent one first, if there is one."""
+        """Return all join tokens, starting with the permanent token if there is one."""
         if not self.join_token_hash:
             return self.join_tokens
         return (
@@ -154,9 +161,12 @@ NO_TRUST = TrustState()
 
 
 class NodeKeys(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a node keeps for itself (0600) and hands to whom it lets join: the one secret that is
-    not in the log, and the gossip keys, the one in use first. `other_cluster_key`: the next one or the
-    last, while the cluster goes over from one to the other: it opens, and does not seal."""
+    """The keys that a node stores locally (mode 0600) and passes to nodes that it admits.
+
+    The cluster key is the only secret that is not in the log. The gossip key in use comes first.
+    During a rotation, `other_cluster_key` holds the next or previous cluster key, which is used
+    only to decrypt.
+    """
 
     cluster_key: bytes
     gossip_keys: tuple[bytes, ...]
@@ -164,7 +174,7 @@ class NodeKeys(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def cluster_keys(self) -> tuple[bytes, ...]:
-        """The one that seals first."""
+        """Return the cluster keys, starting with the one used for sealing."""
         other = self.other_cluster_key
         return (self.cluster_key,) if other is None else (self.cluster_key, other)
 
@@ -180,7 +190,7 @@ class NodeKeys(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class NodeCertificate(msgspec.Struct, frozen=True, kw_only=True):
-    """A certificate as read. `fingerprint` is the SHA-256 of its DER, in hex."""
+    """A parsed node certificate. `fingerprint` is the hex SHA-256 of its DER encoding."""
 
     cluster_id: ClusterId
     node_id: NodeId
@@ -191,17 +201,23 @@ class NodeCertificate(msgspec.Struct, frozen=True, kw_only=True):
     not_after_ms: int
 
     def renew_at_ms(self) -> int:
-        """Half of its life is over: a failing renewal has the other half to be noticed."""
+        """Return the midpoint of the certificate's life, which leaves time to notice failed renewals."""
         return self.not_after_ms - NODE_CERTIFICATE_MS // 2
 
-    def is_of_the_future(self, now_ms: int) -> bool:
-        """Made while a clock was ahead: perhaps not valid yet, and valid for too long."""
+    def is_issued_in_future(self, now_ms: int) -> bool:
+        """Return True if the certificate was issued by a clock that was ahead.
+
+        Such a certificate may not be valid yet, and it expires too late.
+        """
         return now_ms < self.not_after_ms - NODE_CERTIFICATE_MS - BACKDATE_MS
 
 
 class JoinToken(msgspec.Struct, frozen=True):
-    """What the operator carries from one host to the next. `fingerprint`: SHA-256 of the CA's DER,
-    in hex, checked before `secret` is sent."""
+    """The token that an operator copies to a new host so that it can join.
+
+    `fingerprint` is the hex SHA-256 of the CA's DER encoding, and is verified before `secret` is
+    sent.
+    """
 
     fingerprint: str
     secret: bytes
@@ -219,7 +235,7 @@ class ApiToken(msgspec.Struct, frozen=True):
 
 
 class CertificateIdentity(msgspec.Struct, frozen=True):
-    """What a certificate's subject alternative name says."""
+    """The identity encoded in a certificate's subject alternative name."""
 
     cluster_id: ClusterId
     role: NodeRole
@@ -227,37 +243,37 @@ class CertificateIdentity(msgspec.Struct, frozen=True):
 
 
 def secret_hash(secret: bytes) -> bytes:
-    """What is kept of a secret. It is random and long, so one round is enough."""
+    """Hash a secret for storage. One round is enough because secrets are long and random."""
     return hashlib.sha256(secret).digest()
 
 
-def secret_matches(secret: bytes, kept: bytes) -> bool:
-    """In a time that does not depend on where they differ. Nothing matches an empty hash."""
-    return len(kept) == HASH_BYTES and hmac.compare_digest(secret_hash(secret), kept)
+def secret_matches(secret: bytes, stored_hash: bytes) -> bool:
+    """Compare a secret with a stored hash in constant time. An empty hash never matches."""
+    return len(stored_hash) == HASH_BYTES and hmac.compare_digest(secret_hash(secret), stored_hash)
 
 
 def key_id(key: bytes) -> str:
-    """A key's name: 8 hex digits that tell nothing about it."""
+    """Return an id of 8 hex digits that reveals nothing about the key."""
     return hashlib.blake2b(key, digest_size=4, person=b"cube-key-id").hexdigest()
 
 
 def shared_join_secret(shared: bytes) -> bytes:
-    """The join token's secret in a cluster whose hosts share `[cluster] secret_file`."""
+    """Derive the join token's secret from the shared `[cluster] secret_file`."""
     return hashlib.blake2b(shared, digest_size=JOIN_SECRET_BYTES, person=b"cube-join").digest()
 
 
 def shared_envelope_key(shared: bytes) -> bytes:
-    """What those hosts seal with what they say of themselves, before there is a CA."""
+    """Derive the key that encrypts the hosts' bootstrap messages before a CA exists."""
     return hashlib.blake2b(shared, digest_size=KEY_BYTES, person=b"cube-bootstrap").digest()
 
 
 def format_join_token(token: JoinToken) -> str:
-    """`CUBE-1-<sha256 of the CA>-<secret>`, all lower-case hex."""
+    """Format a join token as `CUBE-1-<sha256 of the CA>-<secret>`, in lower-case hex."""
     return f"CUBE-1-{token.fingerprint}-{token.secret.hex()}"
 
 
 def parse_join_token(text: str) -> JoinToken:
-    """Raises ValueError with a sentence that does not repeat the token."""
+    """Parse a join token, or raise ValueError with a message that omits the token."""
     text = text.strip()
     match = _JOIN_TOKEN.fullmatch(text)
     if match is not None:
@@ -280,7 +296,7 @@ def format_api_token(token: ApiToken) -> str:
 
 
 def parse_api_token(text: str) -> ApiToken:
-    """Raises ValueError with a sentence that does not repeat the token."""
+    """Parse an API token, or raise ValueError with a message that omits the token."""
     match = _API_TOKEN.fullmatch(text)
     if match is None:
         raise ValueError("an API token is cube_, 8 hex digits, _, 64 hex digits")
@@ -288,12 +304,12 @@ def parse_api_token(text: str) -> ApiToken:
 
 
 def node_uri(identity: CertificateIdentity) -> str:
-    """`cube://<cluster>/node/<node id>`: what a certificate's subject alternative name holds."""
+    """Return the certificate's subject alternative name, `cube://<cluster>/node/<node id>`."""
     return f"cube://{identity.cluster_id}/{identity.role}/{identity.node_id}"
 
 
 def parse_node_uri(text: str) -> CertificateIdentity:
-    """Raises ValueError."""
+    """Parse a node's URI into its identity, or raise ValueError."""
     match = _NODE_URI.fullmatch(text)
     if match is None:
         raise ValueError("no name of a Cube node")
@@ -305,6 +321,6 @@ FIRST_OPERATOR, RESTORED_OPERATOR = "first operator", "made by a restore"
 
 
 class RevokeTokens(msgspec.Struct, frozen=True, tag="tokens_revoke"):
-    """Remove all join tokens, and all API tokens whose id is not in `keep`, in one step."""
+    """A command that atomically revokes all join tokens and all API tokens not listed in `keep`."""
 
     keep: tuple[str, ...]

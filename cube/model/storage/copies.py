@@ -1,13 +1,13 @@
 """Secrets and configs that are copied into a volume, where the task may change them.
 
-This is how a writable `./dir` or `./file` of a compose file reaches a node. The copy goes into the volume
-that is mounted at `copy_to`. If that is the file's own target, the volume holds only that file.
+This is how a writable `./dir` or `./file` of a compose file reaches a node. The copy goes into the
+volume that is mounted at `copy_to`. If that is the file's own target, the volume holds only that
+file.
 
-Before each start the driver does a three-way comparison of the job's file, the file in the volume, and the
-*base*, which is the content that it copied last. `cube run` does the same, to ask about conflicts.
-
-The digests of the bases are in a manifest in the volume. Tasks can change it like any other file there, so
-nothing in it is trusted.
+Before each start, the driver does a three-way comparison of the job's file, the file in the volume,
+and the *base*, which is the content that it last copied. `cube run` does the same to prompt about
+conflicts. A manifest in the volume holds the digests of the bases. Tasks can modify the manifest,
+so it is untrusted.
 """
 
 from __future__ import annotations
@@ -21,11 +21,13 @@ import msgspec
 from cube.model.job import MOUNTS_MAX, MountSpec, MountType
 from cube.model.storage.volumes import plain_path
 
-# A single file is bind-mounted by its path on the host. A task that could mount the same volume as a
-# directory could replace the file with a link to any path of the host, so their names are reserved.
+# A single file is bind-mounted by its host path. A task that mounted the same volume as a directory
+# could replace the file with a link to any host path, so volume names with this suffix are
+# reserved.
 FILE_VOLUME_SUFFIX = ".cube-file"
-SINGLE_FILE = "file"  # the name of the file in such a volume
-# A task also mounts such a volume read-only below this path, so that `docker volume prune` sees it in use.
+SINGLE_FILE = "file"  # name of the only file in a single-file volume
+# Single-file volumes are also mounted read-only under this path, so that `docker volume prune` sees
+# them as in use.
 FILE_VOLUMES = "/run/cube-files"
 MANIFEST = ".cube-copies"
 MANIFEST_BYTES_MAX = 256 << 10
@@ -40,7 +42,7 @@ class CopyStep(enum.Enum):
 
 
 def copy_step(base: object, present: object, wanted: object) -> CopyStep:
-    """Decide what to do with one file. Each argument identifies a content; None means no file."""
+    """Decide what to do with one file. Each argument identifies contents, or is None for no file."""
     if wanted in (base, present):
         return CopyStep.KEEP
     if wanted is None:
@@ -51,7 +53,9 @@ def copy_step(base: object, present: object, wanted: object) -> CopyStep:
 def volume_at(path: str, mounts: Iterable[MountSpec]) -> MountSpec | None:
     """Return the volume that is mounted at `path`."""
     volumes = (mount for mount in mounts if mount.type is MountType.VOLUME)
-    return next((one for one in volumes if plain_path(one.target) == plain_path(path)), None)
+    return next(
+        (volume for volume in volumes if plain_path(volume.target) == plain_path(path)), None
+    )
 
 
 def is_file_volume(mount: MountSpec) -> bool:
@@ -82,13 +86,13 @@ def backup_name(name: str, digest: str) -> str:
 
 
 def parse_manifest(data: bytes | None) -> dict[str, str]:
-    """Return the digests by file name, without names that lead out of the volume."""
+    """Return the manifest's digests by file name, dropping names that escape the volume."""
     try:
-        found = msgspec.json.decode(data or b"{}", type=dict[str, str])
+        digests = msgspec.json.decode(data or b"{}", type=dict[str, str])
     except (msgspec.MsgspecError, ValueError):
         return {}
     return {
         name: digest
-        for name, digest in list(found.items())[:MOUNTS_MAX]
+        for name, digest in list(digests.items())[:MOUNTS_MAX]
         if name.isprintable() and {"", ".", ".."}.isdisjoint(name.split("/"))
     }

@@ -1,5 +1,7 @@
-"""Secrets and configs: what users give the cluster to keep, and jobs name. Values are versions that
-never change; a secret's are sealed with the cluster key before a command has them.
+"""Secrets and configs, which users store in the cluster and jobs reference by name.
+
+Each value is an immutable version. A secret's value is sealed with the cluster key before it enters
+a command.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ import msgspec
 from cube.model.job import GroupSpec, JobSpec, MountType, SecretRef
 
 NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,126}[A-Za-z0-9])?")
-# Secrets only: the certificate and key of a site, by its host. Jobs cannot name them.
+# Name prefix of the secrets that hold a site's certificate and key. Jobs cannot reference them.
 CERT = "cert/"
 _CERT_NAME = re.compile(r"cert/[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?")
 NAME_ACCEPTED = "letters, digits, . _ and -, 1 to 128 characters, a letter or digit at either end"
@@ -25,25 +27,25 @@ class StoredKind(enum.StrEnum):
 
     @property
     def bytes_max(self) -> int:
-        """Of one value."""
+        """Return the size limit for one value of this kind."""
         return SECRET_BYTES_MAX if self is StoredKind.SECRET else CONFIG_BYTES_MAX
 
 
 def is_name(kind: StoredKind, name: str) -> bool:
-    """A secret or config can be called that."""
+    """Return True if the name is valid for a secret or config of this kind."""
     is_cert = kind is StoredKind.SECRET and _CERT_NAME.fullmatch(name) is not None
     return is_cert or NAME.fullmatch(name) is not None
 
 
 class StoredRef(msgspec.Struct, frozen=True, order=True):
-    """Which secret or config is meant, of whatever version."""
+    """A reference to a secret or config, regardless of its version."""
 
     kind: StoredKind
     name: str
 
     @property
     def key(self) -> str:
-        """Its key in maps: a kind has no slash."""
+        """Return the `KIND/NAME` key used in maps. It is unambiguous because kinds have no slash."""
         return f"{self.kind.value}/{self.name}"
 
     def __str__(self) -> str:
@@ -54,7 +56,7 @@ KIND_OF_MOUNT = {MountType.SECRET: StoredKind.SECRET, MountType.CONFIG: StoredKi
 
 
 def refs_in_tasks(group: GroupSpec) -> Iterator[StoredRef]:
-    """What the group's tasks are started with, in order, perhaps more than once."""
+    """Yield the secrets and configs that the group's tasks start with, in order and with repeats."""
     for value in group.env.values():
         if isinstance(value, SecretRef):
             yield StoredRef(StoredKind.SECRET, value.secret)
@@ -65,33 +67,41 @@ def refs_in_tasks(group: GroupSpec) -> Iterator[StoredRef]:
 
 
 def refs_of(spec: JobSpec) -> dict[StoredRef, bool]:
-    """What the job uses, sorted; True: its tasks are started with it (False: a login for images)."""
-    found: dict[StoredRef, bool] = {}
+    """Return the secrets and configs that the job uses, sorted.
+
+    Each maps to True if tasks are started with it, and to False if it is only a registry login.
+    """
+    refs: dict[StoredRef, bool] = {}
     for group in spec.groups.values():
         for ref in refs_in_tasks(group):
-            found[ref] = True
+            refs[ref] = True
         if group.docker.registry_secret:
-            _ = found.setdefault(StoredRef(StoredKind.SECRET, group.docker.registry_secret), False)
-    return dict(sorted(found.items()))
+            _ = refs.setdefault(StoredRef(StoredKind.SECRET, group.docker.registry_secret), False)
+    return dict(sorted(refs.items()))
 
 
 SECRET_BYTES_MAX = 64 << 10
-SEALED_BYTES_MAX = SECRET_BYTES_MAX + 64  # in its envelope
-CONFIG_BYTES_MAX = 512 << 10  # dashboards have 100 KiB; half of what an entry of the log may have
-NAMES_MAX = 1_000  # of each kind, per cluster
-STORE_BYTES_MAX = 16 << 20  # of all versions together: it is in every snapshot
-VERSIONS_KEPT = 5  # the newest, besides those that versions of jobs have
-JOBS_MAX_EACH = 1_000  # that use one: a new version makes a new version of each, in one entry
+SEALED_BYTES_MAX = SECRET_BYTES_MAX + 64  # includes the encryption envelope
+CONFIG_BYTES_MAX = 512 << 10  # half the size limit of a log entry; dashboards reach 100 KiB
+NAMES_MAX = 1_000  # per kind and cluster
+STORE_BYTES_MAX = 16 << 20  # total of all versions, which are part of every snapshot
+VERSIONS_KEPT = 5  # newest versions to keep, in addition to those used by job versions
+JOBS_MAX_EACH = 1_000  # jobs per secret or config; one log entry creates a new version of each
 FINGERPRINT_BYTES = 32
-BY_HAND, FROM_FILES = "manual", "files"  # by `cube secret set`; with the files of a job
+MANUAL, FROM_FILES = "manual", "files"  # set by `cube secret set`, or with a job's files
 
 
 class StoredVersion(msgspec.Struct, frozen=True, kw_only=True):
-    """`data` is the value; a secret's is sealed. `fingerprint` of a secret is equal for equal values
-    of one name, and tells nothing to those who have not the cluster key; empty for configs.
-    `former_fingerprint`: with the last cluster key, while some nodes may still use it. `is_ordered`: Cube
-    made it, and may replace it; what a user has set stays. `origin` is BY_HAND or FROM_FILES, or empty for
-    a version that an older release stored."""
+    """One immutable version of a secret or config.
+
+    `data` is the value, sealed in the case of a secret. A secret's `fingerprint` is equal for equal
+    values under one name, and reveals nothing without the cluster key. It is empty for configs.
+    `former_fingerprint` uses the previous cluster key, while some nodes may still use that key.
+
+    `is_ordered` means that Cube created the version and may replace it; Cube never replaces a
+    user's value. `origin` is `MANUAL` or FROM_FILES, or empty for a version stored by an older
+    release.
+    """
 
     version: int
     data: bytes
@@ -102,15 +112,18 @@ class StoredVersion(msgspec.Struct, frozen=True, kw_only=True):
     former_fingerprint: bytes = b""
     is_ordered: bool = False
     origin: str = ""
-    is_exposed: bool = False  # Cube made it, a thief has it, and Cube will replace it
+    is_exposed: bool = False  # the value was created by Cube, has been stolen, and will be replaced
 
     def __repr__(self) -> str:
         return f"StoredVersion({self.version}, {self.size_bytes} bytes)"
 
 
 class Stored(msgspec.Struct, frozen=True, kw_only=True):
-    """A secret or config. Writer: manager. `versions` ascend, and there is one at least; the numbers
-    of a name that was removed are not used again while a version of a job remembers one."""
+    """A secret or config with its versions, written by the manager.
+
+    `versions` is ascending and never empty. The version numbers of a removed name are not reused
+    while a job version still refers to one.
+    """
 
     kind: StoredKind
     name: str
@@ -126,8 +139,8 @@ class Stored(msgspec.Struct, frozen=True, kw_only=True):
         return self.versions[-1]
 
     @property
-    def is_users(self) -> bool:
-        """A person has set it, not Cube."""
+    def is_user_provided(self) -> bool:
+        """Return True if the newest version was set by a user and not by Cube."""
         return not self.newest.is_ordered
 
     @property
@@ -135,10 +148,12 @@ class Stored(msgspec.Struct, frozen=True, kw_only=True):
         return sum(version.size_bytes for version in self.versions)
 
     def at(self, version: int) -> StoredVersion | None:
-        return next((one for one in self.versions if one.version == version), None)
+        return next(
+            (candidate for candidate in self.versions if candidate.version == version), None
+        )
 
 
 def parse_key(key: str) -> StoredRef:
-    """What StoredRef.key was made from."""
+    """Convert a StoredRef.key back into a StoredRef."""
     kind, _, name = key.partition("/")
     return StoredRef(StoredKind(kind), name)

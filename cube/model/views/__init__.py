@@ -1,7 +1,7 @@
-"""The JSON shapes of the HTTP API: what cube.api renders and cube.client reads, by resource.
+"""JSON types of the HTTP API, rendered by cube.api and read by cube.client, grouped by resource.
 
-Users rely on them (docs/api.md): no field changes its name or meaning quietly. Times are RFC 3339 text in
-UTC or None, sizes bytes, cores and durations floats. These modules import nothing else of the model: a
-client command pays for msgspec and no more. Readers ignore fields they do not know, so a newer agent may
-add some.
+Users rely on these types (docs/api.md), so no field may silently change its name or meaning. Times
+are RFC 3339 strings in UTC or None, sizes are bytes, and cores and durations are floats. These
+modules import nothing else from the model, so that a client command only has to load msgspec.
+Readers ignore unknown fields, so a newer agent may add fields.
 """

@@ -1,4 +1,4 @@
-"""Tokens: of people and programs, and of hosts that join."""
+"""API views of API tokens, join tokens and browser sign-in."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import msgspec
 
 
 class TokenView(msgspec.Struct, frozen=True, kw_only=True):
-    """An API token without its secret. `expires_at` None: never."""
+    """An API token without its secret. `expires_at` is null if the token never expires."""
 
     id: str
     role: str
@@ -17,7 +17,7 @@ class TokenView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TokenMade(msgspec.Struct, frozen=True, kw_only=True):
-    """The only answer that has the token itself."""
+    """A newly created API token. This is the only response that includes the token's secret."""
 
     id: str
     token: str
@@ -37,8 +37,12 @@ class TokenChanged(msgspec.Struct, frozen=True):
 
 
 class JoinTokenView(msgspec.Struct, frozen=True, kw_only=True):
-    """A join token without its secret. `status`: valid | expired | used_up. `uses` None: for any number
-    of nodes; `used_by`: their names, or ids of those that are not there; the newest last."""
+    """A join token without its secret.
+
+    `status` is valid, expired or used_up. `uses` is null if any number of nodes may join. `used_by`
+    lists the nodes that used the token, oldest first, by name, or by id if they are not in the
+    cluster.
+    """
 
     id: str
     status: str
@@ -51,8 +55,11 @@ class JoinTokenView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class JoinTokenMade(msgspec.Struct, frozen=True, kw_only=True):
-    """The only answer that has the token itself. `join`: this node's address, for `cube agent --join`.
-    `needed` False: anyone may join."""
+    """A newly created join token. This is the only response that includes the token's secret.
+
+    `join` is this node's address, for `cube agent --join`. `needed` is false if nodes can join
+    without a token.
+    """
 
     id: str
     token: str
@@ -67,8 +74,10 @@ class JoinTokenMade(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SignInCode(msgspec.Struct, frozen=True):
-    """Signs one browser in, at the node that answered, within `expires_in` seconds. `code` empty: nobody is
-    asked for a token."""
+    """A code that signs in one browser at the issuing node within `expires_in` seconds.
+
+    `code` is empty if the cluster does not require tokens.
+    """
 
     code: str
     expires_in: float

@@ -1,4 +1,4 @@
-"""What answers have in common: a page of a list, and a problem."""
+"""Response types shared by all API routes: list pages and error documents."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ Item = TypeVar("Item")
 
 
 class Page(msgspec.Struct, Generic[Item], frozen=True):
-    """A list. `next` is the cursor of the following page, None at the end."""
+    """One page of a list. `next` is the cursor of the next page, or null on the last page."""
 
     items: tuple[Item, ...]
     next: str | None
@@ -18,7 +18,7 @@ class Page(msgspec.Struct, Generic[Item], frozen=True):
 
 
 class ProblemError(msgspec.Struct, frozen=True):
-    """One of several things that are wrong. `path` is the pointer as a job file would say it."""
+    """One of several errors in a request. `path` is `pointer` in the notation of job files."""
 
     pointer: str
     detail: str
@@ -27,7 +27,7 @@ class ProblemError(msgspec.Struct, frozen=True):
 
 
 class ProblemView(msgspec.Struct, frozen=True, kw_only=True):
-    """RFC 9457. `leader` and `candidates` are there with the codes that speak of them."""
+    """An RFC 9457 error response. `leader` and `candidates` appear only for the relevant codes."""
 
     type: str
     title: str

@@ -1,4 +1,4 @@
-"""Applications, as the API shows them."""
+"""API views of applications."""
 
 from __future__ import annotations
 

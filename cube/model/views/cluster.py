@@ -1,4 +1,4 @@
-"""The cluster as a whole: who leads, who votes, how it is set."""
+"""API views of the cluster's status, Raft and gossip membership, settings and CA."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ class NodeIdentity(msgspec.Struct, frozen=True):
 
 
 class LeaderView(msgspec.Struct, frozen=True):
-    """`id` is None while the leader's address belongs to no registered node."""
+    """The current leader. `id` is null while its address belongs to no registered node."""
 
     id: str | None
     name: str
@@ -20,8 +20,11 @@ class LeaderView(msgspec.Struct, frozen=True):
 
 
 class VoterView(msgspec.Struct, frozen=True):
-    """`id` is None, and `name` the Raft address, while the voter has not registered. `responding`: the
-    node that was asked hears it by gossip."""
+    """A Raft voter.
+
+    Until the voter registers, `id` is null and `name` is its Raft address. `responding` is true if
+    the node that answered this request hears from the voter through gossip.
+    """
 
     id: str | None
     name: str
@@ -36,8 +39,12 @@ class MemberCounts(msgspec.Struct, frozen=True):
 
 
 class CallerView(msgspec.Struct, frozen=True):
-    """Who asks. `role`: viewer, deployer or operator, which everybody is where there are no tokens.
-    `name`: the token's description, or empty. `actor`: as events and versions of jobs name them."""
+    """The caller of an API request.
+
+    `role` is viewer, deployer or operator; in a cluster without tokens, every caller is an
+    operator. `name` is the token's description, or empty. `actor` is the caller's name in events
+    and job versions.
+    """
 
     name: str
     role: str
@@ -71,9 +78,13 @@ class KeyRotation(msgspec.Struct, frozen=True):
 
 
 class RaftMemberView(msgspec.Struct, frozen=True, kw_only=True):
-    """`role`: leader, voter or learner. As the leader sees it, so None where no leader is known, or
-    it has not heard from this member yet: `lag`, the entries of the log that it lacks; `caught_up`,
-    whether those are few enough to lead or vote; `silent_s`, since it last answered."""
+    """A Raft member, whose `role` is leader, voter or learner.
+
+    `lag` is the number of log entries that it lacks, and `caught_up` is true if it is close enough
+    to lead or vote. `silent_s` is the time since its last response. These three fields come from
+    the leader, so they are null if no leader is known or the leader has not yet heard from this
+    member.
+    """
 
     id: str | None
     name: str
@@ -111,12 +122,15 @@ class GossipMemberView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SettingsView(msgspec.Struct, frozen=True):
-    """What all nodes agree on. `policy`: of groups that name none. `finished_*`: which ended tasks are
-    remembered (model.cluster.ClusterSettings); durations as they may be written. `network`: tasks have one
-    between them; `network_range` is empty until the cluster has had one. `network_transport`: wireguard or
-    plain (model.network.addressing.Transport). `ingress_image`: of what serves sites; the other
-    `ingress_*`: who
-    certifies them (model.network.certificates.CertificateSettings)."""
+    """Cluster-wide settings.
+
+    `policy` is the default for groups that set none. The `finished_*` fields control which ended
+    tasks are kept (model.cluster.ClusterSettings), with durations in text form. `network` enables
+    the network between tasks, and `network_range` is empty until it has first been enabled.
+    `network_transport` is wireguard or plain (model.network.addressing.Transport). `ingress_image`
+    is the image of the proxy that serves sites. The other `ingress_*` fields configure site
+    certificates (model.network.certificates.CertificateSettings).
+    """
 
     policy: str
     preemption: bool
@@ -131,12 +145,12 @@ class SettingsView(msgspec.Struct, frozen=True):
     ingress_acme: str = ""
     ingress_acme_ca: str = ""
     ingress_image: str = ""
-    level: str = "auto"  # auto or hold: whether new versions may use what is new in them
+    level: str = "auto"  # auto or hold; whether the feature level may rise after upgrades
     feature_level: int = 1
 
 
 class SettingsChanged(msgspec.Struct, frozen=True):
-    """The answer to a change: what holds now."""
+    """The response to a settings change, with the settings now in effect."""
 
     settings: SettingsView
     changed: bool
@@ -144,8 +158,11 @@ class SettingsChanged(msgspec.Struct, frozen=True):
 
 
 class RebalanceMoveView(msgspec.Struct, frozen=True):
-    """`crowding`: by how much the sum of squared numbers of the group's tasks per zone or node falls;
-    `use`: by how much the sum of squared shares of cpu and memory does."""
+    """A task move that would improve the cluster's balance.
+
+    `crowding` is the decrease in the sum of the squared counts of the group's tasks per zone or
+    node. `use` is the decrease in the sum of the squared CPU and memory shares.
+    """
 
     task: str
     from_node: str
@@ -155,8 +172,10 @@ class RebalanceMoveView(msgspec.Struct, frozen=True):
 
 
 class RebalanceView(msgspec.Struct, frozen=True):
-    """What would be moved in the end if nothing else changed, the greatest gain first. `running`: a
-    round is under way. `cut`: there may be more."""
+    """The moves that rebalancing would make if nothing else changed, greatest gain first.
+
+    `running` is true while a round is in progress. `cut` is true if the list may be incomplete.
+    """
 
     running: bool
     moves: tuple[RebalanceMoveView, ...]
@@ -164,24 +183,27 @@ class RebalanceView(msgspec.Struct, frozen=True):
 
 
 class RebalanceStarted(msgspec.Struct, frozen=True):
-    """`changed` false: a round was under way already."""
+    """The response to a rebalance request. `changed` is false if a round was already running."""
 
     changed: bool
     index: int
 
 
 class WaitedFor(msgspec.Struct, frozen=True):
-    """A node that holds a rotation up."""
+    """A node that a CA rotation is waiting for."""
 
     name: str
     status: str
 
 
 class CaView(msgspec.Struct, frozen=True, kw_only=True):
-    """Whom to believe to be a node of this cluster: `certificates` as PEM, the newest first. `phase`:
-    spread, reseal or certify while the CA is being replaced, else empty; then `waiting` are the nodes
-    that have not done their part, and `secrets` how many values are still sealed with the old key. `nodes`:
-    all that get the new keys."""
+    """The CA that identifies this cluster's nodes, and the progress of its rotation.
+
+    `certificates` holds the trusted certificates as PEM, newest first. `phase` is spread, reseal or
+    certify during a rotation, and otherwise empty. `waiting` lists the nodes that have not
+    completed the phase, `secrets` counts the values still sealed with the old key, and `nodes`
+    lists all nodes that receive the new keys.
+    """
 
     id: str
     certificates: str
@@ -192,5 +214,5 @@ class CaView(msgspec.Struct, frozen=True, kw_only=True):
     waiting: tuple[WaitedFor, ...] = ()
     secrets: int = 0
     nodes: tuple[str, ...] = ()
-    begun: bool = False  # by this very request
+    begun: bool = False  # true if this request started the rotation
     index: int = 0

@@ -1,4 +1,4 @@
-"""The JSON shapes of dry runs: what cube.api renders and cube.client reads. See cube.model.views."""
+"""API views of dry runs. See cube.model.views for the conventions."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from cube.model.views.why import ExplanationView
 
 
 class ChangeView(msgspec.Struct, frozen=True):
-    """One field of a job, by its path in the job file. None: it is not there."""
+    """A changed job field, identified by its path in the job file. An absent value is null."""
 
     path: str
     old: object
@@ -16,7 +16,10 @@ class ChangeView(msgspec.Struct, frozen=True):
 
 
 class GroupEffectView(msgspec.Struct, frozen=True):
-    """Slots, each counted once at most; see cube.model.diagnostics.dry_run.GroupEffect."""
+    """The number of a group's slots affected in each way. Each slot is counted at most once.
+
+    See cube.model.diagnostics.dry_run.GroupEffect.
+    """
 
     create: int
     stop: int
@@ -26,7 +29,7 @@ class GroupEffectView(msgspec.Struct, frozen=True):
 
 
 class PlacementView(msgspec.Struct, frozen=True):
-    """A new task: its slot, and the name of its node."""
+    """The slot and node name of a task that would be created."""
 
     group: str
     slot: int
@@ -34,8 +37,11 @@ class PlacementView(msgspec.Struct, frozen=True):
 
 
 class MoveView(msgspec.Struct, frozen=True):
-    """A slot whose task is another afterwards. `came_from`: the old task's node, None: it had none;
-    `node`: the new one's, None: it gets none."""
+    """A slot whose task would change.
+
+    `came_from` is the old task's node, or null if there was no task. `node` is the new task's node,
+    or null if the slot would get no task.
+    """
 
     group: str
     slot: int
@@ -44,8 +50,11 @@ class MoveView(msgspec.Struct, frozen=True):
 
 
 class JobEffectView(msgspec.Struct, frozen=True, kw_only=True):
-    """What becomes of one job. `displaced`: slots that lose their task and find no place. `fails`:
-    why its rollout would fail in the end; "": it would not."""
+    """The predicted effect of a change on one job.
+
+    `displaced` counts the slots that would lose their task and could not be placed again. `fails`
+    explains why the job's rollout would eventually fail, or is empty.
+    """
 
     job: str
     groups: dict[str, GroupEffectView]
@@ -56,10 +65,13 @@ class JobEffectView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class JobPlanView(msgspec.Struct, frozen=True, kw_only=True):
-    """`version`: what the job is at now, 0: there is none. `changed`: submitting it would make a new
-    version, or start a stopped job. `others`: jobs that would be changed, too. `fails`: why the
-    rollout would fail in the end, and what becomes of it then; "": it would not. `cut`: why what comes
-    later is not foreseen; empty: it is."""
+    """The predicted result of submitting a job.
+
+    `version` is the job's current version, or 0 for a new job. `changed` is true if submitting
+    would create a version or start a stopped job. `others` lists other affected jobs. `fails`
+    explains why the rollout would eventually fail and what would happen then, or is empty. `cut`
+    explains why the prediction is incomplete, or is empty.
+    """
 
     name: str
     version: int
@@ -74,11 +86,15 @@ class JobPlanView(msgspec.Struct, frozen=True, kw_only=True):
     fails: str
     cut: str
     index: int
-    cluster_images: tuple[str, ...] = ()  # those of the spec that this cluster has itself
+    cluster_images: tuple[str, ...] = ()  # the spec's images that the cluster itself stores
 
 
 class NodePlanView(msgspec.Struct, frozen=True, kw_only=True):
-    """`fits`: every task that has to leave the node finds a place. `jobs`: those that change."""
+    """The predicted result of an action on a node.
+
+    `fits` is true if every task that must leave the node can be placed. `jobs` lists the affected
+    jobs.
+    """
 
     node: str
     action: str

@@ -1,4 +1,4 @@
-"""The JSON shapes of the cluster's own images: what cube.api renders and cube.client reads."""
+"""API views of the images stored in the cluster."""
 
 from __future__ import annotations
 
@@ -6,8 +6,11 @@ import msgspec
 
 
 class ImageUserView(msgspec.Struct, frozen=True, kw_only=True):
-    """A job that needs the image, in which of the versions that it remembers. `tasks`: those that run it or
-    are to."""
+    """A job that uses an image.
+
+    `versions` lists the retained job versions that need it. `tasks` counts the tasks that run it or
+    are about to.
+    """
 
     job: str
     versions: tuple[int, ...]
@@ -15,8 +18,11 @@ class ImageUserView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ImageView(msgspec.Struct, frozen=True, kw_only=True):
-    """An image of a repository. `size_bytes`: of all its blobs; others may share some. `nodes`: that have
-    all of them on disk, by name; None: not known."""
+    """An image in a repository.
+
+    `size_bytes` is the total of its blobs, some of which other images may share. `nodes` names the
+    nodes that store all its blobs, or is null if that is unknown.
+    """
 
     repository: str
     tags: tuple[str, ...]
@@ -31,8 +37,11 @@ class ImageView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RepositoryView(msgspec.Struct, frozen=True, kw_only=True):
-    """`images`: the newest first; only one where a tag or digest was named. `size_bytes`: of all that they
-    take together."""
+    """A repository and its images, newest first.
+
+    If the request named a tag or digest, only that image is listed. `size_bytes` is the space that
+    the images use together.
+    """
 
     name: str
     size_bytes: int
@@ -46,7 +55,7 @@ class ImageRemoved(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TagsView(msgspec.Struct, frozen=True):
-    """By image: the digest that its tag has in its registry, or why that is not known."""
+    """The current registry digest of each of a job's image tags, or why the lookup failed."""
 
     job: str
     digests: dict[str, str] = {}

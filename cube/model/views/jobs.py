@@ -1,4 +1,4 @@
-"""Jobs, their versions, runs and deployments."""
+"""API views of jobs and their versions, runs and deployments."""
 
 from __future__ import annotations
 
@@ -6,18 +6,19 @@ from typing import Annotated
 
 import msgspec
 
-# As a job file has it; cube.jobfile.schema knows its keys.
+# A job in the structure of a job file. cube.jobfile.schema defines its keys.
 JobTree = Annotated[
     dict[str, object], msgspec.Meta(extra_json_schema={"$ref": "#/components/schemas/Job"})
 ]
 
 
 class GroupCounts(msgspec.Struct, frozen=True):
-    """In slots, so a start-first rollout does not count twice. See cube.api.slots.
+    """The number of a group's slots in each status. See cube.api.slots.
 
-    `pending`: wanted, and neither running nor completed nor failed. `failed`: the newest task
-    failed and nothing has taken its place yet. `completed`: a batch slot that is done.
-    `out_of_memory`: it runs, and the kernel has killed processes of it within the last hour.
+    Counting slots keeps a start-first rollout from counting twice. A `pending` slot is wanted but
+    not running, completed or failed. In a `failed` slot, the newest task failed and has not been
+    replaced. A `completed` slot is a finished batch slot. `out_of_memory` counts running slots in
+    which the kernel has killed processes within the last hour.
     """
 
     count: int
@@ -30,9 +31,12 @@ class GroupCounts(msgspec.Struct, frozen=True):
 
 
 class RunView(msgspec.Struct, frozen=True, kw_only=True):
-    """A run of a cron job. `run` None: due times that had none, `count` of them in a row, the latest
-    at `scheduled_at`. `completed`, `failed`: its tasks, counted when it finished. `trigger`: schedule
-    or hand."""
+    """A run of a cron job.
+
+    If `run` is null, the entry stands for `count` consecutive scheduled times without a run, the
+    latest at `scheduled_at`. `completed` and `failed` count the run's tasks when it finished.
+    `trigger` is `schedule` or `hand`.
+    """
 
     run: int | None
     status: str  # running | completed | failed | skipped | missed | stopped
@@ -62,17 +66,17 @@ class JobView(msgspec.Struct, frozen=True, kw_only=True):
     groups: dict[str, GroupCounts]
     created_at: str | None
     modified_index: int
-    digests: dict[str, str] = {}  # by image of the spec: what this version runs, once that is known
-    format: str = ""  # of the file that it was written in, where that is no job file: compose
-    origin: str = ""  # where it came from: command, api, or files PROJECT; empty: unknown
-    edits: tuple[str, ...] = ()  # paths of the spec that cube update has changed since
-    next_run_at: str | None = None  # cron
-    runs: tuple[RunView, ...] = ()  # cron: newest first; in lists of jobs the newest only
-    cluster_images: tuple[str, ...] = ()  # those of the spec that this cluster has itself
+    digests: dict[str, str] = {}  # resolved digest of each image in this version's spec
+    format: str = ""  # `compose` for a compose file; empty for a job file
+    origin: str = ""  # `command`, `api` or `files PROJECT`; empty if unknown
+    edits: tuple[str, ...] = ()  # spec paths changed by `cube update` since the job was submitted
+    next_run_at: str | None = None  # cron jobs only
+    runs: tuple[RunView, ...] = ()  # cron runs, newest first; job lists include only the newest
+    cluster_images: tuple[str, ...] = ()  # the spec's images that the cluster itself stores
 
 
 class JobChanged(msgspec.Struct, frozen=True, kw_only=True):
-    """The answer to every write to a job. `warnings`: what is accepted but not honoured yet."""
+    """The response to any job write. `warnings` lists settings accepted but not yet honoured."""
 
     name: str
     version: int
@@ -90,10 +94,13 @@ class JobValid(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class JobVersionView(msgspec.Struct, frozen=True):
-    """`stable`: it was healthy at full count, so a rollback goes there. `uses`: secrets and configs by
-    `secret/NAME` or `config/NAME`, with the version it has of each (0: the newest when it is needed).
-    `reason`: why there is this version, where nobody has submitted it. `by`: what the actor's token is
-    called."""
+    """One version of a job.
+
+    `stable` is true if the version was healthy at full count, which makes it a rollback target.
+    `uses` maps `secret/NAME` and `config/NAME` to the version used, where 0 means the newest at the
+    time of use. `reason` explains a version that was created automatically. `by` is the description
+    of the actor's token.
+    """
 
     version: int
     created_at: str | None
@@ -107,9 +114,12 @@ class JobVersionView(msgspec.Struct, frozen=True):
 
 
 class DeploymentGroupView(msgspec.Struct, frozen=True, kw_only=True):
-    """In slots. `placed`: with a task of this version. `healthy`: of those that serve. `unhealthy`:
-    whose task of this version fails its checks, or failed. `promoted` False: canaries are waited
-    for, or for a person to promote them."""
+    """A group's progress in a deployment, counted in slots.
+
+    `placed` slots have a task of this version, and `healthy` counts those that are serving. In
+    `unhealthy` slots, that task has failed or is failing its checks. `promoted` is false while the
+    deployment waits for canaries or for manual promotion.
+    """
 
     desired: int
     placed: int = 0
@@ -120,9 +130,12 @@ class DeploymentGroupView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DeploymentView(msgspec.Struct, frozen=True, kw_only=True):
-    """`from_version` None: there was nothing healthy before. `replaces`: some group gets new
-    containers. `rolls_back`: the version that this deployment takes back. `awaits_promotion`: every
-    canary is healthy, and the next step is a person's."""
+    """A deployment of one job version.
+
+    `from_version` is null if there was no healthy version before. `replaces` is true if any group
+    gets new containers. `rolls_back` is the version that this deployment reverts.
+    `awaits_promotion` is true if all canaries are healthy and need manual promotion.
+    """
 
     id: str
     job: str

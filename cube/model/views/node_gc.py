@@ -1,4 +1,4 @@
-"""The JSON shapes of cleaning: what cube.api renders and cube.client reads."""
+"""API views of garbage collection on a node."""
 
 from __future__ import annotations
 
@@ -6,7 +6,11 @@ import msgspec
 
 
 class GcImageView(msgspec.Struct, frozen=True, kw_only=True):
-    """`size_bytes`: with what other images share. `keep`: why it stays; null: it may go, or has gone."""
+    """An image on a node.
+
+    `size_bytes` includes data shared with other images. `keep` is the reason for keeping the image,
+    or null if it can be or has been removed.
+    """
 
     id: str
     names: tuple[str, ...]
@@ -16,7 +20,7 @@ class GcImageView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class GcOutputView(msgspec.Struct, frozen=True, kw_only=True):
-    """What is left of a finished task. `task`: its name, null once the cluster has forgotten it."""
+    """The data left by a finished task. `task` is its name, or null if no longer known."""
 
     driver: str
     task_id: str
@@ -26,8 +30,11 @@ class GcOutputView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class GcDiskView(msgspec.Struct, frozen=True, kw_only=True):
-    """Where the images are. By itself the node removes images while less than `wanted_free_bytes` is
-    free; null: never."""
+    """The disk that holds a node's images.
+
+    The node removes images automatically while less than `wanted_free_bytes` is free. Null disables
+    this.
+    """
 
     path: str
     total_bytes: int
@@ -36,8 +43,11 @@ class GcDiskView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class GcPlanView(msgspec.Struct, frozen=True, kw_only=True):
-    """Of both kinds those that may go come first, among images the longest unused. `problems`: what
-    could not be looked at."""
+    """A preview of garbage collection on a node.
+
+    Removable images and outputs are listed first, with the least recently used images at the top.
+    `problems` lists anything that could not be inspected.
+    """
 
     node: str
     disk: GcDiskView | None
@@ -47,8 +57,11 @@ class GcPlanView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class GcDoneView(msgspec.Struct, frozen=True, kw_only=True):
-    """What went. `freed_bytes`: by how much more is free where the images are. `more`: it goes on; the
-    same request tells of the rest."""
+    """The images and task outputs that garbage collection removed.
+
+    `freed_bytes` is the space gained on the image disk. If `more` is true, collection is still
+    running, and repeating the request reports the rest.
+    """
 
     node: str
     images: tuple[GcImageView, ...]

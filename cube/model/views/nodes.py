@@ -1,4 +1,4 @@
-"""Nodes: what they have, what they use, and what they tell for a bug report."""
+"""API views of nodes, including their capacity, usage and debug information."""
 
 from __future__ import annotations
 
@@ -21,9 +21,11 @@ class DriverView(msgspec.Struct, frozen=True):
 
 
 class MeshView(msgspec.Struct, frozen=True):
-    """A node's part in the network between tasks. `kind`: model.network.addressing.MeshKind;
-    `reason`: why there is
-    none, or why it is slow. `network`: of its tasks' addresses, or empty."""
+    """A node's status in the network between tasks.
+
+    `kind` is a model.network.addressing.MeshKind. `reason` explains why the network is unavailable
+    or slow. `network` is the address range of the node's tasks, or empty.
+    """
 
     kind: str
     reason: str
@@ -31,15 +33,19 @@ class MeshView(msgspec.Struct, frozen=True):
 
 
 class NodeView(msgspec.Struct, frozen=True, kw_only=True):
-    """`used`: of the whole host, as gossip last said; `host`: what that has, which is more than `capacity`
-    where the node has a part of it. None when gossip has not said."""
+    """A node of the cluster.
+
+    `used` is the whole host's usage as last reported by gossip. `host` is the host's total
+    resources, which exceed `capacity` if the node has only a share of them. Both are null until
+    gossip reports them.
+    """
 
     id: str
     name: str
     http_address: str
     status: str
     status_reason: str
-    back_within: float | None = None  # seconds; None: it is not restarting as planned
+    back_within: float | None = None  # seconds; None unless a planned restart is in progress
     eligible: bool
     draining: bool
     role: str
@@ -52,9 +58,9 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     used: ResourcesView | None
     host: ResourcesView | None = None
     tasks: int
-    mesh: MeshView | None = None  # None: the cluster has no such network
-    images_full: str = ""  # why it takes no more of the cluster's images; empty: it does
-    level: int = 1  # what its version knows, of what a cluster may use only when all nodes do
+    mesh: MeshView | None = None  # None if the cluster has no task network
+    images_full: str = ""  # why the node cannot store more cluster images; empty if it can
+    level: int = 1  # highest feature level that the node's version supports
     joined_at: str | None
     last_seen_at: str | None
 
@@ -67,7 +73,7 @@ class NodeChanged(msgspec.Struct, frozen=True):
 
 
 class NodeStatsView(msgspec.Struct, frozen=True, kw_only=True):
-    """Of all tasks that run on the node. `failed`: tasks that could not be asked, and why."""
+    """Statistics of all tasks running on a node. `failed` gives the error for each task without data."""
 
     id: str
     name: str
@@ -76,8 +82,11 @@ class NodeStatsView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeDebugView(msgspec.Struct, frozen=True, kw_only=True):
-    """As this node sees it: nodes of a cluster in trouble disagree. `status` is that of /v1/status, `raft`
-    of /v1/raft, `metrics` of /metrics. `log`: the last lines of the agent's log."""
+    """One node's view of the cluster for a bug report, since nodes may disagree during failures.
+
+    `status`, `raft` and `metrics` are the responses of /v1/status, /v1/raft and /metrics. `log`
+    holds the last lines of the agent's log.
+    """
 
     id: str
     status: msgspec.Raw

@@ -1,4 +1,4 @@
-"""Services: who answers, and at which addresses."""
+"""API views of services, their endpoints and their addresses."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import msgspec
 
 
 class EndpointView(msgspec.Struct, frozen=True):
-    """`address`: HOST:PORT; without a port where its service has none."""
+    """A task that serves a service. `address` is HOST:PORT, or only HOST if there is no port."""
 
     task_id: str
     task: str
@@ -15,9 +15,12 @@ class EndpointView(msgspec.Struct, frozen=True):
 
 
 class SiteView(msgspec.Struct, frozen=True):
-    """A host name that leads to a service over HTTPS. `state` of its certificate: none, waiting, ordering,
-    failed, valid, or own, which a user has set. `certificate`: the same for people, with the reason, which
-    `message` has alone. `until`: where it is valid."""
+    """A host name that is routed to a service over HTTPS.
+
+    `state` is the certificate's state: `none`, `waiting`, `ordering`, `failed`, `valid`, or `own`
+    if a user supplied it. `certificate` describes the state and its reason for display, and
+    `message` holds only the reason. `until` is the expiry time of a valid certificate.
+    """
 
     name: str
     state: str
@@ -27,9 +30,13 @@ class SiteView(msgspec.Struct, frozen=True):
 
 
 class AnswerView(msgspec.Struct, frozen=True):
-    """Where a port can be reached from outside the cluster. `url`: http://HOST:PORT/, or HOST:PORT where no
-    browser helps. `is_everywhere`: every node answers, except those in `missing`; else `node` alone, or
-    empty where all nodes share one host. `is_local`: only programs of that host reach it."""
+    """An address at which a port can be reached from outside the cluster.
+
+    `url` is http://HOST:PORT/, or HOST:PORT if the port is not meant for browsers. If
+    `is_everywhere` is true, all nodes except those in `missing` serve the port. Otherwise only
+    `node` does, which is empty if all nodes share one host. `is_local` means that only programs on
+    that host can connect.
+    """
 
     url: str
     node: str = ""
@@ -39,10 +46,13 @@ class AnswerView(msgspec.Struct, frozen=True):
 
 
 class ServiceView(msgspec.Struct, frozen=True):
-    """`name` is job.group.port, or job.group of a group without ports that others reach by name; only tasks
-    that serve now are endpoints. `vip`: its address in the network between tasks, or empty; `target`: its
-    port there. `published`: its port on every node; 0: none. `healthy` of `count` tasks of the group serve.
-    `names`: what tasks of the job call it; `networks`: only tasks in one of these find it."""
+    """A service and the tasks that currently serve it.
+
+    `name` is job.group.port, or job.group for a group without ports that is reached by name. `vip`
+    is the service's address in the task network, or empty, and `target` is its port there.
+    `published` is its port on every node, or 0. `healthy` of the group's `count` tasks are serving.
+    `names` lists its names within the job, and only tasks in one of `networks` can resolve it.
+    """
 
     name: str
     job: str

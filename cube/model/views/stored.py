@@ -1,4 +1,4 @@
-"""Secrets and configs."""
+"""API views of secrets and configs."""
 
 from __future__ import annotations
 
@@ -13,9 +13,12 @@ class StoredVersionView(msgspec.Struct, frozen=True):
 
 
 class StoredView(msgspec.Struct, frozen=True, kw_only=True):
-    """A secret or config without its value. `size` in bytes, of the newest version; `used_by`: jobs
-    that have it in their newest version. `origin` says how the newest version was set: `manual`, `files`
-    (with a job's compose file), or empty if that is unknown."""
+    """A secret or config without its value.
+
+    `size` is the newest version's size in bytes. `used_by` lists the jobs whose newest version uses
+    it. `origin` says how the newest version was set: `manual`, `files` (with a job's compose file),
+    or empty if unknown.
+    """
 
     name: str
     version: int
@@ -28,7 +31,7 @@ class StoredView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SecretCompared(msgspec.Struct, frozen=True):
-    """`same` is true if `version`, the newest one, has the value that was sent."""
+    """The result of a comparison. `same` is true if the newest version has the submitted value."""
 
     name: str
     version: int
@@ -36,7 +39,10 @@ class SecretCompared(msgspec.Struct, frozen=True):
 
 
 class StoredChanged(msgspec.Struct, frozen=True, kw_only=True):
-    """`jobs`: the first of the `job_count` that are rolled out anew because of it."""
+    """The response to setting a secret or config.
+
+    The change redeploys `job_count` jobs, and `jobs` names the first few.
+    """
 
     name: str
     version: int

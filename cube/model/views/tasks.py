@@ -1,4 +1,4 @@
-"""Tasks: what the cluster knows of them, and what only their node does."""
+"""API views of tasks, including the checks, statistics and logs that come from their nodes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import msgspec
 
 
 class TaskPortView(msgspec.Struct, frozen=True):
-    """`address`: where alone it is bound; null: at the task's address."""
+    """A task's port. `address` is the only address it is bound to, or null for the task's own."""
 
     host: int
     target: int
@@ -23,7 +23,11 @@ class HistoryView(msgspec.Struct, frozen=True):
 
 
 class TaskView(msgspec.Struct, frozen=True, kw_only=True):
-    """An unplaced slot is one too: id = name, state pending, attempt 0, no node. `checks`: not in lists."""
+    """A task, or a slot that has not been placed.
+
+    An unplaced slot has its name as `id`, state pending, attempt 0 and no node. Lists of tasks omit
+    `checks`.
+    """
 
     id: str
     name: str
@@ -40,19 +44,19 @@ class TaskView(msgspec.Struct, frozen=True, kw_only=True):
     driver: str
     image: str | None
     image_digest: str | None = (
-        None  # of the image that its attempt runs; null: not known, or it has none
+        None  # digest of the current attempt's image; null if unknown or there is no image
     )
     handle: str | None
     address: str | None
-    ip: str | None = None  # its own, in the network between tasks
+    ip: str | None = None  # the task's own address in the task network
     ports: dict[str, TaskPortView]
     restarts: int
     fence: int = (
-        0  # above that of every earlier task of the slot: CUBE_FENCE; 0 before it is placed
+        0  # value of CUBE_FENCE, higher than for any earlier task of the slot; 0 until placed
     )
     exit_code: int | None
     oom_killed: bool
-    oom_kills: int = 0  # of its processes while it runs; 0 again after an hour without one
+    oom_kills: int = 0  # processes killed for lack of memory; resets after an hour without a kill
     reason: str
     message: str
     created_at: str | None
@@ -76,9 +80,12 @@ class TaskChanged(msgspec.Struct, frozen=True):
 
 
 class CheckView(msgspec.Struct, frozen=True, kw_only=True):
-    """A health check and its last answer, about the attempt that runs. `target`: what is asked, with the
-    port inside the task. `passing` and `at` None: it has not answered. `every`: seconds; None: the engine
-    makes it."""
+    """A health check and its latest result for the running attempt.
+
+    `target` is the checked target, with the port as seen inside the task. `passing` and `at` are
+    null until the first result. `every` is the interval in seconds, or null if the container engine
+    runs the check.
+    """
 
     name: str
     type: str  # http | tcp | exec | image
@@ -90,7 +97,7 @@ class CheckView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PastStatsView(msgspec.Struct, frozen=True, kw_only=True):
-    """Some time ago; see TaskStatsView."""
+    """An earlier sample of a task's resource usage. See TaskStatsView."""
 
     attempt: int
     at_ms: int
@@ -101,9 +108,12 @@ class PastStatsView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TaskStatsView(msgspec.Struct, frozen=True, kw_only=True):
-    """What a running task holds, and has used since its attempt began. `at_ms`: its node's clock, to
-    tell two looks apart. None: its driver cannot tell. `earlier`: of the last ten minutes, oldest first;
-    not in answers about many tasks."""
+    """A running task's current resource usage, and its totals since the attempt started.
+
+    `at_ms` is the node's clock and distinguishes samples. A value is null if the driver cannot
+    measure it. `earlier` holds the samples of the last ten minutes, oldest first, and is omitted
+    from responses about many tasks.
+    """
 
     id: str
     name: str
@@ -123,8 +133,12 @@ class TaskStatsView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LogLine(msgspec.Struct, frozen=True):
-    """A line without its end. `at`: RFC 3339, None where the task's driver does not know. `stream`: stdout,
-    stderr, or cube for what Cube itself says about the output; without a task, that is about the node."""
+    """One line of output, without its line ending.
+
+    `at` is an RFC 3339 time, or null if the driver does not record times. `stream` is stdout,
+    stderr, or `cube` for Cube's own notices about the output. A notice without a task concerns the
+    node.
+    """
 
     at: str | None
     task: str

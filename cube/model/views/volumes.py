@@ -1,4 +1,4 @@
-"""The JSON shapes of volumes: what cube.api renders and cube.client reads. See cube.model.views."""
+"""API views of volumes. See cube.model.views for the conventions."""
 
 from __future__ import annotations
 
@@ -6,8 +6,11 @@ import msgspec
 
 
 class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
-    """The volume of one slot, and where it is. `tasks`: those of the slot that have not ended. `lost`: its
-    node was removed, and the slot waits until the volume is recovered."""
+    """A slot's volume and the node that holds it.
+
+    `tasks` lists the slot's tasks that have not ended. `lost` is true if the node was removed, in
+    which case the slot waits until the volume is recovered.
+    """
 
     name: str
     node_id: str
@@ -22,7 +25,7 @@ class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeVolumeView(msgspec.Struct, frozen=True, kw_only=True):
-    """A volume of this cluster that is on a node's disk. `claims`: who has a right to it."""
+    """A cluster volume on a node's disk. `claims` lists the slots and groups entitled to it."""
 
     name: str
     claims: tuple[str, ...]
@@ -39,7 +42,11 @@ class VolumeRemoved(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class VolumeRecovered(msgspec.Struct, frozen=True, kw_only=True):
-    """`node` has the data now; it is None if the volume starts empty. `jobs` were waiting for it."""
+    """The result of recovering a lost volume.
+
+    `node` now holds the data, or is null if the volume starts empty. `jobs` were waiting for the
+    volume.
+    """
 
     name: str
     node: str | None

@@ -1,4 +1,4 @@
-"""Why a task is where it is, or nowhere."""
+"""API views that explain why tasks are or are not placed."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class ExplanationView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WhyView(msgspec.Struct, frozen=True):
-    """No explanations: every task of the job is as wanted."""
+    """The explanations for a job's status. There are none if all tasks are in the desired state."""
 
     job: str
     status: str

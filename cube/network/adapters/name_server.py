@@ -1,4 +1,4 @@
-"""The NameServer port on asyncio: DNS over UDP and TCP. What is in the packets is the caller's business."""
+"""An asyncio NameServer that carries DNS packets over UDP and TCP without interpreting them."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from cube.network.core.dns_interface import Answer
 
 PORT = 53
 RESOLV_CONF = Path("/etc/resolv.conf")
-ANSWERING_MAX = 512  # questions under way, each a task and perhaps a socket
-ANSWERING_EACH_MAX = 64  # of one asker: a task in a loop leaves room for the others
+QUERIES_MAX = 512  # queries in flight, each using an asyncio task and possibly a socket
+QUERIES_PER_CLIENT_MAX = 64  # per client, so that one looping task cannot starve the others
 CONNECTIONS_MAX = 128
-CONNECTIONS_EACH_MAX = 8  # from one address
-ANSWER_S = 2.0  # an upstream has this long; who asks tries again after two
-IDLE_S = 10.0  # a TCP connection without a question
-LENGTH_BYTES = 2  # in front of each packet over TCP (RFC 1035, 4.2.2)
+CONNECTIONS_PER_CLIENT_MAX = 8  # per client address
+UPSTREAM_TIMEOUT_S = 2.0  # upstream timeout; clients retry after two seconds
+IDLE_S = 10.0  # timeout for an idle TCP connection
+LENGTH_BYTES = 2  # length prefix of each TCP message (RFC 1035, 4.2.2)
 
 _log = logging.getLogger(__name__)
 
 
 class AsyncNameServer:
-    """`dropped` counts questions that found too many others under way: their askers try again."""
+    """A DNS server and client. `dropped` counts queries dropped under load, which clients retry."""
 
     def __init__(self, port: int = PORT, resolv_conf: Path = RESOLV_CONF) -> None:
         self._port = port
@@ -34,15 +34,15 @@ class AsyncNameServer:
         self._datagrams: asyncio.DatagramTransport | None = None
         self._streams: asyncio.Server | None = None
         self._answer: Answer | None = None
-        self._answering: dict[asyncio.Task[None], str] = {}
+        self._in_flight: dict[asyncio.Task[None], str] = {}
         self._count: dict[str, int] = {}
-        self._connections: list[str] = []  # the address of each
+        self._connections: list[str] = []  # client address of each open connection
         self._upstreams: tuple[float, tuple[str, ...]] = (-1.0, ())
         self.dropped = 0
 
     @property
     def port(self) -> int:
-        """The bound one, when 0 was asked for."""
+        """Return the bound port, which is useful if port 0 was requested."""
         return self._port
 
     async def listen(self, address: str, answer: Answer) -> None:
@@ -51,7 +51,7 @@ class AsyncNameServer:
         loop = asyncio.get_running_loop()
         try:
             self._datagrams, _ = await loop.create_datagram_endpoint(
-                lambda: _Questions(self), local_addr=(address, self._port)
+                lambda: _QueryProtocol(self), local_addr=(address, self._port)
             )
             self._port = self._datagrams.get_extra_info("sockname")[1]
             self._streams = await asyncio.start_server(self._serve, address, self._port)
@@ -68,25 +68,28 @@ class AsyncNameServer:
         if self._streams is not None:
             self._streams.close()
             self._streams = None
-        for task in tuple(self._answering):
+        for task in tuple(self._in_flight):
             task.cancel()
-        await asyncio.sleep(0)  # sockets are closed in the loop's next turn
+        await asyncio.sleep(0)  # sockets close in the next event loop iteration
 
-    # Questions of tasks
+    # Queries from tasks
 
     def take(self, packet: bytes, client: tuple[str, int]) -> None:
-        """A datagram came in."""
+        """Start answering a UDP query, or drop it if too many are in flight."""
         host = client[0]
-        if len(self._answering) >= ANSWERING_MAX or self._count.get(host, 0) >= ANSWERING_EACH_MAX:
+        if (
+            len(self._in_flight) >= QUERIES_MAX
+            or self._count.get(host, 0) >= QUERIES_PER_CLIENT_MAX
+        ):
             self.dropped += 1
             return
         self._count[host] = self._count.get(host, 0) + 1
         task = asyncio.get_running_loop().create_task(self._reply(packet, client))
-        self._answering[task] = host
-        task.add_done_callback(self._answered)
+        self._in_flight[task] = host
+        task.add_done_callback(self._on_query_done)
 
-    def _answered(self, task: asyncio.Task[None]) -> None:
-        host = self._answering.pop(task)
+    def _on_query_done(self, task: asyncio.Task[None]) -> None:
+        host = self._in_flight.pop(task)
         self._count[host] -= 1
         if not self._count[host]:
             del self._count[host]
@@ -103,7 +106,7 @@ class AsyncNameServer:
         assert self._answer is not None
         host = str((writer.get_extra_info("peername") or ("",))[0])
         is_full = len(self._connections) >= CONNECTIONS_MAX
-        if is_full or self._connections.count(host) >= CONNECTIONS_EACH_MAX:
+        if is_full or self._connections.count(host) >= CONNECTIONS_PER_CLIENT_MAX:
             writer.close()
             return
         self._connections.append(host)
@@ -123,17 +126,17 @@ class AsyncNameServer:
             self._connections.remove(host)
             writer.close()
 
-    # Questions of ours
+    # Queries to upstream servers
 
     async def ask(self, server: str, packet: bytes, *, is_tcp: bool) -> bytes:
         try:
-            async with asyncio.timeout(ANSWER_S):
-                return await (_ask_stream if is_tcp else _ask_datagram)(server, packet)
+            async with asyncio.timeout(UPSTREAM_TIMEOUT_S):
+                return await (_query_tcp if is_tcp else _query_udp)(server, packet)
         except (OSError, EOFError) as error:
             raise Unavailable(f"no answer from the name server {server}: {error!r}") from error
 
     def upstreams(self) -> tuple[str, ...]:
-        """As resolv.conf says now. Empty where it cannot be read."""
+        """Return the name servers currently in resolv.conf, or none if it cannot be read."""
         try:
             changed_s = os.stat(self._resolv_conf).st_mtime
             if changed_s != self._upstreams[0]:
@@ -145,17 +148,17 @@ class AsyncNameServer:
 
 
 def name_servers(text: str) -> tuple[str, ...]:
-    """Those of a resolv.conf, in order."""
-    found = []
+    """Return the name servers listed in the text of a resolv.conf, in order."""
+    servers = []
     for line in text.splitlines():
-        words = line.split()
-        if len(words) >= 2 and words[0] == "nameserver":
+        fields = line.split()
+        if len(fields) >= 2 and fields[0] == "nameserver":
             with contextlib.suppress(ValueError):
-                found.append(str(ipaddress.ip_address(words[1])))
-    return tuple(found)
+                servers.append(str(ipaddress.ip_address(fields[1])))
+    return tuple(servers)
 
 
-class _Questions(asyncio.DatagramProtocol):
+class _QueryProtocol(asyncio.DatagramProtocol):
     def __init__(self, owner: AsyncNameServer) -> None:
         self._owner = owner
 
@@ -163,11 +166,11 @@ class _Questions(asyncio.DatagramProtocol):
         self._owner.take(data, addr)
 
     def error_received(self, exc: Exception) -> None:
-        """Who asked has gone: nothing to do."""
+        """Ignore the error, which only means that the client has disconnected."""
 
 
 class _Reply(asyncio.DatagramProtocol):
-    """The first datagram that answers the question: others on a connected socket are late or forged."""
+    """A protocol that takes the first reply with the query's id. Others are late or forged."""
 
     def __init__(self, packet: bytes) -> None:
         self._id = packet[:2]
@@ -182,8 +185,8 @@ class _Reply(asyncio.DatagramProtocol):
             self.came.set_exception(exc)
 
 
-async def _ask_datagram(server: str, packet: bytes) -> bytes:
-    """From a port of its own, which who would forge an answer must guess."""
+async def _query_udp(server: str, packet: bytes) -> bytes:
+    """Send a UDP query from a fresh port, which an attacker must guess to forge the reply."""
     transport, reply = await asyncio.get_running_loop().create_datagram_endpoint(
         lambda: _Reply(packet), remote_addr=(server, PORT)
     )
@@ -195,7 +198,7 @@ async def _ask_datagram(server: str, packet: bytes) -> bytes:
         transport.abort()
 
 
-async def _ask_stream(server: str, packet: bytes) -> bytes:
+async def _query_tcp(server: str, packet: bytes) -> bytes:
     reader, writer = await asyncio.open_connection(server, PORT)
     try:
         writer.write(len(packet).to_bytes(LENGTH_BYTES, "big") + packet)

@@ -1,26 +1,29 @@
-"""Questions for names, as packets: from tasks, and to those who know the other names."""
+"""The interface for receiving DNS queries from tasks and sending queries upstream."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 
-# (packet, address of who asks, over TCP) → the answer; None: there is none.
+# Takes the packet, the client's address and whether it came over TCP. Returns the reply, or None
+# for no reply.
 Answer = Callable[[bytes, str, bool], Awaitable[bytes | None]]
 
 
 class NameServer(Protocol):
     async def listen(self, address: str, answer: Answer) -> None:
-        """Questions that come to this address are answered, over UDP and TCP; to another one before, no
-        longer. Raises Unavailable."""
+        """Answer UDP and TCP queries on this address, instead of on any previous address.
+
+        Raise Unavailable if the address cannot be bound.
+        """
         ...
 
     async def ask(self, server: str, packet: bytes, *, is_tcp: bool) -> bytes:
-        """Its answer to this very packet. Raises Unavailable, after a few seconds at the latest."""
+        """Send the packet to a server and return its reply, or raise Unavailable within seconds."""
         ...
 
     def upstreams(self) -> tuple[str, ...]:
-        """Whom this host asks."""
+        """Return the addresses of this host's upstream name servers."""
         ...
 
     async def close(self) -> None: ...

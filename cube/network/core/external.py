@@ -1,7 +1,8 @@
-"""Where the groups of a job answer to those outside the network between tasks. Pure.
+"""Compute the addresses at which a job's groups can be reached from outside the task network.
 
-A published port is open on every node that is in the network; elsewhere, and for `host` ports, it is open
-where a task runs. A port that nobody gave a number has the one that its task was given.
+A published port is open on every node in the task network. Without that network, and for `host`
+ports, a port is open only where a task runs. A port without a configured number uses the number
+assigned to its task.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from cube.model.network.ingress import is_private_port
 from cube.model.parsing.addresses import join_address
 from cube.model.task import Task
 
-# What listens on these ports speaks no HTTP: a browser is no help there.
+# Well-known ports of protocols other than HTTP, which a browser cannot open.
 _NOT_HTTP = frozenset(
     {21, 22, 23, 25, 53, 110, 143, 389, 465, 587, 636, 993, 995, 1433, 1521, 1883, 3306, 3389, 4222,
      5432, 5671, 5672, 6379, 8883, 9042, 9092, 11211, 25565, 27017}
@@ -25,9 +26,12 @@ _HTTPS = frozenset({443, 8443})
 
 
 class ExternalAddress(msgspec.Struct, frozen=True):
-    """A port of a group, at an address that others can use. `is_everywhere`: every node but `missing` has
-    it; else `node` alone, or empty where all nodes share one host. `is_local`: only programs of that host
-    reach it."""
+    """An externally reachable address of a group's port.
+
+    If `is_everywhere` is true, all nodes except those in `missing` serve the port. Otherwise only
+    `node` does, which is empty if all nodes share one host. `is_local` means that only programs on
+    that host can connect.
+    """
 
     group: str
     port: str
@@ -38,33 +42,42 @@ class ExternalAddress(msgspec.Struct, frozen=True):
     is_local: bool = False
 
 
-def external_addresses(state: ClusterState, job: Job, asked: NodeId) -> tuple[ExternalAddress, ...]:
-    """By group and port. `asked`: the node whose address is given where every node's would do."""
+def external_addresses(
+    state: ClusterState, job: Job, preferred_node: NodeId
+) -> tuple[ExternalAddress, ...]:
+    """Return the job's external addresses, sorted by group and port.
+
+    If any node's address would work, the address of the node `preferred_node` is preferred.
+    """
     ready = sorted(
         [node for node in state.nodes.values() if node.status is NodeStatus.READY],
-        key=lambda node: (node.id != asked, node.name),
+        key=lambda node: (node.id != preferred_node, node.name),
     )
     tasks = [task for task in state.tasks_under(job) if task.live and task.serving]
-    found: list[ExternalAddress] = []
+    addresses: list[ExternalAddress] = []
     for name, group in sorted(job.spec.groups.items()):
-        own = [task for task in tasks if task.group == name]
+        group_tasks = [task for task in tasks if task.group == name]
         for port_name, port in sorted(group.ports.items()):
             everywhere = _everywhere(state, ready, port) if port.publish else None
             if everywhere is not None:
-                there, missing = everywhere
-                found.append(
-                    ExternalAddress(name, port_name, there, is_everywhere=True, missing=missing)
+                address_url, missing = everywhere
+                addresses.append(
+                    ExternalAddress(
+                        name, port_name, address_url, is_everywhere=True, missing=missing
+                    )
                 )
             else:
-                found += _where_tasks_run(state, ready, own, name, port_name, group)
-    return tuple(found)
+                addresses += _where_tasks_run(state, ready, group_tasks, name, port_name, group)
+    return tuple(addresses)
 
 
 def _everywhere(
     state: ClusterState, ready: list[Node], port: PortSpec
 ) -> tuple[str, tuple[str, ...]] | None:
-    """The address of a node that leads to the published port, and the nodes that do not. None: no node
-    does."""
+    """Return a URL for the published port and the names of the nodes that do not serve it.
+
+    Return None if no node serves the port.
+    """
     key = port_key(port.publish, port.protocol)
     is_open = [
         in_mesh(state.settings, node) and key not in node.facts.mesh.ports_taken for node in ready
@@ -72,7 +85,9 @@ def _everywhere(
     if not any(is_open):
         return None
     first = ready[is_open.index(True)]
-    missing = sorted(node.name for node, one in zip(ready, is_open, strict=True) if not one)
+    missing = sorted(
+        node.name for node, has_port in zip(ready, is_open, strict=True) if not has_port
+    )
     return url(first.facts.advertise, port.publish, port), tuple(missing)
 
 
@@ -86,27 +101,29 @@ def _where_tasks_run(
 ) -> list[ExternalAddress]:
     port = spec.ports[name]
     hosts = {node.facts.advertise for node in ready}
-    found: dict[str, ExternalAddress] = {}
+    addresses: dict[str, ExternalAddress] = {}
     for task in sorted(tasks, key=lambda task: task.slot):
         node = state.nodes.get(task.node_id)
-        for one in task.ports:
-            # Where nodes have no network between them, one task of each host has the published port.
-            if one.name != name or (port.publish and one.host != port.publish):
+        for task_port in task.ports:
+            # Without a task network, only one task per host has the published port.
+            if task_port.name != name or (port.publish and task_port.host != port.publish):
                 continue
             if task.number and is_private_port(spec, name):
                 continue
-            there = url(one.address or task.address, one.host, port)
+            address_url = url(task_port.address or task.address, task_port.host, port)
             is_only_host = hosts == {task.address}
-            where = "" if node is None or is_only_host else node.name
-            found.setdefault(
-                f"{there} {where}",
-                ExternalAddress(group, name, there, where, is_local=bool(one.address)),
+            node_name = "" if node is None or is_only_host else node.name
+            addresses.setdefault(
+                f"{address_url} {node_name}",
+                ExternalAddress(
+                    group, name, address_url, node_name, is_local=bool(task_port.address)
+                ),
             )
-    return list(found.values())
+    return list(addresses.values())
 
 
 def url(host: str, number: int, port: PortSpec) -> str:
-    """`http://10.0.0.1:8080/`; without a scheme what no browser opens."""
+    """Format an address such as `http://10.0.0.1:8080/`, with no scheme for non-HTTP ports."""
     address = join_address(host or "?", number)
     if port.protocol is Protocol.UDP:
         return f"{address}/udp"

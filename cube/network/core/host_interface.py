@@ -1,4 +1,7 @@
-"""The network between tasks, of one node. tests/network holds fake and real to the same."""
+"""Interfaces to one node's part of the task network.
+
+tests/network runs the same contract tests against the fake and the real implementation.
+"""
 
 from __future__ import annotations
 
@@ -13,22 +16,27 @@ class Network(Protocol):
     """The interfaces, routes and rules of one node."""
 
     async def look(self) -> Mesh:
-        """What this host can do, and this node's public key; nothing is changed. Raises Unavailable if
-        the host is too slow to tell."""
+        """Return this host's network capabilities and the node's public key, changing nothing.
+
+        Raise Unavailable if the host is too slow to answer.
+        """
         ...
 
     async def apply(self, wanted: NodeNetwork) -> None:
-        """Interfaces, routes, tunnels and rules are as wanted, and stay so when this process ends. What is
-        open goes on where it may. Called again with the same value it mends what others have undone. Raises
-        Unavailable."""
+        """Configure interfaces, routes, tunnels and rules to match `wanted`.
+
+        The configuration outlives this process, and open connections survive where they are still
+        allowed. Calling this again with the same value repairs external changes. Raise Unavailable
+        on failure.
+        """
         ...
 
     async def take_down(self) -> None:
-        """Nothing of it is left on this host: the node was removed, or the network switched off."""
+        """Remove the network from this host, after the node is removed or the network is disabled."""
         ...
 
     def on_disturbed(self, call: Callable[[], None]) -> None:
-        """`call` is called, on the event loop, after others have changed what apply() made."""
+        """Register a callback that runs on the event loop when other programs change the network."""
         ...
 
 
@@ -38,15 +46,18 @@ class PathProbe(Protocol):
     interface: str  # the prefix of this node's interface names
 
     async def send(self, network: NodeNetwork, numbers: Collection[int]) -> None:
-        """Probe these nodes. This node's own number stands for its resolver. Raises Unavailable."""
+        """Probe these nodes, where this node's own number stands for its resolver.
+
+        Raise Unavailable if the probes cannot be sent.
+        """
         ...
 
     def answered(self) -> set[int]:
-        """Return the numbers that have replied since the last send()."""
+        """Return the numbers of the nodes that have replied since the last send()."""
         ...
 
     async def suspected_firewall(self) -> Firewall:
-        """Return the firewall of this host that may be dropping packets. Raises Unavailable."""
+        """Return the host firewall that may be dropping packets, or raise Unavailable."""
         ...
 
     def close(self) -> None: ...

@@ -1,12 +1,16 @@
-"""What one job's tasks come to in the network, seen from one node.
+"""Plan one job's part of the task network, from the point of view of one node.
 
-A port's number at the service's address is its `target`, else `host`, else `publish`. With none of them
-each task has its own, and SRV records tell it. `by_port` has processes, containers from before there was a
-network, and tasks of a version that listens elsewhere; it counts before `endpoints`.
+A port's number on the service address is its `target`, else `host`, else `publish`. If none is set,
+each task has its own number, which SRV records provide. `by_port` covers processes, containers that
+predate the network, and tasks of a version that listens on another port. It takes precedence over
+`endpoints`.
 
-Shares are even without a hash: endpoints are in the order of task ids, turned by the node's number times
-the slots that are left over. So over all nodes no task gets more than one slot more than another. Proxies
-are in one more network with each group that has sites, and these groups are not with each other.
+Load is spread evenly without hashing. Endpoints are ordered by task id and rotated by the node's
+number times the number of leftover slots. Summed over all nodes, slot counts of tasks then differ
+by at most one.
+
+Each group with sites shares a separate network with the proxies, so these groups stay isolated from
+each other.
 """
 
 from __future__ import annotations
@@ -35,23 +39,27 @@ from cube.network.core.values import (
     slot_count,
 )
 
-_HEALTHY, _WANTED, _LEAVING = range(3)  # of two tasks in a slot the first has its name
+# ranks tasks in one slot; the lowest gets the slot's DNS name
+_HEALTHY, _WANTED, _LEAVING = range(3)
 
 
 class MeshNode(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """A node in the network, as the planning one sees it. `prefix`: of its tasks' addresses."""
+    """A node in the task network, as seen by the planning node. `prefix` starts its task addresses."""
 
     number: int
     gateway: str
     prefix: str
-    is_trusted: bool  # nobody suspects that it is silent
-    is_near: bool  # on the same host
-    is_mine: bool  # it is the planning one
+    is_trusted: bool  # gossip does not suspect the node
+    is_near: bool  # on the same host as the planning node
+    is_mine: bool  # this is the planning node
 
 
 class JobPart(msgspec.Struct, frozen=True, gc=False):
-    """The job's part of a NodeNetwork, good while nothing is new of `nodes`, where its tasks are.
-    `published`: by port_key."""
+    """One job's part of a NodeNetwork.
+
+    `nodes` holds the nodes that run the job's tasks, and a change to any of them invalidates the
+    part. `published` is keyed by port_key.
+    """
 
     nodes: frozenset[NodeId]
     services: tuple[Service, ...]
@@ -65,14 +73,14 @@ class JobPart(msgspec.Struct, frozen=True, gc=False):
 
 
 class _Backend(msgspec.Struct, frozen=True, gc=False):
-    """A task that others may be sent to."""
+    """A task that can receive traffic."""
 
     task: Task
     address: str
     place: MeshNode
 
     def at(self, port: TaskPort) -> Endpoint:
-        """A container listens on its own port at its own address; a process on the host's."""
+        """Return the endpoint for a port: the target port of a container or the host port of a process."""
         return Endpoint(self.address, port.target if self.task.number else port.host)
 
 
@@ -80,9 +88,12 @@ def part_of(
     state: ClusterState,
     family: tuple[Job, ...],
     places: dict[NodeId, MeshNode],
-    ways: tuple[str, ...] = (),
+    extra_networks: tuple[str, ...] = (),
 ) -> JobPart:
-    """`family`: a job, and its runs. `ways`: further networks that all of its groups are in."""
+    """Plan the network for `family`, which is a job followed by its runs.
+
+    `extra_networks` lists extra networks that all of the job's groups join.
+    """
     job = family[0]
     by_group: dict[str, list[Task]] = {name: [] for name in sorted(job.spec.groups)}
     for member in family:
@@ -90,39 +101,46 @@ def part_of(
             task = state.tasks[task_id]
             if not task.released:
                 by_group.setdefault(task.group, []).append(task)
-    making = _Making(state.settings.network.range, job, places, ways)
+    builder = _JobPartBuilder(state.settings.network.range, job, places, extra_networks)
     names = names_of(job, by_group)
     for group, tasks in by_group.items():
-        making.add(group, names[group], tasks)
-    return making.finish(frozenset([task.node_id for tasks in by_group.values() for task in tasks]))
+        builder.add(group, names[group], tasks)
+    return builder.finish(
+        frozenset([task.node_id for tasks in by_group.values() for task in tasks])
+    )
 
 
 def names_of(job: Job, groups: Iterable[str]) -> dict[str, tuple[str, ...]]:
-    """By group. A name is one group's alone: first of those that have it for their own, then of those that
-    have it as an alias; a group that the job has no longer comes last."""
+    """Return each group's DNS names, giving every name to only one group.
+
+    A group's own name takes precedence over aliases. Groups that were removed from the job come
+    last.
+    """
     wanted = job.spec.groups
     ordered = sorted(groups, key=lambda group: (group not in wanted, group))
-    found: dict[str, list[str]] = {group: [] for group in ordered}
+    names_by_group: dict[str, list[str]] = {group: [] for group in ordered}
     taken: set[str] = set()
     for group in [group for group in ordered if group in wanted]:
-        found[group].append(group)
+        names_by_group[group].append(group)
         taken.add(group)
     for group in ordered:
         for name in (group, *(wanted[group].aliases if group in wanted else ())):
             if name.lower() not in taken:
                 taken.add(name.lower())
-                found[group].append(name.lower())
-    return {group: tuple(names) for group, names in found.items()}
+                names_by_group[group].append(name.lower())
+    return {group: tuple(names) for group, names in names_by_group.items()}
 
 
 def ingress_network(job: str, group: str) -> str:
-    """The network in which the group's sites are served; nobody else is in it, and no user can name it."""
+    """Return the name of the group's private network with the proxies, which users cannot join."""
     return f"{job}.{group}/{INGRESS_JOB}"
 
 
 def replaced_spec(job: Job) -> JobSpec:
-    """What still serves while a rollout is under way: groups that the newest version does not have stay
-    until it is healthy. The newest spec when there is no such version."""
+    """Return the spec that still serves during a rollout, or the newest spec if there is none.
+
+    Groups that the newest version drops keep serving until that version is healthy.
+    """
     newest = job.deployment
     if newest is None or newest.status is DeploymentStatus.SUCCESSFUL:
         return job.spec
@@ -130,25 +148,25 @@ def replaced_spec(job: Job) -> JobSpec:
 
 
 def networks_of(job: Job, group: GroupSpec) -> tuple[str, ...]:
-    """Its tasks find, and are found by, those that are in one of these."""
+    """Return the group's networks. Tasks can reach each other only if they share a network."""
     return tuple(sorted(set(group.networks))) or (job.name,)
 
 
-def chosen(backends: list[_Backend]) -> list[_Backend]:
-    """Without those on silent nodes, while there are others."""
-    trusted = [one for one in backends if one.place.is_trusted]
+def preferred_backends(backends: list[_Backend]) -> list[_Backend]:
+    """Return the backends on unsuspected nodes, or all backends if there are none."""
+    trusted = [backend for backend in backends if backend.place.is_trusted]
     return trusted or backends
 
 
-class _Making:
+class _JobPartBuilder:
     def __init__(
-        self, range_: str, job: Job, places: dict[NodeId, MeshNode], ways: tuple[str, ...]
+        self, range_: str, job: Job, places: dict[NodeId, MeshNode], extra_networks: tuple[str, ...]
     ) -> None:
-        self._ways = ways
+        self._extra_networks = extra_networks
         self._range = range_
         self._job = job
         self._places = places
-        self._turn = next((place.number for place in places.values() if place.is_mine), 0)
+        self._node_number = next((place.number for place in places.values() if place.is_mine), 0)
         self._services: list[Service] = []
         self._published: dict[int, PublishedPort] = {}
         self._host_ports: list[HostPort] = []
@@ -159,9 +177,9 @@ class _Making:
         self._askers: dict[str, DnsClient] = {}
 
     def add(self, name: str, names: tuple[str, ...], tasks: list[Task]) -> None:
-        """A group of the job, with its tasks that are not released."""
-        group = _newest(self._job, name)
-        networks = networks_of(self._job, group) + self._ways
+        """Add one of the job's groups with its unreleased tasks."""
+        group = _newest_group_spec(self._job, name)
+        networks = networks_of(self._job, group) + self._extra_networks
         if group.ingress:
             networks = (*networks, ingress_network(self._job.name, name))
         client = DnsClient(self._job.id, name, networks)
@@ -169,7 +187,7 @@ class _Making:
         slots: list[tuple[int, int, str]] = []
         for task in tasks:
             place = self._places.get(task.node_id)
-            if place is None:  # it has no way there
+            if place is None:  # the task's node is not in the network
                 continue
             address = f"{place.prefix}{task.number}" if task.number else place.gateway
             if task.number:
@@ -195,7 +213,7 @@ class _Making:
             networks=networks,
             tasks=tuple([(slot, address) for slot, _, address in slots]),
         )
-        self._services.append(self._filled(service, group, chosen(backends)))
+        self._services.append(self._with_endpoints(service, group, preferred_backends(backends)))
         self._publish(group, backends, is_leaving=name not in self._job.spec.groups)
 
     def _add_local(
@@ -203,30 +221,34 @@ class _Making:
     ) -> None:
         if not task.number:
             open_ = [(port.protocol, port.host) for port in task.ports if not port.address]
-            # Only a task that runs has passed the test that no other program has its ports.
+            # Only a running task has passed the check that no other program uses its ports.
             is_running = task.state in (TaskState.RUNNING, TaskState.STOPPING)
             (self._process_ports if is_running else self._awaited_ports).extend(open_)
             return
         self._local_tasks.append(TaskAddress(address, networks, task.id))
         for port in task.ports:
-            found = HostPort(port.protocol, port.host, Endpoint(address, port.target))
+            host_port = HostPort(port.protocol, port.host, Endpoint(address, port.target))
             if port.address:
                 # Tasks have no IPv6, so a port at ::1 is served at the IPv4 address of localhost.
                 # Release 0.2.0 accepted a trailing bracket, which is a syntax error in the rules.
                 at = "127.0.0.1" if ":" in port.address else port.address.removesuffix("]")
-                self._loopback_ports.append(msgspec.structs.replace(found, address=at))
+                self._loopback_ports.append(msgspec.structs.replace(host_port, address=at))
             else:
                 is_private = is_private_port(group, port.name)
-                self._host_ports.append(msgspec.structs.replace(found, is_private=is_private))
+                self._host_ports.append(msgspec.structs.replace(host_port, is_private=is_private))
 
     def _address(self, group: str) -> str:
         number = self._job.addresses.get(group, 0)
         return service_address(self._range, number) if number else ""
 
-    def _filled(self, service: Service, group: GroupSpec, backends: list[_Backend]) -> Service:
-        """With those that it leads to."""
+    def _with_endpoints(
+        self, service: Service, group: GroupSpec, backends: list[_Backend]
+    ) -> Service:
+        """Return the service with its endpoints and ports filled in."""
         newest = self._job.version
-        are_alike = all([one.task.number and one.task.version == newest for one in backends])
+        are_alike = all(
+            [backend.task.number and backend.task.version == newest for backend in backends]
+        )
         ports: list[ServicePort] = []
         by_port: dict[tuple[Protocol, int], PortEndpoints] = {}
         for name, port in sorted(group.ports.items()):
@@ -234,36 +256,48 @@ class _Making:
             if number:
                 ports.append(ServicePort(name, port.protocol, number))
             if number and port.target == number and are_alike:
-                continue  # all listen on it: nothing to say of ten thousand tasks
-            found = _having(backends, name)
+                continue  # all tasks listen on this port, so skip the per-task entries
+            exposed = _backends_with_port(backends, name)
             if not number:
                 ports.extend(
                     [
-                        ServicePort(name, port.protocol, one.at(its).port, one.task.slot)
-                        for one, its in found
+                        ServicePort(
+                            name, port.protocol, backend.at(task_port).port, backend.task.slot
+                        )
+                        for backend, task_port in exposed
                     ]
                 )
-            elif any(not one.task.number or its.target != number for one, its in found):
-                endpoints = self._turned([one.at(its) for one, its in found])
+            elif any(
+                not backend.task.number or task_port.target != number
+                for backend, task_port in exposed
+            ):
+                endpoints = self._rotate([backend.at(task_port) for backend, task_port in exposed])
                 key = (port.protocol, number)
                 by_port.setdefault(key, PortEndpoints(port.protocol, number, endpoints))
-        containers = [Endpoint(one.address) for one in backends if one.task.number]
+        containers = [Endpoint(backend.address) for backend in backends if backend.task.number]
         return msgspec.structs.replace(
             service,
-            endpoints=self._turned(containers),
+            endpoints=self._rotate(containers),
             by_port=tuple([by_port[key] for key in sorted(by_port)]),
             ports=tuple(ports),
-            healthy=tuple(dict.fromkeys([one.address for one in backends])),
+            healthy=tuple(dict.fromkeys([backend.address for backend in backends])),
         )
 
     def _publish(self, group: GroupSpec, backends: list[_Backend], *, is_leaving: bool) -> None:
-        """`is_leaving`: the job's newest version does not have the group. Until its tasks stop, they serve
-        beside those of the group that has the port now."""
-        near = [one for one in backends if one.place.is_near and one.place.is_trusted]
+        """Add the group's published ports.
+
+        `is_leaving` means that the job's newest version drops the group. Until its tasks stop, they
+        serve alongside those of the group that now owns the port.
+        """
+        near = [
+            backend for backend in backends if backend.place.is_near and backend.place.is_trusted
+        ]
         for name, port in sorted(group.ports.items()):
             if port.publish:
-                found = _having(near, name) or _having(chosen(backends), name)
-                endpoints = self._turned([one.at(its) for one, its in found])
+                exposed = _backends_with_port(near, name) or _backends_with_port(
+                    preferred_backends(backends), name
+                )
+                endpoints = self._rotate([backend.at(task_port) for backend, task_port in exposed])
                 key = port_key(port.publish, port.protocol)
                 known = self._published.get(key)
                 if is_leaving and known is not None:
@@ -271,11 +305,10 @@ class _Making:
                 if is_leaving or known is None:
                     self._published[key] = PublishedPort(port.protocol, port.publish, endpoints)
 
-    def _turned(self, endpoints: list[Endpoint]) -> tuple[Endpoint, ...]:
-        """Begun elsewhere on each node: what does not divide evenly among the slots evens out over the
-        nodes."""
+    def _rotate(self, endpoints: list[Endpoint]) -> tuple[Endpoint, ...]:
+        """Rotate the endpoints by node, so that leftover slots even out across the cluster."""
         count = len(endpoints)
-        first = self._turn * (slot_count(count) % count) % count if count else 0
+        first = self._node_number * (slot_count(count) % count) % count if count else 0
         return (*endpoints[first:], *endpoints[:first])
 
     def finish(self, nodes: frozenset[NodeId]) -> JobPart:
@@ -292,19 +325,22 @@ class _Making:
         )
 
 
-def _having(backends: list[_Backend], name: str) -> list[tuple[_Backend, TaskPort]]:
-    """Those whose tasks have the port where others reach it: one made for an older version may lack it, and
-    what the engine bound to a loopback address is its host's alone."""
+def _backends_with_port(backends: list[_Backend], name: str) -> list[tuple[_Backend, TaskPort]]:
+    """Return each backend that exposes the named port to other hosts, paired with that port.
+
+    Tasks of an older version may lack the port, and a port that the engine bound to loopback is
+    reachable only on its host.
+    """
     return [
-        (one, port)
-        for one in backends
-        for port in one.task.ports
-        if port.name == name and (one.task.number or not port.address)
+        (backend, port)
+        for backend in backends
+        for port in backend.task.ports
+        if port.name == name and (backend.task.number or not port.address)
     ]
 
 
-def _newest(job: Job, group: str) -> GroupSpec:
-    """As the newest version that has the group says."""
+def _newest_group_spec(job: Job, group: str) -> GroupSpec:
+    """Return the group's spec from the newest job version that has the group."""
     for entry in reversed(job.versions):
         if group in entry.spec.groups:
             return entry.spec.groups[group]

@@ -1,13 +1,13 @@
-"""The resolver of one node: from a question for a name to its answer. Pure.
+"""A node's DNS resolver, as a pure function from query to answer.
 
-    db                       the service of the job that asks (and its aliases): its one address
-    db.shop, db.shop.cube    that of another job
-    tasks.db…, 0.db…         addresses of its healthy tasks; of one slot, healthy or not
-    _http._tcp.db…           where a port of that name is
+    db                       the address of a service (or alias) in the client's own job
+    db.shop, db.shop.cube    the address of a service in another job
+    tasks.db…, 0.db…         the addresses of healthy tasks; one slot's, healthy or not
+    _http._tcp.db…           the SRV records of the named port
     2.1.212.10.in-addr.arpa  0.db.shop.cube
 
-Who asks is told by the address that a question comes from. For a task that shares no network with a
-service, the service does not exist. Other names go upstream, unless they end in `cube`.
+Clients are identified by source address. A service does not exist for tasks that share no network
+with it. Other names are forwarded upstream, unless they end in `cube`.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ from cube.network.core import dns
 from cube.network.core.dns import Code, Question, RecordType
 from cube.network.core.values import DnsClient, NodeNetwork, Service
 
-_OURS = "cube"
-_UNDER_OURS = ".cube"
+_DOMAIN = "cube"
+_DOMAIN_SUFFIX = ".cube"
 _REVERSE = ".in-addr.arpa"
 _PROTOCOLS = ("_tcp", "_udp")
-_RANGE_BITS = 18  # of a /14; tasks have the first half of it
+_RANGE_BITS = 18  # host bits of the /14 range, whose first half is for tasks
 
 
 class Forward(enum.Enum):
-    """Whom to ask instead: the packet goes there as it came."""
+    """The server to which a query should be forwarded unchanged."""
 
     UPSTREAM = "upstream"
 
@@ -40,13 +40,16 @@ class Forward(enum.Enum):
 def answer(
     packet: bytes, client: str, table: NameTable, *, is_tcp: bool = False
 ) -> bytes | Forward | None:
-    """`client`: the address that the packet came from. None: it asks nothing, and gets no answer. Over TCP
-    the caller reads and writes the two bytes of length in front."""
+    """Return the reply to a query from the address `client`, or where to forward the query.
+
+    Return None if the packet is not a query. For TCP, the caller handles the two-byte length
+    prefix.
+    """
     question = dns.read(packet)
     if question is None:
         return None
     if isinstance(question, Code):
-        return dns.refusal(packet, question)
+        return dns.error_reply(packet, question)
     found = table.find(question, client)
     if isinstance(found, Forward):
         return found
@@ -56,24 +59,28 @@ def answer(
 
 
 def failed(packet: bytes) -> bytes | None:
-    """For who asked what no upstream has answered: try again."""
+    """Build a SERVFAIL reply, which makes the client retry, for a query that no upstream answered."""
     question = dns.read(packet)
     if isinstance(question, Question):
         return dns.reply(packet, question, Code.FAILED)
-    return None if question is None else dns.refusal(packet, question)
+    return None if question is None else dns.error_reply(packet, question)
 
 
 class NameTable:
-    """What a node knows of names. `before`: the last one; services that have not changed are taken from it
-    with their records, so that a new table costs what has changed."""
+    """The DNS names known to a node.
+
+    Unchanged services and their records are reused from `before`, the previous table, so the cost
+    of a new table depends on what changed.
+    """
 
     def __init__(self, network: NodeNetwork, before: NameTable | None = None) -> None:
         known = {} if before is None else before._entries
         self._askers = network.clients
-        self._range = (_number(network.range.partition("/")[0]) or 0) >> _RANGE_BITS
+        self._range = (_address_to_int(network.range.partition("/")[0]) or 0) >> _RANGE_BITS
         self._entries: dict[tuple[JobId, str], _Entry] = {}
         self._own: dict[JobId, dict[str, _Entry]] = {}
-        self._jobs: dict[str, JobId] = {}  # of two with a name the first: the other one is deleted
+        # the first of two jobs with one name wins; the other is deleted
+        self._jobs: dict[str, JobId] = {}
         self._by_address: dict[str, _Entry] = {}
         for service in network.services:
             key = (service.job_id, service.group)
@@ -88,85 +95,92 @@ class NameTable:
                 own[name] = entry
 
     def find(self, question: Question, address: str) -> Sequence[bytes] | Code | Forward:
-        """Records, perhaps none; or why there are none; or who may know."""
+        """Return the matching records (possibly none), an error code, or where to forward the query."""
         name, client = question.name, self._askers.get(address)
-        is_ours = name == _OURS or name.endswith(_UNDER_OURS)
-        # It was placed a moment ago, and this node has not heard of it yet.
+        is_cluster_name = name == _DOMAIN or name.endswith(_DOMAIN_SUFFIX)
+        # The client may be a task that was just placed and is not yet known to this node.
         is_new = client is None and self._is_task(address)
         found = None
         if name.endswith(_REVERSE):
-            found, is_ours = self._reverse(name)
+            found, is_cluster_name = self._reverse(name)
         elif question.is_internet:
-            found = self._named(name, client, is_task=is_new or client is not None)
+            found = self._lookup_name(name, client, is_task=is_new or client is not None)
         if is_new and (found is not None or "." not in name):
-            return Code.FAILED  # and so it asks again
+            return Code.FAILED  # makes the client retry
         if found is None:
-            return self._unknown(name) if is_ours else Forward.UPSTREAM
+            return self._unknown(name) if is_cluster_name else Forward.UPSTREAM
         if client and found.networks.isdisjoint(client.networks):
             # A job `com` with a group `github` must not hide github.com from other jobs.
-            return Code.NO_SUCH_NAME if is_ours else Forward.UPSTREAM
+            return Code.NO_SUCH_NAME if is_cluster_name else Forward.UPSTREAM
         if not found.is_there:
             return Code.NO_SUCH_NAME
         return found.of_kind(question.kind)
 
-    def _named(self, name: str, client: DnsClient | None, *, is_task: bool) -> _Found | None:
-        """First what the asker's own job calls so, were it `cube`. A host's process has full names."""
+    def _lookup_name(
+        self, name: str, client: DnsClient | None, *, is_task: bool
+    ) -> _Records | None:
+        """Look up a name, trying the client's own job first, even for the name `cube`.
+
+        Processes on the host must use fully qualified names.
+        """
         own = None if client is None else self._own.get(client.job_id)
-        found = None if own is None else _found(own.get, name)
-        if found is None and name.endswith(_UNDER_OURS):
-            found = _found(self._of_any, name.removesuffix(_UNDER_OURS))
+        found = None if own is None else _lookup(own.get, name)
+        if found is None and name.endswith(_DOMAIN_SUFFIX):
+            found = _lookup(self._entry_in_any_job, name.removesuffix(_DOMAIN_SUFFIX))
         if found is None and is_task:
-            found = _found(self._of_any, name)
+            found = _lookup(self._entry_in_any_job, name)
         return found
 
     def _unknown(self, name: str) -> Sequence[bytes] | Code:
-        """`cube` and `shop.cube` have no records, but names below them."""
-        is_above = name == _OURS or name.removesuffix(_UNDER_OURS) in self._jobs
-        return () if is_above else Code.NO_SUCH_NAME
+        """Answer an unmatched name. `cube` and `shop.cube` exist as parents but have no records."""
+        is_parent = name == _DOMAIN or name.removesuffix(_DOMAIN_SUFFIX) in self._jobs
+        return () if is_parent else Code.NO_SUCH_NAME
 
-    def _of_any(self, name: str) -> _Entry | None:
-        """`db.shop`."""
+    def _entry_in_any_job(self, name: str) -> _Entry | None:
+        """Look up a `GROUP.JOB` name, such as `db.shop`, in any job."""
         group, _, job = name.rpartition(".")
         job_id = self._jobs.get(job)
         return None if job_id is None else self._own[job_id].get(group)
 
-    def _reverse(self, name: str) -> tuple[_Found | None, bool]:
-        """And whether the address is of the cluster's range."""
+    def _reverse(self, name: str) -> tuple[_Records | None, bool]:
+        """Return the result of a reverse lookup and whether the address is in the cluster's range."""
         address = ".".join(reversed(name.removesuffix(_REVERSE).split(".")))
-        number = _number(address)
+        number = _address_to_int(address)
         if number is None or number >> _RANGE_BITS != self._range:
             return None, False
         entry = self._by_address.get(address)
         if entry is not None:
-            return _Found(entry.networks, pointers=(dns.pointer_record(entry.name),)), True
+            return _Records(entry.networks, pointers=(dns.pointer_record(entry.name),)), True
         client = self._askers.get(address)
         entry = None if client is None else self._entries.get((client.job_id, client.group))
         slot = None if entry is None else entry.slot_at.get(address)
         if entry is None or slot is None:
             return None, True
         record = dns.pointer_record(f"{slot}.{entry.name}")
-        return _Found(entry.networks, pointers=(record,)), True
+        return _Records(entry.networks, pointers=(record,)), True
 
     def _is_task(self, address: str) -> bool:
-        """An address that tasks may have."""
-        number = _number(address)
+        """Return True if the address is in the range reserved for tasks."""
+        number = _address_to_int(address)
         if number is None or number >> _RANGE_BITS != self._range:
             return False
         return not number >> _RANGE_BITS - 1 & 1 and number & 255 != GATEWAY_NUMBER
 
 
-class _Found(msgspec.Struct, frozen=True, gc=False):
-    """What a name has, by kind of record."""
+class _Records(msgspec.Struct, frozen=True, gc=False):
+    """The records of one DNS name, by type."""
 
     networks: frozenset[str]
     addresses: Sequence[bytes] = ()
     ports: Sequence[bytes] = ()
     pointers: Sequence[bytes] = ()
-    is_there: bool = True  # False: the service is, but not this task or port of it
+    is_there: bool = True  # False if the service exists but this slot or port does not
 
     def of_kind(self, kind: int) -> Sequence[bytes]:
-        """None of a kind that the name does not have, such as AAAA: a refusal would hide the others from
-        musl."""
+        """Return the records of a type, or none for an unsupported type such as AAAA.
+
+        An error reply would make musl ignore the name's other records.
+        """
         if kind == RecordType.A:
             return self.addresses
         if kind == RecordType.SRV:
@@ -176,11 +190,11 @@ class _Found(msgspec.Struct, frozen=True, gc=False):
         return (*self.addresses, *self.ports, *self.pointers) if kind == RecordType.ANY else ()
 
 
-def _found(get: Callable[[str], _Entry | None], name: str) -> _Found | None:
-    """`name` as get() knows it, or with one of the words in front that ask for more than the service."""
+def _lookup(get: Callable[[str], _Entry | None], name: str) -> _Records | None:
+    """Look up a service name with `get`, allowing for a `tasks`, slot or SRV prefix."""
     entry = get(name)
     if entry is not None:
-        return _Found(entry.networks, entry.addresses)
+        return _Records(entry.networks, entry.addresses)
     first, _, rest = name.partition(".")
     if first.startswith("_") and first not in _PROTOCOLS:
         protocol, _, rest = rest.partition(".")
@@ -188,27 +202,27 @@ def _found(get: Callable[[str], _Entry | None], name: str) -> _Found | None:
         if entry is None:
             return None
         records = entry.ports.get(f"{first}.{protocol}", ())
-        return _Found(entry.networks, ports=records, is_there=bool(records))
+        return _Records(entry.networks, ports=records, is_there=bool(records))
     entry = get(rest)
     if entry is None:
         return None
     if first == "tasks":
-        return _Found(entry.networks, entry.healthy)
+        return _Records(entry.networks, entry.healthy)
     if first in _PROTOCOLS:
-        return _Found(entry.networks)  # there are names below it
+        return _Records(entry.networks)  # the name exists only as a parent of SRV names
     if not first.isdecimal():
         return None
     record = entry.slots.get(first)
-    return _Found(entry.networks, (record,) if record else (), is_there=record is not None)
+    return _Records(entry.networks, (record,) if record else (), is_there=record is not None)
 
 
 class _Entry:
-    """The records of a service, made when somebody asks for them first."""
+    """A service's DNS records, built on first use."""
 
     def __init__(self, service: Service) -> None:
         self.service = service
         self.networks = frozenset(service.networks)
-        self.name = f"{service.group}.{service.job}.{_OURS}"
+        self.name = f"{service.group}.{service.job}.{_DOMAIN}"
 
     @cached_property
     def addresses(self) -> tuple[bytes, ...]:
@@ -221,7 +235,7 @@ class _Entry:
 
     @cached_property
     def slots(self) -> dict[str, bytes]:
-        """The first one of a slot has its name."""
+        """Return the A record of each slot, using the slot's first task."""
         tasks = reversed(self.service.tasks)
         return {str(slot): dns.address_record(address) for slot, address in tasks}
 
@@ -231,7 +245,7 @@ class _Entry:
 
     @cached_property
     def ports(self) -> dict[str, tuple[bytes, ...]]:
-        """By `_http._tcp`."""
+        """Return the SRV records by name prefix, such as `_http._tcp`."""
         found: dict[str, list[bytes]] = {}
         for port in self.service.ports:
             name = self.name if port.slot is None else f"{port.slot}.{self.name}"
@@ -240,8 +254,8 @@ class _Entry:
         return {name: tuple(records) for name, records in found.items()}
 
 
-def _number(address: str) -> int | None:
-    """None: it is not an IPv4 address."""
+def _address_to_int(address: str) -> int | None:
+    """Convert an IPv4 address to an integer, or return None if it is not an IPv4 address."""
     try:
         octets = dns.octets(address)
     except ValueError:

@@ -1,8 +1,8 @@
-"""From the cluster's state to what one node does for the network between tasks. Pure.
+"""Derive one node's task network configuration from the cluster's state, without any I/O.
 
-Rules: who is a backend follows from the tasks and is stored nowhere: it serves, and is meant to run. (Tasks
-of a node that is down are lost, and do not serve.) What a job file says of names, networks and ports holds
-for all tasks of the group at once, whatever version they were made for.
+Backends are not stored. A task is a backend if it is serving and should keep running; tasks on a
+node that is down are lost and do not serve. The names, networks and ports in a job file apply to
+all of a group's tasks at once, regardless of their version.
 """
 
 from __future__ import annotations
@@ -20,61 +20,72 @@ from cube.model.network.ingress import INGRESS_JOB
 from cube.network.core.job_plan import JobPart, MeshNode, ingress_network, part_of, replaced_spec
 from cube.network.core.values import NodeNetwork, Peer, PublishedPort
 
-_AWAY = (NodeStatus.DOWN, NodeStatus.LEFT)
-_NOBODY: frozenset[NodeId] = frozenset()
+_ABSENT_STATUSES = (NodeStatus.DOWN, NodeStatus.LEFT)
+_NO_SUSPECTS: frozenset[NodeId] = frozenset()
 
 
 def plan(
-    state: ClusterState, node_id: NodeId, suspects: frozenset[NodeId] = _NOBODY
+    state: ClusterState, node_id: NodeId, suspects: frozenset[NodeId] = _NO_SUSPECTS
 ) -> NodeNetwork | None:
-    """None: this node takes no part. `suspects`: nodes that gossip finds silent; tasks there are left out
-    while there are others."""
+    """Return the node's network plan, or None if the node is not part of the network.
+
+    `suspects` are the nodes that gossip suspects. Their tasks are omitted while other backends
+    exist.
+    """
     return Planner(node_id).plan(state, suspects)
 
 
 class Planner:
-    """Plans again and again for one node. What has not changed since the last time is taken from it: a
-    change costs what its own job has of tasks."""
+    """An incremental planner for one node's network.
+
+    Unchanged parts are reused, so the cost of a change depends only on the size of the affected
+    job.
+    """
 
     def __init__(self, node_id: NodeId) -> None:
         self._node_id = node_id
         self._seen: tuple[object, ...] = ()
         self._places: dict[NodeId, MeshNode] = {}
         self._families: list[tuple[Job, ...]] = []
-        self._ways: tuple[str, ...] = ()  # to all groups that have sites
+        # the ingress networks of all groups with sites
+        self._ingress_networks: tuple[str, ...] = ()
         self._jobs: object = None
         self._parts: dict[JobId, tuple[tuple[object, ...], JobPart]] = {}
         self._last: NodeNetwork | None = None
 
     def plan(
-        self, state: ClusterState, suspects: frozenset[NodeId] = _NOBODY
+        self, state: ClusterState, suspects: frozenset[NodeId] = _NO_SUSPECTS
     ) -> NodeNetwork | None:
-        """The very same value as last time when nothing that concerns it has changed."""
-        seen = (state.settings.network, state.nodes, state.jobs, state.tasks, suspects)
-        if are_same(self._seen, seen):
+        """Return the node's plan, which is the identical object if nothing relevant has changed."""
+        inputs = (state.settings.network, state.nodes, state.jobs, state.tasks, suspects)
+        if are_same(self._seen, inputs):
             return self._last
-        self._seen = seen
-        made = self._make(state, suspects)
-        if made != self._last:
-            self._last = made
+        self._seen = inputs
+        network = self._build(state, suspects)
+        if network != self._last:
+            self._last = network
         return self._last
 
-    def _make(self, state: ClusterState, suspects: frozenset[NodeId]) -> NodeNetwork | None:
+    def _build(self, state: ClusterState, suspects: frozenset[NodeId]) -> NodeNetwork | None:
         settings, me = state.settings.network, state.nodes.get(self._node_id)
-        if not (settings.enabled and settings.range and me is not None and _takes_part(me)):
+        if not (settings.enabled and settings.range and me is not None and _is_member(me)):
             self._parts.clear()
             return None
-        places = places_of(state, me, suspects)
-        known, self._places = self._places, places
-        moved = {id_ for id_ in {**known, **places} if known.get(id_) != places.get(id_)}
-        if me.id in moved:
+        places = mesh_nodes(state, me, suspects)
+        previous, self._places = self._places, places
+        changed_nodes = {
+            id_ for id_ in {**previous, **places} if previous.get(id_) != places.get(id_)
+        }
+        if me.id in changed_nodes:
             self._parts.clear()
         if state.jobs is not self._jobs:
             self._jobs = state.jobs
             self._families = families(state.jobs)
-            ways = ways_in(state.jobs)
-            self._ways = self._ways if ways == self._ways else ways
-        parts = self._parts_of(state, moved)
+            networks = ingress_networks(state.jobs)
+            self._ingress_networks = (
+                self._ingress_networks if networks == self._ingress_networks else networks
+            )
+        parts = self._parts_of(state, changed_nodes)
         clients = {}
         for part in parts:
             clients.update(part.clients)
@@ -96,55 +107,60 @@ class Planner:
             clients=clients,
         )
 
-    def _parts_of(self, state: ClusterState, moved: set[NodeId]) -> list[JobPart]:
-        """Of each job, in order; from the last time where nothing of the job has changed, nor of the nodes
-        that it is on. `moved`: those of which something has."""
-        known, self._parts = self._parts, {}
+    def _parts_of(self, state: ClusterState, changed_nodes: set[NodeId]) -> list[JobPart]:
+        """Return each job's part in order, reusing parts whose job and nodes are unchanged.
+
+        `changed_nodes` holds the ids of the nodes that have changed.
+        """
+        previous, self._parts = self._parts, {}
         parts = []
         for family in self._families:
-            ways = self._ways if family[0].name == INGRESS_JOB else ()
-            key = (*family, *[state.tasks_by_job.get(job.id) for job in family], ways)
-            before = known.get(family[0].id)
+            networks = self._ingress_networks if family[0].name == INGRESS_JOB else ()
+            key = (*family, *[state.tasks_by_job.get(job.id) for job in family], networks)
+            before = previous.get(family[0].id)
             if (
                 before is not None
                 and are_same(before[0], key)
-                and moved.isdisjoint(before[1].nodes)
+                and changed_nodes.isdisjoint(before[1].nodes)
             ):
                 part = before[1]
             else:
-                part = part_of(state, family, self._places, ways)
+                part = part_of(state, family, self._places, networks)
                 if before is not None and part == before[1]:
-                    part = before[1]  # what was made of it stays good as well
+                    # keep the old object, so that values derived from it stay cached
+                    part = before[1]
             self._parts[family[0].id] = (key, part)
             parts.append(part)
         return parts
 
     def _published(self, state: ClusterState) -> tuple[PublishedPort, ...]:
-        found = []
+        ports = []
         for key, holders in sorted(state.published.items()):
             published = self._parts[holders[0]][1].published.get(key)
             if published is not None:
-                found.append(published)
-        return tuple(found)
+                ports.append(published)
+        return tuple(ports)
 
 
-def _takes_part(node: Node) -> bool:
+def _is_member(node: Node) -> bool:
     return bool(node.number) and node.facts.mesh.has_addresses
 
 
 def _outside_nodes(nodes: Iterable[Node]) -> tuple[str, ...]:
-    """Return the addresses of the nodes that reach tasks only by host ports."""
+    """Return the addresses of the nodes that can reach tasks only through host ports."""
     members = [node for node in nodes if node.status is not NodeStatus.LEFT]
-    return tuple(sorted({node.facts.advertise for node in members if not _takes_part(node)}))
+    return tuple(sorted({node.facts.advertise for node in members if not _is_member(node)}))
 
 
-def places_of(state: ClusterState, me: Node, suspects: frozenset[NodeId]) -> dict[NodeId, MeshNode]:
-    """Where tasks are that this node sends to: the nodes in the network."""
-    found = {}
+def mesh_nodes(
+    state: ClusterState, me: Node, suspects: frozenset[NodeId]
+) -> dict[NodeId, MeshNode]:
+    """Return the nodes in the task network as seen from `me`, by node id."""
+    nodes = {}
     for node in state.nodes.values():
-        if _takes_part(node):
+        if _is_member(node):
             gateway_ = gateway(state.settings.network.range, node.number)
-            found[node.id] = MeshNode(
+            nodes[node.id] = MeshNode(
                 number=node.number,
                 gateway=gateway_,
                 prefix=gateway_.rpartition(".")[0] + ".",
@@ -152,12 +168,12 @@ def places_of(state: ClusterState, me: Node, suspects: frozenset[NodeId]) -> dic
                 is_near=node.facts.advertise == me.facts.advertise,
                 is_mine=node.id == me.id,
             )
-    return found
+    return nodes
 
 
 def peers_of(nodes: Iterable[Node], me: Node) -> tuple[Peer, ...]:
-    """By number."""
-    others = [node for node in nodes if node.id != me.id and _takes_part(node)]
+    """Return the other nodes in the task network, sorted by number."""
+    others = [node for node in nodes if node.id != me.id and _is_member(node)]
     others.sort(key=lambda node: node.number)
     return tuple(
         [
@@ -167,15 +183,15 @@ def peers_of(nodes: Iterable[Node], me: Node) -> tuple[Peer, ...]:
                 address="" if node.facts.advertise == me.facts.advertise else node.facts.advertise,
                 port=node.facts.mesh.port,
                 public_key=node.facts.mesh.public_key,
-                is_up=node.status not in _AWAY,
+                is_up=node.status not in _ABSENT_STATUSES,
             )
             for node in others
         ]
     )
 
 
-def ways_in(jobs: immutables.Map[JobId, Job]) -> tuple[str, ...]:
-    """The networks in which groups with sites are reached, sorted."""
+def ingress_networks(jobs: immutables.Map[JobId, Job]) -> tuple[str, ...]:
+    """Return the sorted ingress networks of all groups that have sites."""
     return tuple(
         sorted(
             {
@@ -191,8 +207,10 @@ def ways_in(jobs: immutables.Map[JobId, Job]) -> tuple[str, ...]:
 
 
 def families(jobs: immutables.Map[JobId, Job]) -> list[tuple[Job, ...]]:
-    """Each job, with the runs of a cron job behind it: what a user means by the job. By name; of two with
-    the same, the one that is not deleted first."""
+    """Return each job grouped with its cron runs, which users think of as one job.
+
+    The result is sorted by name. A live job precedes a deleted job with the same name.
+    """
     runs: dict[JobId, list[Job]] = {}
     owners = []
     for job in jobs.values():

@@ -1,4 +1,4 @@
-"""Decide which nodes to probe, and when a path between tasks counts as broken. Pure."""
+"""Decide which nodes to probe, and when a path between tasks counts as broken."""
 
 from __future__ import annotations
 
@@ -7,22 +7,22 @@ from collections.abc import Collection, Mapping, Sequence
 from cube.model.network.addressing import UNREACHABLE_MAX
 
 PEERS_PER_ROUND = 3  # so the cost does not grow with the cluster
-MISSES_MIN = 3  # rounds in a row without a reply, before a path is reported
+MISSES_MIN = 3  # consecutive unanswered rounds before a path is reported
 
 
 def next_targets(peers: Sequence[int], misses: Mapping[int, int], turn: int) -> set[int]:
-    """Return the node numbers to probe: those that missed the last round, and the next few in turn."""
-    again = [number for number in peers if number in misses][:UNREACHABLE_MAX]
+    """Return the node numbers to probe: those that missed the last round, plus a rotating few."""
+    retries = [number for number in peers if number in misses][:UNREACHABLE_MAX]
     first = turn * PEERS_PER_ROUND
     count = min(PEERS_PER_ROUND, len(peers))
-    return {*again, *(peers[(first + step) % len(peers)] for step in range(count))}
+    return {*retries, *(peers[(first + step) % len(peers)] for step in range(count))}
 
 
 def count_misses(
-    misses: Mapping[int, int], asked: Collection[int], answered: Collection[int]
+    misses: Mapping[int, int], probed: Collection[int], answered: Collection[int]
 ) -> dict[int, int]:
     """Return the consecutive misses of each node after one more round."""
-    return {number: misses.get(number, 0) + 1 for number in asked if number not in answered}
+    return {number: misses.get(number, 0) + 1 for number in probed if number not in answered}
 
 
 def broken_paths(misses: Mapping[int, int]) -> list[int]:

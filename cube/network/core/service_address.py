@@ -1,7 +1,7 @@
-"""The address of a service that a task is told when it starts.
+"""Determine the service addresses that a task receives when it starts.
 
-It holds: it stays the same while tasks behind it come and go. Where a node has none to give, a problem
-says why.
+Such an address stays the same while the tasks behind it come and go. If a node cannot offer a
+stable address, the result explains why.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from cube.model.network.service_names import NamedPort, NoAddress, service_in, s
 from cube.model.parsing.addresses import join_address
 from cube.model.parsing.tree_reader import join
 
-NODES_ASKED_MAX = 16  # of those outside the network: they are alike
+NODES_CHECKED_MAX = 16  # checking a few is enough, since nodes outside the network behave alike
 
 
 class ServiceClient(msgspec.Struct, frozen=True):
-    """Whose task wants an address. `networks`: of a container; None: it has the network of its host."""
+    """A task that needs a service's address. `networks` is None if it uses the host's network."""
 
     networks: tuple[str, ...] | None
 
 
 def client_of(group: GroupSpec, job: str, groups: Mapping[str, GroupSpec]) -> ServiceClient:
-    """A task of this group, one of the job's `groups`."""
-    group = groups.get(group.partner, group)  # whose network it has
+    """Describe a task of this group as a service client. `groups` holds all of the job's groups."""
+    group = groups.get(group.partner, group)  # the group shares its partner's network
     is_on_host = group.driver is DriverName.PROCESS or group.docker.network_mode == "host"
     return ServiceClient(None if is_on_host else group.networks or (job,))
 
@@ -37,16 +37,18 @@ def client_of(group: GroupSpec, job: str, groups: Mapping[str, GroupSpec]) -> Se
 def address_of(
     state: ClusterState, node: Node, client: ServiceClient, service: NamedPort
 ) -> tuple[str, int] | NoAddress:
-    """Host and port that hold for a task on this node, for as long as it lives."""
+    """Return a host and port for the service that stay valid for the life of a task on this node."""
     networks = service.spec.networks or (service.job,)
-    what = f"{service.job}.{service.group}"
+    service_name = f"{service.job}.{service.group}"
     if client.networks is not None and set(client.networks).isdisjoint(networks):
-        return NoAddress(f"it is in no network with {what} (networks: {', '.join(networks)})")
+        return NoAddress(
+            f"it is in no network with {service_name} (networks: {', '.join(networks)})"
+        )
     if in_mesh(state.settings, node):
         job = state.job_named(service.job)
         number = 0 if job is None else job.addresses.get(service.group, 0)
         if not number:
-            return NoAddress(f"{what} has no address: all of the cluster's are taken")
+            return NoAddress(f"{service_name} has no address: all of the cluster's are taken")
         return service_address(state.settings.network.range, number), service.number
     if client.networks is None:
         return _on_host(state, node, service)
@@ -55,69 +57,81 @@ def address_of(
             "the cluster has no network between tasks: cube cluster settings network=on"
         )
     if node.facts.mesh.kind is not MeshKind.ENGINE:
-        return NoAddress(_outside(node))
+        return NoAddress(_not_in_network_message(node))
     if service.spec.driver is DriverName.PROCESS or service.spec.docker.network_mode:
-        return NoAddress(f"{_outside(node)}, and {what} is not on a network of its engine")
-    return what_engines_call(service), service.number
+        return NoAddress(
+            f"{_not_in_network_message(node)}, and {service_name} is not on a network of its engine"
+        )
+    return engine_name(service), service.number
 
 
 def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
-    """`path: sentence` for each service of which no node could tell the group's tasks an address."""
+    """Return a `path: message` warning for each service reference that no node can resolve."""
     nodes = sorted(state.nodes.values(), key=lambda node: node.name)
     if any(in_mesh(state.settings, node) for node in nodes):
         return []
-    found = []
+    messages = []
     for name, group in spec.groups.items():
         for variable, text in group.env_services.items():
-            job, of_group, port = split(text, spec.name)
+            job, group_name, port = split(text, spec.name)
             is_own = job == spec.name
-            service = service_in(spec, of_group, port) if is_own else state.service_named(text, "")
+            service = (
+                service_in(spec, group_name, port) if is_own else state.service_named(text, "")
+            )
             if isinstance(service, NoAddress):
                 continue
             client = client_of(group, spec.name, spec.groups)
-            answers = [address_of(state, node, client, service) for node in nodes[:NODES_ASKED_MAX]]
-            problems = [one for one in answers if isinstance(one, NoAddress)]
+            answers = [
+                address_of(state, node, client, service) for node in nodes[:NODES_CHECKED_MAX]
+            ]
+            problems = [answer for answer in answers if isinstance(answer, NoAddress)]
             if problems and len(problems) == len(answers):
                 path = join(f"groups.{name}.env", variable)
-                found.append(f"{path}: no address of {text} holds: {problems[0].text}")
-    return found
+                messages.append(f"{path}: no address of {text} holds: {problems[0].text}")
+    return messages
 
 
-def what_engines_call(service: NamedPort) -> str:
-    """Its name on the networks of an engine: the same as between nodes."""
+def engine_name(service: NamedPort) -> str:
+    """Return the service's name on an engine's networks, which is the same as in the task network."""
     return f"{service.group}.{service.job}"
 
 
 def _on_host(state: ClusterState, node: Node, service: NamedPort) -> tuple[str, int] | NoAddress:
-    """Without a network between tasks a host's port is all there is. It stays where it is as long as all
-    nodes are on this host."""
-    what = f"{service.job}.{service.group}"
-    there = [one for one in state.nodes.values() if one.status is not NodeStatus.LEFT]
-    others = {one.facts.advertise for one in there} - {node.facts.advertise}
+    """Return the service's host port, the only option without a task network.
+
+    That address is stable only if all nodes are on this host.
+    """
+    service_name = f"{service.job}.{service.group}"
+    members = [member for member in state.nodes.values() if member.status is not NodeStatus.LEFT]
+    others = {member.facts.advertise for member in members} - {node.facts.advertise}
     if others:
-        return NoAddress(f"{_outside(node)}, and tasks of {what} may be on other hosts")
+        return NoAddress(
+            f"{_not_in_network_message(node)}, and tasks of {service_name} may be on other hosts"
+        )
     port = service.spec.ports.get(service.name)
     if not service.host or port is None:
         return NoAddress(
-            f"{_outside(node)}, and {what} has no port of the host: write host = NUMBER"
+            f"{_not_in_network_message(node)}, and {service_name} has no port of the host: write host = NUMBER"
         )
     return port.address or node.facts.advertise, service.host
 
 
-def _outside(node: Node) -> str:
-    why = f" ({node.facts.mesh.reason})" if node.facts.mesh.reason else ""
-    return f"{node.name} is not in the network between nodes{why}"
+def _not_in_network_message(node: Node) -> str:
+    suffix = f" ({node.facts.mesh.reason})" if node.facts.mesh.reason else ""
+    return f"{node.name} is not in the network between nodes{suffix}"
 
 
 def variables(state: ClusterState, node: Node, job: Job) -> dict[str, str]:
-    """What a process is told of its own job, which cannot ask for names: CUBE_SERVICE_DB_5432 is the
-    address of the port called 5432, CUBE_SERVICE_DB_HOST the host alone. Those that have none are left
-    out."""
+    """Return the environment variables that give a process the addresses of its job's services.
+
+    Processes cannot resolve service names. CUBE_SERVICE_DB_5432 is the address of the port named
+    5432, and CUBE_SERVICE_DB_HOST is only the host. Services without an address are omitted.
+    """
     client = ServiceClient(None)
     hosts: dict[str, str] = {}
-    found: dict[str, str] = {}
+    addresses: dict[str, str] = {}
     for name, group in job.spec.groups.items():
-        prefix = f"CUBE_SERVICE_{_word(name)}"
+        prefix = f"CUBE_SERVICE_{_env_name(name)}"
         for port_name in group.ports or ("",):
             number = _number(group.ports.get(port_name))
             service = NamedPort(job.name, name, group, port_name, number)
@@ -126,13 +140,13 @@ def variables(state: ClusterState, node: Node, job: Job) -> dict[str, str]:
                 continue
             hosts.setdefault(f"{prefix}_HOST", address[0])
             if address[1]:
-                found.setdefault(f"{prefix}_{_word(port_name)}", join_address(*address))
-    return hosts | found
+                addresses.setdefault(f"{prefix}_{_env_name(port_name)}", join_address(*address))
+    return hosts | addresses
 
 
 def _number(port: PortSpec | None) -> int:
     return 0 if port is None else port.service_number
 
 
-def _word(name: str) -> str:
+def _env_name(name: str) -> str:
     return name.upper().replace("-", "_")

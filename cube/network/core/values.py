@@ -1,8 +1,7 @@
-"""What one node's kernel is to do for the network between tasks: the whole of it, as one value.
+"""Value types that describe one node's complete task network configuration.
 
-`cube.network.core.plan` makes it from the cluster's state; `cube.network.core.host_interface`
-makes it real. It names no
-interface, rule or program.
+`cube.network.core.plan` derives it from the cluster's state, and `cube.network.core.host_interface`
+applies it. It mentions no specific interface, rule or program.
 """
 
 from __future__ import annotations
@@ -13,13 +12,15 @@ from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.job import Protocol
 from cube.model.network.addressing import Transport
 
-SLOTS_FEW, SLOTS_MANY = 12, 240  # each divides by 1, 2, 3, 4, 6 and 12
+SLOTS_FEW, SLOTS_MANY = 12, 240  # both are divisible by 1, 2, 3, 4, 6 and 12
 
 
 class Peer(msgspec.Struct, frozen=True):
-    """Another node in the network. `is_up` False: it was declared down, and what is sent there is answered
-    with resets. `address`: where its tunnel listens, an IP address or a name; empty: it shares this node's
-    host, and needs none."""
+    """Another node in the task network.
+
+    If `is_up` is False, the node was declared down and connections to it are reset. `address` is
+    the IP address or name of its tunnel, or empty if it shares this host and needs no tunnel.
+    """
 
     node_id: NodeId
     number: int
@@ -30,16 +31,18 @@ class Peer(msgspec.Struct, frozen=True):
 
 
 class Endpoint(msgspec.Struct, frozen=True, order=True, gc=False):
-    """Where packets for a task go. `port` 0: the port that was asked for (a container listens on it
-    itself); else that port of this address. A process has the address of its node's gateway, and its own
-    port of the host there (NodeNetwork.process_ports)."""
+    """The address and port to which a task's packets are sent.
+
+    A `port` of 0 keeps the destination port, as for a container that listens on it directly. A
+    process has its node's gateway address and its own host port (see NodeNetwork.process_ports).
+    """
 
     address: str
     port: int = 0
 
 
 class PortEndpoints(msgspec.Struct, frozen=True):
-    """A port of a service whose tasks each listen elsewhere. None: refused."""
+    """A service port whose tasks listen on other ports. Without endpoints, clients are rejected."""
 
     protocol: Protocol
     port: int
@@ -47,8 +50,11 @@ class PortEndpoints(msgspec.Struct, frozen=True):
 
 
 class ServicePort(msgspec.Struct, frozen=True):
-    """A named port, for SRV. `slot` None: of the service's address; else of this task's, for it has a
-    number of its own there."""
+    """A named port for an SRV record.
+
+    `slot` is None for a port on the service's address. Otherwise the port number is specific to
+    that slot's task.
+    """
 
     name: str
     protocol: Protocol
@@ -57,11 +63,12 @@ class ServicePort(msgspec.Struct, frozen=True):
 
 
 class Service(msgspec.Struct, frozen=True):
-    """A group that others reach at one address (empty: none was free). `names`: its own first.
+    """A group that clients reach at a single address, which is empty if none was free.
 
-    `endpoints`: of its healthy containers; none: whoever asks is refused at once. `by_port` counts before
-    them: of ports that its processes have, with all tasks that have the port. Both are in the order in
-    which this node fills slots() with them.
+    `names` starts with the group's own name. `endpoints` lists its healthy containers; if there are
+    none, clients are rejected immediately. `by_port` takes precedence for ports that its processes
+    have, and lists all tasks with the port. Both are in the order in which this node passes them to
+    slots().
     """
 
     job_id: JobId
@@ -75,14 +82,17 @@ class Service(msgspec.Struct, frozen=True):
     ports: tuple[ServicePort, ...] = ()
     healthy: tuple[
         str, ...
-    ] = ()  # addresses of tasks, as `endpoints` and with the gateways of processes
-    # Slot, address: healthy or not; by slot, and the one that has the slot's name first.
+    ] = ()  # addresses of healthy tasks; processes have their node's gateway address
+    # (slot, address) of each task, healthy or not, sorted by slot. The task that has the slot's DNS
+    # name comes first.
     tasks: tuple[tuple[int, str], ...] = ()
 
 
 class PublishedPort(msgspec.Struct, frozen=True):
-    """A port of this node that leads to tasks anywhere: to those of this host alone while there are any.
-    Every endpoint has its port. None: refused."""
+    """A port on this node that routes to tasks on any node, preferring those on this host.
+
+    Every endpoint has an explicit port. Without endpoints, clients are rejected.
+    """
 
     protocol: Protocol
     port: int
@@ -90,9 +100,9 @@ class PublishedPort(msgspec.Struct, frozen=True):
 
 
 class HostPort(msgspec.Struct, frozen=True):
-    """A port of this host that leads to one task on it (`host` in a job file).
+    """A host port that routes to one local task (`host` in a job file).
 
-    `address` is set for loopback ports. A private port is open only to programs of this host.
+    `address` is set for loopback ports. A private port is open only to programs on this host.
     """
 
     protocol: Protocol
@@ -103,7 +113,7 @@ class HostPort(msgspec.Struct, frozen=True):
 
 
 class TaskAddress(msgspec.Struct, frozen=True):
-    """A task of this node: who may send to it is told by `networks`."""
+    """A local task's address, and the networks whose members may connect to it."""
 
     address: str
     networks: tuple[str, ...]
@@ -111,7 +121,7 @@ class TaskAddress(msgspec.Struct, frozen=True):
 
 
 class DnsClient(msgspec.Struct, frozen=True):
-    """Whose task has an address. Tasks of a group share one of these."""
+    """The job, group and networks of a task that has an address. A group's tasks share one instance."""
 
     job_id: JobId  # Service.job_id
     group: str
@@ -119,8 +129,11 @@ class DnsClient(msgspec.Struct, frozen=True):
 
 
 class NodeNetwork(msgspec.Struct, frozen=True, kw_only=True):
-    """All of it, in a stable order: equal states give equal values. `clients`: by address, every task of
-    the cluster that has one, until its node has said that nothing is left of it."""
+    """A node's complete network plan, in a stable order so that equal states give equal plans.
+
+    `clients` maps the address of every task in the cluster to its identity, until the task is
+    released.
+    """
 
     range: str
     number: int
@@ -131,20 +144,24 @@ class NodeNetwork(msgspec.Struct, frozen=True, kw_only=True):
     services: tuple[Service, ...] = ()
     published: tuple[PublishedPort, ...] = ()
     host_ports: tuple[HostPort, ...] = ()
-    # Advertise addresses of nodes without this network. Their proxies need the private host ports.
+    # Advertise addresses of nodes outside this network, whose proxies need the private host ports.
     outside_nodes: tuple[str, ...] = ()
-    loopback_ports: tuple[HostPort, ...] = ()  # for this host's own programs alone
-    # Host ports of this node's processes: at the gateway's address, tasks of all nodes may reach them.
+    loopback_ports: tuple[HostPort, ...] = ()  # reachable only by programs on this host
+    # Host ports of this node's processes, which tasks on all nodes may reach at the gateway's
+    # address.
     process_ports: tuple[tuple[Protocol, int], ...] = ()
-    # Host ports of such tasks that do not run at present. Another program may have them.
+    # Host ports of process tasks that are not running now. Another program may be using them.
     awaited_ports: tuple[tuple[Protocol, int], ...] = ()
     local_tasks: tuple[TaskAddress, ...] = ()
     clients: dict[str, DnsClient] = {}
 
 
 def slots(endpoints: tuple[Endpoint, ...]) -> tuple[Endpoint, ...]:
-    """Which one each slot of a map is, for a choice by random number: each gets as many as any other, or
-    one more. 12 slots, or 240 for more endpoints than that; of more than 240, the first ones."""
+    """Assign an endpoint to each slot of a map from which the kernel picks at random.
+
+    Slot counts per endpoint differ by at most one. There are 12 slots, or 240 for more than 12
+    endpoints. Endpoints beyond the first 240 get no slot.
+    """
     count = len(endpoints)
     if not count:
         return ()

@@ -1,7 +1,8 @@
-"""Writing at an offset, and the checksums of files.
+"""File checksums and positional writes.
 
-New files have CRC-32C, for which processors have an instruction: a record of 2 KB costs 0.5 µs, not
-2.5. Files of older versions have CRC-32 and can still be read. Only this module imports google_crc32c.
+New files use CRC-32C, which processors support in hardware: a 2 KB record takes 0.5 µs instead of
+2.5 µs. Files from older versions use CRC-32 and remain readable. Only this module imports
+google_crc32c.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections.abc import Callable
 
 import google_crc32c
 
-# (checksum of the bytes before, or 0; more bytes) → checksum of all
+# Takes the checksum so far (0 at the start) and more bytes, and returns the updated checksum.
 Checksum = Callable[[int, bytes], int]
 
 crc32c: Checksum = google_crc32c.extend
@@ -23,7 +24,7 @@ def crc32(before: int, data: bytes) -> int:
 
 
 def write_all(fd: int, data: bytes | memoryview, offset: int) -> None:
-    """Writes all of `data` at `offset`. Raises OSError, perhaps after a part."""
+    """Write all of `data` at `offset`. May raise OSError after a partial write."""
     view = memoryview(data)
     while view:
         written = os.pwrite(fd, view, offset)

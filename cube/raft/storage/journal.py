@@ -1,15 +1,15 @@
-"""The log on disk: entries, term, vote and commit index, in segments that only grow.
+"""The on-disk Raft log: entries, term, vote and commit index in append-only segments.
 
-The library's journal never syncs. It loses entries if it is killed while it compacts, takes a damaged
-record for a command, forgets the vote when a second file is unreadable, crashes on a full disk, never
-shrinks, and believes a commit index beyond its last entry. This one appends batches of records with
-checksums (records.py), starts a new segment when one is full, and deletes segments that a snapshot
-covers.
+The Raft library's journal never syncs. It loses entries if killed during compaction, mistakes a
+damaged record for a command, forgets the vote when a second file is unreadable, crashes on a full
+disk, never shrinks, and trusts a commit index beyond its last entry. This journal appends batches
+of checksummed records (records.py), starts a new segment when one is full, and deletes segments
+covered by a snapshot.
 
-Nothing reaches the disk before sync(), and the caller syncs before it tells anyone. A failed sync sets
-`fault` and calls `on_fault`. All records since the last good sync stay in memory, and retry() writes
-them to a new segment. A file that failed is never synced again: the kernel drops what it could not
-write, and reports success the next time.
+Nothing reaches the disk before sync(), and the caller syncs before acknowledging anything. A failed
+sync sets `fault` and calls `on_fault`. All records since the last successful sync stay in memory,
+and retry() writes them to a new segment. A failed file is never synced again, because the kernel
+drops the pages it could not write and reports success the next time.
 """
 
 from __future__ import annotations
@@ -31,11 +31,12 @@ from cube.raft.storage.records import ENTRY, HARD, RESET, SEGMENT_HEAD_BYTES, TR
 
 logger = logging.getLogger(__name__)
 
-# Small, so that compaction frees space soon; large, so that new files are rare.
+# Small enough that compaction frees space soon, and large enough that new files are rare.
 SEGMENT_BYTES = 8 << 20
-# Zeros written ahead of the records: most syncs then change no metadata, and cost half.
+# Zeros preallocated after the records, so that most syncs change no metadata and take half the
+# time.
 ALLOCATE_BYTES = 256 << 10
-# A full disk counts as usable again when this much fits.
+# A full disk is considered usable again once this many bytes fit.
 RESUME_BYTES = 1 << 20
 _SUFFIX = ".log"
 _HINT = (
@@ -47,24 +48,28 @@ _HINT = (
 class _Segment(msgspec.Struct):
     number: int
     path: Path
-    max_index: int = 0  # of all its entries, also of those that were truncated later
-    size: int = 0  # without the zeros written ahead
+    max_index: int = 0  # highest index written, including truncated entries
+    size: int = 0  # excludes the preallocated zeros
 
 
 class FileJournal:
-    """The library's journal interface (camelCase, positions in the list) on a directory.
+    """A directory-backed implementation of the Raft library's journal interface.
 
-    Invariant: there is an entry, and indexes are consecutive. The first entry is never sent, as only
-    its term is needed: it is entry 1 of a new log, or one that the snapshot covers.
+    That interface uses camelCase names and list positions. The journal always has at least one
+    entry, and indexes are consecutive. The first entry is never sent, because only its term is
+    needed: it is either entry 1 of a new log or covered by the snapshot.
     """
 
     def __init__(self, directory: Path, *, fsync: bool, segment_bytes: int = SEGMENT_BYTES) -> None:
-        """Opens or creates it. Raises BadPacket for damage other than a torn last batch, OSError."""
+        """Open or create the journal.
+
+        Raise BadPacket for any damage other than a torn last batch, and OSError on I/O errors.
+        """
         self._directory = directory
         self._fsync = fsync
         self._segment_bytes = segment_bytes
         self.on_fault: Callable[[], None] = lambda: None
-        self.fault = ""  # why writing fails; empty when all is well
+        self.fault = ""  # reason why writes fail; empty when healthy
         self._entries: list[Entry] = []
         self._term = 0
         self._vote: str | None = None
@@ -74,12 +79,12 @@ class FileJournal:
         self._buffer_max_index = 0
         self._needs_segment = False
         self._is_reset = False  # the next segment replaces all others
-        self._is_closed = True  # a mark proves that the last batch was synced
+        self._is_closed = True  # a later marker proves that the last batch was synced
         self.torn_bytes = 0
         self._segments: list[_Segment] = []
         self._fd = -1
         self._salt = 0
-        self._offset = 0  # of the next batch; everything before it is synced
+        self._offset = 0  # offset of the next batch; all earlier bytes are synced
         self._allocated = 0
         paths = self._find_segments()
         if paths:
@@ -91,10 +96,11 @@ class FileJournal:
             if self.fault:
                 raise OSError(self.fault)
         self.synced_index = self.last_index
-        # Beyond the last entry, new ones would count as committed without a quorum.
+        # With a commit index beyond the last entry, new entries would count as committed without a
+        # quorum.
         self._commit_index = min(self._commit_index, self.last_index)
 
-    # --- what the library calls
+    # -- called by the Raft library ----------------------------------------------------------------
 
     def add(self, command: bytes, idx: int, term: int) -> None:
         assert idx == self.last_index + 1, "a hole in the log"
@@ -115,11 +121,14 @@ class FileJournal:
         return self._commit_index
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:  # noqa: N802, N803
-        """Syncs at once, or sets `fault`: the library sends votes right after."""
+        """Store the term and vote, and sync at once because the library sends votes right after.
+
+        Set `fault` if the sync fails.
+        """
         if (term, votedForNodeId) != (self._term, self._vote):
             assert term >= self._term, "the term never goes back"
             self._term, self._vote = term, votedForNodeId
-            self._buffer.append(self._hard_record())
+            self._buffer.append(self._hard_state_record())
             self.sync()
 
     def getCurrentTerm(self) -> int:  # noqa: N802
@@ -131,15 +140,17 @@ class FileJournal:
     def note_commit_index(self) -> None:
         """Include the commit index in the next sync."""
         if not self.fault and self._commit_index != self._commit_index_written:
-            self._buffer.append(self._hard_record())
+            self._buffer.append(self._hard_state_record())
 
     def onOneSecondTimer(self) -> None:  # noqa: N802
-        """Notes the commit index, which speeds up the next start. If it has not changed, an empty batch
-        proves that the last one was synced."""
+        """Record the commit index, which speeds up the next start.
+
+        If the index is unchanged, write an empty batch to prove that the previous batch was synced.
+        """
         if self.fault:
             return
         if self._commit_index != self._commit_index_written:
-            self._buffer.append(self._hard_record())
+            self._buffer.append(self._hard_state_record())
         elif not self._buffer and not self._is_closed:
             try:
                 self._write_batch([])
@@ -155,7 +166,7 @@ class FileJournal:
             os.close(self._fd)
             self._fd = -1
 
-    # --- what our own overrides call
+    # -- called by Cube's own code -----------------------------------------------------------------
 
     @property
     def first_index(self) -> int:
@@ -167,19 +178,22 @@ class FileJournal:
 
     @property
     def bytes_on_disk(self) -> int:
-        """Size of all segments, without zeros written ahead."""
+        """Return the total size of all segments, excluding preallocated zeros."""
         return sum(segment.size for segment in self._segments)
 
     def term_at(self, index: int) -> int:
         return self._entries[index - self.first_index][2]
 
     def entries(self) -> Sequence[Entry]:
-        """All entries, oldest first. The list is the journal's own: it grows, is cut at its uncommitted
-        end, or is replaced as a whole."""
+        """Return all entries, oldest first.
+
+        The list is not a copy. The journal may append to it, truncate its uncommitted tail, or
+        switch to a new list.
+        """
         return self._entries
 
     def entries_from(self, index: int, count_max: int, bytes_max: int) -> list[Entry]:
-        """Entries from `index` on, up to `bytes_max`, but at least one if there is one."""
+        """Return entries from `index` on, up to the given limits but at least one if any exist."""
         position = index - self.first_index
         assert position >= 0
         found: list[Entry] = []
@@ -192,22 +206,24 @@ class FileJournal:
         return found
 
     def truncate_from(self, index: int) -> None:
-        """Removes the entries at `index` and above."""
+        """Remove the entries at `index` and above."""
         assert self.first_index < index
         del self._entries[index - self.first_index :]
         self.synced_index = min(self.synced_index, index - 1)
         self._buffer.append(records.encode_record(TRUNCATE, index, 0, b""))
 
     def trim_to(self, index: int) -> None:
-        """Makes `index` the first entry, and deletes segments that are no longer needed. A kill may
-        leave more, never less."""
+        """Make `index` the first entry and delete the segments that are no longer needed.
+
+        A crash may leave extra segments behind, but never too few.
+        """
         assert self.first_index <= index <= self.last_index
         self._entries = self._entries[index - self.first_index :]
         while len(self._segments) > 1 and self._segments[0].max_index < index:
             self._drop_oldest()
 
     def reset(self, index: int, term: int) -> None:
-        """Drops all entries: the log continues after a snapshot that ends at (index, term)."""
+        """Drop all entries and continue the log after a snapshot that ends at (index, term)."""
         self._entries = [(NO_OP, index, term)]
         self._commit_index = max(self._commit_index, index)
         self.synced_index = 0
@@ -217,8 +233,11 @@ class FileJournal:
         self.sync()
 
     def sync(self) -> None:
-        """Writes everything so far to the disk (without fsync: to the file), or sets `fault`. Then
-        nobody may be told of entries since the last good sync."""
+        """Flush the buffered records to disk (or only to the file, if fsync is off).
+
+        On failure, set `fault`. Entries added since the last successful sync must then not be
+        acknowledged.
+        """
         if not self._buffer or self.fault:
             return
         try:
@@ -235,14 +254,14 @@ class FileJournal:
         self._on_synced()
 
     def fail(self, error: OSError) -> None:
-        """Stops writing until retry() succeeds."""
+        """Record a disk fault and stop writing until retry() succeeds."""
         if not self.fault:
             self.fault = f"disk: {error.strerror or error}"
             logger.error("raft_disk_failed error=%s directory=%s", error, self._directory)
             self.on_fault()
 
     def retry(self) -> bool:
-        """Tries to write again. True when everything is on the disk."""
+        """Try to write again after a fault. Return True if everything is now on disk."""
         if self.fault:
             try:
                 self._start_segment(RESUME_BYTES)
@@ -254,14 +273,14 @@ class FileJournal:
             logger.warning("raft_disk_is_back directory=%s", self._directory)
         return True
 
-    # --- the files
+    # -- file handling -----------------------------------------------------------------------------
 
     def _on_synced(self) -> None:
         self._buffer.clear()
         self.synced_index = self.last_index
         self._is_closed = False
 
-    def _hard_record(self) -> bytes:
+    def _hard_state_record(self) -> bytes:
         self._commit_index_written = self._commit_index
         vote = (self._vote or "").encode()
         return records.encode_record(HARD, self._commit_index, self._term, vote)
@@ -269,46 +288,50 @@ class FileJournal:
     def _write_batch(self, batch: list[bytes]) -> None:
         data = records.encode_batch(self._salt, self._offset, batch)
         write_all(self._fd, data, self._offset)
-        # After a failed sync the offset is too high. It does not matter: this file gets no more data,
-        # and the next one says how much of it counts.
+        # After a failed sync, the offset is too high. That is harmless, because this file receives
+        # no more data and the next segment records its valid length.
         self._offset += len(data)
         segment = self._segments[-1]
         segment.max_index = max(segment.max_index, self._buffer_max_index)
 
     def _allocate_ahead(self) -> None:
-        """After a good sync: notes the segment's size, and writes zeros for the next records."""
+        """Record the segment's size after a successful sync, and preallocate zeros."""
         self._segments[-1].size = self._offset
         if self._fsync and self._offset + ALLOCATE_BYTES // 4 > self._allocated:
             start = max(self._offset, self._allocated)
             try:
                 write_all(self._fd, bytes(ALLOCATE_BYTES), start)
             except OSError:
-                logger.debug("raft_disk_is_nearly_full")  # the next batch may fit
+                logger.debug("raft_disk_is_nearly_full")  # the next batch may still fit
             self._allocated = start + ALLOCATE_BYTES
 
     def _start_segment(self, allocate_bytes: int) -> None:
-        """Starts a new file with term, vote and all buffered records. Raises OSError, and changes nothing
-        then."""
+        """Start a new segment file with the term, the vote and all buffered records.
+
+        If this raises OSError, nothing has changed.
+        """
         previous = self._segments[-1] if self._segments else None
         number = previous.number + 1 if previous else 1
         salt = int.from_bytes(os.urandom(8), "little")
         head = records.SegmentHead(number, salt, previous.size if previous else 0)
-        batch = records.encode_batch(salt, SEGMENT_HEAD_BYTES, [self._hard_record(), *self._buffer])
+        batch = records.encode_batch(
+            salt, SEGMENT_HEAD_BYTES, [self._hard_state_record(), *self._buffer]
+        )
         data = records.encode_head(head) + batch
         path = self._directory / f"{number:010d}{_SUFFIX}"
-        fresh = path.with_suffix(".new")
-        fd = os.open(fresh, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+        temp_path = path.with_suffix(".new")
+        fd = os.open(temp_path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         try:
             zeros = bytes(allocate_bytes) if self._fsync else b""
             write_all(fd, data + zeros, 0)
             if self._fsync:
                 os.fsync(fd)
-            os.rename(fresh, path)
+            os.rename(temp_path, path)
             if self._fsync:
                 sync_path(self._directory)
         except OSError:
             os.close(fd)
-            fresh.unlink(missing_ok=True)
+            temp_path.unlink(missing_ok=True)
             raise
         if self._fd >= 0:
             os.close(self._fd)
@@ -322,7 +345,10 @@ class FileJournal:
         self._needs_segment = self._is_reset = False
 
     def _drop_oldest(self) -> None:
-        """Oldest first, so that no gap appears if a power failure undoes the latest deletions."""
+        """Delete the oldest segment.
+
+        Deleting in this order leaves no gap if a power failure undoes the latest deletions.
+        """
         segment = self._segments.pop(0)
         try:
             segment.path.unlink(missing_ok=True)
@@ -330,7 +356,7 @@ class FileJournal:
             logger.warning("raft_segment_stays path=%s error=%s", segment.path, error)
 
     def _find_segments(self) -> list[tuple[int, Path]]:
-        """Oldest first. Deletes files that a kill has left unfinished."""
+        """Delete unfinished files left by a crash and return the segments, oldest first."""
         self._directory.mkdir(exist_ok=True, mode=0o700)
         for path in self._directory.glob("*.new"):
             path.unlink()
@@ -346,7 +372,7 @@ class FileJournal:
                 if heads[-1].number != number:
                     raise records.Damage(0, f"it is number {heads[-1].number} by its header")
             except records.Damage as damage:
-                raise _refusal(path, damage) from None
+                raise _damage_error(path, damage) from None
         tail: records.Tail | None = None
         for position, (number, path) in enumerate(paths):
             is_last = position == len(paths) - 1
@@ -355,7 +381,7 @@ class FileJournal:
             try:
                 tail = self._replay_segment(contents[position], heads[position], limit)
             except records.Damage as damage:
-                raise _refusal(path, damage) from None
+                raise _damage_error(path, damage) from None
         assert tail is not None
         self._reopen(contents[-1], heads[-1], tail)
 
@@ -387,10 +413,10 @@ class FileJournal:
         raise AssertionError("the tail comes last")
 
     def _reopen(self, data: bytes, head: records.SegmentHead, tail: records.Tail) -> None:
-        """Prepares the newest segment for new records, and writes its last batch again.
+        """Prepare the newest segment for appending, and rewrite its last batch.
 
-        A killed process may have left that batch in the page cache only. If its sync had failed, the kernel
-        believes that it is on the disk.
+        A killed process may have left that batch only in the page cache. If its sync failed, the
+        kernel wrongly considers the batch written.
         """
         self.torn_bytes = tail.torn_bytes
         self._salt, self._offset = head.salt, tail.end
@@ -404,18 +430,19 @@ class FileJournal:
             os.fsync(self._fd)
         self._is_closed = False
         if not head.is_appendable:
-            # By sync(), which does not raise: a full disk must not prevent the start.
+            # Leave the new segment to sync(), which never raises, because a full disk must not
+            # prevent startup.
             self._needs_segment = True
-            self._buffer.append(self._hard_record())
+            self._buffer.append(self._hard_state_record())
             self.sync()
 
 
 def find_segments(directory: Path) -> list[tuple[int, Path]]:
-    """The segments after the last gap, oldest first.
+    """Return the segments after the last gap in the numbering, oldest first.
 
-    Segments are deleted oldest first, so a gap means that the file system has forgotten a deletion.
-    Segments before it were covered by a snapshot; opening the log checks that the snapshot reaches that
-    far.
+    Segments are deleted oldest first, so a gap means that the file system lost a deletion. A
+    snapshot covered the segments before the gap; opening the log verifies that the snapshot reaches
+    that far.
     """
     found: list[tuple[int, Path]] = []
     for path in sorted(directory.glob(f"*{_SUFFIX}")):
@@ -427,5 +454,5 @@ def find_segments(directory: Path) -> list[tuple[int, Path]]:
     return found
 
 
-def _refusal(path: Path, damage: records.Damage) -> BadPacket:
+def _damage_error(path: Path, damage: records.Damage) -> BadPacket:
     return BadPacket(f"{path} is damaged at byte {damage.offset}: {damage}; {_HINT}")

@@ -1,16 +1,19 @@
-"""The format of the log's segment files. Pure.
+"""Encode and decode the log's segment files, without doing any I/O.
 
-A segment is a header followed by batches. A batch is what one sync writes: a mark, then records. A mark is
-written only after everything before it was synced. So a mark tells two kinds of damage apart:
+A segment is a header followed by batches. Each sync writes one batch: a marker followed by records.
+A marker is written only after everything before it was synced, so markers distinguish two kinds of
+damage:
 
-- After the last whole mark, anything may be missing: the power failed before the sync was over. Nobody was
-  told of these records, so the whole batch is dropped.
-- Before a whole mark, everything was on the disk and may have been acknowledged. Damage there is an error.
+- After the last intact marker, anything may be missing because the power failed during the sync.
+  These records were never acknowledged, so the whole batch is dropped.
+- Before an intact marker, everything was on disk and may have been acknowledged. Damage there is an
+  error.
 
-A mark has its own offset and the segment's random salt, so neither a command nor an older file can contain
-one. When the log is quiet, an empty batch covers the last records.
+A marker contains its own offset and the segment's random salt, so neither a command nor an older
+file can contain a valid one. When the log is idle, an empty batch is written to confirm the last
+records.
 
-This is version 3. Version 2, with CRC-32 in place of CRC-32C, can still be read.
+This is format version 3. Version 2, which uses CRC-32 instead of CRC-32C, is still readable.
 """
 
 from __future__ import annotations
@@ -28,26 +31,30 @@ _SEGMENT = struct.Struct("<8sIQQQ")  # magic, checksum of the rest, number, salt
 _SEGMENT_REST = struct.Struct("<QQQ")
 SEGMENT_HEAD_BYTES = _SEGMENT.size
 _MARK_MAGIC = b"\xc5\xbeMk"
-_MARK = struct.Struct("<4sIQQI")  # magic, checksum of the rest, salt, offset, bytes of the records
+_MARK = struct.Struct("<4sIQQI")  # magic, checksum of the rest, salt, offset, length of the records
 _MARK_REST = struct.Struct("<QQI")
-_RECORD = struct.Struct("<IIBQQ")  # bytes of the body, its checksum; the body: type, index, term
-_CHECKED_FROM = 8  # where in a record its body starts
-_FIXED = struct.Struct("<BQQ")  # what every body begins with
-# More than an entry of 1 MiB and its head: a longer record is damaged.
+# body length, body checksum, then the start of the body: type, index, term
+_RECORD = struct.Struct("<IIBQQ")
+_BODY_OFFSET = 8  # offset of the body within a record
+_FIXED = struct.Struct("<BQQ")  # fixed prefix of every record body
+# Larger than a 1 MiB entry plus its header, so any longer record must be damaged.
 RECORD_BYTES_MAX = 4 << 20
 
-ENTRY = 1  # data: the command
-TRUNCATE = 2  # entries at `index` and above are gone
-HARD = 3  # `index` is the commit index, data the address voted for in `term`
-RESET = 4  # the log starts behind (index, term) and holds nothing else
+ENTRY = 1  # the record's data is the command
+TRUNCATE = 2  # removes the entries at `index` and above
+HARD = 3  # `index` is the commit index; the data is the address voted for in `term`
+RESET = 4  # empties the log, which continues after (index, term)
 
 # type, index, term, data
 Record = tuple[int, int, int, bytes]
 
 
 class SegmentHead(msgspec.Struct, frozen=True):
-    """`previous_bytes`: the valid length of the segment before this one; a sync of the rest failed.
-    `is_appendable`: false for segments of an older version."""
+    """The header of a segment file.
+
+    `previous_bytes` is the valid length of the previous segment; any bytes beyond it failed to
+    sync. `is_appendable` is False for segments in an older format.
+    """
 
     number: int
     salt: int
@@ -56,7 +63,7 @@ class SegmentHead(msgspec.Struct, frozen=True):
 
 
 class Damage(Exception):
-    """Synced bytes have changed; `offset` is the first of them."""
+    """Raised when synced bytes are corrupt. `offset` is the position of the first such byte."""
 
     def __init__(self, offset: int, problem: str) -> None:
         super().__init__(problem)
@@ -64,7 +71,11 @@ class Damage(Exception):
 
 
 class Tail(msgspec.Struct, frozen=True):
-    """The end of the whole batches, the start of the last one, and the bytes of a torn one after it."""
+    """The end of a segment's valid data.
+
+    `end` is where the complete batches end, `last_batch` is where the last of them starts, and
+    `torn_bytes` is the size of a torn batch after it.
+    """
 
     end: int
     last_batch: int
@@ -77,7 +88,7 @@ def encode_head(head: SegmentHead) -> bytes:
 
 
 def decode_head(data: bytes) -> SegmentHead:
-    """Raises Damage."""
+    """Decode a segment header. Raise Damage if it is invalid."""
     if len(data) < _SEGMENT.size or data[: len(MAGIC)] not in _CHECKSUMS:
         raise Damage(0, "it does not begin like a segment of this version or the one before it")
     magic, checksum, number, salt, previous_bytes = _SEGMENT.unpack_from(data)
@@ -92,22 +103,22 @@ def encode_record(kind: int, index: int, term: int, data: bytes) -> bytes:
 
 
 def encode_batch(salt: int, offset: int, records: Iterable[bytes]) -> bytes:
-    """The batch to write at `offset`."""
+    """Encode `records` as a batch to be written at `offset`."""
     data = b"".join(records)
     rest = _MARK_REST.pack(salt, offset, len(data))
     return _MARK_MAGIC + struct.pack("<I", crc32c(0, rest)) + rest + data
 
 
 def read_records(data: bytes, salt: int, limit: int | None) -> Iterator[Record | Tail]:
-    """Yields all records of a segment's whole batches, then its Tail. `data` is the file, with a valid
-    head.
+    """Yield the records of a segment's complete batches, followed by its Tail.
 
-    `limit` is its valid length, if a later segment says so: then all of that must be whole. A batch
-    counts as a whole or not at all. Raises Damage.
+    `data` is the whole file and must have a valid header. `limit` is the valid length recorded by
+    the next segment, if any; everything up to it must be intact, or Damage is raised. A batch is
+    either read entirely or not at all.
     """
     checksum = _CHECKSUMS[data[: len(MAGIC)]]
     offset, last_batch = SEGMENT_HEAD_BYTES, 0
-    bad = offset  # the first byte after all whole records
+    bad = offset  # first byte after the intact records
     size = len(data) if limit is None else limit
     if size > len(data):
         raise Damage(len(data), f"it ends here, and should have {size} bytes")
@@ -124,7 +135,7 @@ def read_records(data: bytes, salt: int, limit: int | None) -> Iterator[Record |
     elif bad != limit:
         raise Damage(bad, f"the next segment shows that it was whole up to {limit}")
     if last_batch == 0:
-        # A segment gets its name after its first batch is synced.
+        # A segment file gets its final name only after its first batch is synced.
         raise Damage(offset, "its first batch is not whole")
     yield Tail(offset, last_batch, 0 if limit is not None else len(data[offset:].rstrip(b"\0")))
 
@@ -132,7 +143,7 @@ def read_records(data: bytes, salt: int, limit: int | None) -> Iterator[Record |
 def _batch_at(
     data: bytes, offset: int, length: int, size: int, checksum: Checksum
 ) -> tuple[list[Record], int | None]:
-    """The records of a batch, and the offset of the first damaged one."""
+    """Return the records of a batch and the offset of the first damaged record, if any."""
     batch: list[Record] = []
     end = offset + length
     while offset < end:
@@ -145,7 +156,7 @@ def _batch_at(
 
 
 def _expect_torn(data: bytes, salt: int, end: int, checksum: Checksum) -> None:
-    """Raises Damage if a later mark shows that the bytes at `end` were synced."""
+    """Raise Damage if a later marker shows that the bytes at `end` were synced."""
     later = data.find(_MARK_MAGIC, end)
     while later >= 0:
         if _mark_at(data, later, salt, checksum) is not None:
@@ -154,22 +165,22 @@ def _expect_torn(data: bytes, salt: int, end: int, checksum: Checksum) -> None:
 
 
 def _mark_at(data: bytes, offset: int, salt: int, checksum: Checksum) -> int | None:
-    """The length of the records after the mark at `offset`; None without a whole mark."""
+    """Return the length of the records after the marker at `offset`, or None if it is invalid."""
     if len(data) - offset < _MARK.size or data[offset : offset + 4] != _MARK_MAGIC:
         return None
     _, expected, found_salt, found_offset, length = _MARK.unpack_from(data, offset)
     if (found_salt, found_offset) != (salt, offset):
         return None
-    whole = checksum(0, data[offset + 8 : offset + _MARK.size]) == expected
-    return int(length) if whole else None
+    is_intact = checksum(0, data[offset + 8 : offset + _MARK.size]) == expected
+    return int(length) if is_intact else None
 
 
 def _record_at(data: bytes, offset: int, end: int, checksum: Checksum) -> tuple[Record | None, int]:
-    """The record at `offset`, None if it is damaged, and its end."""
+    """Return the record at `offset` (None if it is damaged) and the offset of its end."""
     if end - offset < _RECORD.size:
         return None, offset
     length, expected, kind, index, term = _RECORD.unpack_from(data, offset)
-    start = offset + _CHECKED_FROM
+    start = offset + _BODY_OFFSET
     following = start + length
     if not _FIXED.size <= length <= RECORD_BYTES_MAX or following > end:
         return None, offset

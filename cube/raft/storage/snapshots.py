@@ -1,11 +1,12 @@
-"""The snapshot file: writing, sending and receiving it.
+"""Write, send and receive the Raft snapshot file.
 
-A snapshot has the index and term of its last entry and the voters of that time, so it forms a unit with
-the journal after it. A new one replaces the old one by a rename, and only then is the journal trimmed.
-So a kill at any moment leaves more journal than needed, never less.
+A snapshot stores the index and term of its last entry and the voters at that point, so it forms a
+unit with the journal that follows it. A new snapshot replaces the old one by a rename, and only
+then is the journal trimmed. A crash may therefore leave more of the journal than needed, but never
+less.
 
-The library's serializer uses pickles, takes a half-received file for a whole one, and lets a late
-snapshot of its own overwrite a newer received one.
+The Raft library's serializer is not used because it relies on pickle, mistakes a partly received
+file for a complete one, and lets a slow local snapshot overwrite a newer received one.
 """
 
 from __future__ import annotations
@@ -29,23 +30,23 @@ from cube.raft.storage.files import Checksum, crc32, crc32c
 logger = logging.getLogger(__name__)
 
 MAGIC = b"CUBESNP2"
-# Version 1 is read, too.
+# Format version 1 is still readable.
 _CHECKSUMS: dict[bytes, Checksum] = {MAGIC: crc32c, b"CUBESNP1": crc32}
-_HEAD = struct.Struct("<II")  # checksum of all that follows, bytes of the header
+_HEAD = struct.Struct("<II")  # checksum of the rest of the file, header length
 WRITE_BYTES = READ_BYTES = 256 << 10
-# Synced in portions: one large sync at the end would delay the journal's.
+# Sync in increments, because one large sync at the end would delay the journal's syncs.
 SYNC_BYTES = 1 << 20
-# Between two slices of the encoding, so that the Raft thread and the event loop get the interpreter.
+# Pause between encoded slices, so that the Raft thread and the event loop can take the GIL.
 ENCODING_PAUSE_S = 0.0005
-# Before the next attempt after a failure: the disk is full, or the encoding has a bug.
+# Delay before retrying a failed snapshot (a full disk, or a bug in the encoder).
 RETRY_S = 10.0
 CHUNK_BYTES = 256 << 10
-# In one answer to a learner.
+# Maximum snapshot bytes in one reply to a learner.
 PIECE_BYTES = 1 << 20
-# The newest snapshot, and older ones that slow learners have not finished.
+# Limit on open files: the newest snapshot plus older ones that slow learners are still reading.
 PIECES_OPEN_MAX = 4
 PIECES_IDLE_S = 60.0
-# A peer's mistake must not fill the disk.
+# Keeps a faulty peer from filling the disk.
 SNAPSHOT_BYTES_MAX = 4 << 30
 
 
@@ -62,7 +63,10 @@ class _Sending(msgspec.Struct):
 
 
 class SnapshotStore:
-    """`snapshot` in the data directory. Belongs to the Raft thread; only the encoding runs on another."""
+    """The manager of the `snapshot` file in the data directory.
+
+    The Raft thread owns this object; only the encoding runs on another thread.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / "snapshot"
@@ -88,22 +92,27 @@ class SnapshotStore:
 
     @property
     def index(self) -> int:
-        """The last index that the snapshot covers; 0 without one."""
+        """Return the last index that the snapshot covers, or 0 if there is no snapshot."""
         return self.header.index if self.header is not None else 0
 
     def load(self) -> bytes | None:
-        """Reads `header`, and returns the replica's bytes; None without a snapshot. Raises BadPacket for a
-        damaged file: the journal is useless without it."""
+        """Load `header` and return the replica's bytes, or None if there is no snapshot.
+
+        Raise BadPacket if the file is damaged, because the journal is useless without it.
+        """
         if not self._path.exists():
             return None
         self.header, data = read_snapshot(self._path)
         return data
 
     def open_data(self) -> BinaryIO:
-        """The replica's bytes of the present snapshot, even if it is replaced meanwhile. Raises OSError."""
+        """Open the current snapshot, positioned at the replica's bytes.
+
+        The file stays readable even if the snapshot is replaced. May raise OSError.
+        """
         return _open_data(self._path)
 
-    # --- making one
+    # -- creating a snapshot -----------------------------------------------------------------------
 
     def start_encoding(
         self,
@@ -111,8 +120,11 @@ class SnapshotStore:
         encode: Callable[[], Iterator[bytes]],
         on_end: Callable[[], None],
     ) -> None:
-        """Runs `encode` on a thread and writes its result beside the present snapshot; then `on_end`, also
-        on that thread. finish() comes next. One at a time."""
+        """Run `encode` on a new thread and write its output next to the current snapshot.
+
+        That thread then calls `on_end`, after which the caller should call finish(). Only one
+        encoding may run at a time.
+        """
         assert self._encoder is None
         self._encoded = None
         self._encoder = threading.Thread(
@@ -124,8 +136,11 @@ class SnapshotStore:
         self._encoder.start()
 
     def finish(self) -> SnapshotHeader | None:
-        """Puts the new snapshot in place and returns its header. None while the thread works, and when it
-        failed or came too late. Raises OSError."""
+        """Install the newly encoded snapshot and return its header.
+
+        Return None if the encoding is still running, has failed or is already outdated. May raise
+        OSError.
+        """
         encoder, encoded = self._encoder, self._encoded
         if encoder is None or encoded is None:
             return None
@@ -139,7 +154,7 @@ class SnapshotStore:
         if encoded.index <= self.index:
             self._encoding_path.unlink(missing_ok=True)
             return None
-        self._replace_by(self._encoding_path, encoded)
+        self._replace_with(self._encoding_path, encoded)
         return encoded
 
     def _encode(
@@ -155,10 +170,13 @@ class SnapshotStore:
             self._encoded = error
         on_end()
 
-    # --- sending it
+    # -- sending a snapshot ------------------------------------------------------------------------
 
     def next_chunk(self, receiver: str) -> tuple[bytes, int, bool] | None:
-        """The next (bytes, offset, is_last) for this receiver; None without a snapshot. Raises OSError."""
+        """Return the next (bytes, offset, is_last) for `receiver`, or None without a snapshot.
+
+        May raise OSError.
+        """
         sending = self._sending.get(receiver)
         if sending is None:
             if self.header is None:
@@ -182,12 +200,14 @@ class SnapshotStore:
         if sending is not None:
             sending.file.close()
 
-    # --- receiving one
+    # -- receiving a snapshot ----------------------------------------------------------------------
 
     def receive(self, sender: str, chunk: list[object]) -> int | None:
-        """Returns the index of the snapshot that this chunk completes, else None, and puts it in place
-        if it is ahead of the present one. After a chunk out of order or a damaged file the sender
-        starts over. Raises OSError."""
+        """Store a chunk. Return the snapshot's index if it is now complete, otherwise None.
+
+        A complete snapshot replaces the current one if it is newer. After an out-of-order chunk or
+        a damaged file, the sender starts over. May raise OSError.
+        """
         if not chunk:
             return None
         data, offset, is_last = chunk
@@ -219,31 +239,35 @@ class SnapshotStore:
             logger.warning("raft_snapshot_refused from=%s error=%s", sender, error)
             return None
         if header.index > self.index:
-            self._replace_by(self._receiving_path, header)
+            self._replace_with(self._receiving_path, header)
         return header.index
 
     def received_bytes(self, sender: str) -> int:
-        """Received so far of a snapshot from `sender`."""
+        """Return the number of snapshot bytes received so far from `sender`."""
         file = self._receiving
         return file.tell() if file is not None and self._receiving_from == sender else 0
 
     def close(self) -> None:
-        """Waits for the encoding thread."""
+        """Wait for the encoding thread and close all open files."""
         if self._encoder is not None:
-            self._encoder.join()  # its file is ignored at the next start
+            self._encoder.join()  # its output is ignored at the next start
         self.stop_receiving()
         for receiver in list(self._sending):
             self.cancel_sending(receiver)
 
     def stop_receiving(self) -> None:
-        """Drops a half-received snapshot; the sender starts over."""
+        """Discard a partly received snapshot. The sender will start over."""
         if self._receiving is not None:
             self._receiving.close()
             self._receiving = None
 
-    def _replace_by(self, path: Path, header: SnapshotHeader) -> None:
-        """Raises OSError; the journal must not be trimmed then."""
-        # The last one to close a large deleted file waits until its blocks are free. So a thread does that.
+    def _replace_with(self, path: Path, header: SnapshotHeader) -> None:
+        """Replace the current snapshot with the file at `path`.
+
+        If this raises OSError, the journal must not be trimmed.
+        """
+        # The final close of a large deleted file blocks until its disk space is freed, so do it on
+        # another thread.
         previous = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC) if self.header else None
         try:
             os.rename(path, self._path)
@@ -254,27 +278,32 @@ class SnapshotStore:
         sync_path(self._path.parent)
 
 
-class _Open(msgspec.Struct):
+class _OpenSnapshot(msgspec.Struct):
     fd: int
     size: int
     used_at: float
 
 
 class SnapshotPieces:
-    """Reads pieces of the snapshot for learners, on other threads, one call at a time. A file stays
-    open while a learner asks for more of it, so a slow one gets the whole file even if it is
-    replaced."""
+    """A reader that serves the snapshot to learners in pieces.
+
+    It is called from other threads, one call at a time. A file stays open while a learner keeps
+    reading it, so a slow learner gets the whole file even if it is replaced.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._open: dict[int, _Open] = {}
+        self._open: dict[int, _OpenSnapshot] = {}
 
     def has(self, index: int) -> bool:
         return index in self._open
 
     def read(self, index: int, offset: int) -> tuple[int, int, bytes, bool]:
-        """Returns (index, offset, data, is_last): the piece at `offset` of the snapshot at `index`, or the
-        first piece of the newest one. Raises OSError, BadPacket."""
+        """Return (index, offset, data, is_last) for a piece of the snapshot at `index`.
+
+        If that piece is unavailable, return the first piece of the newest snapshot. May raise
+        OSError or BadPacket.
+        """
         self._expire()
         if index not in self._open or offset > self._open[index].size:
             index, offset = self._open_newest(), 0
@@ -293,21 +322,21 @@ class SnapshotPieces:
             index = _read_header(fd, self._path).index
             if index not in self._open:
                 size = os.fstat(fd).st_size
-                self._open[index] = _Open(os.dup(fd), size, monotonic())
+                self._open[index] = _OpenSnapshot(os.dup(fd), size, monotonic())
         finally:
             os.close(fd)
         return index
 
     def _expire(self) -> None:
         oldest_first = sorted(self._open, key=lambda index: self._open[index].used_at)
-        spare = len(oldest_first) - PIECES_OPEN_MAX + 1
+        excess = len(oldest_first) - PIECES_OPEN_MAX + 1
         for place, index in enumerate(oldest_first):
-            if place < spare or monotonic() - self._open[index].used_at > PIECES_IDLE_S:
+            if place < excess or monotonic() - self._open[index].used_at > PIECES_IDLE_S:
                 os.close(self._open.pop(index).fd)
 
 
 def _read_header(fd: int, path: Path) -> SnapshotHeader:
-    """Does not check the file: the receiver does."""
+    """Read a snapshot's header without verifying the checksum, which the receiver does."""
     raw = os.pread(fd, len(MAGIC) + _HEAD.size, 0)
     if len(raw) < len(MAGIC) + _HEAD.size or raw[: len(MAGIC)] not in _CHECKSUMS:
         raise BadPacket(f"{path} is not a snapshot of this version or the one before it")
@@ -319,7 +348,7 @@ def _read_header(fd: int, path: Path) -> SnapshotHeader:
 
 
 def write_snapshot(path: Path, header: SnapshotHeader, slices: Iterator[bytes]) -> None:
-    """Writes and syncs the file, but not its directory entry. Raises OSError."""
+    """Write and sync a snapshot file, but not its directory entry. May raise OSError."""
     head = msgspec.msgpack.encode(header)
     checksum = crc32c(0, head)
     with path.open("wb", buffering=WRITE_BYTES) as file:
@@ -340,7 +369,7 @@ def write_snapshot(path: Path, header: SnapshotHeader, slices: Iterator[bytes]) 
 
 
 def read_snapshot(path: Path) -> tuple[SnapshotHeader, bytes]:
-    """Raises BadPacket for a damaged file, OSError."""
+    """Return a snapshot's header and data. Raise BadPacket if damaged, OSError if unreadable."""
     header = check_snapshot(path)
     with _open_data(path) as file:
         return header, file.read()
@@ -354,7 +383,7 @@ def _open_data(path: Path) -> BinaryIO:
 
 
 def check_snapshot(path: Path) -> SnapshotHeader:
-    """The header of a whole and undamaged snapshot. Raises BadPacket, OSError."""
+    """Verify a snapshot file and return its header. May raise BadPacket or OSError."""
     with path.open("rb") as file:
         start = file.read(len(MAGIC) + _HEAD.size)
         if len(start) < len(MAGIC) + _HEAD.size or start[: len(MAGIC)] not in _CHECKSUMS:

@@ -1,5 +1,8 @@
-"""Connections between members. This member dials a Link and only sends on it. A peer has dialled an
-Inbound, and this member only reads from it."""
+"""One-way connections between Raft members.
+
+A Link is dialled by this member and only used for sending. An Inbound is dialled by a peer and only
+used for receiving.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +26,9 @@ from cube.raft.library import (
 )
 from cube.raft.transport import wire
 from cube.raft.transport.peer_tls import PeerTls, admit
-from cube.raft.transport.sockets import Find, Resolver, began_at, is_loopback, tune
+from cube.raft.transport.sockets import AddressFinder, Resolver, is_loopback, original_address, tune
 from cube.raft.transport.streams import (
-    STRANGER_RECEIVE_BYTES,
+    UNAUTHENTICATED_RECEIVE_BYTES,
     PlainStream,
     Stream,
     TlsStream,
@@ -33,31 +36,31 @@ from cube.raft.transport.streams import (
 
 logger = logging.getLogger(__name__)
 
-# A peer that reads too slowly is disconnected beyond this. It catches up after it has reconnected.
+# A slow peer is disconnected once this many bytes are queued. It catches up after reconnecting.
 PENDING_BYTES_MAX = 64 << 20
-# Fewer bytes wait for the next flush(), and leave together.
+# Smaller amounts are buffered and sent together by the next flush().
 FLUSH_AT_BYTES = 64 << 10
 DIAL_RETRY_MIN_S = 0.03
 DIAL_RETRY_MAX_S = 0.5
 DIAL_TIMEOUT_S = 2.0
-# While a host name is looked up.
+# Polling interval while a host name is being resolved.
 NAME_RETRY_S = 0.02
 HANDSHAKE_TIMEOUT_S = 3.0
-# If it lasted less, the peer has probably refused it: the pause before the next dial grows.
-STEADY_S = 1.0
-# For handshake and hello, after accept().
+# A shorter-lived connection was probably rejected by the peer, so the redial delay keeps growing.
+STABLE_CONNECTION_S = 1.0
+# Time allowed for the handshake and the hello message after accept().
 HELLO_DEADLINE_S = 3.0
-# In one go, so that a busy peer does not starve the others.
+# Limit per poll event, so that a busy peer does not starve the others.
 RECEIVE_BYTES_PER_EVENT_MAX = 2 << 20
 
 
 class Owner(Protocol):
-    """What connections ask of the transport, and tell it."""
+    """The services and callbacks that the transport provides to its connections."""
 
     tls: PeerTls | None
     poller: Poller
     resolver: Resolver
-    find: Find
+    find: AddressFinder
     on_peer_up: Callable[[Peer], None]
     on_peer_down: Callable[[Peer], None]
 
@@ -72,7 +75,10 @@ class Owner(Protocol):
 
 
 class Link:
-    """`node_id` comes from the peer's certificate; None before the handshake, and without TLS."""
+    """An outgoing connection to a peer, which reconnects automatically.
+
+    `node_id` comes from the peer's certificate. It is None before the handshake and without TLS.
+    """
 
     def __init__(self, owner: Owner, peer: Peer, *, is_guest: bool) -> None:
         self._owner = owner
@@ -82,9 +88,9 @@ class Link:
         self.node_id: NodeId | None = None
         self.is_up = False
         self.next_dial = monotonic()
-        self._place = ""  # its last known address
+        self._known_address = ""  # the peer's last known address
         self._dialled = ""
-        self._misses = 0  # failed dials since then
+        self._misses = 0  # failed dials since that address was set
         self._up_at = 0.0
         self._dial_retry = DIAL_RETRY_MIN_S
         self._dial_deadline = 0.0
@@ -93,7 +99,7 @@ class Link:
 
     @property
     def pending_bytes(self) -> int:
-        """Sent, but still waiting for the socket."""
+        """Return the number of bytes that are queued but not yet written to the socket."""
         return self.stream.pending_bytes if self.stream is not None else 0
 
     def next_wake(self) -> float:
@@ -101,19 +107,24 @@ class Link:
             return self.next_dial
         return float("inf") if self.is_up else self._dial_deadline
 
-    def note_place(self, place: str) -> None:
-        """The peer has told its address: dial it now, not at the next retry."""
+    def set_peer_address(self, place: str) -> None:
+        """Record the address that the peer announced, and dial it without waiting for a retry."""
         if self.sock is not None and self._dialled != place:
             self.close()
-        self._place, self._misses = place, 0
+        self._known_address, self._misses = place, 0
         if self.sock is None:
             self.next_dial = monotonic()
 
-    def _next_place(self) -> str:
-        """Tries all known addresses in turn, as any may be out of date. The handshake, or the hello, shows
-        whether the peer is there."""
+    def _next_address(self) -> str:
+        """Return the next address to dial.
+
+        All known addresses are tried in turn, because any of them may be stale. The handshake or
+        the hello message shows whether the right peer is there.
+        """
         peer = self.peer.id
-        places = dict.fromkeys((self._place, *self._owner.find(peer), began_at(peer)))
+        places = dict.fromkeys(
+            (self._known_address, *self._owner.find(peer), original_address(peer))
+        )
         places.pop("", None)
         return list(places)[self._misses % len(places)]
 
@@ -124,7 +135,7 @@ class Link:
             self.close()
 
     def send(self, frame: bytes) -> bool:
-        """Sends `frame` with the next flush(), or before. False when it is certainly not sent."""
+        """Send `frame` by the next flush() at the latest. Return False if it was certainly not sent."""
         if not self.is_up:
             return False
         assert self.stream is not None
@@ -141,10 +152,10 @@ class Link:
         return self.is_up
 
     def flush(self) -> None:
-        """Hands to the kernel what it takes."""
+        """Write as much queued data as the kernel accepts."""
         stream = self.stream
         if stream is None or not self.is_up or self._mask & POLL_WRITE:
-            return  # the poller tells when the socket has room
+            return  # the poller reports when the socket is writable
         try:
             stream.flush()
         except OSError:
@@ -153,7 +164,7 @@ class Link:
             self._watch(stream)
 
     def close(self) -> None:
-        """Disconnects, and dials again after a pause unless the peer was dropped."""
+        """Disconnect, and redial after a delay unless the peer was dropped."""
         sock, self.sock = self.sock, None
         was_up, self.is_up = self.is_up, False
         if sock is not None:
@@ -162,9 +173,9 @@ class Link:
         self.stream = None
         self.node_id = None
         now = monotonic()
-        if was_up and now - self._up_at >= STEADY_S:
+        if was_up and now - self._up_at >= STABLE_CONNECTION_S:
             self._dial_retry = DIAL_RETRY_MIN_S
-            self._place, self._misses = self._dialled, 0
+            self._known_address, self._misses = self._dialled, 0
         elif sock is not None:
             self._misses += 1
         self.next_dial = now + self._dial_retry
@@ -174,7 +185,7 @@ class Link:
 
     def _dial(self, now: float) -> None:
         self._dial_deadline = now + DIAL_TIMEOUT_S
-        self._dialled = self._next_place()
+        self._dialled = self._next_address()
         try:
             found = self._owner.resolver.find(self._dialled)
             if found is None:
@@ -206,7 +217,7 @@ class Link:
             return
         try:
             if not self.is_up:
-                self._step_up(sock)
+                self._advance_handshake(sock)
             elif events & POLL_WRITE:
                 assert self.stream is not None
                 self.stream.flush()
@@ -214,7 +225,7 @@ class Link:
             if events & POLL_READ and self.is_up:
                 self._expect_silence()
             if events & POLL_ERROR:
-                self.close()  # not before what it sent last was read
+                self.close()  # close only after the peer's last data has been read
         except (BadPacket, ssl.SSLError) as error:
             self._owner.on_refused(self.peer.id, error)
             self._dial_retry = DIAL_RETRY_MAX_S
@@ -222,8 +233,11 @@ class Link:
         except OSError:
             self.close()
 
-    def _step_up(self, sock: socket.socket) -> None:
-        """The next step after the socket is connected: handshake, then hello. Raises BadPacket, OSError."""
+    def _advance_handshake(self, sock: socket.socket) -> None:
+        """Advance the handshake on a connected socket, then send the hello message.
+
+        May raise BadPacket or OSError.
+        """
         tls = self._owner.tls
         if self.stream is None:
             if sock.getsockname() == sock.getpeername():
@@ -252,14 +266,18 @@ class Link:
             self._owner.on_peer_up(self.peer)
 
     def _expect_silence(self) -> None:
-        """The peer never sends here. If there is something to read, it has gone, or is not a member."""
+        """Close the connection if it has reached EOF or has data to read.
+
+        Members never send on this connection, so the peer has either disconnected or is not a
+        member.
+        """
         assert self.stream is not None
-        said = bytearray()
-        if not self.stream.receive(said, STRANGER_RECEIVE_BYTES) or said:
+        received = bytearray()
+        if not self.stream.receive(received, UNAUTHENTICATED_RECEIVE_BYTES) or received:
             self.close()
 
     def _watch(self, stream: Stream) -> None:
-        """Asks the poller for room in the socket while something waits."""
+        """Poll the socket for writability while data is queued."""
         assert self.sock is not None
         mask = POLL_READ | POLL_ERROR | (POLL_WRITE if stream.wants_write else 0)
         if mask != self._mask:
@@ -271,8 +289,11 @@ class Link:
 
 
 class Inbound:
-    """A stranger until its hello is accepted; then the messages of `peer` arrive here. `node_id` as in
-    Link."""
+    """An incoming connection, which is unauthenticated until its hello message is accepted.
+
+    After that, it delivers the messages of `peer`. `node_id` comes from the peer's certificate, as
+    in Link.
+    """
 
     def __init__(self, owner: Owner, sock: socket.socket) -> None:
         self._owner = owner
@@ -281,9 +302,9 @@ class Inbound:
         self.node_id: NodeId | None = None
         self.hello_deadline = monotonic() + HELLO_DEADLINE_S
         self.is_open = True
-        # TLS costs memory: it begins with the stranger's first bytes.
+        # TLS state uses memory, so it is created only when the client's first bytes arrive.
         self.stream: Stream | None = None if owner.tls else PlainStream(sock)
-        self._is_shaking = owner.tls is not None
+        self._is_handshaking = owner.tls is not None
         self._wants_write = False
         self._buffer = bytearray()
         owner.poller.subscribe(sock.fileno(), self._on_ready, POLL_READ | POLL_ERROR)
@@ -301,34 +322,37 @@ class Inbound:
         if not self.is_open:
             return
         try:
-            is_there = self._step()
-            # Messages from before the end count, too.
-            is_there = is_there and not events & POLL_ERROR
+            is_connected = self._step()
+            # Messages that arrived before the error have still been processed.
+            is_connected = is_connected and not events & POLL_ERROR
             if self.stream is not None:
                 self._watch(self.stream)
         except (BadPacket, OSError) as error:
             self._owner.on_refused(self.peer.id if self.peer else "unknown", error)
-            is_there = False
-        if not is_there:
+            is_connected = False
+        if not is_connected:
             self.close()
 
     def _step(self) -> bool:
-        """False once the peer is gone. Raises BadPacket, OSError."""
+        """Advance the handshake and process incoming data. Return False once the peer has closed.
+
+        May raise BadPacket or OSError.
+        """
         stream = self.stream
         if stream is None:
             assert self._owner.tls is not None
             stream = TlsStream(self.sock, self._owner.tls.server, is_server=True)
             self.stream = stream
-        if self._is_shaking:
+        if self._is_handshaking:
             assert isinstance(stream, TlsStream)
             if not self._owner.shake(stream):
                 return True
-            self._is_shaking = False
+            self._is_handshaking = False
             self.node_id = self._owner.identify(stream)
-        limit = RECEIVE_BYTES_PER_EVENT_MAX if self.peer else STRANGER_RECEIVE_BYTES
-        is_there = stream.receive(self._buffer, limit)
+        limit = RECEIVE_BYTES_PER_EVENT_MAX if self.peer else UNAUTHENTICATED_RECEIVE_BYTES
+        is_connected = stream.receive(self._buffer, limit)
         self._deliver()
-        return is_there
+        return is_connected
 
     def _watch(self, stream: Stream) -> None:
         wants_write = stream.wants_write
@@ -341,7 +365,7 @@ class Inbound:
             self._owner.poller.subscribe(self.sock.fileno(), self._on_ready, mask)
 
     def _deliver(self) -> None:
-        """Handles every whole frame. Raises BadPacket."""
+        """Dispatch every complete frame in the buffer. Raise BadPacket for an invalid frame."""
         buffer, offset = self._buffer, 0
         prefix = wire.LENGTH.size
         while self.is_open and len(buffer) - offset >= prefix:

@@ -1,7 +1,7 @@
-"""What the log needs for TLS between members.
+"""The interface through which Raft members obtain TLS credentials and verify each other.
 
-This package encrypts and compares. Its caller provides the certificates, and knows which node has which
-address.
+This package encrypts traffic and compares identities. Its caller provides the certificates and
+knows which node has which address.
 """
 
 from __future__ import annotations
@@ -14,12 +14,15 @@ from cube.model.ids import NodeId
 
 
 class PeerTls(Protocol):
-    """The Raft thread calls these methods whenever two members connect, and in recheck_peers(). Each
-    returns at once. Other threads may replace the values that they use, but never change them.
+    """A provider of TLS contexts and peer identities for the Raft transport.
 
-    Never change a context that was returned: OpenSSL crashes if this thread makes a connection from it
-    meanwhile. For a new certificate return a new context; new connections use it. Contexts allow TLS
-    1.3 only, require certificates, and issue no session tickets (asserted).
+    The Raft thread calls these methods whenever two members connect, and in recheck_peers(), so
+    they must not block. Other threads may replace the underlying values but must never mutate them.
+
+    Never modify a context after returning it: OpenSSL crashes if the Raft thread creates a
+    connection from it at the same time. To change the certificate, return a new context, which new
+    connections will use. Contexts must allow only TLS 1.3, require certificates and issue no
+    session tickets (this is asserted).
     """
 
     @property
@@ -30,27 +33,31 @@ class PeerTls(Protocol):
 
     @property
     def node_id(self) -> NodeId:
-        """This member's own, as in its certificate."""
+        """Return this member's node id, as stated in its certificate."""
         ...
 
     def peer_id(self, connection: ssl.SSLObject) -> NodeId:
-        """The node in the peer's certificate, after the handshake. Raises BadPacket when the
-        certificate is missing or no longer valid."""
+        """Return the node id in the peer's certificate, after the handshake.
+
+        Raise BadPacket if the certificate is missing or no longer valid.
+        """
         ...
 
     def is_removed(self, node_id: NodeId) -> bool:
-        """It has been removed from this cluster."""
+        """Return True if the node has been removed from this cluster."""
         ...
 
     def expected_id(self, address: str) -> NodeId | None:
-        """The node with this Raft address; None if unknown."""
+        """Return the id of the node with this Raft address, or None if it is unknown."""
         ...
 
 
 def admit(tls: PeerTls, node_id: NodeId, address: str) -> None:
-    """Checks that `node_id` may use `address`. Raises BadPacket for a removed node, and if another node
-    is known there: a host that has lost its disk is a new node, and must not vote in the place of the
-    old one, whose promises it does not know."""
+    """Raise BadPacket if the node was removed or `address` belongs to another node.
+
+    A host that has lost its disk is a new node. It must not vote in place of the old node, because
+    it does not know the old node's earlier votes and acknowledgements.
+    """
     if tls.is_removed(node_id):
         raise BadPacket(f"node {node_id} was removed from the cluster")
     expected = tls.expected_id(address)
@@ -59,7 +66,7 @@ def admit(tls: PeerTls, node_id: NodeId, address: str) -> None:
 
 
 def check_contexts(tls: PeerTls) -> None:
-    """Finds mistakes of the caller early."""
+    """Assert that the TLS contexts are configured correctly, to catch mistakes early."""
     for context in (tls.server, tls.client):
         assert context.minimum_version == ssl.TLSVersion.TLSv1_3
         assert context.verify_mode == ssl.CERT_REQUIRED

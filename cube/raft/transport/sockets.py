@@ -1,6 +1,6 @@
-"""Addresses of members, host names, and socket options.
+"""Member addresses, host name resolution and socket options.
 
-Looking up a host name can take many seconds. A Resolver does it on other threads, so that the Raft
+Resolving a host name can take many seconds. A Resolver does it on other threads, so that the Raft
 thread does not miss its heartbeats.
 """
 
@@ -16,15 +16,16 @@ from cube.raft.library import monotonic
 # The kernel closes a connection if the other end does not acknowledge data for this long.
 UNACKNOWLEDGED_MS_MAX = 3_000
 
-# Lookups at a time. A silent name server blocks each for a while.
+# Maximum concurrent lookups. An unresponsive name server blocks each of them for a while.
 LOOKUPS_MAX = 8
-# An answer that nobody has fetched by then is dropped.
-ANSWER_S_MAX = 5.0
+# A lookup result is discarded if it is not fetched within this time.
+LOOKUP_RESULT_TTL_S = 5.0
 
-Place = tuple[str, int]
-Found = tuple[socket.AddressFamily, Place]
-# Member → its possible present addresses, the likeliest first. The Raft thread calls it and cannot wait.
-Find = Callable[[str], tuple[str, ...]]
+HostPort = tuple[str, int]
+ResolvedAddress = tuple[socket.AddressFamily, HostPort]
+# Maps a member to its possible current addresses, most likely first. Must not block the Raft
+# thread.
+AddressFinder = Callable[[str], tuple[str, ...]]
 
 
 def tune(sock: socket.socket) -> None:
@@ -36,8 +37,8 @@ def tune(sock: socket.socket) -> None:
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3)
 
 
-def split_address(address: str) -> Place:
-    """Host and port of "host:port", without a lookup. Raises OSError."""
+def split_address(address: str) -> HostPort:
+    """Split "host:port" into host and port, without a lookup. Raise OSError if it is malformed."""
     host, _, port_text = address.rpartition(":")
     if not host or not (port_text.isascii() and port_text.isdigit() and len(port_text) <= 5):
         raise OSError(f"{address!r} is not host:port")
@@ -46,8 +47,8 @@ def split_address(address: str) -> Place:
     return host.strip("[]"), int(port_text)
 
 
-def resolve(address: str) -> tuple[socket.AddressFamily, Place]:
-    """Looks up host:port, and waits for the answer. Raises OSError."""
+def resolve(address: str) -> tuple[socket.AddressFamily, HostPort]:
+    """Resolve "host:port" with a blocking lookup. Raise OSError on failure."""
     host, port = split_address(address)
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
@@ -57,36 +58,45 @@ def resolve(address: str) -> tuple[socket.AddressFamily, Place]:
     return family, (str(place[0]), int(place[1]))
 
 
-def is_loopback(place: Place) -> bool:
+def is_loopback(place: HostPort) -> bool:
     return ipaddress.ip_address(place[0].partition("%")[0]).is_loopback
 
 
-def is_everywhere(address: str) -> bool:
-    """0.0.0.0 or ::, at which one can listen but nobody can connect."""
+def is_wildcard_address(address: str) -> bool:
+    """Return True if the host is 0.0.0.0 or ::, which can be bound but not connected to."""
     try:
         return ipaddress.ip_address(split_address(address)[0]).is_unspecified
     except (OSError, ValueError):
         return False
 
 
-def began_at(member: str) -> str:
-    """A member keeps its first address as its name, also after it has moved: so a move changes no
-    voters, and needs no quorum. A suffix after # tells it from an earlier member with the same
-    address."""
+def original_address(member: str) -> str:
+    """Return the original address contained in a member's name.
+
+    A member keeps its first address as its name even after it moves, so a move does not change the
+    voters and needs no quorum. A suffix after # distinguishes it from an earlier member with the
+    same address.
+    """
     return member.partition("#")[0]
 
 
 class Resolver:
-    """Belongs to the Raft thread. IP addresses need no lookup. Host names are looked up each time, as their
-    address may change."""
+    """A non-blocking host name resolver, owned by the Raft thread.
 
-    def __init__(self, ask: Callable[[str], Found] = resolve) -> None:
+    IP addresses need no lookup. Host names are resolved every time, because their addresses may
+    change.
+    """
+
+    def __init__(self, ask: Callable[[str], ResolvedAddress] = resolve) -> None:
         self._ask = ask
-        # By host:port; empty until the answer is there: (when, what).
-        self._asking: dict[str, list[tuple[float, Found | OSError]]] = {}
+        # Lookups by host:port. Each list is empty until it receives a (time, result) pair.
+        self._asking: dict[str, list[tuple[float, ResolvedAddress | OSError]]] = {}
 
-    def find(self, address: str) -> Found | None:
-        """The address of host:port; None while the lookup runs or waits: ask again soon. Raises OSError."""
+    def find(self, address: str) -> ResolvedAddress | None:
+        """Return the resolved address of "host:port", or None while the lookup is pending.
+
+        After None, call again soon. Raise OSError if the lookup fails.
+        """
         host, port = split_address(address)
         try:
             version = ipaddress.ip_address(host).version
@@ -94,10 +104,10 @@ class Resolver:
             return self._find_name(address)
         return socket.AF_INET if version == 4 else socket.AF_INET6, (host, port)
 
-    def _find_name(self, address: str) -> Found | None:
+    def _find_name(self, address: str) -> ResolvedAddress | None:
         answers = self._asking.get(address)
         if answers is None:
-            self._forget_unwanted()
+            self._drop_expired_results()
             if len(self._asking) < LOOKUPS_MAX:
                 answers = self._asking[address] = []
                 arguments = (address, answers)
@@ -111,16 +121,18 @@ class Resolver:
             raise answer
         return answer
 
-    def _forget_unwanted(self) -> None:
+    def _drop_expired_results(self) -> None:
         now = monotonic()
         for address, answers in list(self._asking.items()):
-            if answers and now - answers[0][0] > ANSWER_S_MAX:
+            if answers and now - answers[0][0] > LOOKUP_RESULT_TTL_S:
                 del self._asking[address]
 
-    def _look_up(self, address: str, answers: list[tuple[float, Found | OSError]]) -> None:
-        """On another thread."""
+    def _look_up(
+        self, address: str, answers: list[tuple[float, ResolvedAddress | OSError]]
+    ) -> None:
+        """Resolve `address` and append the result to `answers`. Runs on a worker thread."""
         try:
-            answer: Found | OSError = self._ask(address)
+            answer: ResolvedAddress | OSError = self._ask(address)
         except OSError as error:
             answer = error
         answers.append((monotonic(), answer))

@@ -1,7 +1,7 @@
-"""Buffered, non-blocking sockets, plain and with TLS.
+"""Buffered, non-blocking socket streams, with and without TLS.
 
-TLS runs in memory, between the buffers and the socket. So a turn needs one send() and one recv() per
-peer, however many TLS records there are.
+TLS runs in memory, between the buffers and the socket. A loop iteration therefore needs only one
+send() and one recv() per peer, however many TLS records there are.
 """
 
 from __future__ import annotations
@@ -13,20 +13,23 @@ from collections import deque
 from collections.abc import Callable
 
 RECEIVE_BYTES = 256 << 10
-# From a stranger: enough for a step of the handshake, or a hello.
-STRANGER_RECEIVE_BYTES = 16 << 10
+# Read limit for unauthenticated clients: enough for one handshake step or a hello message.
+UNAUTHENTICATED_RECEIVE_BYTES = 16 << 10
 _GATHER_MAX = 64  # buffers per sendmsg, well under IOV_MAX
-# Encrypted, or decrypted, in one go. Short frames are joined up to this size, which saves records and
-# calls. If the socket is full, at most this much waits in encrypted form. OpenSSL never gives memory
-# back: a connection keeps about 90 KiB.
-_PIECE_BYTES = 64 << 10
-_RECORD_BYTES = 16 << 10  # TLS has none longer
-# Beyond it, the peer keeps asking for new keys and does not read the answers.
-_ANSWERS_BYTES_MAX = 2 * _PIECE_BYTES
+# Bytes encrypted or decrypted at a time. Short frames are merged up to this size, which saves
+# records and calls. If the socket is full, at most this much encrypted data is queued. OpenSSL
+# never releases memory, so a connection holds about 90 KiB.
+_CHUNK_BYTES = 64 << 10
+_RECORD_BYTES = 16 << 10  # maximum size of a TLS record
+# This much unsent data means that the peer keeps requesting new keys without reading the replies.
+_TLS_REPLY_BYTES_MAX = 2 * _CHUNK_BYTES
 
 
 class PlainStream:
-    """`pending_bytes` wait for the socket."""
+    """A buffered, non-blocking stream without encryption.
+
+    `pending_bytes` counts the bytes not yet written to the socket.
+    """
 
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
@@ -35,16 +38,16 @@ class PlainStream:
 
     @property
     def wants_write(self) -> bool:
-        """flush() has more to do once the socket has room."""
+        """Return True if flush() has more to send once the socket is writable."""
         return bool(self._out)
 
     def put(self, frame: bytes) -> None:
-        """Sends `frame` with the next flush()."""
+        """Queue `frame` for the next flush()."""
         self._out.append(memoryview(frame))
         self.pending_bytes += len(frame)
 
     def flush(self) -> None:
-        """Raises OSError."""
+        """Write as much queued data as the socket accepts. May raise OSError."""
         while self._out:
             try:
                 if len(self._out) == 1:
@@ -63,8 +66,10 @@ class PlainStream:
                 self._out.popleft()
 
     def receive(self, into: bytearray, bytes_max: int) -> bool:
-        """Appends about `bytes_max` received bytes to `into`. False once the peer has closed the
-        connection. Raises OSError."""
+        """Append up to about `bytes_max` received bytes to `into`.
+
+        Return False once the peer has closed the connection. May raise OSError.
+        """
         received = 0
         while received < bytes_max:
             size = min(RECEIVE_BYTES, bytes_max)
@@ -76,11 +81,11 @@ class PlainStream:
             into += data
             received += len(data)
             if len(data) < size:
-                return True  # probably all; if not, the poller tells
+                return True  # probably drained; otherwise the poller fires again
         return True
 
     def _recv(self, size: int) -> bytes | None:
-        """None: nothing to read. Empty: the peer has closed the connection."""
+        """Return the received bytes, None if nothing is available, or b"" if the peer has closed."""
         try:
             return self._sock.recv(size)
         except BlockingIOError:
@@ -88,13 +93,13 @@ class PlainStream:
 
 
 class TlsStream:
-    """The same with TLS. Call shake() first."""
+    """A buffered, non-blocking TLS stream. Call `shake` before any other method."""
 
     def __init__(self, sock: socket.socket, context: ssl.SSLContext, *, is_server: bool) -> None:
         self._wire = PlainStream(sock)
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self.connection = context.wrap_bio(self._incoming, self._outgoing, server_side=is_server)
-        self.is_begun = is_server  # a client speaks first
+        self.is_begun = is_server  # the client sends the first message
         self._out: deque[memoryview] = deque()
         self._clear_bytes = 0
 
@@ -107,10 +112,13 @@ class TlsStream:
         return self._wire.wants_write or not self.is_begun
 
     def shake(self) -> bool:
-        """Continues the handshake; True when it is over. At the client that is before the server has
-        checked its certificate. Raises OSError (ssl.SSLError)."""
+        """Advance the TLS handshake and return True when it is complete.
+
+        A client completes before the server has checked its certificate. May raise OSError,
+        including ssl.SSLError.
+        """
         self.is_begun = True
-        data = self._wire._recv(STRANGER_RECEIVE_BYTES)
+        data = self._wire._recv(UNAUTHENTICATED_RECEIVE_BYTES)
         if data == b"":
             raise ConnectionResetError("hung up in the handshake")
         if data:
@@ -120,7 +128,7 @@ class TlsStream:
         except ssl.SSLWantReadError:
             return False
         finally:
-            self._answer()  # also sends the reason of an error
+            self._flush_tls_output()  # also sends the TLS alert after an error
         return True
 
     def put(self, frame: bytes) -> None:
@@ -128,38 +136,41 @@ class TlsStream:
         self._clear_bytes += len(frame)
 
     def flush(self) -> None:
-        """Raises OSError."""
+        """Encrypt and write as much queued data as the socket accepts. May raise OSError."""
         self._wire.flush()
         while self._out and not self._wire.wants_write:
-            piece = self._take_piece()
+            piece = self._take_chunk()
             written = self.connection.write(piece)
             assert written == len(piece), "memory takes everything"
             self._wire.put(self._outgoing.read())
             self._wire.flush()
 
-    def _take_piece(self) -> memoryview | bytes:
+    def _take_chunk(self) -> memoryview | bytes:
         head = self._out[0]
-        if len(head) >= _PIECE_BYTES:
-            self._clear_bytes -= _PIECE_BYTES
-            if len(head) == _PIECE_BYTES:
+        if len(head) >= _CHUNK_BYTES:
+            self._clear_bytes -= _CHUNK_BYTES
+            if len(head) == _CHUNK_BYTES:
                 self._out.popleft()
             else:
-                self._out[0] = head[_PIECE_BYTES:]
-            return head[:_PIECE_BYTES]
+                self._out[0] = head[_CHUNK_BYTES:]
+            return head[:_CHUNK_BYTES]
         frames = [self._out.popleft()]
         size = len(head)
-        while self._out and size + len(self._out[0]) <= _PIECE_BYTES:
+        while self._out and size + len(self._out[0]) <= _CHUNK_BYTES:
             size += len(self._out[0])
             frames.append(self._out.popleft())
         self._clear_bytes -= size
         return head if len(frames) == 1 else b"".join(frames)
 
     def receive(self, into: bytearray, bytes_max: int) -> bool:
-        """See PlainStream. Includes bytes that arrived with the end of the handshake."""
+        """Append decrypted bytes to `into`. Return False once the peer has closed the connection.
+
+        This includes any bytes that arrived together with the end of the handshake.
+        """
         received = 0
-        is_there = self._decrypt(into)
-        size = min(_PIECE_BYTES, bytes_max)
-        while is_there and received < bytes_max:
+        is_connected = self._decrypt(into)
+        size = min(_CHUNK_BYTES, bytes_max)
+        while is_connected and received < bytes_max:
             data = self._wire._recv(size)
             if data is None:
                 break
@@ -167,15 +178,15 @@ class TlsStream:
                 return False
             received += len(data)
             self._incoming.write(data)
-            is_there = self._decrypt(into)
+            is_connected = self._decrypt(into)
             if len(data) < size:
                 break
         if self._outgoing.pending:
-            self._answer()  # new keys were asked for
-        return is_there
+            self._flush_tls_output()  # the peer requested new keys
+        return is_connected
 
     def _decrypt(self, into: bytearray) -> bool:
-        """False once the peer has ended TLS."""
+        """Decrypt buffered data into `into`. Return False once the peer has ended the TLS session."""
         read: Callable[[int], bytes] = self.connection.read
         try:
             while self._incoming.pending or self.connection.pending():
@@ -187,11 +198,11 @@ class TlsStream:
             pass  # a record is incomplete
         return True
 
-    def _answer(self) -> None:
+    def _flush_tls_output(self) -> None:
         if self._outgoing.pending:
             self._wire.put(self._outgoing.read())
         self._wire.flush()
-        if self._wire.pending_bytes > _ANSWERS_BYTES_MAX:
+        if self._wire.pending_bytes > _TLS_REPLY_BYTES_MAX:
             raise ConnectionResetError("does not read what it asks for")
 
 

@@ -1,18 +1,18 @@
-"""Messages between members over TCP, on the library's poller and in its thread.
+"""The TCP transport between Raft members, which runs on the Raft library's poller and thread.
 
-Every voter dials every other, and a learner dials the leader. A member sends on the connection that it has
-dialled, and receives on the one that the peer has dialled. So two that dial at once need not agree on a
-connection. A peer that is not a known voter, such as a learner or a new leader, is a guest: this member
-answers by dialling back.
+Every voter dials every other voter, and a learner dials the leader. A member sends on the
+connection that it dialled and receives on the one that the peer dialled, so two members that dial
+simultaneously need not agree on a connection. A peer that is not a known voter, such as a learner
+or a new leader, is a guest: this member replies by dialling back.
 
-With TLS both ends show certificates. The peer's first message, the hello, must name the node of its
-certificate, and that node must be the one known at its address. Without TLS any process on this host
-can pose as a member, so the transport listens and dials on loopback only.
+With TLS, both ends present certificates. The peer's first message, the hello, must name the node in
+its certificate, and that node must be the one known at its address. Without TLS, any process on
+this host can impersonate a member, so the transport listens and dials on loopback only.
 
-The library's own transport runs pickles of anybody who reaches its port, obeys utility commands, takes
-frames of any length, and closes its listener for good when descriptors run out. Here a stranger costs
-little: a few are connected at a time and the oldest makes way, their frames are short, and their
-handshakes get a share of each turn.
+The library's own transport unpickles data from any client, obeys utility commands, accepts frames
+of any length, and closes its listener permanently when descriptors run out. Here, unauthenticated
+clients cost little: their number is limited (the oldest is evicted), their frames are short, and
+their handshakes get only a share of each loop iteration.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ from cube.raft.transport import wire
 from cube.raft.transport.links import DIAL_RETRY_MAX_S, Inbound, Link
 from cube.raft.transport.peer_tls import PeerTls, admit, check_contexts
 from cube.raft.transport.sockets import (
-    Find,
+    AddressFinder,
     Resolver,
-    began_at,
-    is_everywhere,
     is_loopback,
+    is_wildcard_address,
+    original_address,
     resolve,
     split_address,
     tune,
@@ -44,27 +44,27 @@ from cube.raft.transport.streams import TlsStream
 
 logger = logging.getLogger(__name__)
 
-# Learners that forward proposals, and a few members that are not known as voters here.
+# Enough for all learners that forward proposals, plus a few members not known here as voters.
 GUESTS_MAX = LEARNERS_MAX + 8
-# Accepted connections without a hello. Half of them in a handshake take some 10 MiB. A member that is
-# refused for want of room dials again.
-STRANGERS_MAX = 256
-# The kernel keeps as many more, in their order.
+# Limit on accepted connections that have not sent a hello. If half of them are in a handshake, they
+# use about 10 MiB. A member that is evicted because of this limit dials again.
+UNAUTHENTICATED_MAX = 256
+# The kernel queues this many additional connections, in order of arrival.
 BACKLOG = 256
 ACCEPTS_PER_TURN_MAX = 16
-# A handshake costs one or two milliseconds. Beyond this share of a turn the others wait for the next
-# turn, so that messages and heartbeats come between.
-SHAKE_S_PER_TURN_MAX = 0.005
-# The same while the process is short of file descriptors.
-STRANGERS_TIGHT_MAX = 16
+# A handshake takes one or two milliseconds. Once this budget is spent, the remaining handshakes
+# wait for the next loop iteration, so that they do not delay messages and heartbeats.
+HANDSHAKE_BUDGET_PER_TURN_S = 0.005
+# Lower limit on unauthenticated connections while the process is short of file descriptors.
+UNAUTHENTICATED_LOW_FDS_MAX = 16
 
 
 class PeerTransport:
-    """The library's transport interface (camelCase) and what the member's parts need besides.
+    """The Raft library's transport interface (camelCase), plus the methods that Cube needs.
 
-    Whoever makes it sets what is to happen: `on_peer_message`; `on_peer_up` and `on_peer_down`, of the
-    connection that we dialled; `on_peer_silent`, when the one that the peer dialled closes: the quickest
-    sign of a dead process.
+    The creator sets the callbacks. `on_peer_message` receives messages. `on_peer_up` and
+    `on_peer_down` report the state of the outgoing connection. `on_peer_silent` is called when the
+    incoming connection closes, which is the earliest sign of a dead process.
     """
 
     ready = True
@@ -77,7 +77,7 @@ class PeerTransport:
         listen_at: str | None = None,
         *,
         at: str | None = None,
-        find: Find = lambda _member: (),
+        find: AddressFinder = lambda _member: (),
     ) -> None:
         if tls is not None:
             check_contexts(tls)
@@ -89,24 +89,24 @@ class PeerTransport:
         self.listen_at = listen_at or self.at
         self.resolver = Resolver()
         self.is_mute = False  # see mute()
-        self.is_transfer = False  # this member campaigns because the leader told it to
+        self.is_transfer = False  # campaigning at the leader's request
         self.poller: Poller
         self._ignore_peers()
         self._listener: socket.socket | None = None
         self._accepts_again_at = float("inf")
         self._links: dict[str, Link] = {}
         self._inbound: dict[str, Inbound] = {}
-        self._strangers: dict[Inbound, None] = {}  # in the order they came
+        self._unauthenticated: dict[Inbound, None] = {}  # in order of arrival
         self._unflushed: list[Link] = []
-        self._shake_s = 0.0  # spent on handshakes in this turn
-        self.refusals = 0  # since the start
-        self._refusals_told = LogThrottle()  # what strangers did wrong
-        self._failures_told = LogThrottle()  # of accept()
+        self._handshake_s = 0.0  # handshake time in this loop iteration
+        self.refusals = 0  # total since startup
+        self._rejection_throttle = LogThrottle()  # for rejected connections
+        self._failure_throttle = LogThrottle()  # for accept() failures
 
-    # --- what the library calls
+    # -- called by the Raft library ----------------------------------------------------------------
 
     def _ignore(self, *_: object) -> None:
-        """RaftNode hears of peers itself: see `on_peer_…`."""
+        """Ignore the library's callback, because RaftNode uses the `on_peer_…` callbacks instead."""
 
     setOnMessageReceivedCallback = _ignore  # noqa: N815
     setOnNodeConnectedCallback = setOnNodeDisconnectedCallback = _ignore  # noqa: N815
@@ -123,14 +123,14 @@ class PeerTransport:
         self.flush()
         for link in list(self._links.values()):
             self._drop(link)
-        for inbound in [*self._inbound.values(), *self._strangers]:
+        for inbound in [*self._inbound.values(), *self._unauthenticated]:
             inbound.close()
         if self._listener is not None:
             self.poller.unsubscribe(self._listener.fileno())
             self._listener.close()
             self._listener = None
 
-    # --- what the member's parts call
+    # -- called by the member's components ---------------------------------------------------------
 
     def _ignore_peers(self) -> None:
         self.on_peer_message: Callable[[Peer, Message], None] = lambda _peer, _message: None
@@ -139,8 +139,10 @@ class PeerTransport:
         self.on_peer_silent: Callable[[Peer], None] = lambda _peer: None
 
     def listen(self, poller: Poller) -> None:
-        """Accepts connections from now on. Raises BadConfig for an unsuitable address, Unavailable when the
-        port is in use."""
+        """Start accepting connections.
+
+        Raise BadConfig for an unsuitable address, and Unavailable if the port is in use.
+        """
         self.poller = poller
         try:
             family, place = resolve(self.listen_at)
@@ -150,7 +152,7 @@ class PeerTransport:
             problem = f"{self.listen_at} is not a loopback address"
             hint = "without TLS nodes talk on one host only"
             raise BadConfig([ConfigError("bind.raft", problem, hint)])
-        if is_everywhere(self.at):
+        if is_wildcard_address(self.at):
             problem = f"other nodes cannot connect to {self.at}"
             raise BadConfig(
                 [ConfigError("bind.advertise", problem, "set an address that they can reach")]
@@ -167,7 +169,7 @@ class PeerTransport:
         poller.subscribe(listener.fileno(), self._on_acceptable, POLL_READ | POLL_ERROR)
 
     def add(self, peer: Peer) -> None:
-        """Keeps a connection to `peer` until part() or drop()."""
+        """Maintain a connection to `peer` until part() or drop() is called."""
         link = self._links.get(peer.id)
         if link is None:
             self._links[peer.id] = Link(self, peer, is_guest=False)
@@ -177,21 +179,24 @@ class PeerTransport:
                 self.on_peer_up(peer)
 
     def mute(self) -> None:
-        """Sends and receives nothing from now on. The disk failed, so any message could be a promise that
-        this member cannot keep."""
+        """Stop sending and receiving messages.
+
+        Used after a disk failure, when any message could make a promise that this member cannot
+        keep.
+        """
         self.is_mute = True
 
     def unmute(self) -> None:
         self.is_mute = False
 
     def hang_up(self) -> None:
-        """Closes all connections, so that the peers notice at once; dials again soon."""
+        """Close all outgoing connections so that the peers notice at once. They are redialled soon."""
         for link in list(self._links.values()):
             if link.is_up:
                 link.close()
 
     def part(self, peer: Peer) -> None:
-        """Makes `peer` a guest: answers it as long as it is connected, and dials it no more."""
+        """Demote `peer` to a guest, which gets replies while connected but is no longer dialled."""
         link = self._links.get(peer.id)
         if link is not None and peer.id in self._inbound:
             link.is_guest = True
@@ -199,26 +204,29 @@ class PeerTransport:
             self._drop(link)
 
     def recheck_peers(self) -> None:
-        """Closes connections of peers that would not be accepted now."""
-        for inbound in [*self._inbound.values(), *self._strangers]:
-            if not self._may_stay(inbound):
+        """Close the connections of peers that would no longer be accepted."""
+        for inbound in [*self._inbound.values(), *self._unauthenticated]:
+            if not self._is_still_admitted(inbound):
                 inbound.close()
         for link in list(self._links.values()):
-            if not self._may_stay(link):
+            if not self._is_still_admitted(link):
                 link.close()
 
-    def _may_stay(self, one: Inbound | Link) -> bool:
-        """Its certificate, or the node at its address, may have changed since it connected."""
+    def _is_still_admitted(self, one: Inbound | Link) -> bool:
+        """Return True if the connection's peer would still be admitted.
+
+        Its certificate, or the node at its address, may have changed since it connected.
+        """
         if self.tls is None or one.node_id is None:
             return True
-        who = "unknown" if one.peer is None else one.peer.id
+        peer_name = "unknown" if one.peer is None else one.peer.id
         try:
             assert isinstance(one.stream, TlsStream), "who has a certificate speaks TLS"
             self.identify(one.stream)
             if one.peer is not None:
                 admit(self.tls, one.node_id, one.peer.id)
         except BadPacket as error:
-            logger.warning("raft_peer_turned_out peer=%s reason=%s", who, error)
+            logger.warning("raft_peer_turned_out peer=%s reason=%s", peer_name, error)
             return False
         return True
 
@@ -231,7 +239,7 @@ class PeerTransport:
             inbound.close()
 
     def send_frame(self, peer: Peer, frame: bytes) -> bool:
-        """False when it was certainly not sent."""
+        """Send an encoded frame to `peer`. Return False if it was certainly not sent."""
         link = None if self.is_mute else self._links.get(peer.id)
         return link is not None and link.send(frame)
 
@@ -239,8 +247,7 @@ class PeerTransport:
         self._unflushed.append(link)
 
     def flush(self) -> None:
-        """Hands waiting messages to the kernel. Call it before the thread waits for peers or for its
-        disk."""
+        """Write queued messages to the kernel. Call this before blocking on peers or on the disk."""
         if self._unflushed:
             links, self._unflushed = self._unflushed, []
             for link in links:
@@ -255,32 +262,32 @@ class PeerTransport:
         return link is not None and link.is_up
 
     def is_heard(self, peer: Peer) -> bool:
-        """`peer` is connected to this member."""
+        """Return True if `peer` has an incoming connection to this member."""
         return peer.id in self._inbound
 
     def dials(self, peer: Peer) -> bool:
-        """add() was called last, not part() or drop()."""
+        """Return True if `peer` was added with add() and not released with part() or drop() since."""
         link = self._links.get(peer.id)
         return link is not None and not link.is_guest
 
     def is_dialling(self, peer: Peer) -> bool:
-        """The connection to it is being made, or will be in this turn."""
+        """Return True if `peer` is being dialled, or will be in this loop iteration."""
         link = self._links.get(peer.id)
         if link is None or link.is_up:
             return False
         return link.sock is not None or link.next_dial <= monotonic()
 
     def next_wake(self) -> float:
-        """When on_tick() has something to do next, on the library's clock."""
+        """Return the time at which on_tick() next has work to do, on the Raft library's clock."""
         wakes = [link.next_wake() for link in self._links.values()]
-        wakes += [stranger.hello_deadline for stranger in self._strangers]
+        wakes += [inbound.hello_deadline for inbound in self._unauthenticated]
         return min([*wakes, self._accepts_again_at])
 
     def on_tick(self, now: float) -> None:
-        self._shake_s = 0.0
+        self._handshake_s = 0.0
         for link in list(self._links.values()):
             link.on_tick(now)
-        for stranger in [s for s in self._strangers if now >= s.hello_deadline]:
+        for stranger in [s for s in self._unauthenticated if now >= s.hello_deadline]:
             stranger.close()
         if now >= self._accepts_again_at and self._listener is not None:
             self._accepts_again_at = float("inf")
@@ -300,21 +307,23 @@ class PeerTransport:
             message["at"] = self.at
         return wire.encode(message)
 
-    # --- what connections report
+    # -- called by the connections -----------------------------------------------------------------
 
     def shake(self, stream: TlsStream) -> bool:
-        """Continues a handshake. False while it waits for the peer, or for the next turn. Raises
-        OSError."""
-        if self._shake_s > SHAKE_S_PER_TURN_MAX:
+        """Advance a handshake. Return False while it waits for the peer or the next loop iteration.
+
+        May raise OSError.
+        """
+        if self._handshake_s > HANDSHAKE_BUDGET_PER_TURN_S:
             return False
-        began = monotonic()
+        started_at = monotonic()
         try:
             return stream.shake()
         finally:
-            self._shake_s += monotonic() - began
+            self._handshake_s += monotonic() - started_at
 
     def identify(self, stream: TlsStream) -> NodeId:
-        """The node at the other end. Raises BadPacket for a stranger and for a removed node."""
+        """Return the peer's node id. Raise BadPacket if it is unauthenticated or was removed."""
         assert self.tls is not None
         node_id = self.tls.peer_id(stream.connection)
         if self.tls.is_removed(node_id):
@@ -322,7 +331,7 @@ class PeerTransport:
         return node_id
 
     def on_hello(self, inbound: Inbound, message: Message) -> None:
-        """Makes the stranger a peer. Raises BadPacket when it is not a member."""
+        """Accept a connection's hello message. Raise BadPacket if the sender is not a member."""
         if message["type"] != wire.HELLO or message["sender"] == self.address:
             raise BadPacket("not introduced")
         if message["receiver"] != self.address or message["cluster"] != self.cluster:
@@ -332,23 +341,23 @@ class PeerTransport:
             if inbound.node_id is None or message.get("node") != inbound.node_id:
                 raise BadPacket("it is not the node that its certificate says")
             admit(self.tls, inbound.node_id, sender)
-        place: str = message.get("at", began_at(sender))
+        address: str = message.get("at", original_address(sender))
         try:
-            split_address(place)
+            split_address(address)
         except OSError:
             raise BadPacket("an address that cannot be dialled") from None
         link = self._links.get(sender)
         if link is None:
-            if sum(one.is_guest for one in self._links.values()) >= GUESTS_MAX:
+            if sum(guest_link.is_guest for guest_link in self._links.values()) >= GUESTS_MAX:
                 raise BadPacket("too many guests")
             link = self._links[sender] = Link(self, Peer(sender), is_guest=True)
-        self._strangers.pop(inbound, None)
+        self._unauthenticated.pop(inbound, None)
         previous = self._inbound.pop(sender, None)
         if previous is not None:
             previous.close()
         inbound.peer = link.peer
         self._inbound[sender] = inbound
-        link.note_place(place)
+        link.set_peer_address(address)
 
     def on_message(self, peer: Peer, message: Message) -> None:
         if message["type"] == wire.HELLO:
@@ -357,7 +366,7 @@ class PeerTransport:
             self.on_peer_message(peer, message)
 
     def on_inbound_closed(self, inbound: Inbound) -> None:
-        self._strangers.pop(inbound, None)
+        self._unauthenticated.pop(inbound, None)
         peer = inbound.peer
         if peer is None or self._inbound.get(peer.id) is not inbound:
             return
@@ -369,7 +378,7 @@ class PeerTransport:
 
     def on_refused(self, who: str, error: Exception) -> None:
         self.refusals += 1
-        count = self._refusals_told.note(int(monotonic() * 1000))
+        count = self._rejection_throttle.note(int(monotonic() * 1000))
         if count:
             logger.warning("raft_refused peer=%s count=%d error=%s", who, count, error)
 
@@ -384,14 +393,14 @@ class PeerTransport:
                 return
 
     def _accept(self, listener: socket.socket) -> bool:
-        """False when nobody waits, or no connection can be accepted now."""
+        """Accept one connection. Return False if none is pending or none can be accepted now."""
         try:
             sock, _ = listener.accept()
         except BlockingIOError:
             return False
         except OSError as error:
-            # Out of descriptors. Pause, or poll() would return at once again and again.
-            count = self._failures_told.note(int(monotonic() * 1000))
+            # Out of file descriptors. Pause accepting, or poll() would spin.
+            count = self._failure_throttle.note(int(monotonic() * 1000))
             if count:
                 logger.warning("raft_accept_failed count=%d error=%s", count, error)
             self.poller.unsubscribe(listener.fileno())
@@ -400,12 +409,13 @@ class PeerTransport:
         try:
             sock.setblocking(False)
             tune(sock)
-        except OSError:  # it has hung up already
+        except OSError:  # the client has already disconnected
             sock.close()
             return True
-        allowed = STRANGERS_TIGHT_MAX if is_reserved(sock.fileno()) else STRANGERS_MAX
-        while len(self._strangers) >= allowed:
-            # A member introduces itself at once, so the oldest stranger is probably none.
-            next(iter(self._strangers)).close()
-        self._strangers[Inbound(self, sock)] = None
+        allowed = UNAUTHENTICATED_LOW_FDS_MAX if is_reserved(sock.fileno()) else UNAUTHENTICATED_MAX
+        while len(self._unauthenticated) >= allowed:
+            # Members send their hello immediately, so the oldest unauthenticated client is probably
+            # not one.
+            next(iter(self._unauthenticated)).close()
+        self._unauthenticated[Inbound(self, sock)] = None
         return True

@@ -1,8 +1,8 @@
-"""Messages between members: length-prefixed msgpack, checked field by field. No pickle.
+"""Encode and validate messages between members, as length-prefixed msgpack without pickle.
 
-The library makes and reads plain dicts. Only those described here are accepted, with every field of its
-type and in its bounds; anything else is BadPacket. Unknown fields are dropped, so that a newer release
-can add some. An unknown kind of message closes the connection.
+The Raft library produces and consumes plain dicts. Only the messages described here are accepted,
+and every field must have the right type and range; anything else raises BadPacket. Unknown fields
+are dropped, so that a newer release can add fields. An unknown message type closes the connection.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from cube.raft.commands import (
 from cube.raft.library import Message, Reason
 
 LENGTH = struct.Struct(">I")
-# A batch of 1 MiB fits several times.
+# Several times the size of a 1 MiB batch.
 FRAME_BYTES_MAX = 8 << 20
-# Three addresses, a cluster and a node. Nothing longer is read from a stranger.
+# Enough for three addresses, a cluster id and a node id. Unauthenticated clients may send no more.
 HELLO_BYTES_MAX = 4 << 10
 HELLO = "hello"
-# For terms and indexes: fits into the journal's 64 bits, with room for an increment.
+# Upper bound for terms and indexes. It fits in the journal's 64 bits even after an increment.
 NUMBER_MAX = 1 << 62
-# For a stamped command.
+# Size limit for a command, including its timestamp.
 COMMAND_BYTES_MAX = ENTRY_BYTES_MAX + 64
 
 _REQUIRED: dict[str, dict[str, type]] = {
@@ -60,18 +60,18 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 def encode(message: Message) -> bytes:
-    """The message as a frame, with its length in front."""
+    """Encode a message as a length-prefixed frame."""
     body = _encoder.encode(message)
     assert len(body) <= FRAME_BYTES_MAX
     return LENGTH.pack(len(body)) + body
 
 
 def decode(body: bytes | bytearray | memoryview) -> Message:
-    """The message in a frame's body. Raises BadPacket for anything that encode() would not produce."""
+    """Decode a frame's body. Raise BadPacket for anything that encode() would not produce."""
     try:
         message: Any = _decoder.decode(body)
     except (msgspec.MsgspecError, ValueError, TypeError, RecursionError) as error:
-        # ValueError and TypeError: bad UTF-8, and keys that cannot be hashed.
+        # Invalid UTF-8 raises ValueError, and unhashable keys raise TypeError.
         raise BadPacket(f"a frame that is not msgpack: {error}") from None
     if not isinstance(message, dict):
         raise BadPacket("a frame that is not a message")
@@ -79,28 +79,28 @@ def decode(body: bytes | bytearray | memoryview) -> Message:
     required = _REQUIRED.get(kind) if isinstance(kind, str) else None
     if required is None or not isinstance(kind, str):
         raise BadPacket(f"unknown message {kind!r:.40}")
-    for name, wanted in required.items():
+    for name, expected_type in required.items():
         if name not in message:
             raise BadPacket(f"{kind}: {name} is missing")
-        _check_value(kind, name, message[name], wanted)
+        _check_value(kind, name, message[name], expected_type)
     _check_rest(kind, message, len(required) + 1)
     return message
 
 
-def _check_value(kind: str, name: str, value: object, wanted: type) -> None:
-    if type(value) is not wanted:
-        raise BadPacket(f"{kind}: {name} is not a {wanted.__name__}")
-    if wanted is int and not 0 <= value <= NUMBER_MAX:  # type: ignore[operator]
+def _check_value(kind: str, name: str, value: object, expected_type: type) -> None:
+    if type(value) is not expected_type:
+        raise BadPacket(f"{kind}: {name} is not a {expected_type.__name__}")
+    if expected_type is int and not 0 <= value <= NUMBER_MAX:  # type: ignore[operator]
         raise BadPacket(f"{kind}: {name} is out of bounds")
 
 
 def _check_rest(kind: str, message: Message, known: int) -> None:
     optional = _OPTIONAL.get(kind, {})
-    for name, wanted in optional.items():
+    for name, expected_type in optional.items():
         if name in message:
             known += 1
-            _check_value(kind, name, message[name], wanted)
-    if len(message) != known:  # a newer release says more
+            _check_value(kind, name, message[name], expected_type)
+    if len(message) != known:  # extra fields from a newer release
         for name in message.keys() - {"type", *_REQUIRED[kind], *optional}:
             del message[name]
     if kind == "append_entries":
@@ -150,7 +150,7 @@ def _check_append_entries(message: Message) -> None:
 
 
 def _check_command(command: bytes) -> None:
-    """Whatever gets into the journal must be readable at the next start."""
+    """Validate a command, because everything in the journal must be readable at the next start."""
     kind = kind_of(command)
     if kind == KIND_DATA:
         check_data(command)

@@ -1,4 +1,7 @@
-"""The choice for a whole group at once, in columns. See place.py for why it is exact."""
+"""Choose nodes for a whole group at once with vectorised operations.
+
+See place.py for why the result equals a task-by-task choice.
+"""
 
 from __future__ import annotations
 
@@ -7,36 +10,37 @@ import numpy as np
 from cube.model.job import PlacementPolicy
 from cube.scheduler import score
 from cube.scheduler.placement.mirror import NO_PLACE, Mirror
-from cube.scheduler.placement.node_scores import NodeScores, ranks_of, room_for, zone_loads
+from cube.scheduler.placement.node_scores import NodeScores, ranks_of, task_capacity, zone_loads
 from cube.scheduler.placement.vector import Ints, policy_cost, power, share
 
-ZONES_MAX = 32  # with more, one scan for each costs more than the heap
-LEVEL_CELLS_MAX = 1 << 20  # of the (node, level) table: 8 MB; beyond it the heap is no slower
+ZONES_MAX = 32  # with more zones, one scan per zone is slower than the heap
+# size limit of the (node, level) table (8 MB); beyond it, the heap is just as fast
+LEVEL_CELLS_MAX = 1 << 20
 _NO_KEY = np.iinfo(np.int64).max
 
 
 def by_columns(mirror: Mirror, scores: NodeScores, wanted: int) -> list[int] | None:
-    """Rows in order of choice; None when only the heap can tell."""
+    """Return the chosen node rows in order, or None if the heap algorithm is needed."""
     combined = scores.combined
-    if wanted == 1:  # most jobs: spare the list of all that fit
+    if wanted == 1:  # the common case; avoid listing every node that fits
         least = combined.min()
         if least == NO_PLACE:
             return []
-        return _listed(_first_of(mirror, scores, (combined == least).nonzero()[0])[0])
+        return _to_list(_first_of(mirror, scores, (combined == least).nonzero()[0])[0])
     rows = np.flatnonzero(combined != NO_PLACE)
     chosen = _best_of(mirror, scores, rows, wanted)
     if chosen is None:
         return None
-    return _listed(chosen[0])
+    return _to_list(chosen[0])
 
 
-def _listed(rows: Ints) -> list[int]:
+def _to_list(rows: Ints) -> list[int]:
     found: list[int] = rows.tolist()
     return found
 
 
 def _first_of(mirror: Mirror, scores: NodeScores, rows: Ints) -> tuple[Ints, Ints]:
-    """(row, key), an array of one each: the best of these rows, all of which cost the same."""
+    """Return the best of these equal-cost rows and its key, as two one-element arrays."""
     keys = (scores.combined[rows] << score.RANK_BITS) + ranks_of(mirror, scores, rows)
     at = int(keys.argmin())
     return rows[at : at + 1], keys[at : at + 1]
@@ -45,8 +49,10 @@ def _first_of(mirror: Mirror, scores: NodeScores, rows: Ints) -> tuple[Ints, Int
 def _best_of(
     mirror: Mirror, scores: NodeScores, rows: Ints, wanted: int
 ) -> tuple[Ints, Ints] | None:
-    """(rows, keys) in order of choice among these rows, all of which fit one task; None when
-    only the heap can tell."""
+    """Choose among `rows` and return (rows, keys) in order, or None if the heap is needed.
+
+    Each of `rows` must have capacity for at least one task.
+    """
     if not len(rows):
         return rows, rows
     if wanted == 1:
@@ -60,7 +66,7 @@ def _best_of(
     rows, keys = rows[order], keys[order]
     if len(rows) == wanted and _one_each_is_best(keys, scores.step):
         return rows, keys
-    room = room_for(mirror, scores, rows, wanted)
+    room = task_capacity(mirror, scores, rows, wanted)
     if scores.demand.policy is PlacementPolicy.BINPACK:
         used = int(np.searchsorted(np.cumsum(room), wanted)) + 1
         filled = np.repeat(np.arange(len(rows))[:used], room[:used])[:wanted]
@@ -69,14 +75,15 @@ def _best_of(
 
 
 def by_zones(mirror: Mirror, scores: NodeScores, wanted: int) -> list[int] | None:
-    """Rows in order of choice with spread_over; None when only the heap can tell.
+    """Return the rows chosen under spread_over in order, or None if the heap is needed.
 
-    A zone's picks raise its load by one each, so the picks of all zones are a merge of lists
-    that are sorted by (load, key); so are those of zones within a zone."""
+    Each pick raises its zone's load by one, so the overall order is a merge of per-zone lists
+    sorted by (load, key). The same holds for nested zones.
+    """
     names = scores.request.spec.placement.spread_over
     zones = mirror.zones(names)
     if scores.demand.policy is PlacementPolicy.BINPACK or len(zones) > ZONES_MAX:
-        return None  # binpack's keys fall while a node fills
+        return None  # binpack keys decrease as a node fills
     loads = zone_loads(mirror, names, scores.on_node)
     lists: dict[tuple[str, ...], tuple[Ints, list[Ints]]] = {}
     for zone, members in zones.items():
@@ -91,7 +98,7 @@ def by_zones(mirror: Mirror, scores: NodeScores, wanted: int) -> list[int] | Non
             load = loads.get(zone, 0) + np.arange(len(rows), dtype=np.int64)
             joined.setdefault(zone[: depth - 1], []).append((rows, [load, *columns]))
         lists = {zone: _merge(parts, wanted) for zone, parts in joined.items()}
-    return _listed(lists[()][0])
+    return _to_list(lists[()][0])
 
 
 def _by_levels(
@@ -115,7 +122,7 @@ def _by_levels(
         if not bool(((taken == levels) & (room > levels)).any()):
             order = np.argsort(flat[chosen], kind="stable")
             return rows[at[order]], flat[chosen[order]]
-        if len(chosen) == wanted:  # rows whose first key was not chosen never will be
+        if len(chosen) == wanted:  # a row whose first key was not chosen will never be chosen
             keep = taken > 0
             rows, keys, room = rows[keep], keys[keep], room[keep]
         levels = min(int(room.max()), levels * 4)
@@ -124,7 +131,10 @@ def _by_levels(
 def _level_keys(
     mirror: Mirror, scores: NodeScores, rows: Ints, keys: Ints, room: Ints, levels: int
 ) -> Ints:
-    """Row by level: the key of the (level + 1)-th task on that node, _NO_KEY where none fits."""
+    """Return a (row, level) table with the key of the (level + 1)-th task on each node.
+
+    Cells where no task fits hold _NO_KEY.
+    """
     if levels == 1:
         return keys[:, None]
     demand, scan = scores.demand, scores.scan
@@ -150,8 +160,8 @@ def _level_keys(
             lambda: (power(share(used[0], wide[0])), power(share(used[1], wide[1]))),
             grown,
         )
-    # The points and the rank are those of the first key; clipped points would be wrong here,
-    # but the heap's are clipped: POINTS_MAX is 10,000 tasks of one group on one node away.
+    # Points and rank come from the first key. Unlike in the heap, points are not clipped here. That
+    # would only matter at POINTS_MAX, which takes 10,000 tasks of one group on one node.
     first = scores.combined[rows] - scan.cost[rows]
     rank = keys & (score.NODES_MAX - 1)
     points = first[:, None] + (level * scores.step << score.COST_BITS)
@@ -164,17 +174,20 @@ def _level_keys(
 
 
 def _one_each_is_best(keys: Ints, step: int) -> bool:
-    """The worst of these first keys, in order, is below the second key of even the best: a second
-    task on a node costs `step` points more, and points go before cost and rank."""
+    """Return True if placing one task on each of these nodes is the best choice.
+
+    That holds if the worst of the sorted first keys is below the best node's second key. A second
+    task on a node adds `step` points, and points outweigh cost and rank.
+    """
     bits = score.COST_BITS + score.RANK_BITS
     return step > 0 and int(keys[-1]) < ((int(keys[0]) >> bits) + step) << bits
 
 
-def _merge(parts: list[tuple[Ints, list[Ints]]], most: int) -> tuple[Ints, list[Ints]]:
-    """One list of rows in order of their columns, the first column first."""
+def _merge(parts: list[tuple[Ints, list[Ints]]], limit: int) -> tuple[Ints, list[Ints]]:
+    """Merge lists of rows, sorted lexicographically by their columns, and keep the first `limit`."""
     if len(parts) == 1:
         return parts[0]
     rows = np.concatenate([rows for rows, _ in parts])
     columns = [np.concatenate(column) for column in zip(*(part[1] for part in parts), strict=True)]
-    order = np.lexsort(columns[::-1])[:most]
+    order = np.lexsort(columns[::-1])[:limit]
     return rows[order], [column[order] for column in columns]

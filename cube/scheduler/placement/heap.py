@@ -1,6 +1,7 @@
-"""The choice task by task: a heap of touched nodes beside the sorted fresh ones, by zone.
+"""Choose nodes task by task, using a heap of used nodes and a sorted list of unused ones per zone.
 
-For what columns cannot say: many zones, ports that nodes share or run out of, binpack in zones.
+This handles the cases that the vectorised algorithm cannot: many zones, shared or exhausted ports,
+and binpack with zones.
 """
 
 from __future__ import annotations
@@ -14,15 +15,15 @@ import numpy as np
 from cube.model.job import PlacementPolicy
 from cube.scheduler import score
 from cube.scheduler.placement.mirror import NO_PLACE, Mirror
-from cube.scheduler.placement.node_scores import NodeScores, ranks_of, room_for, zone_loads
+from cube.scheduler.placement.node_scores import NodeScores, ranks_of, task_capacity, zone_loads
 
 _UNBOUNDED = 1 << 60
 
 
 def by_heap(
-    mirror: Mirror, scores: NodeScores, wanted: int, given: list[tuple[int, ...]]
+    mirror: Mirror, scores: NodeScores, wanted: int, assigned_ports: list[tuple[int, ...]]
 ) -> list[int]:
-    """Rows in order of choice; their ports are appended to `given`."""
+    """Return the chosen node rows in order, and append their ports to `assigned_ports`."""
     combined = scores.combined
     feasible = np.flatnonzero(combined != NO_PLACE)
     if not len(feasible):
@@ -33,26 +34,26 @@ def by_heap(
     zones.fill(feasible[order].tolist(), keys[order].tolist())
     rescore = Rescore(mirror, scores)
     group, nodes = scores.request.spec, mirror.nodes
-    found: list[int] = []
-    while len(found) < wanted:
+    chosen_rows: list[int] = []
+    while len(chosen_rows) < wanted:
         best = zones.best()
         if best is None:
             break
         row = zones.pop(best)
         if group.ports:
             hosts = mirror.ports.give(nodes[row], group)
-            if hosts is None:  # its domain has none left: nor will it later in this plan
+            if hosts is None:  # the node's address has no ports left for the rest of this plan
                 zones.settle(best, placed=False, again=None)
                 continue
-            given.append(hosts)
-        found.append(row)
+            assigned_ports.append(hosts)
+        chosen_rows.append(row)
         key = rescore.after_one_more(row)
         zones.settle(best, placed=True, again=None if key is None else (key, row))
-    return found
+    return chosen_rows
 
 
 class Rescore:
-    """The key of a node for the next task of the same request, after some were put there."""
+    """A helper that recomputes a node's key as tasks of one request are placed on it."""
 
     def __init__(self, mirror: Mirror, scores: NodeScores) -> None:
         self._mirror = mirror
@@ -61,13 +62,13 @@ class Rescore:
         self._first: dict[int, tuple[int, int, int]] = {}
 
     def after_one_more(self, row: int) -> int | None:
-        """None when the node takes no more."""
+        """Count one more task on the node and return its new key, or None if the node is full."""
         scores, mirror = self._scores, self._mirror
         taken = self._taken[row] = self._taken.get(row, 0) + 1
         if row not in self._first:
             at = np.array([row])
             base = int(scores.combined[row]) - int(scores.scan.cost[row])
-            room = int(room_for(mirror, scores, at, _UNBOUNDED)[0])
+            room = int(task_capacity(mirror, scores, at, _UNBOUNDED)[0])
             if scores.demand.policy is PlacementPolicy.ROUNDROBIN:
                 rank = int(mirror.name_rank[row])
             else:
@@ -99,8 +100,11 @@ class Rescore:
 
 
 class Zones:
-    """The nodes by their values of spread_over: the zone with the fewest tasks of the group goes
-    first, then the better key. Counts are compared attribute by attribute, the first one first."""
+    """A priority queue of nodes, grouped into zones by their spread_over values.
+
+    The zone with the fewest tasks of the group comes first, and the better key breaks ties. Counts
+    are compared attribute by attribute, in order.
+    """
 
     def __init__(self, mirror: Mirror, scores: NodeScores) -> None:
         self._names = scores.request.spec.placement.spread_over
@@ -114,7 +118,7 @@ class Zones:
         return tuple(self._counts.get(zone[:depth], 0) for depth in range(1, len(zone) + 1))
 
     def fill(self, rows: Sequence[int], keys: Sequence[int]) -> None:
-        """Untouched rows, best first."""
+        """Add the unused rows, which must be sorted best first."""
         for row, key in zip(rows, keys, strict=True):
             self._fresh.setdefault(self._mirror.zone_of(self._names, row), []).append((key, row))
         for zone, fresh in self._fresh.items():
@@ -136,24 +140,27 @@ class Zones:
             heapq.heappush(self._heap, (self._load(zone), head, zone))
 
     def best(self) -> tuple[str, ...] | None:
-        """The zone of the best node, taken off the queue until it is settled."""
+        """Pop and return the zone of the best node. Call `settle` to queue the zone again."""
         while self._heap:
             load, head, zone = heapq.heappop(self._heap)
-            # A zone's load only grows while it waits, so a stale entry is too early, never too late.
+            # A queued zone's load only grows, so a stale entry comes up too early, never too late.
             if self._load(zone) == load:
                 return zone
             heapq.heappush(self._heap, (self._load(zone), head, zone))
         return None
 
     def pop(self, zone: tuple[str, ...]) -> int:
-        """The zone's best row."""
+        """Remove and return the zone's best row."""
         fresh, touched = self._fresh[zone], self._touched[zone]
         if fresh and (not touched or fresh[-1][0] < touched[0][0]):
             return fresh.pop()[1]
         return heapq.heappop(touched)[1]
 
     def settle(self, zone: tuple[str, ...], placed: bool, again: tuple[int, int] | None) -> None:
-        """The zone waits again, one task fuller if `placed`, with (key, row) `again` in it."""
+        """Queue the zone again, counting one more task if `placed`.
+
+        `again` is an optional (key, row) pair to put back into the zone.
+        """
         for depth in range(1, len(zone) + 1) if placed else ():
             self._counts[zone[:depth]] = self._counts.get(zone[:depth], 0) + 1
         if again is not None:

@@ -1,7 +1,8 @@
-"""The nodes as columns, for one scan over all of them. A cache: it says what the state says.
+"""A columnar cache of the nodes in the cluster state, for vectorised scans.
 
-Row i is the i-th node by id, so that numbers, and with them ranks, depend on the state alone.
-Imported when a node first plans, because numpy is: an idle agent stays small.
+Row i is the i-th node in id order, so row numbers and ranks depend only on the state. This module
+is imported only when a node first plans, because it imports numpy and an idle agent should stay
+small.
 """
 
 from __future__ import annotations
@@ -24,17 +25,21 @@ from cube.scheduler import filters, score
 from cube.scheduler.attributes import attribute, matches
 from cube.scheduler.filters import NodeSelector
 from cube.scheduler.placement.vector import Bools, Demand, Floats, Ints, policy_cost, power, share
-from cube.scheduler.ports import PortBook
+from cube.scheduler.ports import PortAllocator
 
 MASKS_MAX = 1024  # one byte per node each: 10 MB at 10,000 nodes
 SCANS_MAX = 64  # 24 bytes per node each: 15 MB at 10,000 nodes
-ZONES_MAX = 64  # sets of attributes; 8 bytes per node each
-NO_PLACE = (1 << (score.POINT_BITS - 1 + score.COST_BITS)) - 1  # above any points ‖ cost
-_RELOAD_SHARE = 4  # more than 1/4 of the rows changed: costs are computed anew when asked for
+ZONES_MAX = 64  # cached attribute sets; 8 bytes per node each
+# greater than any packed (points, cost) value
+NO_PLACE = (1 << (score.POINT_BITS - 1 + score.COST_BITS)) - 1
+_RELOAD_SHARE = 4  # if more than 1/4 of the rows changed, costs are recomputed on demand
 
 
 class Scan:
-    """Each node's cost for one Demand, NO_PLACE where it does not fit; kept right by `Mirror.scan`."""
+    """The cost of each node for one Demand, or NO_PLACE where it does not fit.
+
+    `Mirror.scan` keeps it up to date.
+    """
 
     __slots__ = ("cost", "growth_cpu", "growth_memory", "mask", "seen", "unit")
 
@@ -54,28 +59,31 @@ def _set_amounts(column: Ints, at: Ints, values: list[Resources]) -> None:
 
 
 class Mirror:
-    """Columns for the nodes of the state that was last given to `sync`, less what has been taken
-    since with `take`."""
+    """The nodes of the last state passed to `sync`, as numpy columns.
+
+    Resources allocated with `take` since then count as used.
+    """
 
     def __init__(self) -> None:
         self.ids: list[NodeId] = []
         self.nodes: list[Node] = []
-        self.ports = PortBook()
-        self.compared = 0  # values with conditions, ever
-        self.grew = True  # some node may take what none could before
+        self.ports = PortAllocator()
+        self.compared = 0  # running total of value-to-condition comparisons
+        self.grew = True  # some node may now fit a task that fitted nowhere before
         self._state: ClusterState | None = None
         self._nodes_seen: immutables.Map[NodeId, Node] = immutables.Map()
         self._index: dict[NodeId, int] = {}
         self._reserved: list[Resources] = []
         self._reserved_seen: immutables.Map[NodeId, Resources] = immutables.Map()
-        self._reserved_noted: set[NodeId] = set()  # all that may differ from the last sync's
+        # nodes whose reservations may have changed since the last sync
+        self._reserved_noted: set[NodeId] = set()
         self._masks: OrderedDict[NodeSelector, Bools] = OrderedDict()
         self._scans: OrderedDict[Demand, Scan] = OrderedDict()
         self._zones: OrderedDict[tuple[str, ...], dict[tuple[str, ...], Ints]] = OrderedDict()
         self._points: OrderedDict[tuple[Affinity, ...], Ints] = OrderedDict()
         self._touched: list[int] = []  # rows that differ from the state, in order, with repeats
         self._active: Ints | None = None
-        self._taken: list[tuple[Ints, Ints]] = []  # rows, counts: since sync
+        self._taken: list[tuple[Ints, Ints]] = []  # (rows, counts) allocated since the last sync
         self._allocate(0)
 
     def _allocate(self, size: int) -> None:
@@ -94,10 +102,10 @@ class Mirror:
     def row(self, node_id: NodeId) -> int | None:
         return self._index.get(node_id)
 
-    # Bringing it up to date
+    # Synchronising with the state
 
     def sync(self, state: ClusterState) -> None:
-        """The columns say what `state` says; whatever was taken is forgotten."""
+        """Update the columns to match `state`, discarding all allocations made with `take`."""
         last = self._state
         self._active = None
         self._taken = []
@@ -120,8 +128,11 @@ class Mirror:
         self._refresh_scans(rows)
 
     def note(self, before: ClusterState, after: ClusterState, events: Sequence[Event]) -> None:
-        """See Scheduler.note. Without an event of a node the two states have the same nodes, though apply
-        has made a new map; and reservations have changed where tasks had events."""
+        """Record a state change to speed up the next sync. See Scheduler.note.
+
+        Without a node event, both states have the same nodes even if apply built a new map.
+        Reservations change only on nodes that had task events.
+        """
         if self._nodes_seen is before.nodes and not any(isinstance(e, NodeEvent) for e in events):
             self._nodes_seen = after.nodes
         if self._reserved_seen is before.reserved:
@@ -139,22 +150,22 @@ class Mirror:
         self.nodes = [state.nodes[node_id] for node_id in self.ids]
         self._index = {node_id: row for row, node_id in enumerate(self.ids)}
         self._reserved = [state.reserved.get(node_id, NOTHING) for node_id in self.ids]
-        self._forget_kinds()
+        self._clear_caches()
         self._touched = []
         self._allocate(len(self.ids))
-        self._standing()
+        self._index_names_and_addresses()
         self._fill(range(len(self.ids)), range(len(self.ids)))
         self.grew = True
 
-    def _forget_kinds(self) -> None:
-        """Whatever follows from what the nodes are."""
+    def _clear_caches(self) -> None:
+        """Clear all caches that depend on node properties."""
         self._masks.clear()
         self._scans.clear()
         self._zones.clear()
         self._points.clear()
 
-    def _standing(self) -> None:
-        """What depends on names and addresses."""
+    def _index_names_and_addresses(self) -> None:
+        """Recompute the columns that depend on node names and addresses."""
         names = sorted(range(len(self.ids)), key=lambda row: (self.nodes[row].name, self.ids[row]))
         for position, row in enumerate(names):
             self.name_rank[row] = position
@@ -175,9 +186,10 @@ class Mirror:
             if old.facts is not node.facts or old.labels != node.labels or old.name != node.name:
                 moved = True
         if moved:
-            # Facts change at an agent's start and labels by hand: rare enough to begin anew.
-            self._forget_kinds()
-            self._standing()
+            # Facts change only when an agent starts and labels only manually, which is rare enough
+            # to rebuild.
+            self._clear_caches()
+            self._index_names_and_addresses()
             self.grew = True
         return rows
 
@@ -187,7 +199,7 @@ class Mirror:
         get, index, known = state.reserved.get, self._index, self._reserved
         for node_id in self._reserved_noted if is_noted else self.ids:
             row = index.get(node_id)
-            if row is None:  # it had a task, and was removed
+            if row is None:  # the node had a task but has been removed
                 continue
             now = get(node_id, NOTHING)
             if now is not known[row]:
@@ -196,8 +208,7 @@ class Mirror:
         return rows
 
     def _fill(self, rows: list[int] | range, changed: list[int] | range) -> None:
-        """What is used of the nodes of `rows`, and what those of `changed`, which are among them,
-        have to give."""
+        """Reload the resource usage of `rows`, and the capacity of its subset `changed`."""
         if not rows:
             return
         at = np.fromiter(rows, dtype=np.int64, count=len(rows))
@@ -205,9 +216,9 @@ class Mirror:
         _set_amounts(self.used, at, [self._reserved[row] for row in rows])
         if changed:
             nodes = [self.nodes[row] for row in changed]
-            of_changed = np.fromiter(changed, dtype=np.int64, count=len(changed))
-            _set_amounts(self.capacity, of_changed, [node.facts.capacity for node in nodes])
-            self.accepts[of_changed] = [node.accepts_tasks for node in nodes]
+            changed_rows = np.fromiter(changed, dtype=np.int64, count=len(changed))
+            _set_amounts(self.capacity, changed_rows, [node.facts.capacity for node in nodes])
+            self.accepts[changed_rows] = [node.accepts_tasks for node in nodes]
         self._powers(at)
         if bool((self.accepts[at] & ~accepted).any()) or bool(
             (self.capacity[:, at] - self.used[:, at] > free).any()
@@ -222,7 +233,7 @@ class Mirror:
         for demand in [
             demand for demand in self._scans if demand.policy is PlacementPolicy.ROUNDROBIN
         ]:
-            del self._scans[demand]  # the number of tasks changes without their nodes' changing
+            del self._scans[demand]  # task counts can change even if the nodes do not
         if len(rows) * _RELOAD_SHARE > len(self.ids):
             self._scans.clear()
         at = np.array(sorted(rows), dtype=np.int64)
@@ -231,12 +242,12 @@ class Mirror:
                 self._refresh(demand, scan, at)
             scan.seen = 0
 
-    # Taking
+    # Allocating resources
 
     def take(self, rows: Ints, counts: Ints, need: Resources) -> None:
-        """`counts[i]` tasks of `need` more on `rows[i]`; rows are distinct."""
+        """Allocate `counts[i]` more tasks of size `need` on `rows[i]`. The rows must be distinct."""
         amounts = (need.cpu_milli, need.memory_bytes, need.disk_bytes)
-        if len(rows) == 1:  # most jobs have one task, and numpy is slow for single numbers
+        if len(rows) == 1:  # most jobs have one task, and numpy is slow for scalars
             row, count = int(rows[0]), int(counts[0])
             used, capacity = self.used[:, row].tolist(), self.capacity[:, row].tolist()
             for kind, amount in enumerate(amounts):
@@ -254,7 +265,7 @@ class Mirror:
         self._touched.extend(rows.tolist())
 
     def take_plan(self, state: ClusterState, plan: ApplyPlan) -> None:
-        """What the plan places is taken. What it frees is not free yet."""
+        """Allocate the plan's placements. Resources that the plan frees stay in use for now."""
         for placement in plan.placements:
             job = state.jobs.get(placement.job_id)
             spec = None if job is None else job.spec_of(placement.version)
@@ -270,21 +281,21 @@ class Mirror:
                 if placement.ports:
                     self.ports.take(self.nodes[row], group, placement.ports[position])
             rows = np.fromiter(counts, dtype=np.int64, count=len(counts))
-            of_each = np.fromiter(counts.values(), dtype=np.int64, count=len(counts))
-            self.take(rows, of_each, group.resources)
+            row_counts = np.fromiter(counts.values(), dtype=np.int64, count=len(counts))
+            self.take(rows, row_counts, group.resources)
 
-    # Asking
+    # Queries
 
     def suited(self, selector: NodeSelector) -> Bools:
-        """Nodes that no standing filter has anything against, ready or not."""
+        """Return a mask of the nodes that match the selector, whether or not they are ready."""
         found = self._masks.get(selector)
         if found is not None:
             self._masks.move_to_end(selector)
             return found
-        if selector.constraints:  # many groups differ in nothing else
+        if selector.constraints:  # many groups differ only in their constraints
             found = self.suited(msgspec.structs.replace(selector, constraints=())).copy()
-            for wish in selector.constraints:
-                found &= self._satisfying(wish)
+            for condition in selector.constraints:
+                found &= self._satisfying(condition)
         else:
             found = np.array(
                 [
@@ -298,21 +309,21 @@ class Mirror:
             self._masks.popitem(last=False)
         return found
 
-    def _satisfying(self, wish: Constraint | Affinity) -> Bools:
-        """Compared once for each value that occurs."""
+    def _satisfying(self, condition: Constraint | Affinity) -> Bools:
+        """Return a mask of the nodes that satisfy a condition, comparing each distinct value once."""
         passes: dict[str | None, bool] = {}
         found = np.zeros(len(self.ids), dtype=np.bool_)
         for row, node in enumerate(self.nodes):
-            have = attribute(node, wish.attribute)
-            ok = passes.get(have)
+            value = attribute(node, condition.attribute)
+            ok = passes.get(value)
             if ok is None:
-                ok = passes[have] = matches(have, wish.operator, wish.value)
+                ok = passes[value] = matches(value, condition.operator, condition.value)
             found[row] = ok
         self.compared += len(passes)
         return found
 
     def scan(self, demand: Demand) -> Scan:
-        """Costs as of now. The arrays are the cache's own: not to be written to."""
+        """Return the current node costs for `demand`. The arrays are cached and must not be modified."""
         found = self._scans.get(demand)
         if found is None:
             mask = self.suited(demand.selector)
@@ -320,8 +331,8 @@ class Mirror:
             memory = power(
                 share(np.full(len(self.ids), demand.need.memory_bytes), self.capacity[1])
             )
-            # Cost units per unit of marginal cost: by the largest that an empty node would have, so that a
-            # small task's costs are told apart as finely as a large one's.
+            # Scale marginal costs by the largest cost that an empty node would have, so that small
+            # tasks get the same resolution as large ones.
             grown = (cpu - 1.0) + (memory - 1.0)
             most = float(grown.max()) if len(grown) else 0.0
             unit = score.MARGINAL_UNITS / most if most > 0.0 else 0.0
@@ -332,9 +343,9 @@ class Mirror:
                 self._scans.popitem(last=False)
         else:
             self._scans.move_to_end(demand)
-            behind = self._touched[found.seen :]
-            if behind:
-                at = np.array(sorted(set(behind)), dtype=np.int64)
+            stale_rows = self._touched[found.seen :]
+            if stale_rows:
+                at = np.array(sorted(set(stale_rows)), dtype=np.int64)
                 self._refresh(demand, found, at)
         found.seen = len(self._touched)
         return found
@@ -357,7 +368,7 @@ class Mirror:
         scan.cost[at] = np.where(fits, cost, NO_PLACE)
 
     def active(self) -> Ints:
-        """Unended tasks by node. Counted when roundrobin first asks for it after a sync."""
+        """Return the number of unfinished tasks per node, computed lazily after each sync."""
         if self._active is None:
             state = self._state
             assert state is not None
@@ -377,11 +388,11 @@ class Mirror:
         return self._active
 
     def zone_of(self, names: tuple[str, ...], row: int) -> tuple[str, ...]:
-        """The node's values of these attributes, empty where it has none."""
+        """Return the node's values for these attributes, with "" for missing ones."""
         return tuple([attribute(self.nodes[row], name) or "" for name in names])
 
     def zones(self, names: tuple[str, ...]) -> dict[tuple[str, ...], Ints]:
-        """Rows by their values of these attributes, in order of the values."""
+        """Group the rows by their values for these attributes, sorted by value."""
         found = self._zones.get(names)
         if found is None:
             rows: dict[tuple[str, ...], list[int]] = {}
@@ -394,23 +405,26 @@ class Mirror:
         return found
 
     def affinity_points(self, group: GroupSpec) -> Ints | None:
-        """Minus the weights of the wishes that each node fulfils; None when there are none."""
-        wishes = group.placement.affinities
-        if not wishes:
+        """Return each node's negated sum of matching affinity weights, or None without affinities."""
+        affinities = group.placement.affinities
+        if not affinities:
             return None
-        points = self._points.get(wishes)
+        points = self._points.get(affinities)
         if points is None:
             points = np.zeros(len(self.ids), dtype=np.int64)
-            for wish in wishes:
-                points -= wish.weight * self._satisfying(wish).astype(np.int64)
-            self._points[wishes] = points
+            for condition in affinities:
+                points -= condition.weight * self._satisfying(condition).astype(np.int64)
+            self._points[affinities] = points
             if len(self._points) > ZONES_MAX:
                 self._points.popitem(last=False)
         return points.copy()
 
     def blocked_by_static_ports(self, group: GroupSpec) -> Bools | None:
-        """Nodes one of whose asked host ports is taken; or is about to be free and
-        published; None when the group asks for none."""
+        """Return a mask of the nodes on which one of the group's fixed ports is unavailable.
+
+        That covers host ports in use and published ports that a stopping task has yet to release.
+        Return None if the group has no fixed ports.
+        """
         keys = [port_key(port.host, port.protocol) for port in group.ports.values() if port.host]
         if not keys and not any(port.publish for port in group.ports.values()):
             return None

@@ -1,4 +1,4 @@
-"""What each node costs for one request: the scan's costs, with the request's own wishes and obstacles."""
+"""Score the nodes for one request by adding its preferences and obstacles to the scan's costs."""
 
 from __future__ import annotations
 
@@ -16,23 +16,30 @@ from cube.scheduler.work import PlacementRequest
 
 
 class NodeScores(msgspec.Struct, frozen=True):
-    """What one request has before it: the node's points ‖ cost (NO_PLACE: it does not fit), ranks, and
-    how many tasks of the group each node still takes by max_per_node (None: no limit)."""
+    """The node scores for one placement request.
+
+    `combined` packs each node's points and cost into one integer, or is NO_PLACE if the task does
+    not fit. `limit` is the number of further tasks that max_per_node allows on each node, or None
+    without a limit.
+    """
 
     request: PlacementRequest
     demand: Demand
     scan: Scan
     on_node: Mapping[NodeId, int]
     combined: Ints
-    step: int  # points that each task adds for the next on the same node
+    step: int  # points that each task adds for the next task on the same node
     limit: Ints | None
-    one_each: bool  # static host ports: one task per domain
+    one_each: bool  # static host ports allow only one task per node address
 
 
 def scores_for(
     mirror: Mirror, request: PlacementRequest, demand: Demand, on_node: Mapping[NodeId, int]
 ) -> NodeScores:
-    """`on_node`: unended tasks of the group by node, those placed in this plan included."""
+    """Score all nodes for a request.
+
+    `on_node` counts the group's unfinished tasks by node, including those placed in this plan.
+    """
     group, scan = request.spec, mirror.scan(demand)
     step = 0
     if score.counts_same_group(demand.policy, request.job.spec.type):
@@ -90,25 +97,25 @@ def ranks_of(mirror: Mirror, scores: NodeScores, rows: Ints) -> Ints:
     return ranks
 
 
-def room_for(mirror: Mirror, scores: NodeScores, rows: Ints, most: int) -> Ints:
-    """How many of the tasks each row takes, `most` at most; at least 1, as each fits one."""
+def task_capacity(mirror: Mirror, scores: NodeScores, rows: Ints, most: int) -> Ints:
+    """Return how many tasks each row can take, capped at `most`. Every row must fit at least one."""
     if scores.one_each:
         return np.ones(len(rows), dtype=np.int64)
-    room = np.full(len(rows), most, dtype=np.int64)
+    capacity = np.full(len(rows), most, dtype=np.int64)
     free = mirror.capacity[:, rows] - mirror.used[:, rows]
     need = scores.demand.need
     for kind, amount in enumerate((need.cpu_milli, need.memory_bytes, need.disk_bytes)):
         if amount:
-            np.minimum(room, free[kind] // amount, out=room)
+            np.minimum(capacity, free[kind] // amount, out=capacity)
     if scores.limit is not None:
-        np.minimum(room, scores.limit[rows], out=room)
-    return room
+        np.minimum(capacity, scores.limit[rows], out=capacity)
+    return capacity
 
 
 def zone_loads(
     mirror: Mirror, names: tuple[str, ...], on_node: Mapping[NodeId, int]
 ) -> dict[tuple[str, ...], int]:
-    """Tasks of the group by zone, and by each outer zone of it."""
+    """Count the group's tasks in each zone and in each enclosing zone."""
     loads: dict[tuple[str, ...], int] = {}
     for node_id, count in on_node.items():
         row = mirror.row(node_id)

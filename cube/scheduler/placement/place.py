@@ -1,12 +1,14 @@
-"""Where the tasks of one group go: one scan per group, and still the same choice, task by task, as a
-loop that scores every node for every task would make.
+"""Choose nodes for the tasks of one group with a single scan.
 
-Why that is exact: placing a task changes the key of the chosen node only. So k tasks go to at most k
-nodes, and these are among the k best untouched ones: the rest of the scan is never looked at again.
-- keys that do not fall as a node fills (spread, epvm, greedy): the k smallest of all (node, level)
-  pairs are the greedy choice, because each node's keys are a sorted list and greed merges them;
-- binpack's keys fall: the best node stays best until it is full, so nodes are filled in order;
-- zones, and ports that several nodes share: a heap of touched nodes beside the sorted fresh ones.
+The result is the same as if every node were scored for every task. Placing a task changes only the
+chosen node's key, so k tasks go to at most k nodes, all among the k best unused ones. The rest of
+the scan is never needed again.
+
+- If keys never decrease as a node fills (spread, epvm, greedy), the greedy choice is the k smallest
+  (node, level) pairs, because it merges each node's sorted list of keys.
+- With binpack, keys decrease. The best node stays best until it is full, so nodes are filled in
+  order.
+- Zones and shared ports use a heap of used nodes alongside the sorted unused ones.
 """
 
 from __future__ import annotations
@@ -29,8 +31,10 @@ from cube.scheduler.work import PlacementRequest
 
 
 class Picks(msgspec.Struct, frozen=True):
-    """slots[i] goes to the mirror's rows[i]; `ports`, where the group has some, as in
-    GroupPlacement."""
+    """The nodes chosen for a request: slots[i] goes to the mirror's row rows[i].
+
+    If the group has ports, `ports` lists them in the same format as GroupPlacement.
+    """
 
     slots: tuple[int, ...]
     rows: list[int]
@@ -38,11 +42,11 @@ class Picks(msgspec.Struct, frozen=True):
 
 
 _NOWHERE = Picks((), [], [])
-NEVER_MS = 1 << 62  # until when a node is closed that is not to be opened by time
+NEVER_MS = 1 << 62  # expiry time for a node exclusion that never expires
 
 
 class Placer:
-    """Places requests one after another on a mirror, which each placement fills."""
+    """A placer that handles requests in sequence and records each placement in the mirror."""
 
     def __init__(self, mirror: Mirror, default: PlacementPolicy, seed: str) -> None:
         self._mirror = mirror
@@ -59,8 +63,7 @@ class Placer:
         )
 
     def place(self, request: PlacementRequest, most: int) -> Picks:
-        """The first slots of the request, `most` at most and as many as fit, in order of choice. The
-        mirror holds them afterwards."""
+        """Place as many of the request's first `most` slots as fit, and record them in the mirror."""
         if not request.failing_nodes:
             return self._place(request, most)
         closed = {**request.avoid, **dict.fromkeys(request.failing_nodes, NEVER_MS)}
@@ -73,29 +76,29 @@ class Placer:
         )
         return Picks(picks.slots + rest.slots, picks.rows + rest.rows, picks.ports + rest.ports)
 
-    def _place(self, request: PlacementRequest, most: int) -> Picks:
-        wanted = min(len(request.slots), most)
+    def _place(self, request: PlacementRequest, max_tasks: int) -> Picks:
+        wanted = min(len(request.slots), max_tasks)
         if wanted <= 0 or not len(self._mirror):
             return _NOWHERE
         demand = self.demand_of(request)
         scores = scores_for(self._mirror, request, demand, self.on_node(request))
         ports = bool(request.spec.ports)
         rows: list[int] | None = None
-        given: list[tuple[int, ...]] = []
+        assigned_ports: list[tuple[int, ...]] = []
         if not (ports and self._mirror.domains_shared):
             if request.spec.placement.spread_over:
                 rows = by_zones(self._mirror, scores, wanted)
             else:
                 rows = by_columns(self._mirror, scores, wanted)
         if rows is not None and ports:
-            rows = self._with_ports(request, rows, given)
+            rows = self._with_ports(request, rows, assigned_ports)
         if rows is None:
-            rows = by_heap(self._mirror, scores, wanted, given)
+            rows = by_heap(self._mirror, scores, wanted, assigned_ports)
         self._take(request, rows)
-        return Picks(request.slots[: len(rows)], rows, given)
+        return Picks(request.slots[: len(rows)], rows, assigned_ports)
 
     def free(self, node_id: NodeId) -> Resources:
-        """What the plan so far leaves of the node."""
+        """Return the node's free resources after the placements made so far in this plan."""
         row = self._mirror.row(node_id)
         if row is None:
             return NOTHING
@@ -104,22 +107,22 @@ class Placer:
 
     @property
     def node_ids(self) -> list[NodeId]:
-        """By row."""
+        """Return the node ids, indexed by row."""
         return self._mirror.ids
 
-    def place_only_on(self, request: PlacementRequest, most: int) -> Picks:
-        """Each slot on its own node of `request.only_on`, where that has room."""
+    def place_only_on(self, request: PlacementRequest, max_tasks: int) -> Picks:
+        """Place each slot on its node from `request.only_on`, if that node has free capacity."""
         scan = self._mirror.scan(self.demand_of(request))
-        limit, there = request.spec.placement.max_per_node, dict(self.on_node(request))
-        free: dict[int, Resources] = {}  # what this leaves of the nodes
+        limit, task_counts = request.spec.placement.max_per_node, dict(self.on_node(request))
+        free: dict[int, Resources] = {}  # resources left on each node after these placements
         slots: list[int] = []
         rows: list[int] = []
-        given: list[tuple[int, ...]] = []
+        assigned_ports: list[tuple[int, ...]] = []
         for slot, node_id in zip(request.slots, request.only_on, strict=True):
             row = self._mirror.row(node_id)
-            if len(rows) >= most or row is None or scan.cost[row] == NO_PLACE:
+            if len(rows) >= max_tasks or row is None or scan.cost[row] == NO_PLACE:
                 continue
-            if node_id in request.avoid or (limit and there.get(node_id, 0) >= limit):
+            if node_id in request.avoid or (limit and task_counts.get(node_id, 0) >= limit):
                 continue
             if request.spec.ports and self._mirror.ports.awaits(
                 self._mirror.nodes[row], request.spec
@@ -136,25 +139,30 @@ class Placer:
             slots.append(slot)
             rows.append(row)
             free[row] = left - request.spec.resources
-            there[node_id] = there.get(node_id, 0) + 1
+            task_counts[node_id] = task_counts.get(node_id, 0) + 1
             if hosts:
-                given.append(hosts)
+                assigned_ports.append(hosts)
         self._take(request, rows)
-        return Picks(tuple(slots), rows, given)
+        return Picks(tuple(slots), rows, assigned_ports)
 
     def _with_ports(
-        self, request: PlacementRequest, rows: list[int], given: list[tuple[int, ...]]
+        self, request: PlacementRequest, rows: list[int], assigned_ports: list[tuple[int, ...]]
     ) -> list[int] | None:
-        """The same rows with ports in `given`; None, and nothing given, when ports run out: then
-        the choice depends on them and the heap has to make it."""
+        """Assign ports for `rows`, append them to `assigned_ports` and return `rows`.
+
+        If ports run out, undo the assignments and return None. The choice then depends on ports and
+        needs the heap algorithm.
+        """
         for at, row in enumerate(rows):
             hosts = self._mirror.ports.give(self._mirror.nodes[row], request.spec)
             if hosts is None:
-                for back, taken in zip(rows[:at], given, strict=True):
-                    self._mirror.ports.take_back(self._mirror.nodes[back], request.spec, taken)
-                given.clear()
+                for earlier_row, taken in zip(rows[:at], assigned_ports, strict=True):
+                    self._mirror.ports.take_back(
+                        self._mirror.nodes[earlier_row], request.spec, taken
+                    )
+                assigned_ports.clear()
                 return None
-            given.append(hosts)
+            assigned_ports.append(hosts)
         return rows
 
     def _take(self, request: PlacementRequest, rows: list[int]) -> None:
@@ -168,13 +176,13 @@ class Placer:
         self._mirror.take(distinct, counts, request.spec.resources)
 
     def on_node(self, request: PlacementRequest) -> Mapping[NodeId, int]:
-        """Unended tasks of the group by node, those of this plan included."""
+        """Count the group's unfinished tasks by node, including those placed in this plan."""
         placed = self._placed.get((request.job.id, request.group))
         if not placed:
             return request.on_node
-        both = dict(request.on_node)
+        totals = dict(request.on_node)
         for rows, counts in placed:
             for row, count in zip(rows.tolist(), counts.tolist(), strict=True):
                 node_id = self._mirror.ids[row]
-                both[node_id] = both.get(node_id, 0) + count
-        return both
+                totals[node_id] = totals.get(node_id, 0) + count
+        return totals

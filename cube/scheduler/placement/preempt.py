@@ -1,13 +1,15 @@
-"""Room for important tasks that fit nowhere, at the cost of less important ones. Decides, stops nothing.
+"""Choose lower-priority tasks to preempt for tasks that fit nowhere.
 
-A request of priority p may take the place of tasks of jobs of priority p − DELTA and below. The node is
-the one where the fewest tasks suffice, then those of the lowest priority, then the youngest. No group
-falls below what it was promised: count − update.parallelism tasks that serve. Batch tasks have no such
-promise. System tasks are left alone: they have no other node.
+This module only decides; it stops nothing. A request of priority p may displace tasks of jobs with
+priority p − `PRIORITY_GAP_MIN` or lower. The best node is the one that needs the fewest victims, then the
+lowest-priority ones, then the youngest. Every group keeps at least count − update.parallelism
+serving tasks, except in batch jobs. System tasks are never preempted, because they cannot move to
+another node.
 
-The room is held: until every victim on a node is gone, nothing less important than the preemptor is
-placed there, or the victims' own replacements would take it piece by piece. Who preempted whom is in
-the victims' desired_reason, so all of this follows from the state.
+The freed capacity is reserved: until all victims on a node have stopped, no task of lower priority
+than the preemptor is placed there. Otherwise, the victims' own replacements would take it piece by
+piece. Each victim's desired_reason names its preemptor, so the reservations can be derived from the
+state.
 """
 
 from __future__ import annotations
@@ -26,17 +28,17 @@ from cube.model.task import Task
 from cube.scheduler import filters
 from cube.scheduler.work import PlacementRequest
 
-DELTA = 10  # of priorities: less is no difference (as in Nomad)
-VICTIMS_MAX = 8  # for one task: what needs more is not worth the disturbance
-PER_PLAN_MAX = 64  # victims: a plan that goes wrong must not empty the cluster
-LOOKED_MAX = 20_000  # tasks looked at in one plan: 20 ms or so
-SETS_MAX = 2_000  # combinations tried on one node before a good one will do
-HELD_UNTIL_MS = 1 << 62  # not by time
-RETRY_MS = 1_000  # when not all could be looked at
+PRIORITY_GAP_MIN = 10  # minimum priority difference for preemption (as in Nomad)
+VICTIMS_MAX = 8  # per placed task; more victims are not worth the disruption
+PER_PLAN_MAX = 64  # victims per plan, so that a faulty plan cannot empty the cluster
+EXAMINED_MAX = 20_000  # tasks examined per plan, which takes about 20 ms
+COMBINATIONS_MAX = 2_000  # combinations tried per node before settling for a good enough one
+HELD_UNTIL_MS = 1 << 62  # a reservation never expires by time
+RETRY_MS = 1_000  # delay before continuing an incomplete search
 
 
 class Reservation(msgspec.Struct, frozen=True):
-    """For whom a node is reserved: nobody of a lower or the same priority but that group itself."""
+    """A node's reservation for one group, which bars other groups of equal or lower priority."""
 
     job_id: JobId
     group: str
@@ -50,7 +52,10 @@ class Reservation(msgspec.Struct, frozen=True):
 
 
 def reservations(state: ClusterState) -> dict[NodeId, Reservation]:
-    """Nodes whose preempted tasks are not all gone yet. The most important preemptor counts."""
+    """Return the reservations of nodes on which preempted tasks are still stopping.
+
+    If a node has several preemptors, the one with the highest priority wins.
+    """
     found: dict[NodeId, Reservation] = {}
     for task_id in sorted(state.preempted):
         task = state.tasks[task_id]
@@ -64,11 +69,11 @@ def reservations(state: ClusterState) -> dict[NodeId, Reservation]:
     return found
 
 
-def respecting(
+def avoid_reserved_nodes(
     request: PlacementRequest, reserved: Mapping[NodeId, Reservation]
 ) -> PlacementRequest:
-    """The request, with the nodes closed to it that are reserved for others."""
-    closed = [node_id for node_id, one in reserved.items() if one.bars(request)]
+    """Return the request, changed to avoid the nodes that are reserved for other groups."""
+    closed = [node_id for node_id, reservation in reserved.items() if reservation.bars(request)]
     if not closed:
         return request
     return msgspec.structs.replace(
@@ -77,14 +82,17 @@ def respecting(
 
 
 class Room(msgspec.Struct, frozen=True):
-    """These tasks have to go from the node so that one more task of the request fits."""
+    """The tasks to preempt on a node so that one more task of the request fits."""
 
     node_id: NodeId
     victims: tuple[Task, ...]
 
 
 class Preemption:
-    """One plan's preemptions. `free`: what the plan so far leaves of a node."""
+    """The preemption decisions of one plan.
+
+    `free` returns a node's free resources after the plan's placements so far.
+    """
 
     def __init__(
         self,
@@ -93,37 +101,47 @@ class Preemption:
         free: Callable[[NodeId], Resources],
         order: Sequence[NodeId],
     ) -> None:
-        """`order`: the nodes, those that are to be looked at first in front."""
+        """Set up the search. `order` lists the nodes in the order in which to examine them."""
         self.reserved = reservations(state)
         self.enabled = state.settings.preemption
-        self.incomplete = False  # not all could be looked at
+        self.incomplete = False  # the search hit its work limit
         self.retry_at_ms = now_ms + RETRY_MS
         self._state = state
         self._now_ms = now_ms
         self._free = free
         self._order = order
-        self._looked = 0
+        self._examined = 0
         self._chosen: set[TaskId] = set()
-        self._spare: dict[NodeId, Resources] = {}  # freed by victims, less what that is for
-        self._added: dict[NodeId, int] = {}  # tasks of the present request that will come
+        # resources freed by victims, minus those allocated to preemptors
+        self._spare: dict[NodeId, Resources] = {}
+        self._added: dict[NodeId, int] = {}  # tasks of the current request planned for each node
         self._allowed: dict[tuple[JobId, str], int | None] = {}
-        told = (state.tasks[task_id] for task_id in state.preempted)
-        # A node that is down frees nothing: its victims are not waited for.
-        self._under_way = {task.preempted_by for task in told if task.state is not TaskState.LOST}
+        preempted = (state.tasks[task_id] for task_id in state.preempted)
+        # A down node frees no capacity, so do not wait for its victims.
+        self._under_way = {
+            task.preempted_by for task in preempted if task.state is not TaskState.LOST
+        }
 
-    def make_room(self, request: PlacementRequest, slots: int) -> list[Task]:
-        """The victims for as many of the slots as can be helped. Nothing while the group's last
-        victims are still on their way out: what they leave is looked at first."""
+    def choose_victims(self, request: PlacementRequest, slots: int) -> list[Task]:
+        """Return the tasks to preempt so that as many of the slots as possible can be placed.
+
+        Return none while the group's previous victims are still stopping, because the capacity that
+        they free is tried first.
+        """
         name = f"{request.job.name}.{request.group}"
         found: list[Task] = []
-        is_extra = bool(request.replaces)  # a second task beside one that serves
-        if is_extra or name in self._under_way or request.job.spec.priority - DELTA < 1:
+        is_extra = bool(request.replaces)  # a replacement for a task that is still serving
+        if is_extra or name in self._under_way or request.job.spec.priority - PRIORITY_GAP_MIN < 1:
             return found
         self._added = {}
         for number in range(slots):
             at = (request.only_on[number],) if request.only_on else self._order
             room = min(
-                (room for node_id in at if (room := self._on(request, node_id)) is not None),
+                (
+                    room
+                    for node_id in at
+                    if (room := self._eviction_on(request, node_id)) is not None
+                ),
                 key=lambda room: (*self._cost(room.victims), self._state.nodes[room.node_id].name),
                 default=None,
             )
@@ -149,9 +167,9 @@ class Preemption:
             request.job.id, request.group, request.job.spec.priority
         )
 
-    def _on(self, request: PlacementRequest, node_id: NodeId) -> Room | None:
-        self._looked += 1
-        if self._looked > LOOKED_MAX:
+    def _eviction_on(self, request: PlacementRequest, node_id: NodeId) -> Room | None:
+        self._examined += 1
+        if self._examined > EXAMINED_MAX:
             self.incomplete = True
         node = self._state.nodes.get(node_id)
         if self.incomplete or node is None:
@@ -160,21 +178,21 @@ class Preemption:
         if (reserved is not None and reserved.bars(request)) or not self._is_open(request, node):
             return None
         free = self._free(node_id) + self._spare.get(node_id, NOTHING)
-        lack = _lack(request.spec.resources, free)
+        shortfall = _shortfall(request.spec.resources, free)
         holders = self._port_holders(request, node)
         if holders is None:
             return None
-        if lack.fits_in(NOTHING) and not holders:
+        if shortfall.fits_in(NOTHING) and not holders:
             return Room(node_id, ()) if node_id in self._spare else None
         candidates = self._candidates(request, node_id)
-        must = [task for task in candidates if task.id in holders]
-        if len(must) < len(holders):
+        required = [task for task in candidates if task.id in holders]
+        if len(required) < len(holders):
             return None
-        victims = self._fewest(candidates, must, lack)
+        victims = self._fewest(candidates, required, shortfall)
         return None if victims is None else Room(node_id, victims)
 
     def _is_open(self, request: PlacementRequest, node: Node) -> bool:
-        """Nothing is against it but room and ports."""
+        """Return True if only resources or static ports could keep the request off this node."""
         on_node = dict(request.on_node)
         on_node[node.id] = on_node.get(node.id, 0) + self._added.get(node.id, 0)
         context = filters.Context(
@@ -184,8 +202,11 @@ class Preemption:
         return next(filters.reasons(context, node, room=room), None) is None
 
     def _port_holders(self, request: PlacementRequest, node: Node) -> set[TaskId] | None:
-        """The tasks that hold host ports that the request asks for by number. None: it is hopeless, as
-        one that comes will hold them."""
+        """Return the tasks that hold the request's static host ports.
+
+        Return None if preemption cannot help, because a task already planned for this node will
+        hold those ports.
+        """
         ports = [port for port in request.spec.ports.values() if port.host]
         if ports and self._added.get(node.id):
             return None
@@ -194,10 +215,13 @@ class Preemption:
         return {used[key] for key in keys if used is not None and key in used}
 
     def _candidates(self, request: PlacementRequest, node_id: NodeId) -> list[Task]:
-        """Least important first, then youngest; no more of a group than it can spare."""
+        """Return the node's preemptible tasks, lowest priority first and then youngest first.
+
+        Tasks of groups that cannot spare any are excluded.
+        """
         ids = self._state.tasks_by_node.get(node_id, ())
-        self._looked += len(ids)
-        most = request.job.spec.priority - DELTA
+        self._examined += len(ids)
+        most = request.job.spec.priority - PRIORITY_GAP_MIN
         found: list[Task] = []
         for task_id in ids:
             task = self._state.tasks[task_id]
@@ -212,55 +236,55 @@ class Preemption:
         return self._state.jobs[task.job_id].spec.priority
 
     def _allowance(self, task: Task) -> int | None:
-        """How many of its group may go now; None: any number."""
+        """Return how many tasks of this task's group may be preempted now, or None for no limit."""
         key = (task.job_id, task.group)
         if key not in self._allowed:
             self._allowed[key] = allowance(self._state, task.job_id, task.group)
         return self._allowed[key]
 
     def _fewest(
-        self, candidates: Sequence[Task], must: Sequence[Task], lack: Resources
+        self, candidates: Sequence[Task], required: Sequence[Task], shortfall: Resources
     ) -> tuple[Task, ...] | None:
-        others = [task for task in candidates if task not in must]
-        if not lack.fits_in(_sum(candidates)):
+        others = [task for task in candidates if task not in required]
+        if not shortfall.fits_in(_sum(candidates)):
             return None
         tried = 0
-        for count in range(max(len(must), 1), VICTIMS_MAX + 1):
-            if not lack.fits_in(_most(candidates, count)):
+        for count in range(max(len(required), 1), VICTIMS_MAX + 1):
+            if not shortfall.fits_in(_upper_bound(candidates, count)):
                 continue
             best: tuple[Task, ...] | None = None
-            for more in itertools.combinations(_useful(others, count), count - len(must)):
+            for more in itertools.combinations(_useful(others, count), count - len(required)):
                 tried += 1
-                chosen = (*must, *more)
-                is_enough = lack.fits_in(_sum(chosen)) and self._are_spared(chosen)
+                chosen = (*required, *more)
+                is_enough = shortfall.fits_in(_sum(chosen)) and self._are_within_allowance(chosen)
                 if is_enough and (best is None or self._cost(chosen) < self._cost(best)):
                     best = chosen
-                if tried >= SETS_MAX:
+                if tried >= COMBINATIONS_MAX:
                     break
             if best is not None:
                 return best
-            if tried >= SETS_MAX:
-                return self._by_greed(others, must, lack)
+            if tried >= COMBINATIONS_MAX:
+                return self._choose_greedily(others, required, shortfall)
         return None
 
-    def _by_greed(
-        self, others: Sequence[Task], must: Sequence[Task], lack: Resources
+    def _choose_greedily(
+        self, others: Sequence[Task], required: Sequence[Task], shortfall: Resources
     ) -> tuple[Task, ...] | None:
-        """The largest first, and then none that is not needed."""
-        chosen = list(must)
-        for task in sorted(others, key=lambda task: -_weight(task, lack)):
-            if lack.fits_in(_sum(chosen)):
+        """Choose victims greedily, largest first, then drop those that turn out to be unnecessary."""
+        chosen = list(required)
+        for task in sorted(others, key=lambda task: -_weight(task, shortfall)):
+            if shortfall.fits_in(_sum(chosen)):
                 break
-            if self._are_spared((*chosen, task)):
+            if self._are_within_allowance((*chosen, task)):
                 chosen.append(task)
-        for task in [one for one in chosen if one not in must]:
-            rest = [one for one in chosen if one is not task]
-            if lack.fits_in(_sum(rest)):
+        for task in [victim for victim in chosen if victim not in required]:
+            rest = [victim for victim in chosen if victim is not task]
+            if shortfall.fits_in(_sum(rest)):
                 chosen = rest
-        enough = lack.fits_in(_sum(chosen)) and len(chosen) <= VICTIMS_MAX
+        enough = shortfall.fits_in(_sum(chosen)) and len(chosen) <= VICTIMS_MAX
         return tuple(chosen) if enough else None
 
-    def _are_spared(self, tasks: Sequence[Task]) -> bool:
+    def _are_within_allowance(self, tasks: Sequence[Task]) -> bool:
         counted: dict[tuple[JobId, str], int] = {}
         for task in tasks:
             key = (task.job_id, task.group)
@@ -271,7 +295,7 @@ class Preemption:
         return True
 
     def _cost(self, tasks: Sequence[Task]) -> tuple[int, list[int], list[int]]:
-        """Fewer, then less important, then younger ones cost less."""
+        """Return a sort key that prefers fewer, then lower-priority, then younger victims."""
         return (
             len(tasks),
             sorted((self._priority(task) for task in tasks), reverse=True),
@@ -280,19 +304,19 @@ class Preemption:
 
 
 def _useful(tasks: Sequence[Task], count: int) -> list[Task]:
-    """Without those that are like `count` others before them: same group, same size."""
-    seen: dict[tuple[JobId, str, Resources], int] = {}
+    """Return the tasks, keeping at most `count` of each group and size."""
+    counts: dict[tuple[JobId, str, Resources], int] = {}
     found: list[Task] = []
     for task in tasks:
         kind = (task.job_id, task.group, task.resources)
-        seen[kind] = seen.get(kind, 0) + 1
-        if seen[kind] <= count:
+        counts[kind] = counts.get(kind, 0) + 1
+        if counts[kind] <= count:
             found.append(task)
     return found
 
 
-def _lack(need: Resources, free: Resources) -> Resources:
-    """What is not asked for does not lack."""
+def _shortfall(need: Resources, free: Resources) -> Resources:
+    """Return the shortfall of `free` against `need`, ignoring resources that are not requested."""
     return Resources(
         max(0, need.cpu_milli - free.cpu_milli) if need.cpu_milli else 0,
         max(0, need.memory_bytes - free.memory_bytes) if need.memory_bytes else 0,
@@ -307,8 +331,8 @@ def _sum(tasks: Iterable[Task]) -> Resources:
     return found
 
 
-def _most(tasks: Sequence[Task], count: int) -> Resources:
-    """More than any `count` of them have."""
+def _upper_bound(tasks: Sequence[Task], count: int) -> Resources:
+    """Return an upper bound on the total resources of any `count` of the tasks."""
 
     def largest(sizes: list[int]) -> int:
         return sum(sorted(sizes, reverse=True)[:count])
@@ -320,19 +344,21 @@ def _most(tasks: Sequence[Task], count: int) -> Resources:
     )
 
 
-def _weight(task: Task, lack: Resources) -> float:
-    """How much of what lacks the task would give, in shares of each."""
+def _weight(task: Task, shortfall: Resources) -> float:
+    """Return the fraction of each missing resource that the task would free, summed."""
     pairs = (
-        (task.resources.cpu_milli, lack.cpu_milli),
-        (task.resources.memory_bytes, lack.memory_bytes),
-        (task.resources.disk_bytes, lack.disk_bytes),
+        (task.resources.cpu_milli, shortfall.cpu_milli),
+        (task.resources.memory_bytes, shortfall.memory_bytes),
+        (task.resources.disk_bytes, shortfall.disk_bytes),
     )
     return sum(min(1.0, have / need) for have, need in pairs if need > 0)
 
 
 def allowance(state: ClusterState, job_id: JobId, group: str) -> int | None:
-    """How many tasks of the group may be taken now: so many that count − parallelism still serve.
-    None: any number (batch); 0 for groups that run everywhere."""
+    """Return how many of the group's tasks may be preempted while count − parallelism still serve.
+
+    Return None (no limit) for batch jobs, and 0 for groups that run everywhere.
+    """
     job = state.jobs[job_id]
     spec = job.spec.groups.get(group)
     if spec is None or job.spec.is_everywhere(spec):

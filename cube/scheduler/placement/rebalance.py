@@ -1,12 +1,13 @@
-"""Second thoughts: which running tasks would be better off elsewhere. Decides, moves nothing.
+"""Choose running tasks to move in order to balance the cluster.
 
-A move is a start-first replacement: the new task serves before the old one stops. Only services are
-moved, and of them only what two tasks can live side by side of, under policies that spread.
+This module only decides; it moves nothing. A move is a start-first replacement: the new task serves
+before the old one stops. Only services are moved, and only if two of their tasks can run side by
+side and their placement policy spreads tasks.
 
-It comes to rest, because every move lowers the same measure, and there are finitely many placements:
-first the crowding of zones, then of nodes (the sum over both of the squared number of a group's tasks
-there), then the unevenness of use (the sum over nodes of cpu² + memory², as shares). What gains too
-little is not moved; what the tasks' affinities prefer is never given up.
+Rebalancing terminates because every move lowers the same measure and the number of placements is
+finite. The measure compares zone crowding first, then node crowding (both are sums of a group's
+squared task counts), then uneven utilisation (the sum of cpu² + memory² over all nodes, as
+fractions of capacity). Moves that gain too little or go against the task's affinities are skipped.
 """
 
 from __future__ import annotations
@@ -26,23 +27,27 @@ from cube.model.task import Task
 from cube.scheduler import filters, score
 from cube.scheduler.attributes import attribute, satisfies
 from cube.scheduler.failures import failing_nodes
-from cube.scheduler.ports import has_published
+from cube.scheduler.ports import binds_published_port
 from cube.scheduler.rollout import lives_alone
 from cube.scheduler.work import PlacementRequest
 
 REASON = StopReason.REBALANCE
-AT_ONCE_MAX = 3  # moves under way in the cluster; one in a group
-COOLDOWN_MS = 600_000  # a task that was moved stays at least so long
-ROUND_MS = 3_600_000  # so long a round waits for groups that are not as wanted
-GAP = 0.2  # a node must be fuller than the other by this share of its capacity, afterwards too
-SOURCES_MAX = 4  # nodes tried for one group, the fullest first
-TARGETS_MAX = 16  # nodes tried for one group, the emptiest first
-MOVES_MAX = 100  # shown of a plan
+CONCURRENT_MOVES_MAX = 3  # concurrent moves in the cluster; each group has at most one
+COOLDOWN_MS = 600_000  # minimum time before a moved task may move again
+ROUND_MS = 3_600_000  # how long a rebalancing round waits for unsettled groups
+# the source must be fuller than the target by this fraction of capacity, even after the move
+GAP = 0.2
+SOURCES_MAX = 4  # source nodes tried per group, fullest first
+TARGETS_MAX = 16  # target nodes tried per group, emptiest first
+MOVES_MAX = 100  # maximum number of moves shown in a preview
 
 
 class Move(msgspec.Struct, frozen=True):
-    """`crowding`, `use`: by how much the measures fall (see the module); the first goes before the
-    second."""
+    """A proposed move of one task to another node.
+
+    `crowding` and `use` are the reductions in the measures that the module docstring describes.
+    `crowding` takes precedence.
+    """
 
     task: Task
     to: NodeId
@@ -51,7 +56,7 @@ class Move(msgspec.Struct, frozen=True):
 
 
 class _Group(msgspec.Struct):
-    """A group at rest, and where its tasks are."""
+    """A settled group and the locations of its tasks."""
 
     job: Job
     name: str
@@ -62,7 +67,10 @@ class _Group(msgspec.Struct):
 
 
 class Balance:
-    """What is where, as far as moves matter. `best` is the next move, `take` makes it happen here."""
+    """A model of the current placement, used to evaluate moves.
+
+    `best` returns the next move, and `take` applies a move to the model.
+    """
 
     def __init__(self, state: ClusterState, now_ms: int) -> None:
         self._state = state
@@ -75,10 +83,10 @@ class Balance:
         self._sorted: list[Node] | None = None
         self._use_of: dict[NodeId, float] = {}
         self.under_way = 0
-        self.restless = False  # some group that could be moved is not as wanted now
-        self._groups = list(self._at_rest())
+        self.restless = False  # some movable group is not settled
+        self._groups = list(self._settled_groups())
 
-    def _at_rest(self) -> Iterator[_Group]:
+    def _settled_groups(self) -> Iterator[_Group]:
         for job in sorted(self._state.jobs.values(), key=lambda job: (job.name, job.id)):
             if job.spec.type is not JobType.SERVICE or job.stopped or job.deleted:
                 continue
@@ -86,37 +94,41 @@ class Balance:
             for task in self._state.tasks_of_job(job.id):
                 if not task.ended:
                     tasks.setdefault(task.group, []).append(task)
-            self.under_way += sum(_moves(found) for found in tasks.values())
+            self.under_way += sum(_count_moves(found) for found in tasks.values())
             deployment = job.deployment
             is_rolling = deployment is not None and deployment.is_open
-            followed = {spec.partner for spec in job.spec.groups.values()}  # they would begin anew
+            # moving these groups would restart the groups that share their network
+            followed = {spec.partner for spec in job.spec.groups.values()}
             for name, spec in sorted(job.spec.groups.items()):
                 found = tasks.get(name, [])
                 if name in followed or not _is_movable(job, spec, self._state):
                     continue
-                if is_rolling or not _is_calm(job, spec, found):
+                if is_rolling or not _is_settled(job, spec, found):
                     self.restless = True
                 else:
                     yield _group(job, name, spec, found)
 
     def best(self) -> Move | None:
-        """The move that gains most; None: all is well."""
+        """Return the move with the greatest gain, or None if the cluster is balanced."""
         return next(iter(self.each()), None)
 
     def each(self) -> list[Move]:
-        """The best move of each group, the greatest gain first."""
+        """Return the best move of each group, greatest gain first."""
         moves = [move for group in self._groups if (move := self._best_of(group)) is not None]
         return sorted(moves, key=lambda move: (-move.crowding, -move.use, move.task.id))
 
     def again(self, move: Move) -> Move | None:
-        """The best move of the same group, after others were taken."""
+        """Recompute the best move for the same group, after other moves were applied."""
         return self._best_of(self._group_of(move))
 
     def _group_of(self, move: Move) -> _Group:
         return next(one for one in self._groups if move.task.id in one.tasks)
 
     def take(self, move: Move, *, finally_: bool = False) -> None:
-        """The move is under way: its group rests. `finally_`: it has been carried through."""
+        """Apply a move to the model as in progress, which excludes its group from further moves.
+
+        If `finally_` is True, apply the move as completed instead.
+        """
         group = self._group_of(move)
         source = group.at[move.task.id]
         self._used[move.to] = self._used[move.to] + group.spec.resources
@@ -130,26 +142,27 @@ class Balance:
         group.on_node[source] -= 1
         group.on_node[move.to] = group.on_node.get(move.to, 0) + 1
         group.at[move.task.id] = move.to
-        del group.tasks[move.task.id]  # once in a plan, as the cooldown will have it
+        del group.tasks[move.task.id]  # the cooldown allows only one move per task
 
     def _best_of(self, group: _Group) -> Move | None:
         tasks = [
             task
             for task in group.tasks.values()
-            if not self._rests(task) and not has_published(task, group.spec)
+            if not self._is_in_cooldown(task) and not binds_published_port(task, group.spec)
         ]
         if not tasks or len(self._nodes) < 2:
             return None
         zones = _Zones(self._state, group)
         tasks.sort(key=lambda task: self._fullness(group, zones, task))
-        sources: dict[NodeId, Task] = {}  # tasks on one node gain the same: the first will do
+        # tasks on the same node gain equally, so the first is enough
+        sources: dict[NodeId, Task] = {}
         for task in tasks:
             sources.setdefault(group.at[task.id], task)
         targets = self._targets(group, zones)
         found: Move | None = None
         for task in list(sources.values())[:SOURCES_MAX]:
-            moves = (self._judge(group, zones, task, node) for node in targets)
-            move = next((one for one in moves if one is not None), None)
+            moves = (self._evaluate(group, zones, task, node) for node in targets)
+            move = next((candidate for candidate in moves if candidate is not None), None)
             if move is not None and (
                 found is None or (move.crowding, move.use) > (found.crowding, found.use)
             ):
@@ -157,7 +170,7 @@ class Balance:
         return found
 
     def _targets(self, group: _Group, zones: _Zones) -> list[Node]:
-        """The emptiest first, as far as this group is concerned."""
+        """Return the candidate target nodes, those with the fewest tasks of this group first."""
         closed = failing_nodes(group.job, group.spec, list(group.tasks.values()), self._now_ms)
         nodes = self._by_use()
         if not group.spec.placement.spread_over:
@@ -174,14 +187,14 @@ class Balance:
             self._sorted = sorted(self._nodes, key=lambda node: (self._use(node), node.name))
         return self._sorted
 
-    def _rests(self, task: Task) -> bool:
+    def _is_in_cooldown(self, task: Task) -> bool:
         return task.placed_reason == REASON and self._now_ms - task.created_at_ms < COOLDOWN_MS
 
     def _fullness(self, group: _Group, zones: _Zones, task: Task) -> tuple[object, ...]:
-        """Those on the fullest nodes first, then the youngest."""
+        """Return a sort key that puts tasks on the fullest nodes first, then the youngest tasks."""
         node_id = group.at[task.id]
         use = self._use(self._state.nodes[node_id])
-        load = tuple(-one for one in zones.load(node_id))
+        load = tuple(-count for count in zones.load(node_id))
         return load, -group.on_node[node_id], -use, -task.created_at_ms, task.id
 
     def _use(self, node: Node) -> float:
@@ -193,14 +206,18 @@ class Balance:
             self._use_of[node.id] = known
         return known
 
-    def _judge(self, group: _Group, zones: _Zones, task: Task, node: Node) -> Move | None:
+    def _evaluate(self, group: _Group, zones: _Zones, task: Task, node: Node) -> Move | None:
         source = self._state.nodes[group.at[task.id]]
         if source.id == node.id:
             return None
         move = self._gain(group, zones, task, source, node)
         if move is None or not self._fits(group, node):
             return None
-        return None if _liking(group.spec, node) < _liking(group.spec, source) else move
+        return (
+            None
+            if _affinity_score(group.spec, node) < _affinity_score(group.spec, source)
+            else move
+        )
 
     def _gain(
         self, group: _Group, zones: _Zones, task: Task, source: Node, node: Node
@@ -217,13 +234,13 @@ class Balance:
         return Move(task, node.id, 0, use) if use >= least > 0.0 else None
 
     def _use_gain(self, need: Resources, source: Node, node: Node) -> tuple[float, float]:
-        """By how much the measure of use falls, and how much is worth a move."""
+        """Return how much a move reduces uneven utilisation, and the minimum worthwhile reduction."""
         gain = moved = 0.0
         for kind in ("cpu_milli", "memory_bytes"):
             amount = getattr(need, kind)
-            for one, sign in ((source, -1), (node, 1)):
-                capacity = getattr(one.facts.capacity, kind)
-                used = getattr(self._used[one.id], kind)
+            for endpoint, sign in ((source, -1), (node, 1)):
+                capacity = getattr(endpoint.facts.capacity, kind)
+                used = getattr(self._used[endpoint.id], kind)
                 before, after = (
                     score.share(used, capacity),
                     score.share(used + sign * amount, capacity),
@@ -244,7 +261,7 @@ class Balance:
 
 
 class _Zones:
-    """How a group's tasks lie in the zones of its spread_over, the outermost first."""
+    """A group's task counts in its spread_over zones, outermost zone first."""
 
     def __init__(self, state: ClusterState, group: _Group) -> None:
         self._names = group.spec.placement.spread_over
@@ -265,10 +282,14 @@ class _Zones:
         return tuple([self._counts.get(zone, 0) for zone in self._zones(node_id)])
 
     def gain(self, source: NodeId, target: NodeId) -> list[int]:
-        """By how much crowding falls, zone by zone: 0 where both are in one."""
+        """Return the reduction in crowding at each zone level, or 0 where both nodes share a zone."""
         return [
-            0 if one == other else 2 * (self._counts.get(one, 0) - self._counts.get(other, 0) - 1)
-            for one, other in zip(self._zones(source), self._zones(target), strict=True)
+            0
+            if source_zone == target_zone
+            else 2 * (self._counts.get(source_zone, 0) - self._counts.get(target_zone, 0) - 1)
+            for source_zone, target_zone in zip(
+                self._zones(source), self._zones(target), strict=True
+            )
         ]
 
 
@@ -278,8 +299,8 @@ def _is_movable(job: Job, spec: GroupSpec, state: ClusterState) -> bool:
     return spreads and spec.count > 0 and not lives_alone(job, spec)
 
 
-def _is_calm(job: Job, spec: GroupSpec, tasks: Sequence[Task]) -> bool:
-    """Every slot has one task, which is up to date and serves."""
+def _is_settled(job: Job, spec: GroupSpec, tasks: Sequence[Task]) -> bool:
+    """Return True if every slot has exactly one task, which is up to date and serving."""
     return (
         len(tasks) == spec.count
         and {task.slot for task in tasks} == set(range(spec.count))
@@ -287,8 +308,8 @@ def _is_calm(job: Job, spec: GroupSpec, tasks: Sequence[Task]) -> bool:
     )
 
 
-def _moves(tasks: Sequence[Task]) -> int:
-    """Moves of one group that are under way."""
+def _count_moves(tasks: Sequence[Task]) -> int:
+    """Count the moves in progress among one group's tasks."""
     slots: dict[int, list[Task]] = {}
     for task in tasks:
         slots.setdefault(task.slot, []).append(task)
@@ -304,37 +325,48 @@ def _group(job: Job, name: str, spec: GroupSpec, tasks: Sequence[Task]) -> _Grou
     return _Group(job, name, spec, {task.id: task for task in tasks}, at, on_node)
 
 
-def _liking(spec: GroupSpec, node: Node) -> int:
-    return sum(wish.weight for wish in spec.placement.affinities if satisfies(node, wish))
+def _affinity_score(spec: GroupSpec, node: Node) -> int:
+    return sum(
+        affinity.weight for affinity in spec.placement.affinities if satisfies(node, affinity)
+    )
 
 
-def _next(balance: Balance) -> list[Move]:
-    """What is to be begun now, with what is under way: one in a group, AT_ONCE_MAX in the cluster.
-    All groups are looked at once; of those that gain most, each again when its turn comes."""
+def _next_moves(balance: Balance) -> list[Move]:
+    """Return the moves to start now, keeping to one per group and `CONCURRENT_MOVES_MAX` in the cluster.
+
+    All groups are evaluated once. Those with the greatest gain are evaluated again just before
+    their move is chosen.
+    """
     found: list[Move] = []
-    if balance.under_way >= AT_ONCE_MAX:
+    if balance.under_way >= CONCURRENT_MOVES_MAX:
         return found
     for move in balance.each():
-        now = balance.again(move)
-        if now is not None:
-            balance.take(now)
-            found.append(now)
-            if balance.under_way >= AT_ONCE_MAX:
+        current_move = balance.again(move)
+        if current_move is not None:
+            balance.take(current_move)
+            found.append(current_move)
+            if balance.under_way >= CONCURRENT_MOVES_MAX:
                 break
     return found
 
 
 def step(state: ClusterState, now_ms: int) -> tuple[list[Move], bool]:
-    """The moves to begin now, and whether the round is over: nothing to move, nothing under way, and
-    no group that will settle later (for ROUND_MS at most)."""
+    """Return the moves to start now, and whether the rebalancing round is over.
+
+    The round is over when no move is left or in progress and no group still has to settle. It waits
+    at most `ROUND_MS` for groups to settle.
+    """
     balance = Balance(state, now_ms)
-    found = _next(balance)
+    found = _next_moves(balance)
     waits = balance.restless and now_ms < state.rebalance_since_ms + ROUND_MS
     return found, not (found or balance.under_way or waits)
 
 
 def all_moves(state: ClusterState, now_ms: int) -> list[Move]:
-    """What would be done in the end if nothing else changed, each task once, in order of gain."""
+    """Return all moves that rebalancing would make if nothing else changed, in order of gain.
+
+    Each task moves at most once.
+    """
     balance = Balance(state, now_ms)
     found: list[Move] = []
     while len(found) < MOVES_MAX:
@@ -347,7 +379,7 @@ def all_moves(state: ClusterState, now_ms: int) -> list[Move]:
 
 
 def request_of(state: ClusterState, move: Move) -> PlacementRequest:
-    """The second task of the slot, on its new node and nowhere else."""
+    """Return a request for the moved task's replacement, pinned to the target node."""
     task = move.task
     job = state.jobs[task.job_id]
     return PlacementRequest(

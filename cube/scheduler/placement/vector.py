@@ -1,4 +1,4 @@
-"""score.py for many nodes at once."""
+"""Vectorised versions of the functions in score.py, for many nodes at once."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _TABLE = np.array(score.TABLE, dtype=np.float64)
 
 
 class Demand(msgspec.Struct, frozen=True):
-    """What decides a node's cost and fitness for tasks that are alike, and nothing else."""
+    """The properties of a task that determine whether it fits on a node, and at what cost."""
 
     selector: NodeSelector
     need: Resources
@@ -29,7 +29,7 @@ class Demand(msgspec.Struct, frozen=True):
 
 
 def power(utilisation: Floats) -> Floats:
-    """score.power for many: the same operations in the same order."""
+    """Compute score.power for an array, with the same operations in the same order."""
     scaled = utilisation * score.STEPS
     whole = scaled.astype(np.int64)
     rest = scaled - whole
@@ -38,10 +38,10 @@ def power(utilisation: Floats) -> Floats:
 
 
 def share(used: Ints, capacity: Ints) -> Floats:
-    """score.share for many."""
+    """Compute score.share for an array."""
     safe = np.where(capacity > 0, capacity, 1)
-    cut: Floats = np.minimum(np.maximum(used / safe, 0.0), score.SHARE_MAX)
-    return np.where(capacity > 0, cut, 0.0)
+    clipped: Floats = np.minimum(np.maximum(used / safe, 0.0), score.SHARE_MAX)
+    return np.where(capacity > 0, clipped, 0.0)
 
 
 def policy_cost(
@@ -52,7 +52,11 @@ def policy_cost(
     powers: Callable[[], tuple[Floats, Floats]],
     growth: tuple[Floats, Floats],
 ) -> Ints:
-    """score.cost for many. `powers` are those of the present use, `growth` those of the need."""
+    """Compute score.cost for an array.
+
+    `powers` returns the power values of the current usage; `growth` holds those of the requested
+    resources.
+    """
     shape = used[0].shape
 
     def shares() -> tuple[Floats, Floats]:
@@ -64,5 +68,5 @@ def policy_cost(
 
     load = score.Load(shares, more, powers, lambda: growth)
     raw = score.formula(demand.policy, load, unit)
-    cut: Ints = np.minimum(raw, float(score.COST_MAX)).astype(np.int64)
-    return cut
+    clipped: Ints = np.minimum(raw, float(score.COST_MAX)).astype(np.int64)
+    return clipped

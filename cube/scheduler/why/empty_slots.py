@@ -1,4 +1,4 @@
-"""`cube why` for slots without a task that runs or is to run: what keeps them empty."""
+"""Explain, for `cube why`, what keeps slots without a live task empty."""
 
 from __future__ import annotations
 
@@ -18,46 +18,49 @@ from cube.model.lifecycle import TaskState
 from cube.model.reasons import StopReason
 from cube.model.units import format_duration
 from cube.scheduler import filters
-from cube.scheduler.advice import advice, of_refusal
+from cube.scheduler.advice import advice, start_failure_advice
 from cube.scheduler.handover import Writer, Writers
-from cube.scheduler.liveness import brake_of, braked
-from cube.scheduler.locality import local_volumes, sentence
+from cube.scheduler.liveness import brake_warning, braked
+from cube.scheduler.locality import describe_location, local_volumes
 from cube.scheduler.placement.preempt import Reservation, reservations
 from cube.scheduler.restart import stays_ended
-from cube.scheduler.why.group import LAST, GroupView, count_of, text_of
+from cube.scheduler.why.group import LAST, GroupView, failure_text, task_count
 from cube.scheduler.work import PlacementRequest, WaitCause, Waiting
 
 
 def unplaced(view: GroupView, request: PlacementRequest) -> Explanation:
-    """Slots that a plan would fill now: where they may go, or what stands in the way on each node."""
-    slots, count = request.slots, count_of(request.slots)
+    """Explain slots that await placement: which nodes are available, or what blocks each node."""
+    slots, count = request.slots, task_count(request.slots)
     explained = _nodes(view, request)
-    if making := _making_room(view):
-        detail = f"stopping {', '.join(making)} to free resources"
+    if preempted := _preempted_tasks(view):
+        detail = f"stopping {', '.join(preempted)} to free resources"
         return view.make(
             slots, ExplanationKind.WAITING, f"{count} to be placed next: {detail}",
             reasons=[Reason("preemption", detail)], nodes=explained,
         )  # fmt: skip
-    homes = _homes(view, request)
+    homes = _volume_locations(view, request)
     failure = view.last_failure(slots, request.version)
-    reasons = [*view.failures(slots, request.version), *(Reason("volume", one) for one in homes)]
+    reasons = [
+        *view.failures(slots, request.version),
+        *(Reason("volume", entry) for entry in homes),
+    ]
     after = f"; last failure: {failure.message}" if failure is not None else ""
     hints = advice(failure, view.name, view.task_name(slots)) if failure is not None else ()
-    open_ = [one.node for one in explained if not one.reasons]
-    if open_:
-        where = f"{open_[0]} is" if len(open_) == 1 else f"{len(open_)} nodes are"
+    available = [entry.node for entry in explained if not entry.reasons]
+    if available:
+        where = f"{available[0]} is" if len(available) == 1 else f"{len(available)} nodes are"
         kind = ExplanationKind.WAITING if failure is None else ExplanationKind.FAILING
         summary = f"placing {count}: {where} available{after}"
         return view.make(slots, kind, summary, reasons=reasons, nodes=explained, hints=hints)
-    ends = [one.reasons[0].message for one in explained if _is_in_use(one)]
+    ends = [entry.reasons[0].message for entry in explained if _is_in_use(entry)]
     if ends:
         are = "is" if len(slots) == 1 else "are"
         summary = f"{count} {are} waiting: {ends[0]}{after}"
         return view.make(slots, ExplanationKind.WAITING, summary, reasons=reasons, nodes=explained)
     cause = "; ".join([*homes, tally(explained)])
     summary = f"{count} cannot be placed: {cause}{after}"
-    # What else would help is found by trying: cube.manager.suggestions.
-    hints = () if failure is None else of_refusal(failure.code, view.name) or ()
+    # cube.manager.suggestions finds further remedies by simulating changes.
+    hints = () if failure is None else start_failure_advice(failure.code, view.name) or ()
     return view.make(
         slots, ExplanationKind.UNPLACED, summary, reasons=reasons, nodes=explained, hints=hints
     )
@@ -93,43 +96,43 @@ def _in_use(writers: Mapping[NodeId, Writer], node_id: NodeId) -> list[Reason]:
 
 
 def _is_in_use(one: NodeExplanation) -> bool:
-    """Nothing else is against the node than a task that is about to end."""
+    """Return True if the node's only obstacle is a task that is about to stop."""
     return bool(one.reasons) and all(reason.code == Obstacle.IN_USE for reason in one.reasons)
 
 
 def _held(
     request: PlacementRequest, held: Mapping[NodeId, Reservation], node_id: NodeId
 ) -> list[Reason]:
-    one = held.get(node_id)
-    if one is None or not one.bars(request):
+    entry = held.get(node_id)
+    if entry is None or not entry.bars(request):
         return []
-    message = f"reserved for {one.name}, which preempted tasks there"
+    message = f"reserved for {entry.name}, which preempted tasks there"
     return [Reason(Obstacle.HELD, message)]
 
 
-def _making_room(view: GroupView) -> list[str]:
-    """`batch.g.3 on n2`: tasks that were told to go for this group."""
-    mine = f"{view.job.name}.{view.name}"
+def _preempted_tasks(view: GroupView) -> list[str]:
+    """List the tasks that are being preempted for this group, such as `batch.g.3 on n2`."""
+    group_id = f"{view.job.name}.{view.name}"
     tasks = [view.state.tasks[task_id] for task_id in sorted(view.state.preempted)]
     return [
         f"{task.name} on {view.state.nodes[task.node_id].name}"
         for task in tasks
-        if task.preempted_by == mine and task.state is not TaskState.LOST
+        if task.preempted_by == group_id and task.state is not TaskState.LOST
     ]
 
 
-def _homes(view: GroupView, request: PlacementRequest) -> list[str]:
-    """Where the slots' volumes are: `its volume shop-data is on n2, which is down`."""
+def _volume_locations(view: GroupView, request: PlacementRequest) -> list[str]:
+    """Describe where the slots' volumes are, such as `its volume shop-data is on n2, which is down`."""
     if not request.only_on:
         return []
     found = [
         local_volumes(view.state, view.job, view.name, view.group, slot) for slot in request.slots
     ]
-    return list(dict.fromkeys(sentence(view.state, homes) for homes in found if homes))
+    return list(dict.fromkeys(describe_location(view.state, homes) for homes in found if homes))
 
 
 def on_each_node(view: GroupView) -> list[NodeExplanation]:
-    """What stands in the way of one more task."""
+    """Return, for each node, the obstacles to placing one more task of the group."""
     context = filters.Context(view.state, view.group, view.now_ms)
     nodes = sorted(view.state.nodes.values(), key=lambda node: (node.name, node.id))
     return [
@@ -137,8 +140,8 @@ def on_each_node(view: GroupView) -> list[NodeExplanation]:
     ]
 
 
-def nowhere(view: GroupView) -> Iterator[Explanation]:
-    """A group that runs everywhere, and suits no node."""
+def no_suitable_node(view: GroupView) -> Iterator[Explanation]:
+    """Yield an explanation if a group that runs everywhere has no suitable node."""
     if not view.job.spec.is_everywhere(view.group):
         return
     if any(filters.suits(view.group, node) for node in view.state.nodes.values()):
@@ -150,12 +153,15 @@ def nowhere(view: GroupView) -> Iterator[Explanation]:
 
 
 def tally(explained: Sequence[NodeExplanation]) -> str:
-    """`not enough memory on 2 of 3 nodes; 1 of 3 nodes is not ready`"""
+    """Summarise the obstacles across nodes.
+
+    Example: `not enough memory on 2 of 3 nodes; 1 of 3 nodes is not ready`.
+    """
     if not explained:
         return "there are no nodes"
     counted: dict[str, int] = {}
-    for one in explained:
-        for code in dict.fromkeys(reason.code for reason in one.reasons):
+    for entry in explained:
+        for code in dict.fromkeys(reason.code for reason in entry.reasons):
             counted[code] = counted.get(code, 0) + 1
     most_first = sorted(counted.items(), key=lambda item: (-item[1], item[0]))
     total = len(explained)
@@ -163,9 +169,9 @@ def tally(explained: Sequence[NodeExplanation]) -> str:
 
 
 def waiting(view: GroupView, one: Waiting) -> Iterator[Explanation]:
-    """Slots that get nothing now, and why: only BACKOFF and OVER follow failures."""
+    """Explain why slots are waiting for a task. Only BACKOFF and OVER are caused by failures."""
     cause, detail, slots = one.cause, one.detail, one.slots
-    count = count_of(slots)
+    count = task_count(slots)
     are = "is" if len(slots) == 1 else "are"
     left = format_duration(max(0, one.until_ms - view.now_ms))
     kind, have = ExplanationKind.WAITING, ""
@@ -187,9 +193,9 @@ def waiting(view: GroupView, one: Waiting) -> Iterator[Explanation]:
             summary, have = detail, left if one.until_ms else ""
             if one.until_ms:
                 is_new = not any(number in view.slots for number in slots)
-                begun = f"{count} {are} waiting, {left} at most"
-                begun = begun if is_new else f"{count} lost; replacements start within {left}"
-                summary = f"{begun}: {detail}"
+                prefix = f"{count} {are} waiting, {left} at most"
+                prefix = prefix if is_new else f"{count} lost; replacements start within {left}"
+                summary = f"{prefix}: {detail}"
         case WaitCause.RETURNING:
             summary = (
                 f"{count} lost; their node is back and has {left} to report them still running"
@@ -202,7 +208,7 @@ def waiting(view: GroupView, one: Waiting) -> Iterator[Explanation]:
             yield from _backing_off(view, slots, left)
             return
         case WaitCause.OVER:
-            yield from _over(view, slots)
+            yield from _given_up(view, slots)
             return
         case _:
             assert_never(cause)
@@ -224,14 +230,14 @@ def _lost_volumes(view: GroupView, slots: Sequence[int]) -> Explanation:
         f"cube volume recover {names} --node NODE    if the data is on NODE now",
         f"cube volume recover {names} --empty    to start without the data",
     )
-    summary = f"{count_of(slots)} cannot start: {detail}"
+    summary = f"{task_count(slots)} cannot start: {detail}"
     reasons = [Reason(WaitCause.VOLUME_LOST, detail)]
     return view.make(slots, ExplanationKind.UNPLACED, summary, reasons=reasons, hints=hints)
 
 
 def _in_rollout(view: GroupView, slots: Sequence[int]) -> Explanation:
     deployment = view.job.deployment
-    count, are = count_of(slots), "is" if len(slots) == 1 else "are"
+    count, are = task_count(slots), "is" if len(slots) == 1 else "are"
     name = deployment_id(view.job.name, view.job.version)
     summary = f"{count} {are} waiting for a turn in the rollout of {name}"
     hints: tuple[str, ...] = ()
@@ -245,7 +251,10 @@ def _in_rollout(view: GroupView, slots: Sequence[int]) -> Explanation:
 
 
 def _backing_off(view: GroupView, slots: Sequence[int], left: str) -> Iterator[Explanation]:
-    """With restart.policy = "always" also what has completed starts again, after a while."""
+    """Explain slots that are waiting for their next attempt.
+
+    With restart.policy = "always", completed tasks also restart after a delay.
+    """
     backoff = Reason("backoff", f"next attempt in {left}", have=left)
     failed = [number for number in slots if view.last_failure([number], LAST) is not None]
     others = [number for number in slots if number not in failed]
@@ -254,34 +263,34 @@ def _backing_off(view: GroupView, slots: Sequence[int], left: str) -> Iterator[E
         yield view.make(
             failed,
             ExplanationKind.FAILING,
-            f"{count_of(failed)} failing, next attempt in {left}: {text_of(failure)}",
+            f"{task_count(failed)} failing, next attempt in {left}: {failure_text(failure)}",
             reasons=[*view.failures(failed, LAST), backoff],
             hints=advice(failure, view.name, view.task_name(failed)),
         )
     if others:
-        summary = f"{count_of(others)} completed; starting again in {left}"
+        summary = f"{task_count(others)} completed; starting again in {left}"
         yield view.make(others, ExplanationKind.WAITING, summary, reasons=[backoff])
 
 
-def _over(view: GroupView, slots: Sequence[int]) -> Iterator[Explanation]:
-    """Slots that are not filled again: after the last attempt, or on request."""
+def _given_up(view: GroupView, slots: Sequence[int]) -> Iterator[Explanation]:
+    """Explain slots that stay empty because attempts ran out or they were stopped on request."""
     last = {number: view.slots[number].ended[-1] for number in slots}
-    asked = [n for n in slots if last[n].stop_reason is StopReason.TASK_STOPPED]
-    failed = [n for n in slots if n not in asked]
-    if asked:
-        summary = f"{count_of(asked)} stopped on request"
+    stopped = [n for n in slots if last[n].stop_reason is StopReason.TASK_STOPPED]
+    failed = [n for n in slots if n not in stopped]
+    if stopped:
+        summary = f"{task_count(stopped)} stopped on request"
         hint = f"cube restart {view.job.name}"
-        yield view.make(asked, ExplanationKind.STOPPED, summary, hints=[hint])
+        yield view.make(stopped, ExplanationKind.STOPPED, summary, hints=[hint])
     if not failed:
         return
     failure, name = view.last_failure(failed, LAST), view.task_name(failed)
     hints = [*advice(failure, view.name, name)]
     if all(stays_ended(view.group, last[number]) for number in failed):
-        summary = f"{count_of(failed)} failed, not started again: {text_of(failure)}"
+        summary = f"{task_count(failed)} failed, not started again: {failure_text(failure)}"
         limit = Reason("restart_policy", 'the restart policy is "never"')
         hints.append(f"cube restart {view.job.name}")
     else:
-        summary = f"gave up on {count_of(failed)}: {text_of(failure)}"
+        summary = f"gave up on {task_count(failed)}: {failure_text(failure)}"
         attempts = str(view.group.reschedule.attempts)
         limit = Reason("attempts", "no reschedule attempts left", have=attempts)
         hints.append("correct the job and run it again")
@@ -295,8 +304,8 @@ def _over(view: GroupView, slots: Sequence[int]) -> Iterator[Explanation]:
 
 
 def on_braked_nodes(view: GroupView) -> Iterator[Explanation]:
-    """Slots whose node does not respond, and is not declared down."""
-    brake = brake_of(view.state.nodes)
+    """Explain slots whose node is unresponsive but has not been declared down."""
+    brake = brake_warning(view.state.nodes)
     if brake is None:
         return
     held = {node.id: node for node in braked(view.state.nodes)}
@@ -306,14 +315,14 @@ def on_braked_nodes(view: GroupView) -> Iterator[Explanation]:
         yield view.make(
             [task.slot for task in tasks],
             ExplanationKind.WAITING,
-            f"{count_of(tasks)} on nodes that are not responding ({names}), not replaced yet",
+            f"{task_count(tasks)} on nodes that are not responding ({names}), not replaced yet",
             reasons=[Reason("brake", brake)],
             since_ms=min(held[task.node_id].status_at_ms for task in tasks),
         )
 
 
 def stopping(view: GroupView) -> Iterator[Explanation]:
-    """Slots whose old task has not ended yet."""
+    """Explain slots whose old task is still stopping."""
     found = [
         task
         for number, slot in sorted(view.slots.items())
@@ -321,18 +330,20 @@ def stopping(view: GroupView) -> Iterator[Explanation]:
         for task in slot.stopping[:1]
     ]
     if found:
-        why = ", ".join(sorted({_words(task.stop_reason, task.desired_reason) for task in found}))
+        why = ", ".join(
+            sorted({_describe_stop_reason(task.stop_reason, task.desired_reason) for task in found})
+        )
         old = "the old one" if len(found) == 1 else "the old ones"
         yield view.make(
             [task.slot for task in found],
             ExplanationKind.WAITING,
-            f"replacing {count_of(found)} ({why}); waiting for {old} to stop",
+            f"replacing {task_count(found)} ({why}); waiting for {old} to stop",
             reasons=[Reason("stopping", f"{task.id} is {task.state.value}") for task in found],
             since_ms=min(task.state_at_ms for task in found),
         )
 
 
-def _words(reason: StopReason, text: str) -> str:
+def _describe_stop_reason(reason: StopReason, text: str) -> str:
     match reason:
         case StopReason.UPDATE | StopReason.ROLLOUT:
             return "update"

@@ -1,8 +1,9 @@
-"""`cube why`: for each slot that is not as wanted, every cause; for each node, every obstacle.
+"""Build the explanations for `cube why`: every cause per slot and every obstacle per node.
 
-Works on any node from its own state: no mirror, no numpy. It says what reconcile and the filters say,
-because it asks them. What would help is found by trying (cube.manager.suggestions). The parts: why_empty
-(slots without a task), why_running (slots with one), why_network (tasks that others do not reach).
+This works on any node from its local state, without the mirror or numpy. It calls reconcile and the
+filters, so it always agrees with them. cube.manager.suggestions finds remedies by simulating
+changes. The details are in empty_slots (slots without a task), running_tasks (slots with a task)
+and network (unreachable tasks).
 """
 
 from __future__ import annotations
@@ -19,8 +20,8 @@ from cube.model.reasons import cause_in
 from cube.model.task import Task
 from cube.model.units import format_duration
 from cube.scheduler import cron
-from cube.scheduler.advice import advice, is_of_job
-from cube.scheduler.failures import FAILING_MIN, FAILING_MS, failing_nodes, present_failure
+from cube.scheduler.advice import advice, is_job_error
+from cube.scheduler.failures import FAILING_MIN, FAILING_WINDOW_MS, current_failure, failing_nodes
 from cube.scheduler.reconcile import reconcile
 from cube.scheduler.why import empty_slots, network, running_tasks
 from cube.scheduler.why.group import GroupView
@@ -29,7 +30,10 @@ from cube.scheduler.work import JobWork
 
 
 def explain(state: ClusterState, now_ms: int, job_name: str) -> list[Explanation]:
-    """By group, then slot. Empty when the job is as wanted and nothing has failed lately, or unknown."""
+    """Return the explanations for a job, ordered by group and slot.
+
+    The list is empty if the job is unknown, or is in its desired state without recent failures.
+    """
     job = state.job_named(job_name)
     if job is None or job.deleted:
         return []
@@ -42,14 +46,18 @@ def explain(state: ClusterState, now_ms: int, job_name: str) -> list[Explanation
     if job.spec.type is JobType.CRON:
         return [
             cron.explain_schedule(job, now_ms),
-            *(one for run in state.runs_of(job) for one in explain_job(state, now_ms, run)),
+            *(
+                explanation
+                for run in state.runs_of(job)
+                for explanation in explain_job(state, now_ms, run)
+            ),
         ]
     return explain_job(state, now_ms, job)
 
 
 def explain_job(state: ClusterState, now_ms: int, job: Job) -> list[Explanation]:
-    """Of a job that has tasks of its own: also of one run of a cron job."""
-    if job.stopped:  # a run that is over, or on its way there
+    """Return the explanations for a job that has its own tasks, such as one run of a cron job."""
+    if job.stopped:  # a run that has finished or is stopping
         return []
     work = reconcile(state, job, now_ms)
     by_group: dict[str, list[Task]] = {}
@@ -60,8 +68,8 @@ def explain_job(state: ClusterState, now_ms: int, job: Job) -> list[Explanation]
         view = GroupView(state, now_ms, job, name, by_group.get(name, []))
         avoided = _avoided(view)
         found += [
-            msgspec.structs.replace(one, reasons=(*one.reasons, *avoided))
-            for one in _of_group(view, work)
+            msgspec.structs.replace(explanation, reasons=(*explanation.reasons, *avoided))
+            for explanation in _explain_group(view, work)
         ]
     found.extend(running_tasks.short_of_memory(state, job))
     found.extend(network.explain(state, job))
@@ -69,14 +77,14 @@ def explain_job(state: ClusterState, now_ms: int, job: Job) -> list[Explanation]
     return found
 
 
-def _of_group(view: GroupView, work: JobWork) -> Iterator[Explanation]:
+def _explain_group(view: GroupView, work: JobWork) -> Iterator[Explanation]:
     for request in work.requests:
         if request.group == view.name:
             yield empty_slots.unplaced(view, request)
     for waiting in work.waiting:
         if waiting.group == view.name:
             yield from empty_slots.waiting(view, waiting)
-    yield from empty_slots.nowhere(view)
+    yield from empty_slots.no_suitable_node(view)
     yield from empty_slots.on_braked_nodes(view)
     yield from on_restarting_nodes(view)
     yield from empty_slots.stopping(view)
@@ -87,31 +95,34 @@ def _of_group(view: GroupView, work: JobWork) -> Iterator[Explanation]:
 
 
 def _avoided(view: GroupView) -> list[Reason]:
-    """Nodes that the group avoids: told with everything that is wrong with it."""
+    """Return the nodes that the group avoids, as reasons to add to each of its explanations."""
     if view.job.spec.is_everywhere(view.group):
         return []
     found = []
     for node_id, count in failing_nodes(view.job, view.group, view.tasks, view.now_ms).items():
         name = view.state.name_of_node(node_id)
-        span = format_duration(FAILING_MS)
+        span = format_duration(FAILING_WINDOW_MS)
         message = f"{name} is avoided: {view.name} failed there {count} times in {span}"
         found.append(Reason("avoided", message, f"fewer than {FAILING_MIN}", str(count)))
     return found
 
 
 def _rolled_back(job: Job, now_ms: int, tasks: Sequence[Task]) -> Iterator[Explanation]:
-    """The version that failed before the wanted one took it back: until somebody submits another."""
+    """Explain the failed version that was rolled back, until another version is submitted."""
     newest = job.deployment
     if newest is None or not newest.rolls_back:
         return
-    failed = next((one for one in job.deployments if one.version == newest.rolls_back), None)
+    failed = next(
+        (deployment for deployment in job.deployments if deployment.version == newest.rolls_back),
+        None,
+    )
     if failed is None:
         return
-    # What apply has written: `shop.web.0 failed: exited with code 1; version 2 is back`.
+    # Apply writes messages such as `shop.web.0 failed: exited with code 1; version 2 is back`.
     cause = failed.message.removesuffix(f"; version {newest.from_version} is back")
-    task, mark, words = cause.partition(" failed: ")
-    if mark and task.startswith(f"{job.name}."):
-        cause = cause_in(words)
+    task, separator, detail = cause.partition(" failed: ")
+    if separator and task.startswith(f"{job.name}."):
+        cause = cause_in(detail)
     ago = format_duration(max(1000, now_ms - newest.created_at_ms))
     is_back = failed.status is DeploymentStatus.ROLLED_BACK
     done = "was rolled back" if is_back else "is being rolled back"
@@ -121,15 +132,15 @@ def _rolled_back(job: Job, now_ms: int, tasks: Sequence[Task]) -> Iterator[Expla
         (),
         ExplanationKind.ROLLED_BACK,
         f"v{failed.version} failed {ago} ago and {done}: {cause}",
-        suggestions=_of_version(job, failed.version, tasks),
+        suggestions=_version_hints(job, failed.version, tasks),
         since_ms=newest.created_at_ms,
     )
 
 
-def _of_version(job: Job, version: int, tasks: Sequence[Task]) -> tuple[str, ...]:
-    """Where to look for why the version failed: at its output, unless it never ran."""
+def _version_hints(job: Job, version: int, tasks: Sequence[Task]) -> tuple[str, ...]:
+    """Return hints for diagnosing a failed version: its logs, unless it never ran."""
     for task in tasks:
-        failure = present_failure(task) if task.version == version else None
-        if failure is not None and is_of_job(failure.code):
+        failure = current_failure(task) if task.version == version else None
+        if failure is not None and is_job_error(failure.code):
             return advice(failure, task.group, task.name)
     return (f"cube logs {job.name} --version {version}",)

@@ -1,4 +1,4 @@
-"""One group of a job, as the parts of `cube why` look at it."""
+"""A view of one group of a job, shared by the parts of `cube why`."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from cube.model.job import GroupSpec
 from cube.model.lifecycle import TaskState
 from cube.model.task import Task
 from cube.model.units import plural
-from cube.scheduler.failures import BAD_ENDS, failures_of
+from cube.scheduler.failures import FAILED_STATES, failures_of
 from cube.scheduler.restart import up_to_date
 from cube.scheduler.slots import Slot, slots_of
 
-LAST = -1  # a version: see GroupView.ended
-FAILURES_MAX = 5  # last failures shown of each group of slots
+LAST = -1  # special version number; see GroupView.ended
+FAILURES_MAX = 5  # most recent failures shown per explanation
 _NO_SLOT = Slot()
 
 
 class GroupView:
-    """The group's slots, and what is asked of them again and again. `tasks`: all that are remembered."""
+    """A group's slots, with helpers for common queries. `tasks` holds all of its retained tasks."""
 
     def __init__(
         self, state: ClusterState, now_ms: int, job: Job, name: str, tasks: Sequence[Task]
@@ -44,7 +44,7 @@ class GroupView:
         hints: Sequence[str] = (),
         since_ms: int | None = None,
     ) -> Explanation:
-        """`since_ms` None: since the slots have been empty."""
+        """Build an Explanation for these slots. `since_ms` defaults to when they became empty."""
         return Explanation(
             self.job.name,
             self.name,
@@ -58,11 +58,11 @@ class GroupView:
         )
 
     def has_slot(self, number: int) -> bool:
-        """Return True for slots that the group is to have."""
+        """Return True if the group should have a slot with this number."""
         return self.job.spec.is_everywhere(self.group) or number < self.group.count
 
     def live(self) -> list[Task]:
-        """Of the slots that the group is to have, in their order."""
+        """Return the live tasks of the group's desired slots, in slot order."""
         return [
             task
             for number, slot in sorted(self.slots.items())
@@ -74,29 +74,32 @@ class GroupView:
         return f"{self.job.name}.{self.name}.{slots[0] if slots else 0}"
 
     def ended(self, number: int, version: int = 0) -> list[Task]:
-        """Ended tasks of the slot and of one version, oldest first. `version` 0: the wanted one; LAST: that
-        of the newest ended task, which may be one that a rollout keeps."""
+        """Return the slot's finished tasks of one version, oldest first.
+
+        Version 0 means the desired version. LAST means the version of the newest finished task,
+        which may be an older version that a rollout keeps.
+        """
         ended = self.slots.get(number, _NO_SLOT).ended
         if version == LAST and ended:
             version = ended[-1].version
         return [task for task in ended if up_to_date(self.job, task, version)]
 
     def failures(self, slots: Sequence[int], version: int = 0) -> list[Reason]:
-        """What tasks of these slots have failed of, or were lost by, newest first."""
+        """Return the reasons why tasks of these slots failed or were lost, newest first."""
         tasks = [task for number in slots for task in self.ended(number, version)]
         tasks.sort(key=lambda task: (-task.finished_at_ms, task.slot, task.id))
         found: list[Reason] = []
         for task in tasks:
             if task.state is TaskState.LOST:
                 found.append(Reason(task.reason or "lost", task.message or "its node is down"))
-            elif task.state in BAD_ENDS:
+            elif task.state in FAILED_STATES:
                 found.extend(failures_of(task))
         return list(dict.fromkeys(found))[:FAILURES_MAX]
 
     def last_failure(self, slots: Sequence[int], version: int = 0) -> Reason | None:
-        """Return what the newest tasks of these slots failed of, if they did."""
+        """Return the most recent failure among the newest tasks of these slots, or None."""
         newest = [ended[-1] for number in slots if (ended := self.ended(number, version))]
-        failed = [task for task in newest if task.state in BAD_ENDS]
+        failed = [task for task in newest if task.state in FAILED_STATES]
         for task in sorted(failed, key=lambda task: (-task.finished_at_ms, task.slot)):
             found = failures_of(task)
             if found:
@@ -113,10 +116,10 @@ class GroupView:
         return max([newest, *last])
 
 
-def count_of(slots: Sequence[object]) -> str:
-    """`1 task`, `3 tasks`"""
+def task_count(slots: Sequence[object]) -> str:
+    """Format a task count, such as `1 task` or `3 tasks`."""
     return plural(len(slots), "task")
 
 
-def text_of(failure: Reason | None) -> str:
+def failure_text(failure: Reason | None) -> str:
     return failure.message if failure is not None else "see its output"

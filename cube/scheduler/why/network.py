@@ -1,4 +1,4 @@
-"""`cube why` for what runs and is not reached: ports that a node lacks, names that lead nowhere."""
+"""Explain, for `cube why`, why running tasks are unreachable by port or by name."""
 
 from __future__ import annotations
 
@@ -13,26 +13,27 @@ from cube.model.lifecycle import NodeStatus
 from cube.model.task import Task
 from cube.scheduler.failures import failures_of
 
-NAMES_MAX = 256  # looked up for each group
-# `db.shop` and `db.shop.cube`, where a program would have a host name.
+NAMES_MAX = 256  # maximum host names looked up per group
+# Matches names such as `db.shop` and `db.shop.cube` wherever they could be host names.
 _NAME = re.compile(r"(?<![\w.-])([a-z0-9_][a-z0-9_-]*)\.([a-z0-9][a-z0-9-]*)(?:\.cube)?(?![\w.-])")
 
 
 def explain(state: ClusterState, job: Job) -> Iterator[Explanation]:
-    """By group."""
+    """Yield the job's network problems, ordered by group."""
     known = state.tasks_of_job(job.id)
     tasks = [task for task in known if task.live]
-    # A group that only waits for its first start is no trouble: its port answers soon.
+    # A group that is only waiting for its first start is not a problem, because its port will open
+    # soon.
     failing = {task.group for task in known if failures_of(task)}
     faults = path_faults(state)
     for name, group in sorted(job.spec.groups.items()):
         own = [task for task in tasks if task.group == name]
         yield from _ports(state, job, name, group, own, name in failing)
-        yield from _strangers(state, job, name, group)
-        yield from _cut_off(job, name, own, faults)
+        yield from _unresolvable_names(state, job, name, group)
+        yield from _path_faults(job, name, own, faults)
         yield from _older_than_network(state, job, name, own)
         if len(job.spec.groups) > 1:
-            yield from _apart(state, job, name, group, own)
+            yield from _outside_network(state, job, name, group, own)
 
 
 def _ports(
@@ -43,8 +44,8 @@ def _ports(
         if not port.publish:
             continue
         if has_failed and group.count and not any(task.serving for task in tasks):
-            told = f"port {port.publish} refuses connections: no task of {name} is healthy"
-            yield _made(job, name, told)
+            summary = f"port {port.publish} refuses connections: no task of {name} is healthy"
+            yield _explanation(job, name, summary)
         key = port_key(port.publish, port.protocol)
         taken = sorted(
             (node.name, node.facts.mesh.user_of(key))
@@ -52,21 +53,23 @@ def _ports(
             if key in node.facts.mesh.ports_taken
         )
         if taken:
-            where = ", ".join(node for node, _ in taken)
+            node_names = ", ".join(node for node, _ in taken)
             users = "".join(dict.fromkeys(user for _, user in taken))
-            told = (
-                f"port {port.publish} does not lead to {name} on {where}: another program uses it "
+            summary = (
+                f"port {port.publish} does not lead to {name} on {node_names}: another program uses it "
                 f"there{users}"
             )
-            hint = f"stop that program on {where}, or publish another port"
-            yield _made(job, name, told, hint)
+            hint = f"stop that program on {node_names}, or publish another port"
+            yield _explanation(job, name, summary, hint)
 
 
-def _strangers(state: ClusterState, job: Job, name: str, group: GroupSpec) -> Iterator[Explanation]:
-    """Groups of other jobs that this one names and does not find."""
+def _unresolvable_names(
+    state: ClusterState, job: Job, name: str, group: GroupSpec
+) -> Iterator[Explanation]:
+    """Explain names of other jobs' groups that this group uses but shares no network with."""
     if not state.settings.network.enabled:
         return
-    mine = set(group.networks or (job.name,))
+    own_networks = set(group.networks or (job.name,))
     texts = [value for value in group.env.values() if isinstance(value, str)]
     named = [found.groups() for text in (*texts, *group.command) for found in _NAME.finditer(text)]
     for other_name, other_job in list(dict.fromkeys(named))[:NAMES_MAX]:
@@ -74,21 +77,23 @@ def _strangers(state: ClusterState, job: Job, name: str, group: GroupSpec) -> It
         if other is None:
             continue
         for at, spec in sorted(other.spec.groups.items()):
-            theirs = set(spec.networks or (other.name,))
-            if other_name in (at, *spec.aliases) and mine.isdisjoint(theirs):
-                word = sorted(theirs)[0]
-                told = (
+            other_networks = set(spec.networks or (other.name,))
+            if other_name in (at, *spec.aliases) and own_networks.isdisjoint(other_networks):
+                network = sorted(other_networks)[0]
+                summary = (
                     f"{name} does not find {other_name}.{other.name}: they have no common network"
                 )
-                words = ", ".join(f'"{one}"' for one in (*sorted(mine), word))
-                hint = f"in the job file: groups.{name}.networks = [{words}]"
-                yield _made(job, name, told, hint)
+                quoted_networks = ", ".join(
+                    f'"{network_name}"' for network_name in (*sorted(own_networks), network)
+                )
+                hint = f"in the job file: groups.{name}.networks = [{quoted_networks}]"
+                yield _explanation(job, name, summary, hint)
 
 
-def _apart(
+def _outside_network(
     state: ClusterState, job: Job, name: str, group: GroupSpec, tasks: list[Task]
 ) -> Iterator[Explanation]:
-    """Tasks on nodes without the network that other nodes have."""
+    """Explain tasks on nodes that are not in the task network while other nodes are."""
     if group.driver is not DriverName.DOCKER or group.docker.network_mode:
         return
     if not any(in_mesh(state.settings, node) for node in state.nodes.values()):
@@ -97,17 +102,17 @@ def _apart(
         node = state.nodes.get(node_id)
         if node is not None and not in_mesh(state.settings, node):
             reason = f" ({node.facts.mesh.reason})" if node.facts.mesh.reason else ""
-            told = f"{name} on {node.name} is not reached by name: the node is not in the network{reason}"
-            yield _made(job, name, told, f"cube node show {node.name}")
+            summary = f"{name} on {node.name} is not reached by name: the node is not in the network{reason}"
+            yield _explanation(job, name, summary, f"cube node show {node.name}")
 
 
-def _cut_off(
+def _path_faults(
     job: Job, name: str, tasks: list[Task], faults: list[PathFault]
 ) -> Iterator[Explanation]:
     nodes = {task.node_id for task in tasks}
     for fault in faults:
         if fault.node.id in nodes:
-            yield _made(job, name, fault.summary, fault.remedy)
+            yield _explanation(job, name, fault.summary, fault.remedy)
 
 
 def _older_than_network(
@@ -121,9 +126,9 @@ def _older_than_network(
             summary = (
                 f"{task.name} started before {node.name} had its network, and has no address in it"
             )
-            yield _made(job, name, summary, f"cube restart {job.name}")
+            yield _explanation(job, name, summary, f"cube restart {job.name}")
             return
 
 
-def _made(job: Job, group: str, told: str, *hints: str) -> Explanation:
-    return Explanation(job.name, group, (), ExplanationKind.NETWORK, told, suggestions=hints)
+def _explanation(job: Job, group: str, summary: str, *hints: str) -> Explanation:
+    return Explanation(job.name, group, (), ExplanationKind.NETWORK, summary, suggestions=hints)

@@ -1,5 +1,4 @@
-"""Nodes whose tasks may be other than the state says: their agents restart as planned, or a driver does not
-respond."""
+"""Explain nodes whose task states may be stale because of an agent restart or a failed driver."""
 
 from __future__ import annotations
 
@@ -12,43 +11,44 @@ from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.restarts import restarting
 from cube.model.task import Task
 from cube.model.units import plural
-from cube.scheduler.why.group import GroupView, count_of
+from cube.scheduler.why.group import GroupView, task_count
 
-NAMED_MAX = 3  # nodes that `cube status` names
+NAMED_MAX = 3  # maximum number of nodes that `cube status` lists by name
 
 
-def _away(state: ClusterState) -> list[Node]:
-    """By name."""
+def _restarting_nodes(state: ClusterState) -> list[Node]:
+    """Return the nodes that are in a planned restart, sorted by name."""
     found = [node for node in state.nodes.values() if node.restarting_until_ms]
     return sorted(found, key=lambda node: node.name)
 
 
 def restarts(state: ClusterState, now_ms: int) -> list[str]:
-    """A line for each such node."""
+    """Return a status line for each node that is in a planned restart."""
     return [
-        f"{node.name} is {restarting(node.restarting_until_ms, now_ms)}" for node in _away(state)
+        f"{node.name} is {restarting(node.restarting_until_ms, now_ms)}"
+        for node in _restarting_nodes(state)
     ]
 
 
 def on_restarting_nodes(view: GroupView) -> Iterator[Explanation]:
-    """Slots whose tasks nobody watches meanwhile."""
-    for node in _away(view.state):
+    """Explain slots whose tasks are unmonitored while their node's agent restarts."""
+    for node in _restarting_nodes(view.state):
         tasks = [task for task in view.live() if task.node_id == node.id]
         if tasks:
-            told = restarting(node.restarting_until_ms, view.now_ms)
+            description = restarting(node.restarting_until_ms, view.now_ms)
             yield view.make(
                 [task.slot for task in tasks],
                 ExplanationKind.WAITING,
-                f"{count_of(tasks)} on {node.name}, whose agent is {told}",
+                f"{task_count(tasks)} on {node.name}, whose agent is {description}",
                 since_ms=node.status_at_ms,
             )
 
 
-def _silent(state: ClusterState) -> Iterator[tuple[Node, DriverInfo, list[Task]]]:
-    """With the tasks that were last seen running there."""
+def _unresponsive_drivers(state: ClusterState) -> Iterator[tuple[Node, DriverInfo, list[Task]]]:
+    """Yield each unresponsive driver with its node and the tasks last seen running on it."""
     for node in state.nodes.values():
         if node.status is not NodeStatus.READY:
-            continue  # that is told of the node
+            continue  # already reported as a node problem
         for info in node.facts.drivers.values():
             if info.healthy or info.attributes.get(DISK_FACT) == DISK_SHORT:
                 continue
@@ -62,21 +62,21 @@ def _silent(state: ClusterState) -> Iterator[tuple[Node, DriverInfo, list[Task]]
 
 
 def silent_drivers(state: ClusterState) -> list[str]:
-    """A warning for each such node."""
-    found = sorted(_silent(state), key=lambda one: one[0].name)
-    told = [
+    """Return a warning for each node with an unresponsive driver."""
+    found = sorted(_unresponsive_drivers(state), key=lambda one: one[0].name)
+    warnings = [
         f"{node.name}: {info.reason}; the state of its {plural(len(tasks), 'task')} may be out of date"
         for node, info, tasks in found[:NAMED_MAX]
     ]
     if len(found) > NAMED_MAX:
-        told.append(f"likewise on {plural(len(found) - NAMED_MAX, 'more node')}: cube node ls")
-    return told
+        warnings.append(f"likewise on {plural(len(found) - NAMED_MAX, 'more node')}: cube node ls")
+    return warnings
 
 
 def explain_silent(state: ClusterState, job: Job) -> list[Explanation]:
-    """Of the job's tasks there, by node and group."""
+    """Explain the job's tasks that run on unresponsive drivers, by node and group."""
     found = []
-    for node, info, tasks in _silent(state):
+    for node, info, tasks in _unresponsive_drivers(state):
         for group in sorted({task.group for task in tasks if task.job_id == job.id}):
             slots = sorted(t.slot for t in tasks if t.job_id == job.id and t.group == group)
             summary = (

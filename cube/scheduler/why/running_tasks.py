@@ -1,4 +1,4 @@
-"""`cube why` for slots that have a task: it does not serve yet, or has failed lately, or is outdated."""
+"""Explain, for `cube why`, tasks that are not serving yet, have failed recently or are outdated."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import assert_never
 from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import DeploymentStatus, deployment_id
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
-from cube.model.diagnostics.memory import kills_told
+from cube.model.diagnostics.memory import describe_oom_kills
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobType
 from cube.model.lifecycle import Health, TaskState
@@ -16,24 +16,24 @@ from cube.model.reasons import TaskReason, task_reason_of
 from cube.model.task import Task
 from cube.model.units import exact_size
 from cube.scheduler.advice import advice
-from cube.scheduler.failures import begun_after, failures_of, flaps, present_failure
+from cube.scheduler.failures import current_failure, failures_of, flaps, restart_cause
 from cube.scheduler.restart import up_to_date
 from cube.scheduler.why import empty_slots
-from cube.scheduler.why.group import FAILURES_MAX, GroupView, count_of
+from cube.scheduler.why.group import FAILURES_MAX, GroupView, task_count
 from cube.scheduler.work import JobWork
 
-TASKS_MAX = 5  # told one by one
+TASKS_MAX = 5  # maximum number of tasks listed individually
 
 
 def not_serving(view: GroupView) -> Iterator[Explanation]:
-    """Live tasks that are not running and healthy; those of which the same is said together."""
-    alike: dict[tuple[ExplanationKind, str], list[Task]] = {}
+    """Explain live tasks that are not running and healthy, grouping those with the same summary."""
+    grouped: dict[tuple[ExplanationKind, str], list[Task]] = {}
     for number, slot in sorted(view.slots.items()):
         if not view.has_slot(number) or slot.serves():
             continue
         for task in slot.live[:1]:
-            alike.setdefault(_trouble(view, task), []).append(task)
-    for (kind, summary), tasks in alike.items():
+            grouped.setdefault(_summarise_task(view, task), []).append(task)
+    for (kind, summary), tasks in grouped.items():
         slots = [task.slot for task in tasks]
         failed = kind is ExplanationKind.FAILING
         reasons = (
@@ -49,7 +49,7 @@ def not_serving(view: GroupView) -> Iterator[Explanation]:
         yield view.make(
             slots,
             kind,
-            f"{count_of(tasks)} {summary}",
+            f"{task_count(tasks)} {summary}",
             reasons=list(dict.fromkeys(reasons))[:FAILURES_MAX],
             hints=hints,
             since_ms=min(task.state_at_ms for task in tasks),
@@ -57,28 +57,34 @@ def not_serving(view: GroupView) -> Iterator[Explanation]:
 
 
 def _known_failures(view: GroupView, tasks: list[Task]) -> list[Reason]:
-    """Of these tasks, then of those before them, newest first."""
+    """Return the failures of these tasks and then of their predecessors, newest first."""
     found = [reason for task in tasks for reason in failures_of(task)]
-    return [*found, *(one for task in tasks for one in view.failures([task.slot], task.version))]
+    return [
+        *found,
+        *(entry for task in tasks for entry in view.failures([task.slot], task.version)),
+    ]
 
 
-def _trouble(view: GroupView, task: Task) -> tuple[ExplanationKind, str]:
-    """What is said of tasks like this one. It fails when it has failed, not when it is new, moved, updated
-    or restarted on request."""
-    failure = present_failure(task) or begun_after(task, view.ended(task.slot, task.version))
+def _summarise_task(view: GroupView, task: Task) -> tuple[ExplanationKind, str]:
+    """Return the explanation kind and summary for a task that is not serving.
+
+    The kind is FAILING only after a failure, not if the task is new, moved, updated or restarted on
+    request.
+    """
+    failure = current_failure(task) or restart_cause(task, view.ended(task.slot, task.version))
     kind = ExplanationKind.WAITING if failure is None else ExplanationKind.FAILING
     last = "" if failure is None else f"; last failure: {failure.message}"
     state = task.state
     match state:
         case TaskState.RUNNING if task.health is Health.UNHEALTHY:
-            said = task.message or "health checks are failing"
-            return ExplanationKind.FAILING, f"unhealthy: {said}"
+            message = task.message or "health checks are failing"
+            return ExplanationKind.FAILING, f"unhealthy: {message}"
         case TaskState.RUNNING:
             text = "running, waiting for health checks to pass"
             if task_reason_of(task.reason) is TaskReason.CHECK_FAILING:
                 text += f": {task.message}"
                 if failure is not None and task.message in failure.message:
-                    last = ""  # it fails as it did before
+                    last = ""  # the last failure was the same, so do not repeat it
             return kind, text + last
         case TaskState.PENDING:
             if failure is None:
@@ -96,25 +102,26 @@ def _trouble(view: GroupView, task: Task) -> tuple[ExplanationKind, str]:
             | TaskState.REJECTED
             | TaskState.LOST
         ):
-            return kind, f"{state.value}{last}"  # on its way there; the next plan sees to it
+            # a transitional state that the next plan will handle
+            return kind, f"{state.value}{last}"
         case _:
             assert_never(state)
 
 
 def flapping(view: GroupView) -> Iterator[Explanation]:
-    """Slots whose task serves, for now."""
+    """Explain slots whose task is serving now but has failed recently."""
     for number, slot in sorted(view.slots.items()):
         if not view.has_slot(number) or not slot.live:
             continue
-        told = flaps(view.job, view.group, [*slot.ended, *slot.live], view.now_ms)
-        if told is not None:
+        description = flaps(view.job, view.group, [*slot.ended, *slot.live], view.now_ms)
+        if description is not None:
             task = slot.live[-1]
             reasons = list(dict.fromkeys(_known_failures(view, [task])))[:FAILURES_MAX]
             last = f": {reasons[0].message}" if reasons else ""
             yield view.make(
                 [number],
                 ExplanationKind.FLAPPING,
-                f"1 task {told}{last}",
+                f"1 task {description}{last}",
                 reasons=reasons,
                 hints=advice(reasons[0] if reasons else None, view.name, task.name),
                 since_ms=task.started_at_ms,
@@ -122,20 +129,20 @@ def flapping(view: GroupView) -> Iterator[Explanation]:
 
 
 def misplaced(view: GroupView, work: JobWork) -> Iterator[Explanation]:
-    """Tasks on nodes that no longer suit the group: they move, or something keeps them there."""
-    alike: dict[tuple[NodeId, Reason, str, bool], list[int]] = {}
-    next_ = {task_id for task_id, _ in work.stops}
-    for one in work.misplaced:
-        if one.task.group == view.name and one.task.id not in next_:
-            key = (one.task.node_id, one.obstacle, one.stays, one.is_stuck)
-            alike.setdefault(key, []).append(one.task.slot)
-    for (node_id, obstacle, stays, is_stuck), slots in alike.items():
-        does = ("stays on", "stay on") if stays else ("is moving off", "are moving off")
+    """Explain why tasks on nodes that no longer suit the group are moving or staying."""
+    grouped: dict[tuple[NodeId, Reason, str, bool], list[int]] = {}
+    stopping_ids = {task_id for task_id, _ in work.stops}
+    for entry in work.misplaced:
+        if entry.task.group == view.name and entry.task.id not in stopping_ids:
+            key = (entry.task.node_id, entry.obstacle, entry.stays, entry.is_stuck)
+            grouped.setdefault(key, []).append(entry.task.slot)
+    for (node_id, obstacle, stays, is_stuck), slots in grouped.items():
+        verb_forms = ("stays on", "stay on") if stays else ("is moving off", "are moving off")
         name, after = view.state.nodes[node_id].name, f"; {stays}" if stays else ""
         yield view.make(
             sorted(slots),
             ExplanationKind.UNPLACED if is_stuck else ExplanationKind.WAITING,
-            f"{count_of(slots)} {does[len(slots) > 1]} {name}, which no longer fits: "
+            f"{task_count(slots)} {verb_forms[len(slots) > 1]} {name}, which no longer fits: "
             f"{obstacle.message}{after}",
             reasons=[obstacle],
             nodes=empty_slots.on_each_node(view) if is_stuck else (),
@@ -144,11 +151,11 @@ def misplaced(view: GroupView, work: JobWork) -> Iterator[Explanation]:
 
 
 def outdated(view: GroupView, work: JobWork) -> Iterator[Explanation]:
-    """Tasks of an older version that are to be replaced, but not yet."""
+    """Explain tasks of an older version that are waiting to be replaced."""
     if view.job.spec.type is JobType.BATCH:
         return
-    next_ = {task_id for task_id, _ in work.stops}
-    held = [t for t in view.live() if not up_to_date(view.job, t) and t.id not in next_]
+    stopping_ids = {task_id for task_id, _ in work.stops}
+    held = [t for t in view.live() if not up_to_date(view.job, t) and t.id not in stopping_ids]
     if held:
         summary, hints = _why_not_yet(view, held)
         yield view.make(
@@ -162,18 +169,18 @@ def outdated(view: GroupView, work: JobWork) -> Iterator[Explanation]:
 
 
 def _why_not_yet(view: GroupView, held: list[Task]) -> tuple[str, list[str]]:
-    """What is said of tasks of an older version, and what would let them go on."""
-    deployment, count = view.job.deployment, count_of(held)
+    """Return a summary of why outdated tasks are not replaced yet, and hints for unblocking them."""
+    deployment, count = view.job.deployment, task_count(held)
     runs = "runs" if len(held) == 1 else "run"
     name = "" if deployment is None else deployment_id(view.job.name, deployment.version)
     if deployment is not None and deployment.holds:
-        said = f": {deployment.message}" if deployment.message else ""
+        message = f": {deployment.message}" if deployment.message else ""
         hints = [f"cube deployment fail {name}"]
         if deployment.status is DeploymentStatus.PAUSED:
             hints.insert(0, f"cube deployment resume {name}")
         stay = "stays" if len(held) == 1 else "stay"
         status = deployment.status.value
-        return f"{count} {stay} on an older version: {name} is {status}{said}", hints
+        return f"{count} {stay} on an older version: {name} is {status}{message}", hints
     if view.job.is_gated(view.name):
         return (
             f"{count} still {runs} an older version until the canaries are promoted",
@@ -183,43 +190,46 @@ def _why_not_yet(view: GroupView, held: list[Task]) -> tuple[str, list[str]]:
     return f"{count} still {runs} an older version; replacing {parallelism} at a time", []
 
 
-# Tasks of which the kernel kills processes, for want of memory
+# Tasks whose processes the kernel kills for lack of memory
 
 
 def short_of_memory(state: ClusterState, job: Job) -> Iterator[Explanation]:
-    """By group and limit: tasks of an older version may have another one."""
-    alike: dict[tuple[str, int], list[Task]] = {}
+    """Explain out-of-memory kills by group and memory limit, which may differ between versions."""
+    grouped: dict[tuple[str, int], list[Task]] = {}
     for task in state.tasks_of_job(job.id):
         if task.oom_kills and task.live and task.state is TaskState.RUNNING:
             group = state.group_of(task)
             limit_bytes = 0 if group is None else group.memory_max_bytes
-            alike.setdefault((task.group, limit_bytes), []).append(task)
-    for (name, limit_bytes), tasks in sorted(alike.items()):
+            grouped.setdefault((task.group, limit_bytes), []).append(task)
+    for (name, limit_bytes), tasks in sorted(grouped.items()):
         yield Explanation(
             job.name,
             name,
             tuple(task.slot for task in tasks),
             ExplanationKind.MEMORY,
-            kills_told(sum(task.oom_kills for task in tasks), limit_bytes),
+            describe_oom_kills(sum(task.oom_kills for task in tasks), limit_bytes),
             reasons=_by_task(state, tasks),
             suggestions=_hints(name, job.spec.groups.get(name), limit_bytes),
         )
 
 
 def _by_task(state: ClusterState, tasks: list[Task]) -> tuple[Reason, ...]:
-    """Where, when there are several."""
+    """Return the out-of-memory kill count of each task, if there is more than one task."""
     if len(tasks) == 1:
         return ()
-    most = sorted(tasks, key=lambda task: (-task.oom_kills, task.slot, task.id))[:TASKS_MAX]
+    worst = sorted(tasks, key=lambda task: (-task.oom_kills, task.slot, task.id))[:TASKS_MAX]
     return tuple(
         Reason("oom_killed", f"{task.name} on {state.name_of_node(task.node_id)}: {task.oom_kills}")
-        for task in most
+        for task in worst
     )
 
 
 def _hints(name: str, group: GroupSpec | None, limit_bytes: int) -> tuple[str, ...]:
-    """The key to change. Twice as much is a guess; a program that is killed does not say what it needs."""
-    if group is None:  # a newer version has no such group
+    """Suggest which memory setting to change.
+
+    Doubling the limit is only a guess, because a killed program does not report how much it needs.
+    """
+    if group is None:  # the newest version has removed the group
         return ()
     path = f"groups.{name}.resources"
     if not limit_bytes:
@@ -228,7 +238,8 @@ def _hints(name: str, group: GroupSpec | None, limit_bytes: int) -> tuple[str, .
             f'in the job file, set {path}.memory to what it needs (now "{reserved}"): '
             "it then gets a node that has as much",
         )
-    if group.memory_max_bytes != limit_bytes:  # changed since: a newer version is on its way
+    # a newer version with a different limit is being rolled out
+    if group.memory_max_bytes != limit_bytes:
         return ()
     wanted, now = exact_size(2 * limit_bytes), exact_size(limit_bytes)
     return (f'in the job file, set {path}.memory_max = "{wanted}" (now "{now}")',)

@@ -1,12 +1,13 @@
-"""The proxy of this node: Caddy in a container, configured through files and an admin socket.
+"""This node's proxy: Caddy in a container, configured through files and an admin socket.
 
 The proxy faces the internet, so nothing that it can write is trusted. It has two directories:
 
-- `proxy/config`, mounted read-only: the last accepted document, with which it starts whether an agent
-  runs or not, and the answers to ACME challenges.
-- `proxy/admin`, mounted writable: its admin socket. The agent opens nothing else there.
+- `proxy/config`, mounted read-only, holds the ACME challenge responses and the last accepted
+  configuration, so that the proxy can start without an agent.
+- `proxy/admin`, mounted writable, holds the admin socket. The agent opens nothing else there.
 
-Their parent is closed to other accounts, so their own modes matter only inside the container.
+Other accounts cannot access the parent directory, so the modes of these two matter only inside the
+container.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from pathlib import Path
 import aiohttp
 
 from cube.host.file_disk import write_atomically
-from cube.host.trees import remove_tree, unfinished_in
+from cube.host.trees import remove_tree, unfinished_removals
 from cube.model.errors import Unavailable
 from cube.model.job import MountSpec, MountType
 from cube.model.network.ingress import (
@@ -37,10 +38,11 @@ from cube.model.network.ingress import (
 )
 from cube.sites.core.proxy_config import ADMIN_HOST
 
-LOAD_TIMEOUT_S = 20.0  # of a document with thousands of certificates
+LOAD_TIMEOUT_S = 20.0  # enough for a configuration with thousands of certificates
 ANSWER_BYTES_MAX = 4_096
 REASON_CHARS_MAX = 500
-_TOKEN = re.compile(r"[A-Za-z0-9_-]{1,200}")  # the alphabet of RFC 8555; it becomes a file name
+# the RFC 8555 token alphabet; tokens become file names
+_TOKEN = re.compile(r"[A-Za-z0-9_-]{1,200}")
 _URL = f"http://{ADMIN_HOST}/load"
 _RETIRED = "old-"
 
@@ -48,7 +50,7 @@ _log = logging.getLogger(__name__)
 
 
 class CaddyProxy:
-    """cube.sites.core.proxy_interface.SiteProxy."""
+    """The Caddy implementation of cube.sites.core.proxy_interface.SiteProxy."""
 
     def __init__(self, data_dir: Path) -> None:
         self._root = data_dir.absolute() / "proxy"
@@ -56,7 +58,7 @@ class CaddyProxy:
         self._socket = self._root / "admin" / SOCKET
         # Earlier releases mounted this directory writable. No file in it is ever opened.
         self._old_directory = data_dir.absolute() / "ingress"
-        # An agent that is not root can connect only to a socket of its own account.
+        # A non-root agent can connect only to a socket owned by its own account.
         uid, gid = (os.geteuid(), os.getegid()) if os.geteuid() else (PROXY_UID, PROXY_UID)
         self.user = f"{uid}:{gid}"
 
@@ -79,7 +81,7 @@ class CaddyProxy:
         except OSError as error:
             raise Unavailable(f"cannot prepare {self._root}: {error.strerror}") from error
         with contextlib.suppress(OSError):
-            self._socket.unlink()  # left by a proxy that was killed
+            self._socket.unlink()  # left behind by a proxy that was killed
         return (
             MountSpec(MountType.BIND, DIRECTORY, str(self._config), read_only=True),
             MountSpec(MountType.BIND, ADMIN_DIRECTORY, str(self._socket.parent)),
@@ -124,12 +126,12 @@ class CaddyProxy:
         return ""
 
     def _remove_retired(self) -> None:
-        """Remove the directories of earlier releases, which have private keys."""
+        """Remove the directories of earlier releases, because they contain private keys."""
         try:
-            for name in (*os.listdir(self._root), *unfinished_in(self._root)):
+            for name in (*os.listdir(self._root), *unfinished_removals(self._root)):
                 if name.startswith(_RETIRED):
                     remove_tree(self._root / name)
-        except OSError as error:  # the next document tries again
+        except OSError as error:  # retried when the next configuration is loaded
             _log.warning("old_proxy_directory_not_removed cause=%s", _printable(error))
 
     async def _post(self, document: bytes) -> tuple[int, bytes]:
@@ -159,7 +161,7 @@ class CaddyProxy:
 
 
 def _reason(answer: bytes) -> str:
-    """Return the message of `{"error": "…"}`, or an empty string for any other answer."""
+    """Return the message from an `{"error": "…"}` response, or "" for any other response."""
     try:
         parsed = json.loads(answer)
     except (ValueError, RecursionError):

@@ -1,4 +1,4 @@
-"""What ordering public certificates needs of the world: an authority, and the way to a host name."""
+"""The interfaces for ordering public certificates: a certificate authority and a host name check."""
 
 from __future__ import annotations
 
@@ -8,17 +8,21 @@ import msgspec
 
 
 class CertificateOrder(msgspec.Struct, frozen=True, kw_only=True, tag="order"):
-    """For a host name. `account_key`: PEM; empty: there is no account yet. `order_url`, `certificate_key`:
-    of an order that another leader began; empty: a new one."""
+    """An order for a certificate for one host name.
+
+    `account_key` is PEM, or empty if there is no account yet. `order_url` and `certificate_key`
+    identify an order that another leader started, and are empty for a new order.
+    """
 
     name: str
     directory: str
     email: str = ""
-    ca_pem: str = ""  # whom to believe to be the authority; empty: those that the host believes
+    ca_pem: str = ""  # CA to trust for the ACME server; empty for the host's trust store
     account_key: str = ""
     order_url: str = ""
     certificate_key: str = ""
-    # The key of an account to deactivate first: its authorizations would let a thief get certificates.
+    # The key of an account to deactivate first, because a thief could use its authorizations to get
+    # certificates.
     stolen_account_key: str = ""
 
     def __repr__(self) -> str:
@@ -26,7 +30,10 @@ class CertificateOrder(msgspec.Struct, frozen=True, kw_only=True, tag="order"):
 
 
 class Revocation(msgspec.Struct, frozen=True, kw_only=True, tag="revocation"):
-    """A certificate whose key was stolen. `pem` has the key, followed by the chain."""
+    """A request to revoke a certificate whose key was stolen.
+
+    `pem` contains the key followed by the chain.
+    """
 
     directory: str
     ca_pem: str = ""
@@ -37,7 +44,7 @@ class Revocation(msgspec.Struct, frozen=True, kw_only=True, tag="revocation"):
 
 
 class Issued(msgspec.Struct, frozen=True, kw_only=True):
-    """PEM. `chain` begins with the certificate itself."""
+    """An issued certificate and its key, in PEM format. `chain` starts with the leaf certificate."""
 
     chain: str
     key: str
@@ -49,8 +56,11 @@ class Issued(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class OrderRefused(Exception):
-    """The authority has said no, or the name did not answer it: asking again at once would only use up
-    what it allows. `retry_after_ms`: what it asks for; 0: nothing."""
+    """Raised when the authority rejects an order or cannot validate the name.
+
+    Retrying immediately would only use up the rate limit. `retry_after_ms` is the delay that the
+    authority requested, or 0.
+    """
 
     def __init__(self, message: str, retry_after_ms: int = 0) -> None:
         super().__init__(message)
@@ -58,47 +68,57 @@ class OrderRefused(Exception):
 
 
 class OrderStore(Protocol):
-    """What an order needs on its way. Each returns once it is agreed by the cluster, so that another
-    leader can go on from there. They raise Unavailable, which ends the order."""
+    """Storage for the intermediate data of an order.
+
+    Each method returns once the cluster has committed the data, so that another leader can resume
+    the order. On failure it raises Unavailable, which aborts the order.
+    """
 
     async def keep_account(self, key_pem: str) -> None: ...
 
     async def keep_order(self, url: str, key_pem: str) -> None: ...
 
     async def answer(self, token: str, answer: str) -> None:
-        """The name answers so, wherever it leads."""
+        """Make every node serve `answer` for the challenge `token`."""
         ...
 
 
 class CertificateAuthority(Protocol):
     async def order(self, order: CertificateOrder, store: OrderStore) -> Issued:
-        """A certificate; ends within ORDER_S. When it is cancelled nothing goes on. Raises OrderRefused;
-        and Unavailable when the authority cannot be asked, or was not ready in time: the order can be gone
-        on with."""
+        """Order a certificate and return it within `ORDER_TIMEOUT_S`. Cancellation stops all work.
+
+        Raise OrderRefused if the order is rejected. Raise Unavailable if the authority is
+        unreachable or too slow; the order can then be resumed.
+        """
         ...
 
     async def revoke(self, revocation: Revocation) -> None:
-        """Revoke a certificate, within ORDER_S. Raises OrderRefused, Unavailable."""
+        """Revoke a certificate within `ORDER_TIMEOUT_S`. May raise OrderRefused or Unavailable."""
         ...
 
 
-ORDER_S = 300.0
+ORDER_TIMEOUT_S = 300.0
 
 
 class Reached(msgspec.Struct, frozen=True):
-    """Whether a name leads to this cluster. `is_answered` False: nobody says that it does not; from outside
-    it may, where a router does not let a host reach its own public address."""
+    """The result of checking whether a host name points to this cluster.
+
+    If `is_answered` is False, there was no response. The name may still work from the internet,
+    because some routers do not let a host reach its own public address.
+    """
 
     leads_here: bool
     message: str = ""
     is_answered: bool = True
 
 
-class NameLooks(Protocol):
+class NameChecker(Protocol):
     async def look(self, name: str, token: str, answer: str) -> Reached:
-        """Asks the name for the challenge, as an authority would, at each of its addresses. Raises
-        nothing; ends within LOOK_S."""
+        """Fetch the challenge from each of the name's addresses, as an authority would.
+
+        Never raises, and returns within `NAME_CHECK_TIMEOUT_S`.
+        """
         ...
 
 
-LOOK_S = 15.0
+NAME_CHECK_TIMEOUT_S = 15.0

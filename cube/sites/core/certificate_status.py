@@ -1,4 +1,4 @@
-"""How far the certificates of sites are, in words: `cube service ls`, `cube why`."""
+"""Describe the status of site certificates for `cube service ls` and `cube why`."""
 
 from __future__ import annotations
 
@@ -15,31 +15,34 @@ from cube.sites.core.certified_names import names_of
 
 
 def site_view(state: ClusterState, name: str, now_ms: int) -> SiteView:
-    """Of a host name that a job has. `certificate` is a sentence's end: `valid until 2027-03-18`."""
-    secret, one = secret_of(state, name), state.certificates.get(name)
-    if secret is not None and secret.is_users:
+    """Return the certificate status of a job's host name.
+
+    The `certificate` field is a phrase such as `valid until 2027-03-18`.
+    """
+    secret, certificate = secret_of(state, name), state.certificates.get(name)
+    if secret is not None and secret.is_user_provided:
         return SiteView(name, "own", f"from secret {CERT}{name}")
     is_off = state.settings.certificates.acme == OFF
-    if one is not None and secret is not None and one.until_ms > now_ms:
-        trouble = "ingress_acme is off" if is_off else _trouble(one, now_ms)
-        renewal = f"; not renewed: {trouble}" if trouble else ""
+    if certificate is not None and secret is not None and certificate.until_ms > now_ms:
+        problem = "ingress_acme is off" if is_off else _problem(certificate, now_ms)
+        renewal = f"; not renewed: {problem}" if problem else ""
         stolen = "; its key may be stolen" if secret.newest.is_exposed else ""
-        text = f"valid until {_date(one.until_ms)}{stolen}{renewal}"
-        return SiteView(name, "valid", text, trouble)
+        text = f"valid until {_date(certificate.until_ms)}{stolen}{renewal}"
+        return SiteView(name, "valid", text, problem)
     if is_off:
         return SiteView(name, "none", "not ordered: ingress_acme is off", "ingress_acme is off")
-    if one is None or one.stage is CertificateStage.VALID:
+    if certificate is None or certificate.stage is CertificateStage.VALID:
         return SiteView(name, "none", "not ordered yet")
-    trouble = _trouble(one, now_ms)
+    problem = _problem(certificate, now_ms)
     return SiteView(
         name,
-        one.stage.value,
-        f"{one.stage.value}: {trouble}" if trouble else one.stage.value,
-        trouble,
+        certificate.stage.value,
+        f"{certificate.stage.value}: {problem}" if problem else certificate.stage.value,
+        problem,
     )
 
 
-def _trouble(one: SiteCertificate, now_ms: int) -> str:
+def _problem(one: SiteCertificate, now_ms: int) -> str:
     if not one.message or one.stage is CertificateStage.VALID:
         return ""
     if one.stage is not CertificateStage.FAILED:
@@ -53,17 +56,22 @@ def _date(at_ms: int) -> str:
 
 
 def explain_certificates(state: ClusterState, now_ms: int, job: Job) -> list[Explanation]:
-    """Of each host name whose certificate is late, by group."""
+    """Explain each of the job's host names whose certificate is delayed, ordered by group."""
     found = []
     for group, spec in sorted(job.spec.groups.items()):
         for name in names_of(spec):
-            one, view = state.certificates.get(name), site_view(state, name, now_ms)
-            if one is None or view.state == "own" or not _trouble(one, now_ms):
+            certificate, view = state.certificates.get(name), site_view(state, name, now_ms)
+            if certificate is None or view.state == "own" or not _problem(certificate, now_ms):
                 continue
             summary = f"certificate of {name}: {view.certificate}"
             found.append(
                 Explanation(
-                    job.name, group, (), ExplanationKind.CERTIFICATE, summary, since_ms=one.since_ms
+                    job.name,
+                    group,
+                    (),
+                    ExplanationKind.CERTIFICATE,
+                    summary,
+                    since_ms=certificate.since_ms,
                 )
             )
     return found

@@ -1,7 +1,7 @@
-"""Which certificate is ordered next, and what becomes of each order. Pure.
+"""Pure functions that choose the next certificate to order and track each order's state.
 
-One order at a time. What it costs is the authority's patience, so a name must lead to this cluster before
-one begins, and one that failed waits.
+Only one order runs at a time. Orders use up the authority's rate limits, so a name must point to
+this cluster before its order starts, and a failed order backs off.
 """
 
 from __future__ import annotations
@@ -19,17 +19,22 @@ from cube.model.network.certificates import (
 )
 from cube.model.storage.stored_values import CERT, Stored, StoredKind, StoredRef
 
-RETRY_MS, RETRY_MS_MAX = 3_600_000, 86_400_000  # after a refusal; doubles
-ASKED_MS_MAX = 7 * 86_400_000  # an authority that asks for a longer pause is asked again after this
-# Between looks at a name that does not lead here: a quarter of the time for which it has not.
-LOOK_MS_MIN, LOOK_MS_MAX = 5_000, 600_000
-# A name at which nobody answers this host may do so from outside: after this the authority decides.
+RETRY_MS, RETRY_MS_MAX = 3_600_000, 86_400_000  # backoff after a rejection; doubles each time
+RETRY_AFTER_MS_MAX = 7 * 86_400_000  # cap on the retry delay that an authority can request
+# Bounds on the interval between checks of a name that does not point here. The interval is a
+# quarter of the time spent waiting so far.
+CHECK_INTERVAL_MS_MIN, CHECK_INTERVAL_MS_MAX = 5_000, 600_000
+# A name that is unreachable from this host may work from the internet, so order anyway after this
+# long.
 UNANSWERED_MS = 600_000
-ORDERING_MS_MAX = 3_600_000  # an order that goes on for longer gives way to others
+ORDERING_MS_MAX = 3_600_000  # an order that takes longer fails, so that others can proceed
 
 
 class OrderNext(msgspec.Struct, frozen=True):
-    """`goes_on`: there is an order already, perhaps of another leader."""
+    """A decision to order a certificate for `name`.
+
+    `goes_on` is True if an order already exists, possibly from another leader.
+    """
 
     name: str
     goes_on: bool = False
@@ -40,7 +45,7 @@ class ForgetNames(msgspec.Struct, frozen=True):
 
 
 class RestUntil(msgspec.Struct, frozen=True):
-    """Nothing is due before. None: until the state is another one."""
+    """A decision to wait until `at_ms`, or until the state changes if that is None."""
 
     at_ms: int | None
 
@@ -49,54 +54,68 @@ Decision = OrderNext | ForgetNames | RestUntil
 
 
 def decide(
-    state: ClusterState, names: Sequence[str], now_ms: int, looked_ms: Mapping[str, int]
+    state: ClusterState, names: Sequence[str], now_ms: int, checked_at_ms: Mapping[str, int]
 ) -> Decision:
-    """`names`: all that are to have one, sorted. `looked_ms`: when this leader last looked at a name, or
-    tried to order for it."""
-    gone = _forgotten(state, names, now_ms)
-    if gone:
-        return ForgetNames(gone)
+    """Return the next action: order a certificate, forget unused names, or wait.
+
+    `names` is the sorted list of all names that need a certificate. `checked_at_ms` records when this
+    leader last checked each name or tried to order for it.
+    """
+    obsolete = _obsolete_names(state, names, now_ms)
+    if obsolete:
+        return ForgetNames(obsolete)
     if state.settings.certificates.acme == OFF:
         return RestUntil(None)
     due: list[tuple[bool, bool, int, str]] = []
     for name in names:
         secret = secret_of(state, name)
-        if secret is not None and secret.is_users:
+        if secret is not None and secret.is_user_provided:
             continue
-        one = state.certificates.get(name)
-        is_ordering = one is not None and one.stage is CertificateStage.ORDERING
-        at_ms = _due_ms(state, name, one, now_ms, looked_ms.get(name))
-        due.append((not is_ordering, one is not None and bool(one.until_ms), at_ms, name))
-    ready = min([one for one in due if one[2] <= now_ms], default=None)
+        certificate = state.certificates.get(name)
+        is_ordering = certificate is not None and certificate.stage is CertificateStage.ORDERING
+        at_ms = _due_ms(state, name, certificate, now_ms, checked_at_ms.get(name))
+        due.append(
+            (not is_ordering, certificate is not None and bool(certificate.until_ms), at_ms, name)
+        )
+    ready = min([certificate for certificate in due if certificate[2] <= now_ms], default=None)
     if ready is not None and not (ready[0] and _is_busy(due)):
         return OrderNext(ready[3], goes_on=not ready[0])
-    return RestUntil(min([one[2] for one in due if one[2] > now_ms], default=None))
+    return RestUntil(
+        min([certificate[2] for certificate in due if certificate[2] > now_ms], default=None)
+    )
 
 
 def _is_busy(due: list[tuple[bool, bool, int, str]]) -> bool:
-    """An order is under way, though nothing of it is due now."""
+    """Return True if an order is in progress, even if its next step is not due yet."""
     return any([not is_free for is_free, *_ in due])
 
 
-def _forgotten(state: ClusterState, names: Sequence[str], now_ms: int) -> tuple[str, ...]:
-    """No job has these names, and their certificates are over: a job that comes back finds its own."""
+def _obsolete_names(state: ClusterState, names: Sequence[str], now_ms: int) -> tuple[str, ...]:
+    """Return the names that no job uses and whose certificates have expired.
+
+    Valid certificates are kept, so that a job that is recreated can reuse its certificate.
+    """
     wanted = set(names)
     return tuple(
         sorted(
-            one.name
-            for one in state.certificates.values()
-            if one.name not in wanted and one.until_ms <= now_ms
+            certificate.name
+            for certificate in state.certificates.values()
+            if certificate.name not in wanted and certificate.until_ms <= now_ms
         )
     )
 
 
 def _due_ms(
-    state: ClusterState, name: str, one: SiteCertificate | None, now_ms: int, looked_ms: int | None
+    state: ClusterState,
+    name: str,
+    one: SiteCertificate | None,
+    now_ms: int,
+    checked_at_ms: int | None,
 ) -> int:
-    if one is None:  # where it was looked at, the cluster has refused to note it
-        return 0 if looked_ms is None else looked_ms + LOOK_MS_MAX
+    if one is None:  # if the name was already checked, the cluster rejected its record
+        return 0 if checked_at_ms is None else checked_at_ms + CHECK_INTERVAL_MS_MAX
     if one.stage in (CertificateStage.WAITING, CertificateStage.ORDERING):
-        return 0 if looked_ms is None else looked_ms + pause_ms(now_ms - one.since_ms)
+        return 0 if checked_at_ms is None else checked_at_ms + pause_ms(now_ms - one.since_ms)
     if one.stage is CertificateStage.FAILED:
         return one.retry_at_ms
     is_other = one.authority != state.settings.certificates.acme
@@ -107,23 +126,26 @@ def _due_ms(
 
 
 def pause_ms(age_ms: int) -> int:
-    return min(max(age_ms // 4, LOOK_MS_MIN), LOOK_MS_MAX)
+    return min(max(age_ms // 4, CHECK_INTERVAL_MS_MIN), CHECK_INTERVAL_MS_MAX)
 
 
 def secret_of(state: ClusterState, name: str) -> Stored | None:
     return state.stored.get(StoredRef(StoredKind.SECRET, f"{CERT}{name}").key)
 
 
-# What becomes of it
+# State transitions of a certificate
 
 
 def may_order(one: SiteCertificate, now_ms: int, *, leads_here: bool, is_answered: bool) -> bool:
-    """Of a name that waits. Where nobody answers this host, the authority decides in the end."""
+    """Return True if an order may start for a waiting name.
+
+    If the name stays unreachable from this host for long enough, the authority is left to decide.
+    """
     return leads_here or (not is_answered and now_ms - one.since_ms >= UNANSWERED_MS)
 
 
 def waiting(one: SiteCertificate | None, name: str, message: str, now_ms: int) -> SiteCertificate:
-    """The same as before while nothing has changed but the time."""
+    """Return the record in the waiting stage. If it is already waiting, `since_ms` is kept."""
     known = one or _new(name)
     is_new = known.stage is not CertificateStage.WAITING or not known.since_ms
     return msgspec.structs.replace(
@@ -144,16 +166,16 @@ def ordering(one: SiteCertificate | None, name: str, now_ms: int) -> SiteCertifi
 
 
 def disturbed(one: SiteCertificate, message: str, now_ms: int) -> SiteCertificate:
-    """The authority could not be asked. The order goes on, but not for ever."""
+    """Return the record after a transient error. The order fails once it has taken too long."""
     if now_ms - one.since_ms >= ORDERING_MS_MAX:
         return failed(one, message, 0, now_ms)
     return msgspec.structs.replace(one, message=message)
 
 
-def failed(one: SiteCertificate, message: str, asked_ms: int, now_ms: int) -> SiteCertificate:
-    """`asked_ms`: the pause that the authority asks for."""
-    doublings = min(one.failures, 16)  # far beyond the longest pause
-    wait_ms = max(min(RETRY_MS << doublings, RETRY_MS_MAX), min(asked_ms, ASKED_MS_MAX))
+def failed(one: SiteCertificate, message: str, retry_after_ms: int, now_ms: int) -> SiteCertificate:
+    """Return the record after a failed order. `retry_after_ms` is the authority's requested delay."""
+    doublings = min(one.failures, 16)  # already far beyond the maximum delay
+    wait_ms = max(min(RETRY_MS << doublings, RETRY_MS_MAX), min(retry_after_ms, RETRY_AFTER_MS_MAX))
     return msgspec.structs.replace(
         one,
         stage=CertificateStage.FAILED,

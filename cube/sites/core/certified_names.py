@@ -1,4 +1,4 @@
-"""Which host names are to have a public certificate: those of all jobs' sites."""
+"""Find the host names that need a public certificate: those of all jobs' sites."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cube.model.job import GroupSpec
 
 
 def certified_names(jobs: immutables.Map[JobId, Job]) -> tuple[str, ...]:
-    """Sorted, each once."""
+    """Return the host names of all jobs' sites, sorted and without duplicates."""
     groups = [
         group
         for job in jobs.values()
@@ -24,7 +24,7 @@ def certified_names(jobs: immutables.Map[JobId, Job]) -> tuple[str, ...]:
 
 
 def names_of(group: GroupSpec) -> tuple[str, ...]:
-    """No addresses: authorities certify names."""
+    """Return the group's site host names, excluding IP addresses, which cannot be certified."""
     hosts = {site.partition("/")[0].lower() for site in group.ingress}
     return tuple(sorted(host for host in hosts if not _is_address(host)))
 

@@ -1,7 +1,8 @@
-"""Sites: from the cluster's state to the document that the proxy of one node gets. Pure.
+"""Pure functions that build one node's proxy configuration from the cluster state.
 
-The document is Caddy's own configuration, whole: it is checked and swapped at once, or refused. A site
-leads to the address of its service, where there is one, so that no rollout changes the document.
+The result is a complete Caddy configuration, which Caddy validates and then either applies
+atomically or rejects. A site routes to its service's address if there is one, so that rollouts do
+not change the configuration.
 """
 
 from __future__ import annotations
@@ -32,14 +33,18 @@ from cube.model.parsing.addresses import join_address
 from cube.model.task import Task
 from cube.network.core.job_plan import replaced_spec
 
-ADMIN_HOST = "cube"  # the Host of requests to the proxy's admin socket
+ADMIN_HOST = "cube"  # Host header for requests to the proxy's admin socket
 CHALLENGES_PATH = "/.well-known/acme-challenge/"
-# So long a request waits while none of the site's tasks can be connected to, as between two of them.
+# How long a request is retried while none of the site's tasks is reachable, such as during a
+# replacement.
 TRY_FOR, TRY_EVERY, DIAL_TIMEOUT = "5s", "100ms", "3s"
 
 
 class Site(msgspec.Struct, frozen=True):
-    """`upstreams`: host:port, each of them good; none: nothing serves it now."""
+    """A site and its backends.
+
+    `upstreams` lists healthy backends as host:port, and is empty if nothing serves the site.
+    """
 
     host: str
     path: str
@@ -49,7 +54,7 @@ class Site(msgspec.Struct, frozen=True):
 
 
 class Certificate(msgspec.Struct, frozen=True):
-    """PEM: the chain, its own certificate first, and the key."""
+    """A certificate chain (leaf first) and its private key, in PEM format."""
 
     chain: str
     key: str
@@ -59,12 +64,15 @@ class Certificate(msgspec.Struct, frozen=True):
 
 
 def challenges_of(state: ClusterState) -> Mapping[str, str]:
-    """Open http-01 challenges, token → key authorization: every node answers them, on port 80."""
-    return {one.token: one.answer for one in state.acme_challenges.values()}
+    """Return the open HTTP-01 challenges as token → key authorization.
+
+    Every node serves them on port 80.
+    """
+    return {challenge.token: challenge.answer for challenge in state.acme_challenges.values()}
 
 
 class SitePlanner:
-    """Finds one node's sites again and again: the very same value while nothing of them has changed."""
+    """A cached view of one node's sites, which returns the same object until they change."""
 
     def __init__(self, node_id: NodeId) -> None:
         self._node_id = node_id
@@ -73,28 +81,30 @@ class SitePlanner:
         self._last: tuple[Site, ...] = ()
 
     def plan(self, state: ClusterState) -> tuple[Site, ...]:
-        """By host; of one host, longer paths first."""
+        """Return the node's sites, sorted by host and then with longer paths first."""
         wanted = self._owners.of(state.jobs)
         ids = {job.id: None for job, _ in wanted.values()}
         tasks = [state.tasks_by_job.get(job_id) for job_id in ids]
-        seen = (state.jobs, state.nodes, state.settings, *tasks)
-        if not are_same(seen, self._seen):
-            self._seen = seen
+        inputs = (state.jobs, state.nodes, state.settings, *tasks)
+        if not are_same(inputs, self._seen):
+            self._seen = inputs
             found = tuple(_sites(state, state.nodes.get(self._node_id), wanted))
             self._last = self._last if found == self._last else found
         return self._last
 
 
 def owners(jobs: immutables.Map[JobId, Job]) -> dict[SiteName, tuple[Job, str]]:
-    """The job and group that has each site, in the order in which a request is compared with them. Two
-    jobs have one only after a rollback: the first by id counts."""
-    having = [
+    """Return the job and group that own each site, in the order in which requests are matched.
+
+    Two jobs can claim the same site only after a rollback. The job with the lower id then wins.
+    """
+    jobs_with_sites = [
         job
         for job in jobs.values()
         if job.listed and any([group.ingress for group in job.spec.groups.values()])
     ]
     found: dict[SiteName, tuple[Job, str]] = {}
-    for job in sorted(having, key=lambda job: job.id):
+    for job in sorted(jobs_with_sites, key=lambda job: job.id):
         for site, group in sites_of(job.spec).items():
             found.setdefault(site, (job, group))
     return dict(sorted(found.items(), key=lambda one: (one[0].host, -len(one[0].path), one[0])))
@@ -108,7 +118,8 @@ def _sites(
         replaced = replaced_spec(job)
         old = "" if replaced is job.spec else sites_of(replaced).get(site, "")
         if old and old not in job.spec.groups and _serving(state, job, old):
-            # Until the new group's tasks are healthy, the old ones serve; then both, until those stop.
+            # The old group serves until the new group's tasks are healthy. Both then serve until
+            # the old tasks stop.
             found = found if _serving(state, job, group) else ()
             found += upstreams(state, node, job, old, replaced.groups[old])
         yield Site(site.host, site.path, job.name, group, found)
@@ -122,8 +133,11 @@ def _serving(state: ClusterState, job: Job, name: str) -> list[Task]:
 def upstreams(
     state: ClusterState, node: Node | None, job: Job, name: str, group: GroupSpec
 ) -> tuple[str, ...]:
-    """Where the proxy of this node finds the group: at its service's address; where it has none, or each
-    task its own port, at those of its healthy tasks."""
+    """Return the addresses at which this node's proxy reaches the group.
+
+    That is the service's address. If there is none, or each task has its own port, it is the
+    addresses of the healthy tasks.
+    """
     port_name = site_port(group)
     port = group.ports.get(port_name)
     if port is None:
@@ -133,33 +147,40 @@ def upstreams(
     if is_in_mesh and number and port.service_number:
         return (f"{service_address(network.range, number)}:{port.service_number}",)
     serving = _serving(state, job, name)
-    found = {_at(state, task, port_name, is_in_mesh) for task in serving}
+    found = {_task_upstream(state, task, port_name, is_in_mesh) for task in serving}
     return tuple(sorted(found - {""}))
 
 
-def _at(state: ClusterState, task: Task, port_name: str, is_in_mesh: bool) -> str:
-    """Empty: it has no such port for others."""
-    port = next((one for one in task.ports if one.name == port_name and not one.address), None)
-    its_node = state.nodes.get(task.node_id)
-    if port is None or its_node is None:
+def _task_upstream(state: ClusterState, task: Task, port_name: str, is_in_mesh: bool) -> str:
+    """Return host:port for a task's named port, or "" if the task does not expose it."""
+    port = next(
+        (
+            candidate
+            for candidate in task.ports
+            if candidate.name == port_name and not candidate.address
+        ),
+        None,
+    )
+    task_node = state.nodes.get(task.node_id)
+    if port is None or task_node is None:
         return ""
-    if not is_in_mesh or not in_mesh(state.settings, its_node):
+    if not is_in_mesh or not in_mesh(state.settings, task_node):
         return join_address(task.address, port.host)
     range_ = state.settings.network.range
     if task.number:
-        return f"{task_address(range_, its_node.number, task.number)}:{port.target}"
-    return f"{gateway(range_, its_node.number)}:{port.host}"
+        return f"{task_address(range_, task_node.number, task.number)}:{port.target}"
+    return f"{gateway(range_, task_node.number)}:{port.host}"
 
 
-# The document
+# The Caddy configuration
 
 
 def document(sites: Sequence[Site], certificates: Mapping[str, Certificate]) -> dict[str, object]:
-    """`certificates`: by host."""
+    """Build the Caddy configuration for these sites. `certificates` is keyed by host name."""
     hosts = list(dict.fromkeys(site.host for site in sites))
     servers: dict[str, object] = {
-        "http": _server(HTTP_PORT, [_answers(), *_redirect(hosts), _NOTHING]),
-        "https": _server(HTTPS_PORT, [*map(_route, sites), _NOTHING])
+        "http": _server(HTTP_PORT, [_challenge_route(), *_redirect(hosts), _NOT_FOUND_ROUTE]),
+        "https": _server(HTTPS_PORT, [*map(_route, sites), _NOT_FOUND_ROUTE])
         | {"tls_connection_policies": [_policy(host) for host in hosts if host in certificates]},
     }
     if not certificates:
@@ -168,19 +189,19 @@ def document(sites: Sequence[Site], certificates: Mapping[str, Certificate]) -> 
         "admin": {
             "listen": f"unix/{ADMIN_DIRECTORY}/{SOCKET}",
             "origins": [ADMIN_HOST],
-            "config": {"persist": False},  # the agent keeps it
+            "config": {"persist": False},  # the agent persists it
         },
         "apps": {
             "http": {"servers": servers},
             "tls": {
-                "certificates": {"load_pem": _loaded(certificates)},
-                "disable_ocsp_stapling": True,  # no authority that browsers ask for it is left
+                "certificates": {"load_pem": _certificate_entries(certificates)},
+                "disable_ocsp_stapling": True,  # browser-trusted CAs no longer use OCSP
             },
         },
     }
 
 
-_NOTHING: dict[str, object] = {
+_NOT_FOUND_ROUTE: dict[str, object] = {
     "handle": [{"handler": "static_response", "status_code": 404, "body": "no such site\n"}]
 }
 
@@ -188,14 +209,17 @@ _NOTHING: dict[str, object] = {
 def _server(port: int, routes: list[dict[str, object]]) -> dict[str, object]:
     return {
         "listen": [f":{port}"],
-        "automatic_https": {"disable": True},  # certificates are the cluster's
+        "automatic_https": {"disable": True},  # the cluster manages certificates
         "protocols": ["h1", "h2"],  # no UDP port is published
         "routes": routes,
     }
 
 
-def _answers() -> dict[str, object]:
-    """Of open challenges, from files: a document that changes ends WebSockets."""
+def _challenge_route() -> dict[str, object]:
+    """Return the route that serves open ACME challenges from files.
+
+    Files are used because changing the configuration would close WebSockets.
+    """
     root, name = f"{DIRECTORY}/{CHALLENGES}", "{http.request.uri.path.file}"
     return {
         "match": [{"path": [f"{CHALLENGES_PATH}*"], "file": {"root": root, "try_files": [name]}}],
@@ -210,8 +234,8 @@ def _answers() -> dict[str, object]:
 def _redirect(hosts: list[str]) -> list[dict[str, object]]:
     if not hosts:
         return []
-    there = "https://{http.request.host}{http.request.uri}"
-    answer = {"handler": "static_response", "status_code": 308, "headers": {"Location": [there]}}
+    location = "https://{http.request.host}{http.request.uri}"
+    answer = {"handler": "static_response", "status_code": 308, "headers": {"Location": [location]}}
     return [{"match": [{"host": hosts}], "handle": [answer], "terminal": True}]
 
 
@@ -223,7 +247,7 @@ def _route(site: Site) -> dict[str, object]:
         "handler": "reverse_proxy",
         "upstreams": [{"dial": address} for address in site.upstreams],
         "load_balancing": {"try_duration": TRY_FOR, "try_interval": TRY_EVERY},
-        # A connection that is kept stays with its task, also with one that is about to end.
+        # A kept-alive connection would stay with its task, even one that is about to stop.
         "transport": {
             "protocol": "http",
             "dial_timeout": DIAL_TIMEOUT,
@@ -237,8 +261,11 @@ def _policy(host: str) -> dict[str, object]:
     return {"match": {"sni": [host]}, "certificate_selection": {"any_tag": [host]}}
 
 
-def _loaded(certificates: Mapping[str, Certificate]) -> list[dict[str, object]]:
-    """Each once, with the hosts that it is for: Caddy forgets the tags of a second copy."""
+def _certificate_entries(certificates: Mapping[str, Certificate]) -> list[dict[str, object]]:
+    """List each certificate once, tagged with all of its hosts.
+
+    Caddy ignores the tags of a duplicate certificate.
+    """
     hosts: dict[Certificate, list[str]] = {}
     for host, certificate in sorted(certificates.items()):
         hosts.setdefault(certificate, []).append(host)

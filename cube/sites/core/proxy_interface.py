@@ -1,4 +1,4 @@
-"""What serving sites needs of the host: a proxy that takes documents, and certificates."""
+"""The host interfaces for serving sites: a configurable proxy and a source of certificates."""
 
 from __future__ import annotations
 
@@ -10,44 +10,53 @@ from cube.sites.core.proxy_config import Certificate
 
 
 class SiteProxy(Protocol):
-    """The proxy of this node, a task like others. Documents are
-    cube.sites.core.proxy_config.document, encoded."""
+    """This node's proxy, which runs as an ordinary task.
+
+    Its configuration documents are the encoded output of cube.sites.core.proxy_config.document.
+    """
 
     user: str  # the proxy's `uid:gid`, unless its job names a user
 
     def mounts(self, document: bytes) -> tuple[MountSpec, ...]:
-        """Prepare and return the directories for a new proxy. Raises Unavailable.
+        """Prepare and return the directories for a new proxy. May raise Unavailable.
 
-        The proxy starts with the last accepted document, or with `document` if there is none.
+        The proxy starts with the last accepted configuration, or with `document` if there is none.
         """
         ...
 
     def is_outdated(self) -> bool:
-        """Return whether the last proxy was started by a release that gave it a writable directory."""
+        """Return True if the last proxy was started by a release that gave it a writable directory."""
         ...
 
     def answer(self, challenges: Mapping[str, str]) -> None:
-        """Who asks this host for one of these tokens gets its text; others are forgotten. Raises
-        Unavailable."""
+        """Serve these ACME challenge responses by token, and drop all others. May raise Unavailable."""
         ...
 
     def mark(self) -> object:
-        """Another one for each proxy that has started; None: there is none."""
+        """Return a value that changes whenever a new proxy starts, or None if there is no proxy."""
         ...
 
     async def load(self, document: bytes) -> str:
-        """The proxy works by it, now and when it starts again. Else why it refuses it; then all is as it
-        was. Raises Unavailable when it does not answer."""
+        """Apply a configuration and save it for restarts. Return "" on success.
+
+        If the proxy rejects it, change nothing and return the reason. Raise Unavailable if the
+        proxy does not respond.
+        """
         ...
 
 
 class SiteCertificates(Protocol):
     def make(self, key: bytes, host: str, now_ms: int) -> Certificate:
-        """Of an authority that is made of `key`: the same wherever that is the same. Another one from time
-        to time, long before the last one ends."""
+        """Create a certificate for `host`, signed by a CA derived from `key`.
+
+        The same key gives the same certificate on every node. The certificate changes periodically,
+        long before it expires.
+        """
         ...
 
     def read(self, pem: bytes, host: str) -> Certificate:
-        """Of a file with a certificate for this host, those that vouch for it, and its key. Raises
-        BadPacket with what is wrong with it."""
+        """Parse a PEM file with a certificate for `host`, its chain and its private key.
+
+        Raise BadPacket with the reason if the file is invalid.
+        """
         ...

@@ -1,4 +1,4 @@
-"""The job whose tasks serve sites: when there is to be one, and why a site is not served. Pure."""
+"""Pure functions that manage the proxy job and explain why a site is not served."""
 
 from __future__ import annotations
 
@@ -22,30 +22,33 @@ from cube.model.parsing.addresses import is_loopback
 from cube.model.proxy_trust import is_trusted
 from cube.sites.core.proxy_config import owners
 
-ACTOR = "leader"  # who has submitted a version that nobody has changed
-IDLE_MS = 60_000  # after the last site: a job that is deleted and submitted anew keeps its proxies
+ACTOR = "leader"  # the actor recorded for versions that the leader submits automatically
+# Delay after the last site is removed, so that proxies survive a job being deleted and resubmitted.
+IDLE_MS = 60_000
 
 
 def next_step(state: ClusterState, idle_ms: int, new_id: JobId) -> SubmitJob | DeleteJob | None:
-    """What a leader proposes. `idle_ms`: since when there has been no site.
+    """Return the command that the leader should propose for the proxy job, if any.
 
-    An operator's changes to the job are kept, also when the last site goes. A deployer's changes from
-    before level 4 are replaced. The unchanged job follows the settings' image, and goes with the last site.
+    `idle_ms` is how long there have been no sites. An operator's changes to the job are kept, even
+    when the last site is removed. A deployer's changes from before feature level 4 are replaced. An
+    unmodified job follows the image in the settings and is deleted with the last site.
     """
     job, image = state.job_named(INGRESS_JOB), state.settings.ingress.source
     if job is not None and not is_trusted(state, job, job.versions[-1]):
         return _replacement(job, image, new_id)
     if not owners(state.jobs):
-        is_over = job is not None and is_as_made(job) and idle_ms >= IDLE_MS
+        is_over = job is not None and is_unmodified(job) and idle_ms >= IDLE_MS
         return DeleteJob(INGRESS_JOB) if is_over else None
     if job is None and _is_unreachable(state):
         return None
     if job is None:
         return SubmitJob(ingress_job(image), new_id, 0, SPECS_BYTES_MAX)
-    if job.stopped or not is_as_made(job):
+    if job.stopped or not is_unmodified(job):
         return None
     group = job.spec.groups[INGRESS_GROUP]
-    if canonical(group.image) == canonical(image):  # earlier releases wrote it in a shorter way
+    # earlier releases stored a shorter form of the image name
+    if canonical(group.image) == canonical(image):
         return None
     group = msgspec.structs.replace(group, image=image)
     spec = msgspec.structs.replace(job.spec, groups={INGRESS_GROUP: group})
@@ -53,28 +56,29 @@ def next_step(state: ClusterState, idle_ms: int, new_id: JobId) -> SubmitJob | D
 
 
 def _replacement(job: Job, image: str, new_id: JobId) -> SubmitJob | DeleteJob | None:
-    """Return the command that replaces a job which nodes refuse to give the keys of sites."""
+    """Return the command that replaces a proxy job that nodes do not trust with the sites' keys."""
     if job.spec.type is not JobType.SYSTEM:
         return DeleteJob(INGRESS_JOB)  # a job cannot change its type
     if job.stopped or job.spec == ingress_job(image):
-        return None  # in the second case a deployer has pushed the image; an operator must act
+        # if the spec is unchanged, a deployer pushed the image and an operator must intervene
+        return None
     return SubmitJob(ingress_job(image), new_id, job.version, SPECS_BYTES_MAX)
 
 
-def is_as_made(job: Job) -> bool:
-    """What the job is now, a leader has submitted; a restart by hand changes nothing of that."""
-    return any(one.actor == ACTOR and one.spec == job.spec for one in job.versions)
+def is_unmodified(job: Job) -> bool:
+    """Return True if the job's current spec was submitted by a leader, ignoring manual restarts."""
+    return any(version.actor == ACTOR and version.spec == job.spec for version in job.versions)
 
 
 def explain_sites(state: ClusterState, job_name: str) -> list[Explanation]:
-    """Why sites of the job are not served, by group; none: nothing is known to be in the way."""
+    """Explain, by group, why the job's sites are not served. Empty if no problem is known."""
     job = state.job_named(job_name)
     if job is None or job.stopped:
         return []
     groups = sorted({group for owner, group in owners(state.jobs).values() if owner.id == job.id})
     if not groups:
         return []
-    trouble = [(_UNREACHABLE, (), ())] if _is_unreachable(state) else _trouble(state)
+    problems = [(_UNREACHABLE, (), ())] if _is_unreachable(state) else _problems(state)
     return [
         Explanation(
             job.name, group, (), ExplanationKind.WAITING,
@@ -82,12 +86,12 @@ def explain_sites(state: ClusterState, job_name: str) -> list[Explanation]:
             reasons, (), hints,
         )
         for group in groups
-        for summary, reasons, hints in trouble
+        for summary, reasons, hints in problems
     ]  # fmt: skip
 
 
 def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
-    """`path: sentence` for each group whose sites are not served, as the cluster is now."""
+    """Return a `path: message` warning for each group whose sites this cluster cannot serve."""
     if not _is_unreachable(state):
         return []
     return [
@@ -110,14 +114,14 @@ def _is_unreachable(state: ClusterState) -> bool:
     )
 
 
-_Trouble = tuple[str, tuple[Reason, ...], tuple[str, ...]]
+_Problem = tuple[str, tuple[Reason, ...], tuple[str, ...]]
 
 
-def _trouble(state: ClusterState) -> list[_Trouble]:
-    """What is said of every site, what more there is to say, and what would help."""
+def _problems(state: ClusterState) -> list[_Problem]:
+    """Return the problems that affect all sites, each as (summary, reasons, hints)."""
     proxies = state.job_named(INGRESS_JOB)
     if proxies is None:
-        return [_not_made(state)]
+        return [_why_missing(state)]
     if proxies.stopped:
         return [(f"job {INGRESS_JOB} is stopped", (), (f"cube start {INGRESS_JOB}",))]
     tasks = state.tasks_of_job(proxies.id)
@@ -129,8 +133,8 @@ def _trouble(state: ClusterState) -> list[_Trouble]:
     return _ports_taken(state)
 
 
-def _not_made(state: ClusterState) -> _Trouble:
-    """A leader tries until it can be."""
+def _why_missing(state: ClusterState) -> _Problem:
+    """Explain why the proxy job does not exist. The leader keeps trying to create it."""
     for port in (HTTP_PORT, HTTPS_PORT):
         holders = state.published.get(port_key(port, Protocol.TCP))
         if holders:
@@ -139,15 +143,15 @@ def _not_made(state: ClusterState) -> _Trouble:
             return (f"port {port} of every node is job {name}'s", (), (hint,))
     for job in sorted(state.jobs.values(), key=lambda job: job.id):
         for group in job.spec.groups.values() if job.listed else ():
-            for one in group.ports.values():
-                if one.protocol is Protocol.TCP and one.host in (HTTP_PORT, HTTPS_PORT):
-                    hint = f"leave host = {one.host} out of {job.name}"
-                    return (f"port {one.host} of hosts is job {job.name}'s", (), (hint,))
+            for port_spec in group.ports.values():
+                if port_spec.protocol is Protocol.TCP and port_spec.host in (HTTP_PORT, HTTPS_PORT):
+                    hint = f"leave host = {port_spec.host} out of {job.name}"
+                    return (f"port {port_spec.host} of hosts is job {job.name}'s", (), (hint,))
     return (f"job {INGRESS_JOB}, which serves sites, is not there yet", (), ())
 
 
-def _ports_taken(state: ClusterState) -> list[_Trouble]:
-    """Hosts where another program has the ports."""
+def _ports_taken(state: ClusterState) -> list[_Problem]:
+    """Report the hosts on which another program uses the HTTP or HTTPS port."""
     taken = []
     for node in sorted(state.nodes.values(), key=lambda node: node.name):
         taken_here = node.facts.mesh.ports_taken

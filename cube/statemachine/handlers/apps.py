@@ -1,12 +1,12 @@
-"""The rule for applications.
+"""Enforce the ownership rules of applications.
 
-A token of an application may change only names that the application owns. A job of an application may
-refer only to names that the application owns or was granted, regardless of who submits it. An unused
-name that begins with the application's name becomes the application's at first use.
+An application's token may change only names that the application owns. An application's job may
+refer only to names that the application owns or was granted, regardless of who submits it. An
+unused name that starts with the application's name is assigned to the application on first use.
 
-`admit` runs before a command and `check_job` after it. Both may record new owners in the draft, which
-is discarded if the command is refused. Cron runs, automatic rollbacks and new values of secrets need no
-command from the application, so they ask `revoked` or `is_withheld`.
+`admit` runs before a command and `check_job` after it. Both may record new owners in the draft,
+which is discarded if the command is rejected. Cron runs, automatic rollbacks and new secret values
+need no command from the application, so they check `revoked` or `is_withheld`.
 """
 
 from __future__ import annotations
@@ -42,13 +42,14 @@ from cube.model.units import listed
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 
-NAMED_MAX = 5  # names in a message
-# These start tasks of a job, so its spec must be permitted. A job can always be stopped and deleted.
+NAMED_MAX = 5  # maximum number of names listed in a message
+# These commands start a job's tasks, so its spec must be permitted. Stopping or deleting a job is
+# always allowed.
 _Starting = c.ScaleJob | c.RestartJob | c.RollBackJob | c.StartJob | c.TriggerJob
 
 
 def admit(draft: Draft, body: c.Body) -> Rejected | None:
-    """Refuse a command that its actor's token may not give."""
+    """Reject a command that the actor's token is not allowed to issue."""
     kind, _, token_id = draft.actor.partition(":")
     # Records of what has already happened must reach the log even if the token is gone.
     if draft.level < OWNERSHIP or kind != "token" or isinstance(body, c.NoteExec | c.Noop):
@@ -67,15 +68,15 @@ def admit(draft: Draft, body: c.Body) -> Rejected | None:
     free = free_names(draft.base, token.app, wanted) if is_creating else []
     if foreign := [name for name in wanted if name not in free]:
         return _forbidden(not_owned(token.app, foreign[0]))
-    refusal = _own(draft, token.app, free)
-    if refusal is None and isinstance(body, c.SubmitJob):
-        # Check early too: later refusals would tell which foreign secrets and sites exist.
+    rejection = _own(draft, token.app, free)
+    if rejection is None and isinstance(body, c.SubmitJob):
+        # Check early too, because later errors would reveal other applications' secrets and sites.
         return _check_spec(draft, body.spec)
-    return refusal
+    return rejection
 
 
 def shown_job(draft: Draft, name: str) -> str:
-    """Return the job's name for a refusal, or a placeholder if the actor's token may not see the job."""
+    """Return the job's name for an error message, or a placeholder if the actor may not see it."""
     kind, _, token_id = draft.actor.partition(":")
     token = draft.trust.tokens.get(token_id) if kind == "token" else None
     if token is None or not token.app or token.app == owner_of(draft.apps, NameKind.JOB.of(name)):
@@ -84,21 +85,22 @@ def shown_job(draft: Draft, name: str) -> str:
 
 
 def is_granted(draft: Draft, job: str, name: str) -> bool:
-    """Return whether the job belongs to an application that may use the name."""
+    """Return True if the job belongs to an application that may use the name."""
     app = owner_of(draft.apps, NameKind.JOB.of(job))
     return bool(app) and draft.apps[app].may_use(name)
 
 
 def is_withheld(draft: Draft, job: str, name: str) -> bool:
-    """Return whether the job belongs to an application that may not use the name."""
+    """Return True if the job belongs to an application that may not use the name."""
     app = owner_of(draft.apps, NameKind.JOB.of(job))
     return bool(app) and not draft.apps[app].may_use(name)
 
 
 def revoked(draft: Draft, spec: JobSpec | None) -> str:
-    """Return why a spec that was accepted earlier may not start again, or an empty string.
+    """Return why a previously accepted spec may no longer be started, or "" if it may.
 
-    Images do not count: a version keeps its digests, and a push must not stop the jobs of others.
+    Images are ignored, because a version keeps its digests and a push must not stop other
+    applications' jobs.
     """
     app = "" if spec is None else owner_of(draft.apps, NameKind.JOB.of(spec.name))
     if spec is None or not app:
@@ -116,7 +118,7 @@ def _not_granted(app: str, names: list[str]) -> str:
 
 
 def not_owned(app: str, name: str) -> str:
-    """Word the refusal of a foreign name, without revealing its owner."""
+    """Return the error for a name that the application does not own, without naming the owner."""
     return (
         f"{name} does not belong to application {app}; use a free name that begins with {app}-, "
         f"or ask an operator to run `cube app assign {app} {name}`"
@@ -124,7 +126,7 @@ def not_owned(app: str, name: str) -> str:
 
 
 def _changed_names(draft: Draft, body: c.Body, app: str) -> list[str] | None:
-    """Return the names that a command changes, or None if applications may not give the command."""
+    """Return the names that a command changes, or None if applications may not issue it."""
     if isinstance(body, _Starting | c.SteerDeployment | c.StopJob | c.DeleteJob):
         return [NameKind.JOB.of(body.job)]
     match body:
@@ -133,7 +135,7 @@ def _changed_names(draft: Draft, body: c.Body, app: str) -> list[str] | None:
         case c.RestartTask() | c.StopTask():
             task = draft.base.tasks.get(body.task_id)
             job = None if task is None else draft.job(task.job_id)
-            # The refusal of a foreign name would tell which job the task belongs to.
+            # An error that names the job would reveal which job the task belongs to.
             is_own = job is not None and owner_of(draft.apps, NameKind.JOB.of(job.name)) == app
             return [] if is_own else None
         case c.StoreVersion():
@@ -148,7 +150,7 @@ def _changed_names(draft: Draft, body: c.Body, app: str) -> list[str] | None:
 
 
 def check_job(draft: Draft, body: c.Body) -> Rejected | None:
-    """Refuse a command that has left a job with a spec that its application may not have."""
+    """Reject a command that leaves a job with a spec that its application may not use."""
     if isinstance(body, c.StoreVersion) and body.except_job:
         # The files of a job are stored before the job is submitted.
         name = NameKind(body.kind.value).of(body.name)
@@ -159,7 +161,7 @@ def check_job(draft: Draft, body: c.Body) -> Rejected | None:
     if job is None:
         return None
     if job.deployment is not None and job.deployment.is_open:
-        # Beside canaries, the other slots start with the version that the deployment began from.
+        # While canaries run, the other slots still start tasks of the deployment's base version.
         base = job.deployment.from_version
         if why := revoked(draft, job.spec_of(base)):
             return _forbidden(f"the unfinished deployment still needs version {base}, and {why}")
@@ -167,7 +169,10 @@ def check_job(draft: Draft, body: c.Body) -> Rejected | None:
 
 
 def _check_spec(draft: Draft, job: JobSpec, *, is_assigned: bool = False) -> Rejected | None:
-    """Refuse names that the job may not use. A job that `is_assigned` brings its volumes with it."""
+    """Reject names that the job may not use.
+
+    If `is_assigned`, the job is being assigned to the application together with its volumes.
+    """
     app = owner_of(draft.apps, NameKind.JOB.of(job.name))
     names = [name for name in names_in(job) if not _is_public_image(draft, name)]
     if not app:
@@ -181,12 +186,14 @@ def _check_spec(draft: Draft, job: JobSpec, *, is_assigned: bool = False) -> Rej
 
 
 def _images_by_other_names(draft: Draft, app: App, job: JobSpec) -> list[str]:
-    """Return the cluster's repositories that a node would find under the names of the job's images."""
+    """Return the cluster repositories that the job's images could resolve to on a node."""
     names = [name for name in image_aliases(job) if not _is_public_image(draft, name)]
-    # A node looks for a digest among all of its images, whichever name is written before it.
+    # A node searches all of its images for a digest, regardless of the name in front of it.
     for digest in sorted({digest_in(group.image) for group in job.groups.values()} - {""}):
         holders = [
-            NameKind.IMAGE.of(one.name) for one in draft.repositories.values() if one.image(digest)
+            NameKind.IMAGE.of(item.name)
+            for item in draft.repositories.values()
+            if item.image(digest)
         ]
         if holders and not any(map(app.may_use, holders)):
             names.append(min(holders))
@@ -199,22 +206,23 @@ def _is_public_image(draft: Draft, name: str) -> bool:
 
 
 def _check_unowned(draft: Draft, job: JobSpec, names: list[str]) -> Rejected | None:
-    """Keep a job outside all applications from using an application's names by accident."""
+    """Prevent a job outside any application from accidentally using an application's names."""
     for name in names:
         if split_name(name)[0] is NameKind.IMAGE and (app := owner_of(draft.apps, name)):
             return _forbidden(
                 f"{name} belongs to application {app}, and job {job.name} does not; use another "
                 f"name (docker.io/… for a public image), or run `cube app assign {app} job={job.name}`"
             )
-        if refusal := _check_lookalike(draft, job.name, name):
-            return refusal
+        if rejection := _check_lookalike(draft, job.name, name):
+            return rejection
     return None
 
 
 def _check_lookalike(draft: Draft, job: str, name: str) -> Rejected | None:
-    """Refuse a name that looks like the job's own but belongs to an application that the job is not in.
+    """Reject a name that looks like the job's own but belongs to a different application.
 
-    Volume `eu_data` of the project `shop` and volume `data` of `shop_eu` have the same name.
+    For example, volume `eu_data` of the project `shop` and volume `data` of `shop_eu` have the same
+    name.
     """
     if split_name(name)[0] is NameKind.JOB or not has_prefix(job, name.replace("_", "-")):
         return None
@@ -228,21 +236,21 @@ def _check_lookalike(draft: Draft, job: str, name: str) -> Rejected | None:
 
 
 def free_names(state: ClusterState, app: str, names: Iterable[str], job: str = "") -> list[str]:
-    """Return those of the names that the application may take.
+    """Return the subset of `names` that the application may claim.
 
-    References by the application's own jobs, and by `job`, do not make a name taken.
+    A name does not count as taken if only `job` or the application's own jobs refer to it.
     """
     candidates = [name for name in names if _is_reserved_for(state, app, name)]
     if not candidates:
         return []
     own = {*state.apps.get(app, App()).owned, NameKind.JOB.of(job)}
     taken = {NameKind.IMAGE.of(name) for name in state.repositories}
-    taken.update(NameKind(one.kind.value).of(one.name) for one in state.stored.values())
+    taken.update(NameKind(item.kind.value).of(item.name) for item in state.stored.values())
     for other, record in state.apps.items():
         taken.update(record.owned, record.granted if other != app else ())
-    for one in state.jobs.values():
-        if NameKind.JOB.of(one.name) not in own:
-            taken.update(name for entry in one.versions for name in names_in(entry.spec))
+    for item in state.jobs.values():
+        if NameKind.JOB.of(item.name) not in own:
+            taken.update(name for entry in item.versions for name in names_in(entry.spec))
     for volumes in state.volumes.values():
         for volume in volumes.values():
             if NameKind.JOB.of(volume.job) not in own:
@@ -251,12 +259,12 @@ def free_names(state: ClusterState, app: str, names: Iterable[str], job: str = "
 
 
 def _is_reserved_for(state: ClusterState, app: str, name: str) -> bool:
-    """Return whether `app` is the longest application name that the name begins with."""
+    """Return True if `app` is the longest application name that is a prefix of the name."""
     kind, value = split_name(name)
     if kind not in OWNABLE or not has_prefix(app, name) or name_error(name, AppAction.ASSIGN):
         return False
     if kind is NameKind.IMAGE and "/" in value and "." in value.partition("/")[0]:
-        return False  # shop.example.com/web is an image of that registry
+        return False  # shop.example.com/web is an image in the registry shop.example.com
     return not any(len(other) > len(app) and has_prefix(other, name) for other in state.apps)
 
 
@@ -286,7 +294,7 @@ def _put(draft: Draft, app: str, record: App) -> Rejected | None:
 
 
 def register(draft: Draft, app: str, role: TokenRole) -> Rejected | None:
-    """Record the application of a new token, which reserves the names that begin with it."""
+    """Record a new token's application, which reserves all names that start with its name."""
     if role is TokenRole.OPERATOR:
         return Rejected(
             RejectReason.INVALID,
@@ -319,14 +327,14 @@ def change(draft: Draft, body: ChangeApp) -> Outcome:
     after = msgspec.structs.replace(before, claimed=claimed, **{field: names})
     if after == before:
         return Done(changed=False)
-    refusal = _put(draft, body.app, after)
+    rejection = _put(draft, body.app, after)
     for kind, value in map(split_name, sorted(given)):
         if body.action is AppAction.ASSIGN and kind is NameKind.JOB:
             job = draft.job_named(value)
-            if refusal is None and job is not None:
-                refusal = _check_spec(draft, job.spec, is_assigned=True)
+            if rejection is None and job is not None:
+                rejection = _check_spec(draft, job.spec, is_assigned=True)
     announce(draft, "app", body.app)
-    return refusal or Done()
+    return rejection or Done()
 
 
 def _forbidden(message: str) -> Rejected:

@@ -1,4 +1,4 @@
-"""The events of topic `audit`: derived from the notes of a command, in no way part of the state."""
+"""Derive the events of the `audit` topic from a command's notes. They are not part of the state."""
 
 from __future__ import annotations
 
@@ -17,8 +17,11 @@ from cube.statemachine.actors import named
 DONE, REFUSED, UNKNOWN = "done", "refused", "unknown"
 
 
-def audited(state: ClusterState, command: Command, outcome: Outcome) -> Iterator[AuditEvent]:
-    """`state`: as it was before the command, which may have removed the very token that asked."""
+def audit_events(state: ClusterState, command: Command, outcome: Outcome) -> Iterator[AuditEvent]:
+    """Yield an audit event for each of the command's notes.
+
+    `state` must be the state before the command, which may have removed the caller's own token.
+    """
     for note in command.notes:
         verdict, reason = note.outcome, note.reason
         if not verdict:
@@ -40,20 +43,20 @@ def audited(state: ClusterState, command: Command, outcome: Outcome) -> Iterator
             request_id=note.request_id,
             reason=reason,
             more=note.more,
-            message=_sentence(note, reason, named(actor, role, description)),
+            message=_format_message(note, reason, named(actor, role, description)),
         )
 
 
 def _name_of(state: ClusterState, target: str) -> str:
-    """Clients ask for nodes and tasks by their ids, too."""
+    """Return the name of a node or task given by id, or `target` unchanged."""
     found = state.nodes.get(NodeId(target)) or state.tasks.get(TaskId(target))
     return target if found is None else found.name
 
 
-def _sentence(note: AuditNote, reason: str, actor: str) -> str:
+def _format_message(note: AuditNote, reason: str, actor: str) -> str:
     more = f"{plural(note.more, 'more write')} only counted" if note.more else ""
     if not note.action:
         return f"{more}, by {actor}"
-    where = f" from {note.remote}" if note.remote else ""
-    told = f"{note.action}, by {actor}{where}"
-    return "; ".join(part for part in (told, reason, more) if part)
+    origin = f" from {note.remote}" if note.remote else ""
+    summary = f"{note.action}, by {actor}{origin}"
+    return "; ".join(part for part in (summary, reason, more) if part)

@@ -1,4 +1,4 @@
-"""Certificates of sites, as the leader orders them: how far each is, and what the authority may ask for."""
+"""Record the progress of site certificate orders and their open ACME challenges."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ def change(draft: Draft, body: c.AdvanceCertificate | c.ForgetCertificates) -> O
 
 def _advance(draft: Draft, body: c.AdvanceCertificate) -> Outcome:
     after = body.certificate
-    wrong = _wrong(draft, body)
-    if wrong is not None:
-        return wrong
+    invalid = _validate(draft, body)
+    if invalid is not None:
+        return invalid
     for secret in body.secrets:
-        refusal = stored.keep_own(draft, secret)
-        if refusal is not None:
-            return refusal
+        rejection = stored.store_managed_secret(draft, secret)
+        if rejection is not None:
+            return rejection
         if secret.name.startswith(CERT):
             draft.events.append(SecretEvent(secret.name, "set", _newest(draft, secret.name)))
     draft.certificates[after.name] = msgspec.structs.replace(
@@ -51,18 +51,18 @@ def _advance(draft: Draft, body: c.AdvanceCertificate) -> Outcome:
     )
     if after.stage not in _OPEN:
         draft.drop_stored(_key(ORDER))
-        for one in _challenges(draft):
-            draft.challenges.discard(one.token)
-    _answer(draft, body.challenges)
+        for entry in _challenges(draft):
+            draft.challenges.discard(entry.token)
+    _store_challenges(draft, body.challenges)
     return Done()
 
 
-def _wrong(draft: Draft, body: c.AdvanceCertificate) -> Rejected | None:
+def _validate(draft: Draft, body: c.AdvanceCertificate) -> Rejected | None:
     name = body.certificate.name
     if not 0 < len(name) <= NAME_CHARS_MAX:
         return Rejected(RejectReason.INVALID, "not a host name")
     secret = draft.stored(_key(f"{CERT}{name}"))
-    if secret is not None and secret.is_users:
+    if secret is not None and secret.is_user_provided:
         return Rejected(RejectReason.CONFLICT, f"secret {CERT}{name} was set by a user, and stays")
     known = draft.certificates.get(name)
     if known is not None and known.thefts != body.certificate.thefts:
@@ -70,7 +70,7 @@ def _wrong(draft: Draft, body: c.AdvanceCertificate) -> Rejected | None:
     if name not in draft.certificates and len(draft.certificates) >= CERTIFICATES_MAX:
         return Rejected(RejectReason.LIMIT, f"{CERTIFICATES_MAX} certificates are the limit")
     own = (ACCOUNT, ORDER, f"{CERT}{name}")
-    if any([one.name not in own for one in body.secrets]):
+    if any([entry.name not in own for entry in body.secrets]):
         return Rejected(RejectReason.INVALID, "not a secret of this certificate")
     sizes = [(len(token), len(answer)) for token, answer in body.challenges]
     if any([not 0 < t <= TOKEN_CHARS_MAX or not 0 < a <= ANSWER_CHARS_MAX for t, a in sizes]):
@@ -78,38 +78,40 @@ def _wrong(draft: Draft, body: c.AdvanceCertificate) -> Rejected | None:
     return None
 
 
-def _answer(draft: Draft, challenges: tuple[tuple[str, str], ...]) -> None:
-    """Those that are over go, and of too many the oldest."""
+def _store_challenges(draft: Draft, challenges: tuple[tuple[str, str], ...]) -> None:
+    """Store new challenges, then drop the expired ones and the oldest ones beyond the limit."""
     until_ms = draft.now_ms + CHALLENGE_LIFETIME_MS
     for token, answer in challenges:
         draft.challenges[token] = Challenge(token, answer, until_ms)
     known = _challenges(draft)
-    for place, one in enumerate(reversed(known)):
-        if one.until_ms <= draft.now_ms or place >= CHALLENGES_MAX:
-            draft.challenges.discard(one.token)
+    for place, entry in enumerate(reversed(known)):
+        if entry.until_ms <= draft.now_ms or place >= CHALLENGES_MAX:
+            draft.challenges.discard(entry.token)
 
 
 def _challenges(draft: Draft) -> list[Challenge]:
-    """The oldest first."""
+    """Return the open challenges, oldest first."""
     return sorted(draft.challenges.values(), key=lambda one: (one.until_ms, one.token))
 
 
 def _forget(draft: Draft, names: tuple[str, ...]) -> Outcome:
     for name in names:
-        one = draft.certificates.get(name)
-        if one is not None and one.stage is CertificateStage.ORDERING:
+        entry = draft.certificates.get(name)
+        if entry is not None and entry.stage is CertificateStage.ORDERING:
             draft.drop_stored(_key(ORDER))
         draft.certificates.discard(name)
         secret = draft.stored(_key(f"{CERT}{name}"))
-        if secret is not None and not secret.is_users:
+        if secret is not None and not secret.is_user_provided:
             draft.drop_stored(secret.ref.key)
             draft.events.append(SecretEvent(secret.name, "removed", secret.newest.version))
     return Done()
 
 
-def try_again(draft: Draft) -> None:
-    """The settings of orders are others now: what has failed is a matter of the past, and a certificate
-    that there is may do as it is."""
+def reset_failures(draft: Draft) -> None:
+    """Reset earlier failures after the certificate settings have changed.
+
+    Existing certificates are marked valid again, because they may not need renewing.
+    """
     for one in sorted(draft.certificates.values(), key=lambda one: one.name):
         if one.stage in (CertificateStage.WAITING, CertificateStage.FAILED) and one.until_ms:
             after = msgspec.structs.replace(one, stage=CertificateStage.VALID, message="")

@@ -1,10 +1,9 @@
-"""Groups that would wait for each other in a circle, across jobs. Within a job the parser says so; only
-the state knows the other jobs.
+"""Detect depends_on cycles that span several jobs.
 
-Every job that is accepted was without a circle, so a new one goes through the job that is submitted.
-
-A job that is not there waits for nothing, so the last member of a circle is refused. So is a job whose way
-leads through more than 50,000 dependencies: that took the log's thread a second.
+The parser detects cycles within a job, but only the state knows the other jobs. Accepted jobs have
+no cycles, so a new cycle must pass through the submitted job. A missing job depends on nothing, so
+the job that would close a cycle is the one rejected. A job with more than 50,000 transitive
+dependencies is also rejected, because such a search blocked the Raft thread for a second.
 """
 
 from __future__ import annotations
@@ -13,30 +12,31 @@ from cube.model.job import JobSpec
 from cube.model.outcome import Rejected, RejectReason
 from cube.statemachine.draft import Draft
 
-PATH_SHOWN_MAX = 12  # groups of a circle that are named
-# What a job's groups wait for, directly or not, counted for each that waits: 30 ms of the log's thread.
+PATH_SHOWN_MAX = 12  # maximum number of groups shown for a cycle
+# Limit on the direct and indirect dependency edges of a job's groups. It takes the Raft thread
+# about 30 ms.
 WAITS_MAX = 50_000
 
-_Place = tuple[str, str]  # job, group
+_GroupRef = tuple[str, str]  # job, group
 
 
 def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
-    """Why the job cannot have this spec: a circle that it would close; None: it closes none."""
+    """Reject a spec that would close a dependency cycle, or return None if it is acceptable."""
     if not any(
-        _leads_out(spec, name) for group in spec.groups.values() for name in group.depends_on
+        _is_external(spec, name) for group in spec.groups.values() for name in group.depends_on
     ):
         return None
-    done: set[_Place] = set()
+    done: set[_GroupRef] = set()
     walk = _Walk(draft, spec)
     for group in spec.groups:
-        circle = walk.circle((spec.name, group), done)
+        cycle = walk.find_cycle((spec.name, group), done)
         if walk.is_too_long:
             return Rejected(
                 RejectReason.LIMIT,
                 f"the groups of {spec.name} would wait for more than {WAITS_MAX} others through depends_on",
             )
-        if circle:
-            shown = [f"{job}/{name}" for job, name in circle]
+        if cycle:
+            shown = [f"{job}/{name}" for job, name in cycle]
             if len(shown) > PATH_SHOWN_MAX:
                 shown[PATH_SHOWN_MAX - 1 : -1] = ["…"]
             path = " → ".join(shown)
@@ -44,50 +44,57 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
     return None
 
 
-def _leads_out(spec: JobSpec, dependency: str) -> bool:
+def _is_external(spec: JobSpec, dependency: str) -> bool:
     job, slash, _ = dependency.rpartition("/")
     return bool(slash) and job != spec.name
 
 
 class _Walk:
-    """Over what the groups of the job wait for. `is_too_long`: it was given up. Commands of earlier builds
-    know no such bound (ClusterState.specs_bytes_max), and their logs must lead to the same state."""
+    """A depth-first search over the dependencies of a job's groups.
+
+    `is_too_long` is set if the search hit its limit. The limit does not apply to commands from
+    earlier builds (see ClusterState.specs_bytes_max), because their logs must replay to the same
+    state.
+    """
 
     def __init__(self, draft: Draft, spec: JobSpec) -> None:
         self._draft = draft
         self._spec = spec
-        self._left = WAITS_MAX if draft.specs_bytes_max else None
+        self._remaining = WAITS_MAX if draft.specs_bytes_max else None
         self.is_too_long = False
 
-    def circle(self, start: _Place, done: set[_Place]) -> list[_Place]:
-        """Some circle that can be reached from `start`, its first member last again; or nothing.
-        `done`: places from where none can be reached; more are added."""
-        path = {start: self._next(start)}  # with what is left to look at; in order
+    def find_cycle(self, start: _GroupRef, done: set[_GroupRef]) -> list[_GroupRef]:
+        """Return a cycle reachable from `start`, with its first group repeated at the end, or [].
+
+        `done` holds the groups from which no cycle is reachable, and is updated in place.
+        """
+        # the current path, with each group's unvisited dependencies
+        path = {start: self._dependencies(start)}
         while path and not self.is_too_long:
-            here = next(reversed(path))
-            if not path[here]:
-                del path[here]
-                done.add(here)
+            current = next(reversed(path))
+            if not path[current]:
+                del path[current]
+                done.add(current)
                 continue
-            place = path[here].pop()
-            if place in path:
+            group_ref = path[current].pop()
+            if group_ref in path:
                 places = list(path)
-                return [*places[places.index(place) :], place]
-            if place not in done:
-                path[place] = self._next(place)
+                return [*places[places.index(group_ref) :], group_ref]
+            if group_ref not in done:
+                path[group_ref] = self._dependencies(group_ref)
         return []
 
-    def _next(self, place: _Place) -> list[_Place]:
-        """What the group waits for, the last one first. A job that is not there waits for nothing."""
-        job_name, group_name = place
+    def _dependencies(self, group_ref: _GroupRef) -> list[_GroupRef]:
+        """Return the group's dependencies in reverse order. A missing job has none."""
+        job_name, group_name = group_ref
         job = None if job_name == self._spec.name else self._draft.job_named(job_name)
         known = self._spec if job_name == self._spec.name else (None if job is None else job.spec)
         group = None if known is None else known.groups.get(group_name)
-        found: list[_Place] = []
+        found: list[_GroupRef] = []
         for dependency in () if group is None else reversed(group.depends_on):
             other, _, name = dependency.rpartition("/")
             found.append((other or job_name, name))
-        if self._left is not None:
-            self._left -= len(found)
-            self.is_too_long = self._left < 0
+        if self._remaining is not None:
+            self._remaining -= len(found)
+            self.is_too_long = self._remaining < 0
         return found

@@ -1,10 +1,11 @@
-"""Deployments: begun with a version, judged by the leader, steered by users.
+"""Start deployments, and apply the leader's verdicts and users' actions to them.
 
-Each new version of a service or system job begins one, and an older one that was open is superseded. The
-leader's verdicts come with its plans, and count while the job is at that version. A rollback is a new
-version with the old spec and its generation, so tasks of that version go on; a restart is the same spec
-with a new generation. Besides the newest ten versions those are kept that tasks use, and the one that a
-failure goes back to.
+Each new version of a service or system job starts a deployment and supersedes any open one. The
+leader's verdicts arrive with its plans and apply only while the job is still at that version. A
+rollback is a new version with the old spec and its generation, so that version's tasks keep
+running. A restart is the same spec with a new generation.
+
+The newest ten versions are kept, plus any that tasks use and the rollback target.
 """
 
 from __future__ import annotations
@@ -36,9 +37,12 @@ def add_version(
     rolls_back: int = 0,
     may_restore_groups: bool = False,
 ) -> Job:
-    """The job with `wanted` as its newest version, not stopped, and with a deployment under way for it
-    where its type has such. Not stored yet. Versions that tasks use, or that a failure would go back to,
-    are kept besides the newest. Of the digests in `wanted` only those that are pinned count."""
+    """Return the job, no longer stopped, with `wanted` as its newest version. It is not stored yet.
+
+    A deployment is started if the job's type has deployments. Versions that tasks use and the
+    rollback target are kept in addition to the newest ones. Only the pinned digests in `wanted` are
+    carried over.
+    """
     job = _settle(draft, job)
     from_version = last_stable(job)
     in_use = {task.version for task in draft.tasks_of_job(job.id) if not task.released}
@@ -46,10 +50,10 @@ def add_version(
     if apps.revoked(draft, job.spec_of(from_version)):
         from_version = 0  # no task of that version may be started again
     kept = [
-        *(one for one in job.versions[: 1 - VERSIONS_MAX] if one.version in in_use),
+        *(item for item in job.versions[: 1 - VERSIONS_MAX] if item.version in in_use),
         *job.versions[1 - VERSIONS_MAX :],
     ]
-    kept = _that_have_room(draft, job, wanted, kept, in_use)
+    kept = _trim_to_size_limit(draft, job, wanted, kept, in_use)
     pins = images.pins_of(wanted)
     entry = msgspec.structs.replace(
         images.with_pins(wanted, pins),
@@ -59,34 +63,39 @@ def add_version(
         looked_up=images.looked_up(draft, pins),
     )
     after = msgspec.structs.replace(job, versions=(*kept, entry), stopped=False)
-    after = network.with_addresses(draft, images.inherited(after), entry.spec)
+    after = network.with_addresses(draft, images.with_inherited_digests(after), entry.spec)
     return begin(draft, after, from_version, rolls_back, may_restore_groups)
 
 
-def _that_have_room(
+def _trim_to_size_limit(
     draft: Draft, job: Job, wanted: JobVersion, kept: list[JobVersion], in_use: set[int]
 ) -> list[JobVersion]:
-    """Where the specs of all jobs are above their limit with a new one, the oldest versions of this job go
-    that nothing needs. Whether that is enough, apply sees at the end."""
+    """Drop the job's oldest unused versions if the new one would exceed the total spec size limit.
+
+    apply() checks afterwards whether that was enough.
+    """
     if not draft.specs_bytes_max:
         return kept
-    over = draft.specs_bytes + specs.size_of(wanted.spec) - draft.specs_bytes_max
-    if over <= 0:
+    excess_bytes = draft.specs_bytes + specs.size_of(wanted.spec) - draft.specs_bytes_max
+    if excess_bytes <= 0:
         return kept
-    over += specs.growth(job.versions, kept)
+    excess_bytes += specs.growth(job.versions, kept)
     found: list[JobVersion] = []
-    for one in kept:
-        if over > 0 and one.version not in in_use:
-            over -= specs.size_of(one.spec)
+    for item in kept:
+        if excess_bytes > 0 and item.version not in in_use:
+            excess_bytes -= specs.size_of(item.spec)
         else:
-            found.append(one)
+            found.append(item)
     return found
 
 
 def _settle(draft: Draft, job: Job) -> Job:
-    """A version that serves at full count when the next one comes is one to go back to, whether or
-    not it has served for min_healthy yet: whoever submits the next one has seen it serve. Canaries that
-    nobody has promoted are none, though they may be as many as the group has tasks."""
+    """Mark the running deployment as successful if it serves at full count when it is superseded.
+
+    The version becomes a rollback target even before min_healthy has passed, because the user who
+    submits the next version has seen it serve. Unpromoted canaries do not qualify, even if there
+    are as many as the group has tasks.
+    """
     deployment = job.deployment
     if deployment is None or deployment.status is not DeploymentStatus.RUNNING:
         return job
@@ -100,20 +109,20 @@ def _settle(draft: Draft, job: Job) -> Job:
     }
     wanted: set[tuple[str, int]] = set()
     for name, group in job.spec.groups.items():
-        if group.everywhere:  # where it runs; on one node at least
+        if group.everywhere:  # every slot in which it runs, and at least one
             slots = {task.slot for task in live if task.group == name} or {0}
         else:
             slots = set(range(group.count))
         wanted.update((name, slot) for slot in slots)
     if job.spec.type is JobType.SYSTEM or not wanted <= serving:
         return job
-    job = _put(draft, job, deployment, DeploymentStatus.SUCCESSFUL, "")
+    job = _with_status(draft, job, deployment, DeploymentStatus.SUCCESSFUL, "")
     return _succeeded(draft, job, deployment)
 
 
 def last_stable(job: Job) -> int:
-    """The newest version that was healthy at full count; 0: none, or forgotten."""
-    return max([one.version for one in job.versions if one.stable], default=0)
+    """Return the newest retained version that was healthy at full count, or 0 if there is none."""
+    return max([item.version for item in job.versions if item.stable], default=0)
 
 
 def begin(
@@ -123,11 +132,11 @@ def begin(
     rolls_back: int = 0,
     may_restore_groups: bool = False,
 ) -> Job:
-    """The job with a deployment of its newest version; one that was open is superseded."""
+    """Return the job with a new deployment of its newest version, superseding any open one."""
     if job.spec.type not in (JobType.SERVICE, JobType.SYSTEM):
         return job
     job = close(draft, job, f"superseded by version {job.version}")
-    began = Deployment(
+    deployment = Deployment(
         version=job.version,
         from_version=from_version,
         replaces=from_version > 0 and _replaces(job, from_version, may_restore_groups),
@@ -138,11 +147,15 @@ def begin(
         cause=job.versions[-1].reason,
     )
     kept = job.deployments[-(DEPLOYMENTS_MAX - 1) :]
-    return msgspec.structs.replace(job, deployments=(*kept, began))
+    return msgspec.structs.replace(job, deployments=(*kept, deployment))
 
 
 def _replaces(job: Job, from_version: int, may_restore_groups: bool) -> bool:
-    """`may_restore_groups`: a renamed group is replaced, too. With nothing new there is nothing to fail."""
+    """Return True if the newest version replaces any tasks of `from_version`.
+
+    If `may_restore_groups`, a renamed group also counts as replaced. A version that adds nothing
+    new cannot fail.
+    """
     base = job.spec_of(from_version)
     assert base is not None, "it is among the versions"
     old, new = base.groups.keys(), job.spec.groups.keys()
@@ -155,40 +168,39 @@ def _replaces(job: Job, from_version: int, may_restore_groups: bool) -> bool:
 
 
 def close(draft: Draft, job: Job, message: str) -> Job:
-    """The newest deployment has failed if it was open."""
+    """Return the job with its newest deployment marked as failed, if that was still open."""
     newest = job.deployments[-1] if job.deployments else None
     if newest is None or not newest.is_open:
         return job
-    return _put(draft, job, newest, DeploymentStatus.FAILED, message)
+    return _with_status(draft, job, newest, DeploymentStatus.FAILED, message)
 
 
 def reopen(draft: Draft, job: Job) -> Job:
-    """A job that starts again goes on with the rollout that stopping it ended."""
+    """Resume the deployment that was ended by stopping the job, now that the job starts again."""
     newest = job.deployment
     if newest is None or newest.status is not DeploymentStatus.FAILED:
         return job
     fresh = msgspec.structs.replace(newest, clock_at_ms=draft.now_ms)
-    return _put(draft, job, fresh, DeploymentStatus.RUNNING, "")
+    return _with_status(draft, job, fresh, DeploymentStatus.RUNNING, "")
 
 
-def _put(
+def _with_status(
     draft: Draft, job: Job, deployment: Deployment, status: DeploymentStatus, message: str
 ) -> Job:
-    """The job with that deployment changed."""
+    """Return the job with the deployment's status and message updated."""
     after = msgspec.structs.replace(
         deployment, status=status, message=message, status_at_ms=draft.now_ms
     )
     return msgspec.structs.replace(
         job,
         deployments=tuple(
-            after if one.version == deployment.version else one for one in job.deployments
+            after if item.version == deployment.version else item for item in job.deployments
         ),
     )
 
 
 def step(draft: Draft, item: DeploymentStep) -> bool:
-    """The leader's verdict is carried out, if the job and its deployment are still those it was
-    about."""
+    """Apply the leader's verdict, unless the job or its deployment has changed since."""
     job = draft.job(JobId(item.job_id))
     if job is None or job.deleted or job.stopped:
         return False
@@ -200,7 +212,7 @@ def step(draft: Draft, item: DeploymentStep) -> bool:
         or deployment.status is item.status
     ):
         return False
-    job = _put(draft, job, deployment, item.status, item.message)
+    job = _with_status(draft, job, deployment, item.status, item.message)
     if item.status is DeploymentStatus.SUCCESSFUL:
         job = _succeeded(draft, job, deployment)
     kind = ""
@@ -212,21 +224,21 @@ def step(draft: Draft, item: DeploymentStep) -> bool:
 
 
 def _succeeded(draft: Draft, job: Job, deployment: Deployment) -> Job:
-    """Its version is one to go back to; what it took back is rolled back now."""
+    """Mark the deployment's version as stable, and any deployment it reverts as rolled back."""
     versions = tuple(
-        msgspec.structs.replace(one, stable=True) if one.version == deployment.version else one
-        for one in job.versions
+        msgspec.structs.replace(item, stable=True) if item.version == deployment.version else item
+        for item in job.versions
     )
     job = msgspec.structs.replace(job, versions=versions)
-    for one in job.deployments:
-        if one.version == deployment.rolls_back and one.status is DeploymentStatus.FAILED:
-            message = f"{one.message}; version {deployment.from_version} is back"
-            job = _put(draft, job, one, DeploymentStatus.ROLLED_BACK, message)
+    for item in job.deployments:
+        if item.version == deployment.rolls_back and item.status is DeploymentStatus.FAILED:
+            message = f"{item.message}; version {deployment.from_version} is back"
+            job = _with_status(draft, job, item, DeploymentStatus.ROLLED_BACK, message)
     return job
 
 
 def _roll_back(draft: Draft, job: Job, deployment: Deployment) -> Job | None:
-    """None when there is nothing to go back to."""
+    """Return the job rolled back to the deployment's base version, or None if that is impossible."""
     entry = job.entry_of(deployment.from_version) if deployment.may_go_back else None
     if entry is None or apps.revoked(draft, entry.spec):
         return None
@@ -240,11 +252,11 @@ def _roll_back(draft: Draft, job: Job, deployment: Deployment) -> Job | None:
 
 
 def steer(draft: Draft, body: c.SteerDeployment) -> Outcome:
-    """The newest deployment of the job is promoted, paused, goes on, or has failed."""
+    """Promote, pause, resume or fail the job's newest deployment."""
     job = draft.job_named(body.job)
     if job is None:
         return Rejected(RejectReason.NOT_FOUND, f"there is no job {body.job}")
-    deployment = next((one for one in job.deployments if one.version == body.version), None)
+    deployment = next((item for item in job.deployments if item.version == body.version), None)
     if deployment is None:
         return Rejected(
             RejectReason.NOT_FOUND, f"job {body.job} has no deployment of version {body.version}"
@@ -261,14 +273,14 @@ def steer(draft: Draft, body: c.SteerDeployment) -> Outcome:
         case DeploymentAction.PAUSE if status is DeploymentStatus.PAUSED:
             return Done(changed=False)
         case DeploymentAction.PAUSE:
-            job = _put(draft, job, deployment, DeploymentStatus.PAUSED, "paused by hand")
+            job = _with_status(draft, job, deployment, DeploymentStatus.PAUSED, "paused by hand")
         case DeploymentAction.RESUME if status is DeploymentStatus.RUNNING:
             return Done(changed=False)
         case DeploymentAction.RESUME:
             resumed = msgspec.structs.replace(deployment, clock_at_ms=draft.now_ms)
-            job = _put(draft, job, resumed, DeploymentStatus.RUNNING, "")
+            job = _with_status(draft, job, resumed, DeploymentStatus.RUNNING, "")
         case DeploymentAction.FAIL:
-            job = _put(draft, job, deployment, DeploymentStatus.FAILED, "failed by hand")
+            job = _with_status(draft, job, deployment, DeploymentStatus.FAILED, "failed by hand")
             job = _roll_back(draft, job, deployment) or job
     draft.put_job(job, "")
     return Done()
@@ -289,7 +301,7 @@ def _promote(draft: Draft, job: Job, deployment: Deployment, name: str) -> Outco
     for group in groups:
         count = job.spec.groups[group].canaries
         slots = list(range(count))
-        if job.spec.groups[group].everywhere:  # the first of those that there are
+        if job.spec.groups[group].everywhere:  # the canaries are the lowest slots in use
             slots = sorted({task.slot for task in live if task.group == group})[:count]
             count = len(slots)
         healthy = sum((group, slot) in serving for slot in slots)
@@ -298,5 +310,5 @@ def _promote(draft: Draft, job: Job, deployment: Deployment, name: str) -> Outco
                 RejectReason.REFUSED, f"{healthy} of {count} canaries of {group} are healthy"
             )
     promoted = msgspec.structs.replace(deployment, promoted=True, clock_at_ms=draft.now_ms)
-    draft.put_job(_put(draft, job, promoted, deployment.status, deployment.message), "")
+    draft.put_job(_with_status(draft, job, promoted, deployment.status, deployment.message), "")
     return Done()

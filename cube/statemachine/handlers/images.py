@@ -1,11 +1,12 @@
-"""Which image a version of a job runs: the first digest that a node reports for its tag, everywhere.
+"""Pin each version of a job to the image digests that it runs.
 
-A tag may come to mean another image at any time. What a version ran first it runs on every node, in every
-slot and after every restart; a new version asks anew, but for the groups whose tasks go on.
+A tag can be moved to another image at any time. A version therefore keeps the first digest that a
+node reports for the tag, on every node, in every slot and after every restart. A new version
+resolves the tag again, except for groups whose tasks keep running.
 
-An image that the cluster has itself is known before any node runs it: submitting a job pins it to what its
-tag means then, and all that is done to the job later keeps that, but for a restart. So is one whose
-registry was asked, when that has another one by now than the job runs.
+An image in the cluster's own registry is pinned when the job is submitted, before any node runs it.
+Later changes to the job keep that pin, except for a restart. An external image is also pinned on
+submission if its registry was queried and has a different digest than the job runs.
 """
 
 from __future__ import annotations
@@ -17,19 +18,19 @@ import msgspec
 
 from cube.model.cluster import Job, JobVersion
 from cube.model.images.references import digest_in, is_digest
-from cube.model.images.repository import has, meant
+from cube.model.images.repository import has, resolve_tag
 from cube.model.job import JobSpec
 from cube.model.task import Task
 from cube.statemachine.draft import Draft
 
 
 def pins_of(entry: JobVersion) -> dict[str, str]:
-    """By image: its digest, for those that were known when the version was submitted."""
+    """Return the digests that were pinned when the version was submitted, by image name."""
     return {image: entry.digests[image] for image in entry.pinned}
 
 
 def with_pins(entry: JobVersion, found: dict[str, str]) -> JobVersion:
-    """That version, with these (pins_of) and no others."""
+    """Return a copy of the job version that has only the given pinned digests."""
     return msgspec.structs.replace(entry, digests=found, pinned=tuple(found))
 
 
@@ -40,14 +41,17 @@ def pins(
     same: Collection[str] = (),
     tags: Mapping[str, str] = MappingProxyType({}),
 ) -> dict[str, str]:
-    """The same for a version that is submitted now, after `newest`. An image whose tag is gone stays what
-    it was, as `same` do. `tags`: see SubmitJob."""
+    """Return the pinned digests, by image name, for a new version that follows `newest`.
+
+    Images listed in `same`, and images whose tag was removed, keep their previous digest. See
+    SubmitJob for `tags`.
+    """
     before = {} if newest is None else pins_of(newest)
     known = {} if newest is None else newest.digests
     always = {group.image for group in spec.groups.values() if group.docker.pull == "always"}
     found = {}
     for image in sorted({group.image for group in spec.groups.values()}):
-        digest = "" if image in same else meant(draft.repositories, image)
+        digest = "" if image in same else resolve_tag(draft.repositories, image)
         if (
             not digest
             and image not in same
@@ -61,26 +65,29 @@ def pins(
     return found
 
 
-def pins_anew(draft: Draft, newest: JobVersion) -> dict[str, str]:
-    """The same when the job is restarted: only nodes ask other registries."""
+def pins_for_restart(draft: Draft, newest: JobVersion) -> dict[str, str]:
+    """Return the pinned digests for a job restart.
+
+    Images from external registries are left out, because only nodes query those registries.
+    """
     found = pins(draft, newest.spec, newest)
     return {image: digest for image, digest in found.items() if image not in newest.looked_up}
 
 
 def looked_up(draft: Draft, pinned: Mapping[str, str]) -> tuple[str, ...]:
-    """JobVersion.looked_up."""
+    """Return the pinned images that are not in the cluster's own registry."""
     return tuple(
-        [one for one, digest in pinned.items() if not has(draft.repositories, one, digest)]
+        [image for image, digest in pinned.items() if not has(draft.repositories, image, digest)]
     )
 
 
 def record(draft: Draft, task: Task) -> None:
-    """The versions that the task may go on in know the digest of its image, unless they know one."""
+    """Record the task's image digest in each compatible job version that has no digest yet."""
     job = draft.job(task.job_id)
     if job is None or not is_digest(task.image_digest):
         return
     known = {
-        entry.version: _with(entry, task.group, task.image_digest)
+        entry.version: _with_digest(entry, task.group, task.image_digest)
         for entry in job.versions
         if job.same_container(task.group, task.version, entry.version)
     }
@@ -89,30 +96,35 @@ def record(draft: Draft, task: Task) -> None:
         return
     draft.put_job(msgspec.structs.replace(job, versions=versions), "")
     parent = draft.job(job.parent) if job.parent else None
-    if parent is not None:  # of a run: later runs of the same version have the same image
+    # This job is a cron run. Later runs of the same version must use the same image.
+    if parent is not None:
         versions = tuple(
-            _with(entry, task.group, task.image_digest) if entry.version == task.version else entry
+            _with_digest(entry, task.group, task.image_digest)
+            if entry.version == task.version
+            else entry
             for entry in parent.versions
         )
         draft.put_job(msgspec.structs.replace(parent, versions=versions), "")
 
 
-def _with(entry: JobVersion, group: str, digest: str) -> JobVersion:
+def _with_digest(entry: JobVersion, group: str, digest: str) -> JobVersion:
     spec = entry.spec.groups.get(group)
     if spec is None or not spec.image or digest_in(spec.image) or spec.image in entry.digests:
         return entry
     return msgspec.structs.replace(entry, digests={**entry.digests, spec.image: digest})
 
 
-def inherited(job: Job) -> Job:
-    """The newest version has the digests of those groups whose tasks go on in it; of several versions
-    the newest one's counts."""
+def with_inherited_digests(job: Job) -> Job:
+    """Return the job with earlier image digests copied into its newest version.
+
+    Only groups whose tasks keep running inherit a digest. The most recent version takes precedence.
+    """
     newest = job.versions[-1]
     for entry in reversed(job.versions[:-1]):
         for name, group in newest.spec.groups.items():
             digest = entry.digests.get(group.image)
             if digest and job.same_container(name, entry.version, newest.version):
-                newest = _with(newest, name, digest)
+                newest = _with_digest(newest, name, digest)
     if newest is job.versions[-1]:
         return job
     return msgspec.structs.replace(job, versions=(*job.versions[:-1], newest))

@@ -1,4 +1,4 @@
-"""What users do to jobs. One function per command."""
+"""Handlers for the commands that users run on jobs, one function per command."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from cube.statemachine.handlers.volumes import follow_spec, moved_volumes, retir
 
 
 def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
-    """The job exists with this spec as its newest version, and is not stopped."""
+    """Create or update the job with the given spec, and start it if it was stopped."""
     draft.specs_bytes_max = body.specs_bytes_max or draft.specs_bytes_max
     job = draft.job_named(body.spec.name)
     refusal = _version_refusal(body.spec.name, job, body.expected_version)
@@ -76,7 +76,7 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
 
 
 def _is_same(entry: JobVersion, other: JobVersion) -> bool:
-    """Tasks of one would be as those of the other."""
+    """Return True if both job versions would run identical tasks."""
     return images.pins_of(entry) == images.pins_of(other) and (
         (entry.spec, entry.generation, entry.uses) == (other.spec, other.generation, other.uses)
     )
@@ -125,7 +125,7 @@ def _missing(name: str) -> Rejected:
 
 
 def _at_version(draft: Draft, name: str, expected: int | None) -> Job | Rejected:
-    """The job, which is there and at the version that the caller named."""
+    """Return the named job, or a rejection if it is missing or not at the expected version."""
     job = draft.job_named(name)
     if job is None:
         return _missing(name)
@@ -133,7 +133,7 @@ def _at_version(draft: Draft, name: str, expected: int | None) -> Job | Rejected
 
 
 def scale(draft: Draft, body: c.ScaleJob) -> Outcome:
-    """The named groups have these counts, as a new version of the job."""
+    """Create a job version with new task counts for the named groups."""
     job = _at_version(draft, body.job, body.expected_version)
     if isinstance(job, Rejected):
         return job
@@ -166,7 +166,7 @@ def scale(draft: Draft, body: c.ScaleJob) -> Outcome:
 
 
 def restart(draft: Draft, body: c.RestartJob) -> Outcome:
-    """A new version of the same spec whose tasks are new containers."""
+    """Create a job version with the same spec, so that all containers are replaced."""
     job = _at_version(draft, body.job, body.expected_version)
     if isinstance(job, Rejected):
         return job
@@ -174,16 +174,16 @@ def restart(draft: Draft, body: c.RestartJob) -> Outcome:
         return Rejected(RejectReason.REFUSED, f"{job.name} runs by schedule; trigger a run instead")
     newest = job.versions[-1]
     if body.asks_anew:
-        pins = images.pins_anew(draft, newest)
-    else:  # an image that no node has found yet may have been pushed since
+        pins = images.pins_for_restart(draft, newest)
+    else:  # An image that no node has found yet may have been pushed in the meantime.
         pins = images.pins(draft, newest.spec, newest, newest.digests)
-    generation = max(one.generation for one in job.versions) + 1
+    generation = max(entry.generation for entry in job.versions) + 1
     wanted = msgspec.structs.replace(images.with_pins(newest, pins), generation=generation)
     return _new_version(draft, job, wanted, "restarted")
 
 
 def roll_back(draft: Draft, body: c.RollBackJob) -> Outcome:
-    """The spec of an older version is the newest one, with the secrets and configs it had."""
+    """Restore an older version's spec, secrets and configs as the job's newest version."""
     job = _at_version(draft, body.job, body.expected_version)
     if isinstance(job, Rejected):
         return job
@@ -197,26 +197,26 @@ def roll_back(draft: Draft, body: c.RollBackJob) -> Outcome:
     else:
         known = job.entry_of(body.version)
         if known is None:
-            kept = ", ".join(str(one.version) for one in job.versions)
+            available = ", ".join(str(one.version) for one in job.versions)
             return Rejected(
                 RejectReason.NOT_FOUND,
-                f"job {job.name} has no version {body.version} any more; it has {kept}",
+                f"job {job.name} has no version {body.version} any more; it has {available}",
             )
         entry = known
     if entry is job.versions[-1] and not job.stopped:
         return JobAccepted(job.id, job.name, job.version, changed=False, created=False)
-    gone = stored.lost(draft, entry.uses)
-    if gone:
+    missing = stored.lost(draft, entry.uses)
+    if missing:
         return Rejected(
             RejectReason.REFUSED,
-            f"version {entry.version} of {job.name} uses {gone}, which is gone",
+            f"version {entry.version} of {job.name} uses {missing}, which is gone",
         )
     wanted = msgspec.structs.replace(entry, format=job.versions[-1].format)
     return _new_version(draft, job, wanted, "rolled_back")
 
 
 def stop(draft: Draft, body: c.StopJob) -> Outcome:
-    """The job keeps its spec and has no task that is meant to run."""
+    """Stop all of the job's tasks, but keep its spec."""
     job = draft.job_named(body.job)
     if job is None:
         return _missing(body.job)
@@ -230,8 +230,10 @@ def stop(draft: Draft, body: c.StopJob) -> Outcome:
 
 
 def start(draft: Draft, body: c.StartJob) -> Outcome:
-    """The job is not stopped; the scheduler places what is missing. A service has the newest secrets
-    and configs, as a new version where it had others."""
+    """Start a stopped job, so that the scheduler places its missing tasks.
+
+    A service gets a new version if its secrets or configs have changed in the meantime.
+    """
     job = draft.job_named(body.job)
     if job is None:
         return _missing(body.job)
@@ -249,7 +251,11 @@ def start(draft: Draft, body: c.StartJob) -> Outcome:
 
 
 def delete(draft: Draft, body: c.DeleteJob) -> Outcome:
-    """The name is free; what the job left is removed from the nodes, and forgotten as they say so."""
+    """Delete the job and free its name.
+
+    The job's data is removed from the nodes, and its records are dropped as the nodes confirm the
+    removal.
+    """
     job = draft.job_named(body.job)
     if job is None:
         return _missing(body.job)

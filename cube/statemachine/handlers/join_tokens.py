@@ -1,4 +1,7 @@
-"""Join tokens come, let nodes in, and go. A use counts before the node gets its certificate."""
+"""Handlers that create, use and remove join tokens.
+
+A token's use is counted before the joining node receives its certificate.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ def change(
     draft: Draft,
     body: c.RotateJoinToken | c.CreateJoinToken | c.UseJoinToken | c.RemoveJoinToken,
 ) -> Outcome:
-    """What is done to join tokens."""
+    """Dispatch a join token command to its handler."""
     match body:
         case c.RotateJoinToken():
             return rotate(draft, body)
@@ -37,11 +40,11 @@ def change(
 
 
 def create(draft: Draft, body: c.CreateJoinToken) -> Outcome:
-    """The token lets nodes in from now on, until it expires, is used up or removed."""
-    wrong = _wrong(body)
-    if wrong:
-        return Rejected(RejectReason.INVALID, wrong)
-    others = () if body.ends_others else _with_room(draft.trust.join_tokens, draft.now_ms)
+    """Add a join token, which admits nodes until it expires, is used up or is removed."""
+    error = _validation_error(body)
+    if error:
+        return Rejected(RejectReason.INVALID, error)
+    others = () if body.ends_others else _pruned(draft.trust.join_tokens, draft.now_ms)
     if len(others) >= JOIN_TOKENS_MAX:
         return Rejected(
             RejectReason.LIMIT, f"the cluster has {JOIN_TOKENS_MAX} join tokens, its limit"
@@ -64,7 +67,7 @@ def create(draft: Draft, body: c.CreateJoinToken) -> Outcome:
 
 
 def use(draft: Draft, body: c.UseJoinToken) -> Outcome:
-    """The node may have a certificate."""
+    """Record that a node used the join token, which entitles the node to a certificate."""
     trust = draft.trust
     token = next((one for one in trust.all_join_tokens() if one.hash == body.hash), None)
     if token is None:
@@ -76,26 +79,26 @@ def use(draft: Draft, body: c.UseJoinToken) -> Outcome:
         return Done(changed=False)
     used_by = (*token.used_by, body.node_id)[-JOIN_USES_MAX:]
     used = msgspec.structs.replace(token, used_by=used_by)
-    # The permanent one is in no list, and counts nothing.
+    # The permanent token is not in this list, so its uses are not counted.
     tokens = tuple(used if one.hash == body.hash else one for one in trust.join_tokens)
-    told = f"let in node {body.node_id}"
-    change_trust(draft, "join_token_used", token.id, told, join_tokens=tokens)
+    message = f"let in node {body.node_id}"
+    change_trust(draft, "join_token_used", token.id, message, join_tokens=tokens)
     return Done()
 
 
 def remove(draft: Draft, body: c.RemoveJoinToken) -> Outcome:
-    """The token lets nobody in any more. Nodes that joined with it stay."""
+    """Remove a join token. Nodes that already joined with it stay in the cluster."""
     trust = draft.trust
     if all(token.id != body.id for token in trust.all_join_tokens()):
         return Rejected(RejectReason.NOT_FOUND, "there is no such join token")
-    kept = tuple(token for token in trust.join_tokens if token.id != body.id)
-    ended = _NO_PERMANENT if len(kept) == len(trust.join_tokens) else {}
-    change_trust(draft, "join_token_removed", body.id, join_tokens=kept, **ended)
+    remaining = tuple(token for token in trust.join_tokens if token.id != body.id)
+    ended = _NO_PERMANENT if len(remaining) == len(trust.join_tokens) else {}
+    change_trust(draft, "join_token_removed", body.id, join_tokens=remaining, **ended)
     return Done()
 
 
 def rotate(draft: Draft, body: c.RotateJoinToken) -> Outcome:
-    """As older versions did it: the permanent one is another."""
+    """Replace the permanent join token, as older versions of Cube did."""
     trust = draft.trust
     if body.hash and len(body.hash) != HASH_BYTES:
         return Rejected(RejectReason.INVALID, f"a hash has {HASH_BYTES} bytes")
@@ -113,16 +116,16 @@ def rotate(draft: Draft, body: c.RotateJoinToken) -> Outcome:
     return Done()
 
 
-def _with_room(tokens: tuple[JoinTokenRecord, ...], now_ms: int) -> tuple[JoinTokenRecord, ...]:
-    """Without those that have expired; if they are still too many, without the oldest used up."""
-    kept = tuple(token for token in tokens if not token.is_expired(now_ms))
-    if len(kept) < JOIN_TOKENS_MAX:
-        return kept
-    oldest = next((token for token in kept if token.is_used_up), None)
-    return tuple(token for token in kept if token is not oldest)
+def _pruned(tokens: tuple[JoinTokenRecord, ...], now_ms: int) -> tuple[JoinTokenRecord, ...]:
+    """Return the unexpired tokens. At the limit, also drop the oldest token that is used up."""
+    remaining = tuple(token for token in tokens if not token.is_expired(now_ms))
+    if len(remaining) < JOIN_TOKENS_MAX:
+        return remaining
+    oldest = next((token for token in remaining if token.is_used_up), None)
+    return tuple(token for token in remaining if token is not oldest)
 
 
-def _wrong(body: c.CreateJoinToken) -> str:
+def _validation_error(body: c.CreateJoinToken) -> str:
     if len(body.hash) != HASH_BYTES:
         return f"a hash has {HASH_BYTES} bytes"
     if body.lifetime_ms is not None and not 0 < body.lifetime_ms <= LIFETIME_MS_MAX:

@@ -1,10 +1,10 @@
-"""What the cluster may use rises with what its nodes know: see model.levels."""
+"""Raise the cluster's feature level once all nodes support it. See model.levels."""
 
 from __future__ import annotations
 
 from cube.model import commands as c
 from cube.model.cluster import NodeFacts
-from cube.model.levels import NAMES_TOLD_MAX
+from cube.model.levels import NAMES_SHOWN_MAX
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.units import listed
 from cube.statemachine.actors import announce
@@ -12,7 +12,10 @@ from cube.statemachine.draft import Draft
 
 
 def rise(draft: Draft, body: c.RaiseLevel) -> Outcome:
-    """Every node is asked here, in the log's order: one that registers later is held to the new level."""
+    """Raise the feature level, unless it is held or a node does not support it.
+
+    The nodes are checked in log order, so a node that registers later must support the new level.
+    """
     if body.level <= draft.level:
         return Done(changed=False)
     if draft.settings.hold_level:
@@ -21,7 +24,7 @@ def rise(draft: Draft, body: c.RaiseLevel) -> Outcome:
     if older:
         return Rejected(
             RejectReason.REFUSED,
-            f"level {body.level} is not known to {listed(sorted(older), NAMES_TOLD_MAX)}",
+            f"level {body.level} is not known to {listed(sorted(older), NAMES_SHOWN_MAX)}",
         )
     draft.level = body.level
     announce(draft, "level", what=f"{body.level}")
@@ -29,7 +32,7 @@ def rise(draft: Draft, body: c.RaiseLevel) -> Outcome:
 
 
 def refuses_node(draft: Draft, facts: NodeFacts) -> str:
-    """Why a node cannot be one of the cluster; empty: it can."""
+    """Return why the node is too old for the cluster, or an empty string if it may join."""
     if facts.level >= draft.level:
         return ""
     return (

@@ -1,6 +1,6 @@
-"""Numbers of the network between tasks: of nodes, services and tasks; and who has a published port.
+"""Assign overlay network numbers to nodes, services and tasks, and check published ports.
 
-Each is unique, and rests before another gets it where that costs nothing.
+Each number is unique. Where it is cheap to do so, a freed number is not reused right away.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from cube.statemachine.handlers.apps import shown_job
 
 
 def node_number(draft: Draft) -> int:
-    """For a node that is new. 0: there is no network, or all are taken and the node stays without."""
+    """Return a network number for a new node, or 0 if the network is off or none is free."""
     if not draft.settings.network.enabled:
         return 0
     taken = {node.number for node in draft.every_node()}
@@ -36,7 +36,7 @@ def node_number(draft: Draft) -> int:
 
 
 def number_all(draft: Draft) -> None:
-    """Every node and every group of every job has its number: the cluster has a network from now on."""
+    """Assign a network number to every node and job group when the network is enabled."""
     for node in draft.every_node():
         if not node.number:
             draft.put_node(msgspec.structs.replace(node, number=node_number(draft)), "facts")
@@ -47,34 +47,40 @@ def number_all(draft: Draft) -> None:
 
 
 def with_addresses(draft: Draft, job: Job, spec: JobSpec) -> Job:
-    """The job, with a service address for each group of this spec. Groups that had one keep it."""
+    """Return the job with a service address for each group. Existing addresses are kept."""
     if not draft.settings.network.enabled or job.parent:
         return job
     if all(group in job.addresses for group in spec.groups):
         return job
     numbers = dict(job.addresses)
-    mine = set(numbers.values())
+    own_numbers = set(numbers.values())
     for group in sorted(spec.groups):
-        found = 0 if group in numbers else _free_service_number(draft, job.name, group, mine)
+        found = 0 if group in numbers else _free_service_number(draft, job.name, group, own_numbers)
         if found:
             numbers[group] = found
-            mine.add(found)
+            own_numbers.add(found)
     return msgspec.structs.replace(job, addresses=numbers)
 
 
-def _free_service_number(draft: Draft, job: str, group: str, mine: set[int]) -> int:
-    """0: all are taken; the group is reached by its tasks' own addresses."""
+def _free_service_number(draft: Draft, job: str, group: str, own_numbers: set[int]) -> int:
+    """Return a free service number for the group, or 0 if all are taken.
+
+    A group without a number is reached through the addresses of its tasks.
+    """
     first = first_service_number(job, group)
     for number in chain(range(first, SERVICE_NUMBER_MAX + 1), range(1, first)):
-        if number not in mine and draft.service_holder(number) is None:
+        if number not in own_numbers and draft.service_holder(number) is None:
             return number
     return 0
 
 
 def task_number(draft: Draft, node: Node, group: GroupSpec, ordinal: int) -> int:
-    """For a task that is placed there. 0: it has no address of its own, and is reached as a process is, by
-    its host ports; so too when all are taken. An address rests for as long as there are others: the search
-    begins elsewhere with each entry."""
+    """Return a network number for a task placed on the node, or 0 if it gets no address.
+
+    A task without its own address is reached through its host ports, like a process. This also
+    happens when all numbers are taken. The search starts at a different number for each log entry,
+    so that freed addresses are not reused right away.
+    """
     if not has_address(draft, node, group):
         return 0
     taken = draft.task_numbers(node.id)
@@ -87,7 +93,10 @@ def task_number(draft: Draft, node: Node, group: GroupSpec, ordinal: int) -> int
 
 
 def has_address(draft: Draft, node: Node, group: GroupSpec) -> bool:
-    """Containers that name no network of their own, on nodes that are in the network."""
+    """Return True if the group's tasks get their own network address on this node.
+
+    Only containers without a custom network mode get one, and only on nodes in the mesh.
+    """
     return (
         in_mesh(draft.settings, node)
         and group.driver is not DriverName.PROCESS
@@ -96,33 +105,42 @@ def has_address(draft: Draft, node: Node, group: GroupSpec) -> bool:
 
 
 def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
-    """Why the job cannot have the ports of hosts that it asks for by number: another job has published
-    them; or it would publish what is an agent's, or what another job has where its tasks run."""
-    mine = draft.job_named(spec.name)
-    wanted = tuple(_numbered(spec))
+    """Return a rejection if a fixed host port of the job is unavailable, otherwise None.
+
+    A port is unavailable if another job publishes it. A job also cannot publish a port that an
+    agent uses or that is a host port of another job.
+    """
+    own_job = draft.job_named(spec.name)
+    wanted = tuple(_fixed_ports(spec))
     for key, path, _ in wanted:
         holder = draft.publisher(key)
-        if holder is not None and (mine is None or holder.id != mine.id):
-            return _taken(key, path, f"is published by job {shown_job(draft, holder.name)}")
-    had = frozenset() if mine is None else published_keys(mine)
-    new = {key: path for key, path, is_published in wanted if is_published and key not in had}
+        if holder is not None and (own_job is None or holder.id != own_job.id):
+            return _port_conflict(key, path, f"is published by job {shown_job(draft, holder.name)}")
+    already_published = frozenset() if own_job is None else published_keys(own_job)
+    new = {
+        key: path
+        for key, path, is_published in wanted
+        if is_published and key not in already_published
+    }
     if not new:
         return None
     for node in draft.every_node():
         for key, path in new.items():
-            if _is_agents(node, key // 2):
-                return _taken(key, path, f"is used by the agent of node {node.name}")
+            if _is_agent_port(node, key // 2):
+                return _port_conflict(key, path, f"is used by the agent of node {node.name}")
     for job in draft.jobs_in_order():
-        if mine is not None and job.id == mine.id:
+        if own_job is not None and job.id == own_job.id:
             continue
-        for key, _, is_published in _numbered(job.spec):
+        for key, _, is_published in _fixed_ports(job.spec):
             if key in new and not is_published:
-                return _taken(key, new[key], f"is a host port of job {shown_job(draft, job.name)}")
+                return _port_conflict(
+                    key, new[key], f"is a host port of job {shown_job(draft, job.name)}"
+                )
     return None
 
 
-def _numbered(spec: JobSpec) -> Iterator[tuple[int, str, bool]]:
-    """Each port of hosts that the job names: its port_key, its path, whether it is published."""
+def _fixed_ports(spec: JobSpec) -> Iterator[tuple[int, str, bool]]:
+    """Yield (port key, spec path, is published) for each fixed host port of the job."""
     for group_name, group in spec.groups.items():
         for name, port in group.ports.items():
             path = f"groups.{group_name}.ports.{name}"
@@ -132,12 +150,12 @@ def _numbered(spec: JobSpec) -> Iterator[tuple[int, str, bool]]:
                 yield port_key(port.host, port.protocol), f"{path}.host", False
 
 
-def _is_agents(node: Node, port: int) -> bool:
+def _is_agent_port(node: Node, port: int) -> bool:
     facts = node.facts
     addresses = (facts.http_address, facts.raft_address, facts.gossip_address)
     return port == facts.mesh.port or any(one.endswith(f":{port}") for one in addresses)
 
 
-def _taken(key: int, path: str, by: str) -> Rejected:
+def _port_conflict(key: int, path: str, by: str) -> Rejected:
     protocol = Protocol.UDP if key % 2 else Protocol.TCP
     return Rejected(RejectReason.REFUSED, f"{path}: port {key // 2}/{protocol.value} {by}")

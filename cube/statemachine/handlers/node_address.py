@@ -1,4 +1,4 @@
-"""A node that comes back at another address: its tasks and their ports are there, too."""
+"""Move a node's tasks and their ports when the node comes back with a new address."""
 
 from __future__ import annotations
 
@@ -13,40 +13,52 @@ from cube.statemachine.draft import Draft
 
 
 def change_address(draft: Draft, node: Node, address: str) -> None:
-    """What the node runs is found at `address`. A task one of whose ports is another's there stays at the
-    old one; unless that other's node is elsewhere by now: where two nodes swap addresses, so do their
-    tasks."""
+    """Move the node's tasks to `address`.
+
+    A task stays at the old address if another task holds one of its ports at the new address. The
+    exception is when that other task's node has also moved: if two nodes swap addresses, so do
+    their tasks.
+    """
     for task in draft.tasks_of_node(node.id):
         if task.released or task.address == address:
             continue
-        there = [draft.task(id_) for id_ in sorted(_holders(draft, task, address))]
-        strays = [(one, _home(draft, one)) for one in there if one is not None]
-        if all(home != address and _holders(draft, one, home) <= {task.id} for one, home in strays):
-            for one, home in strays:
-                _put_at(draft, one, home)
-            _put_at(draft, task, address)
+        holders = [draft.task(id_) for id_ in sorted(_port_holders(draft, task, address))]
+        strays = [
+            (holder, _node_address(draft, holder)) for holder in holders if holder is not None
+        ]
+        if all(
+            home != address and _port_holders(draft, holder, home) <= {task.id}
+            for holder, home in strays
+        ):
+            for holder, home in strays:
+                _move_task(draft, holder, home)
+            _move_task(draft, task, address)
 
 
-def _holders(draft: Draft, task: Task, address: str) -> set[TaskId]:
-    """Who has its ports at the address."""
+def _port_holders(draft: Draft, task: Task, address: str) -> set[TaskId]:
+    """Return the ids of the tasks that hold any of this task's host ports at `address`."""
     keys = [port_key(port.host, port.protocol) for port in task.ports]
     return {id_ for key in keys if (id_ := draft.port_holder(address, key)) is not None}
 
 
-def _home(draft: Draft, task: Task) -> str:
+def _node_address(draft: Draft, task: Task) -> str:
     node = draft.node(task.node_id)
     return task.address if node is None else node.facts.advertise
 
 
-def _put_at(draft: Draft, task: Task, address: str) -> None:
-    """An engine has a container's ports at the old address: it is started again, in place."""
+def _move_task(draft: Draft, task: Task, address: str) -> None:
+    """Set the task's address, and restart it in place if its ports are bound to the old one."""
     after = task.attempt if _is_bound(draft, task) else task.restart_after
     after = max(after, task.restart_after)
     draft.put_task(msgspec.structs.replace(task, address=address, restart_after=after), "desired")
 
 
 def _is_bound(draft: Draft, task: Task) -> bool:
-    """Nobody reaches it any more, unless it is started again. The work of a batch counts for more."""
+    """Return True if the task is a service container bound to its node's old address.
+
+    Such a task is unreachable until it restarts. Batch tasks are excluded so that their work is not
+    lost.
+    """
     job = draft.job(task.job_id)
     spec = None if job is None else job.spec_of(task.version)
     if spec is None or spec.type not in (JobType.SERVICE, JobType.SYSTEM):
@@ -56,6 +68,6 @@ def _is_bound(draft: Draft, task: Task) -> bool:
         task.driver == DriverName.DOCKER
         and task.state is TaskState.RUNNING
         and task.live
-        # The others are at an address of their own, or at all that the host has.
+        # Other ports are bound to an explicit address or to all addresses of the host.
         and any(not port.address and published.get(port.name) != port.host for port in task.ports)
     )

@@ -1,4 +1,4 @@
-"""What nodes say of themselves, and what the leader and operators say of nodes."""
+"""Handlers for node registration, status changes, operator settings and node removal."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from cube.statemachine.handlers.network import node_number
 from cube.statemachine.handlers.node_address import change_address
 from cube.statemachine.handlers.tasks import lose
 from cube.statemachine.handlers.trust import ban
-from cube.statemachine.handlers.volumes import lose_with
+from cube.statemachine.handlers.volumes import mark_volumes_lost
 
-NODES_MAX = 10_000  # per cluster: what the scheduler is measured at
+NODES_MAX = 10_000  # per cluster; the size at which the scheduler is benchmarked
 
 
 def register(draft: Draft, body: c.RegisterNode) -> Outcome:
-    """The node is known under a unique name, with these facts."""
+    """Register the node under a unique name, or update the facts of a known node."""
     facts = body.facts
     if draft.trust.is_removed(facts.id):
         return Rejected(
@@ -38,7 +38,9 @@ def register(draft: Draft, body: c.RegisterNode) -> Outcome:
     refusal = levels.refuses_node(draft, facts) or rotation.refuses_node(draft, node, facts)
     if refusal:
         return Rejected(RejectReason.REFUSED, refusal)
-    if (node is None or node.facts.member != facts.member) and _is_called_as_another(draft, facts):
+    if (node is None or node.facts.member != facts.member) and _has_duplicate_member_name(
+        draft, facts
+    ):
         return Rejected(
             RejectReason.REFUSED,
             f"another node joined at {facts.member} before this one; give this node an empty data "
@@ -78,8 +80,11 @@ def register(draft: Draft, body: c.RegisterNode) -> Outcome:
     return NodeRegistered(node.id, node.name)
 
 
-def _is_called_as_another(draft: Draft, facts: NodeFacts) -> bool:
-    """Two would vote as one. Without nodes that have moved there were none such, and none is refused."""
+def _has_duplicate_member_name(draft: Draft, facts: NodeFacts) -> bool:
+    """Return True if another node has the same Raft member name, and so would share its vote.
+
+    Only nodes that have changed address are checked, because duplicates cannot arise otherwise.
+    """
     return any(
         node.id != facts.id
         and node.facts.member == facts.member
@@ -89,16 +94,17 @@ def _is_called_as_another(draft: Draft, facts: NodeFacts) -> bool:
 
 
 def _free_name(draft: Draft, wanted: str, node_id: NodeId) -> str:
-    """`wanted`, or with the first number from 2 on that no other node has."""
+    """Return `wanted`, with the lowest free suffix (-2, -3, ...) if another node has that name."""
     name, number = wanted, 1
-    while draft.node_named(name) not in (None, node_id):  # ends: there are fewer nodes than numbers
+    # The loop ends because the number of nodes is finite.
+    while draft.node_named(name) not in (None, node_id):
         number += 1
         name = f"{wanted}-{number}"
     return name
 
 
 def set_status(draft: Draft, body: c.SetNodeStatus) -> Outcome:
-    """The node has this status; when it is down, its unfinished tasks are lost."""
+    """Set the node's status. If the node is down, mark its unfinished tasks as lost."""
     if body.term != draft.term:
         return Rejected(RejectReason.STALE_TERM, f"made in term {body.term}, not {draft.term}")
     node = draft.node(body.node_id)
@@ -106,13 +112,14 @@ def set_status(draft: Draft, body: c.SetNodeStatus) -> Outcome:
         return _missing(body.node_id)
     is_down = body.status in (NodeStatus.DOWN, NodeStatus.LEFT)
     if draft.now_ms < node.restarting_until_ms and not is_down:
-        # Decided before the leader heard of the restart.
+        # The leader decided on this status before it learned of the restart.
         return Rejected(RejectReason.REFUSED, f"node {node.name} is restarting")
     if node.status is body.status:
         if node.status_reason == body.reason:
             return Done(changed=False)
         node = msgspec.structs.replace(node, status_reason=body.reason, restarting_until_ms=0)
-        if node.is_braked and draft.level >= CAREFUL_REMOVAL:  # until then it may have had leases
+        # The node may have held leases until now, so restart its status timer.
+        if node.is_braked and draft.level >= CAREFUL_REMOVAL:
             node = msgspec.structs.replace(node, status_at_ms=draft.now_ms)
         draft.put_node(node, "status")
         return Done()
@@ -134,14 +141,17 @@ def set_status(draft: Draft, body: c.SetNodeStatus) -> Outcome:
 
 
 def announce_restart(draft: Draft, body: AnnounceRestart) -> Outcome:
-    """Until the node registers again, or its time is over, it gets no tasks and loses none."""
+    """Mark the node as restarting, so that it neither gains nor loses tasks.
+
+    This lasts until the node registers again or the announced time runs out.
+    """
     node = draft.node(body.node_id)
     if node is None:
         return _missing(body.node_id)
     if not 0 < body.within_ms <= AWAY_MS_MAX:
         return Rejected(RejectReason.INVALID, f"{body.within_ms} ms is no time for a restart")
     if node.status in (NodeStatus.DOWN, NodeStatus.LEFT):
-        return Done(changed=False)  # its tasks are lost already
+        return Done(changed=False)  # its tasks are already lost
     draft.put_node(
         msgspec.structs.replace(
             node,
@@ -159,31 +169,34 @@ def _missing(node_id: str) -> Rejected:
     return Rejected(RejectReason.NOT_FOUND, f"there is no node {node_id}")
 
 
-def by_hand(draft: Draft, body: c.SetEligibility | c.SetDrain | c.SetLabels) -> Outcome:
-    """A drain goes on until told otherwise; ending it leaves eligibility as it was."""
+def configure_node(draft: Draft, body: c.SetEligibility | c.SetDrain | c.SetLabels) -> Outcome:
+    """Apply an operator's change to a node's eligibility, drain or labels.
+
+    A drain lasts until it is cancelled. Cancelling it does not change the node's eligibility.
+    """
     node = draft.node(body.node_id)
     if node is None:
         return _missing(body.node_id)
     match body:
         case c.SetEligibility():
-            kind, is_so = "eligibility", node.eligible == body.eligible
+            kind, is_unchanged = "eligibility", node.eligible == body.eligible
             node = msgspec.structs.replace(node, eligible=body.eligible)
         case c.SetDrain():
             if body.deadline_ms is not None and body.deadline_ms < 0:
                 return Rejected(RejectReason.INVALID, "a deadline cannot be negative")
             deadline_ms = None if body.deadline_ms is None else draft.now_ms + body.deadline_ms
-            kind, is_so = "drain", deadline_ms is None and node.drain_deadline_ms is None
+            kind, is_unchanged = "drain", deadline_ms is None and node.drain_deadline_ms is None
             node = msgspec.structs.replace(node, drain_deadline_ms=deadline_ms)
         case _:
-            kind, is_so = "labels", node.labels == body.labels
+            kind, is_unchanged = "labels", node.labels == body.labels
             node = msgspec.structs.replace(node, labels=body.labels)
-    if not is_so:
+    if not is_unchanged:
         draft.put_node(node, kind)
-    return Done(changed=not is_so)
+    return Done(changed=not is_unchanged)
 
 
 def _is_result(draft: Draft, task: Task) -> bool:
-    """Without its record the task would be done again."""
+    """Return True if the task is completed work that would run again without its record."""
     job = draft.job(task.job_id)
     if task.state is not TaskState.COMPLETED or job is None or job.deleted:
         return False
@@ -210,7 +223,7 @@ def remove(draft: Draft, body: c.RemoveNode) -> Outcome:
             draft.put_task(msgspec.structs.replace(task, released=True), "released")
         else:
             draft.drop_task(task)
-    lose_with(draft, node)
+    mark_volumes_lost(draft, node)
     draft.drop_node(node)
     ban(draft, node.id)
     return Done()

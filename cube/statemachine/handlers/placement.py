@@ -1,7 +1,7 @@
-"""Accept or refuse one placement against the state as it is now: plans may be stale, this never is.
+"""Check a single placement against the current state, because the plan may be stale.
 
-The refusals' codes are those of cube.model.diagnostics.explain.Reason. Model:
-nomad/plan_apply.go evaluateNodePlan.
+The rejection codes come from cube.model.diagnostics.explain.Reason. Modelled on evaluateNodePlan in
+nomad/plan_apply.go.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from cube.statemachine.draft import Draft
 
 
 def node_refusal(node: Node, used: Resources, need: Resources) -> str | None:
-    """Why nothing that needs this may be placed on the node, of which so much is used, or None."""
+    """Return why the node cannot take a task that needs these resources, or None if it can."""
     if not node.accepts_tasks:
         return "not_ready"
-    # Resources.fits_in of what is left, without making that: this is asked once for each task.
+    # Resources.fits_in is inlined to avoid creating an object, because this runs for every task.
     capacity = node.facts.capacity
     if (
         (need.cpu_milli and used.cpu_milli + need.cpu_milli > capacity.cpu_milli)
@@ -31,29 +31,34 @@ def node_refusal(node: Node, used: Resources, need: Resources) -> str | None:
 def ports_for(
     draft: Draft, node: Node, group: GroupSpec, hosts: tuple[int, ...]
 ) -> tuple[TaskPort, ...] | None:
-    """The task's ports with these host ports (in order of port name), or None when one is taken,
-    not the static one that was asked for, outside the node's range, or published by a job. Where nothing
-    else publishes the group's own port, the task may have it."""
+    """Return the task's ports for the given host ports, or None if any is unavailable.
+
+    `hosts` is ordered by port name. A host port is unavailable if it is taken, differs from the
+    requested static port, is outside the node's range or is published by a job. On a node outside
+    the mesh, the task may take its group's published port itself.
+    """
     if len(hosts) != len(group.ports):
         return None
     if not hosts:
         return ()
     publishes = not in_mesh(draft.settings, node)
-    made: list[TaskPort] = []
+    ports: list[TaskPort] = []
     used: set[int] = set()
     for name, host in zip(sorted(group.ports), hosts, strict=True):
-        asked = group.ports[name]
-        if asked.host != 0 and host != asked.host:
+        port_spec = group.ports[name]
+        if port_spec.host != 0 and host != port_spec.host:
             return None
-        is_published = publishes and host == asked.publish
+        is_published = publishes and host == port_spec.publish
         is_in_range = node.facts.port_first <= host <= node.facts.port_last
-        if asked.host == 0 and not (is_published or is_in_range):
+        if port_spec.host == 0 and not (is_published or is_in_range):
             return None
-        key = port_key(host, asked.protocol)
-        if asked.host == 0 and not is_published and draft.publisher(key) is not None:
+        key = port_key(host, port_spec.protocol)
+        if port_spec.host == 0 and not is_published and draft.publisher(key) is not None:
             return None
         if key in used or draft.port_holder(node.facts.advertise, key) is not None:
             return None
         used.add(key)
-        made.append(TaskPort(name, host, asked.target or host, asked.protocol, asked.address))
-    return tuple(made)
+        ports.append(
+            TaskPort(name, host, port_spec.target or host, port_spec.protocol, port_spec.address)
+        )
+    return tuple(ports)

@@ -1,4 +1,4 @@
-"""The leader's plans: stops, in-place updates, placements, reaping, each re-checked on its own."""
+"""Apply the leader's plans, checking each stop, update, placement and reap separately."""
 
 from __future__ import annotations
 
@@ -24,12 +24,14 @@ from cube.statemachine.handlers import deployments, runs
 from cube.statemachine.handlers.network import task_number
 from cube.statemachine.handlers.placement import node_refusal, ports_for
 from cube.statemachine.handlers.tasks import want
-from cube.statemachine.handlers.volumes import elsewhere, settle, sticky
+from cube.statemachine.handlers.volumes import assign_to_node, is_on_other_node, sticky
 
 
 def apply_plan(draft: Draft, plan: c.ApplyPlan) -> Outcome:
-    """What still fits of the plan is done. Refused as a whole under another leader's term, or when
-    it is not well formed."""
+    """Apply the parts of the plan that are still valid.
+
+    The whole plan is rejected if it is malformed or was made in another leader's term.
+    """
     if plan.term != draft.term:
         return Rejected(RejectReason.STALE_TERM, f"made in term {plan.term}, not {draft.term}")
     problem = _malformed(plan)
@@ -46,7 +48,7 @@ def apply_plan(draft: Draft, plan: c.ApplyPlan) -> Outcome:
     refused: list[RefusedPlacement] = []
     refused_count = 0
     for placement in plan.placements:
-        group_placed, group_refused = _GroupPlacing(draft, plan, placement).run(ordinal)
+        group_placed, group_refused = _GroupPlacer(draft, plan, placement).run(ordinal)
         ordinal += len(placement.slots)
         placed += group_placed
         refused_count += len(group_refused)
@@ -85,8 +87,11 @@ def _malformed(plan: c.ApplyPlan) -> str:
 
 
 def _has_changed(draft: Draft, seen_index: int, task: Task, reason: str) -> bool:
-    """What the plan's maker went by when it stopped the task: its job is another one by now, or its node is
-    not drained any more. The next plan knows."""
+    """Return True if the planned stop of the task is based on outdated state.
+
+    This is the case if the job has changed or the node is no longer draining. The next plan decides
+    again.
+    """
     if not seen_index:
         return False
     job, node = draft.job(task.job_id), draft.node(task.node_id)
@@ -97,7 +102,7 @@ def _has_changed(draft: Draft, seen_index: int, task: Task, reason: str) -> bool
 
 
 def _update(draft: Draft, id_: TaskId, version: int) -> None:
-    """The task belongs to `version` without a new container, if both allow that."""
+    """Move the task to `version` in place, if both versions use the same container."""
     task = draft.task(id_)
     job = None if task is None else draft.job(task.job_id)
     if task is None or job is None or not task.live or task.version == version:
@@ -111,7 +116,8 @@ def _update(draft: Draft, id_: TaskId, version: int) -> None:
     if not job.same_container(task.group, task.version, version):
         return
     health, health_at_ms = task.health, task.health_at_ms
-    if not new_group.checks:  # then the image's own counts, which goes on
+    # Without checks in the spec, the image's own health check applies, and it keeps running.
+    if not new_group.checks:
         health = Health.NONE if old_group.checks else health
     elif health is Health.NONE:
         health = Health.UNKNOWN
@@ -121,8 +127,8 @@ def _update(draft: Draft, id_: TaskId, version: int) -> None:
     draft.put_task(after, "version")
 
 
-class _GroupPlacing:
-    """The placements of one group, one after the other. What its slots hold is read once."""
+class _GroupPlacer:
+    """A helper that applies one group's placements in order, reading its slots only once."""
 
     def __init__(self, draft: Draft, plan: c.ApplyPlan, placement: c.GroupPlacement) -> None:
         self._draft = draft
@@ -157,12 +163,14 @@ class _GroupPlacing:
         return len(self._placed), refused
 
     def _group(self, job: Job | None) -> GroupSpec | None:
-        """The template of the placement's version: the wanted one, or the one that a deployment
-        would go back to."""
+        """Return the group's spec in the placement's version, or None if it cannot be placed.
+
+        The version must be the job's current one, or the one that a deployment would roll back to.
+        """
         version = self._placement.version
         if job is None or job.stopped or job.deleted:
             return None
-        if job.cron is not None:  # its runs have tasks, itself it has none
+        if job.cron is not None:  # A cron job has no tasks of its own; only its runs do.
             return None
         if job.version != version:
             deployment = job.deployment
@@ -172,8 +180,10 @@ class _GroupPlacing:
         return None if spec is None else spec.groups.get(self._placement.group)
 
     def _template_of(self, job: Job, group: GroupSpec) -> Task:
-        """What the group's tasks of this plan have alike. They share it: a million of them are in
-        memory."""
+        """Return a task with the field values common to all of the group's tasks in this plan.
+
+        The tasks share these values to save memory, since a cluster may hold a million tasks.
+        """
         draft, placement = self._draft, self._placement
         return Task(
             id=TaskId(""),
@@ -210,7 +220,7 @@ class _GroupPlacing:
         if refusal is not None:
             return refusal
         records = sticky(job, placement.group, group, slot) if self._is_sticky else ()
-        if records and elsewhere(draft, job, records, node_id):
+        if records and is_on_other_node(draft, job, records, node_id):
             return "volume"
         ports: tuple[TaskPort, ...] | None = ()
         if group.ports or placement.ports:
@@ -235,7 +245,7 @@ class _GroupPlacing:
         draft.hold(task, reserved)
         self._placed[id_] = task
         if records:
-            settle(draft, job, records, node_id)
+            assign_to_node(draft, job, records, node_id)
         for position_before, old in enumerate(before):
             if old.state is TaskState.LOST and want(draft, old, Desired.STOP, StopReason.REPLACED):
                 before[position_before] = draft.task(old.id) or old
@@ -244,7 +254,10 @@ class _GroupPlacing:
 
 
 def _reschedules(before: list[Task], counts_on: bool) -> int:
-    """Failed tasks in a row at the end of the slot's past. `counts_on`: see GroupPlacement."""
+    """Return how many tasks in a row have most recently failed in the slot.
+
+    See GroupPlacement for `counts_on`.
+    """
     if not before:
         return 0
     ended = [task for task in before if task.ended]

@@ -17,7 +17,7 @@ from cube.statemachine.draft import Draft
 
 
 def refusal(draft: Draft, body: c.Body) -> Rejected | None:
-    """Refuse a command that affects the proxy's job or certificates, unless an operator gave it."""
+    """Reject a command that affects the proxy's job or certificates, unless an operator sent it."""
     if draft.level < OWNERSHIP or is_operator(draft.trust, draft.actor):
         return None
     if isinstance(body, c.StoreVersion | c.RemoveStored) and _is_for_certificates(body.name):
@@ -26,7 +26,7 @@ def refusal(draft: Draft, body: c.Body) -> Rejected | None:
 
 
 def _is_for_certificates(name: str) -> bool:
-    # A certificate serves every job below its host name, and a token does not stand for a job.
+    # A certificate covers every job under its host name, and tokens are not tied to a job.
     return name.startswith(CERT) or name in (ACCOUNT, ORDER)
 
 
@@ -46,7 +46,7 @@ def _affects_proxy(draft: Draft, body: c.Body) -> bool:
                 own and own[0] == body.repository for own in map(split_own, _images(draft, job))
             )
         case _:
-            # Every other command on a job, also a future one, names it in this field.
+            # All other job commands, including future ones, name the job in this field.
             return getattr(body, "job", None) == INGRESS_JOB
 
 
@@ -58,9 +58,9 @@ def _images(draft: Draft, job: Job | None) -> set[str]:
 
 
 def approve(draft: Draft, body: c.Body) -> Rejected | None:
-    """Mark the version that the command gave the proxy's job as approved, or refuse its image.
+    """Mark the new version of the proxy's job as approved, or reject its untrusted image.
 
-    The mark keeps the version trusted after the token that submitted it is removed.
+    The approval keeps the version trusted after the token that submitted it is removed.
     """
     if draft.level < OWNERSHIP or not isinstance(body, c.SubmitJob | c.RestartJob | c.RollBackJob):
         return None

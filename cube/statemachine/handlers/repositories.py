@@ -1,7 +1,8 @@
-"""The images that the cluster has itself. The state knows which there are; their bytes lie on nodes.
+"""Handlers for the cluster's own image registry.
 
-What a job has in a version that it remembers stays, as a rollback could need it. Of the rest, each push to
-a repository leaves the newest ones.
+The state only lists the images; their data is stored on nodes. An image used by any retained job
+version is kept, because a rollback could need it. Each push to a repository prunes the other images
+down to the newest few.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers.apps import shown_job
 
-NAMED_MAX = 5  # jobs named in a sentence
+LISTED_JOBS_MAX = 5  # maximum number of jobs listed in a message
 
 
 def change(draft: Draft, body: c.PushImage | c.RemoveImage) -> Outcome:
@@ -48,18 +49,17 @@ def change(draft: Draft, body: c.PushImage | c.RemoveImage) -> Outcome:
 
 
 def _push(draft: Draft, body: c.PushImage) -> Outcome:
-    """The repository has the image, and the tag, where there is one, means it. Older images that are not
-    needed are gone."""
-    wrong = _wrong(body)
-    if wrong:
-        return Rejected(RejectReason.INVALID, wrong)
+    """Add the image to its repository, tag it if requested, and prune unused older images."""
+    error = _validation_error(body)
+    if error:
+        return Rejected(RejectReason.INVALID, error)
     before = draft.repositories.get(body.repository) or Repository(name=body.repository)
     image = msgspec.structs.replace(body.image, pushed_at_ms=draft.now_ms, actor=draft.actor)
     others = tuple(one for one in before.images if one.digest != image.digest)
     after = msgspec.structs.replace(before, images=(*others, image))
     if body.tag:
         after = _tagged(after, body.tag, image.digest)
-    # What belongs to an image of several platforms comes before it, without tags, and is no version yet.
+    # The parts of a multi-platform image are pushed first, untagged, and do not count as versions.
     if body.tag or len(after.images) > IMAGES_MAX:
         after = _without_old(draft, after, body.keep)
     over = _over_limits(draft, after)
@@ -70,7 +70,7 @@ def _push(draft: Draft, body: c.PushImage) -> Outcome:
     return Done()
 
 
-def _wrong(body: c.PushImage) -> str:
+def _validation_error(body: c.PushImage) -> str:
     image = body.image
     digests = {blob.digest for blob in image.blobs}
     if not is_repository(body.repository):
@@ -94,7 +94,10 @@ def _wrong(body: c.PushImage) -> str:
 
 
 def _tagged(repository: Repository, tag: str, digest: str) -> Repository:
-    """An image that no commit changes gets a tag with each: the oldest ones go."""
+    """Return the repository with the tag set, dropping the oldest tags over the limit.
+
+    The limit matters because an unchanged image may get a new tag for every commit.
+    """
     tags = {**repository.tags, tag: digest}
     order = [one for one in repository.tag_order if one in tags and one != tag] + [tag]
     order = order[-TAGS_MAX:]
@@ -114,36 +117,42 @@ def _over_limits(draft: Draft, after: Repository) -> str:
 
 
 def _without_old(draft: Draft, repository: Repository, keep: int) -> Repository:
-    """Without images, tags or not, that neither are among the newest `keep` nor needed."""
+    """Return the repository without unused images that are older than the newest `keep`.
+
+    Tagged images are pruned too.
+    """
     versions, digests = repository.versions(), {one.digest for one in repository.images}
     referrers = [one for one in repository.images if one.subject in digests]
-    # Each platform of a version is an image, too: fewer versions stay where those are too many.
+    # Each platform of a version counts as an image, so keep fewer versions if there are many.
     keep = min(keep, IMAGES_MAX * len(versions) // len(repository.images))
     if len(versions) <= keep and len(referrers) <= REFERRERS_MAX:
         return repository
     needed = _users(draft, repository)
-    gone = [one for one in versions[:-keep] if one.digest not in needed]
-    for image in gone:
+    removed = [one for one in versions[:-keep] if one.digest not in needed]
+    for image in removed:
         for name in _names(repository, image):
             announce(draft, "image_removed", name, f"not among the newest {keep}")
-    gone += [one for one in referrers[:-REFERRERS_MAX] if one.digest not in needed]
-    return _without(repository, gone, needed)
+    removed += [one for one in referrers[:-REFERRERS_MAX] if one.digest not in needed]
+    return _without_images(repository, removed, needed)
 
 
 # Removing
 
 
 def _remove(draft: Draft, body: c.RemoveImage) -> Outcome:
-    """The tag is gone, and the image with its last one; or the digest with all its tags."""
+    """Remove a tag, or remove an image by digest together with all its tags.
+
+    Removing an image's last tag also removes the image.
+    """
     repository = draft.repositories.get(body.repository)
     if repository is None:
         return Rejected(RejectReason.NOT_FOUND, f"this cluster has no image {body.repository}")
     image = repository.image(body.reference)
     is_digest = BLOB_DIGEST.fullmatch(body.reference) is not None
     name = f"{repository.name}{'@' if is_digest else ':'}{body.reference}"
-    told = f"{repository.name}@{short(body.reference)}" if is_digest else name
+    display_name = f"{repository.name}@{short(body.reference)}" if is_digest else name
     if image is None:
-        return Rejected(RejectReason.NOT_FOUND, f"this cluster has no image {told}")
+        return Rejected(RejectReason.NOT_FOUND, f"this cluster has no image {display_name}")
     if not is_digest and list(repository.tags.values()).count(image.digest) > 1:
         tags = {tag: one for tag, one in repository.tags.items() if tag != body.reference}
         draft.repositories[repository.name] = msgspec.structs.replace(repository, tags=tags)
@@ -154,13 +163,13 @@ def _remove(draft: Draft, body: c.RemoveImage) -> Outcome:
     if users:
         return Rejected(
             RejectReason.REFUSED,
-            f"{told} is used by {_named(users)}; images stay as long as a job could be rolled back to them",
+            f"{display_name} is used by {_format_users(users)}; images stay as long as a job could be rolled back to them",
         )
     whole = next((one for one in repository.images if _is_part(image, one)), None)
     if whole is not None:
         of = _names(repository, whole)[0]
-        return Rejected(RejectReason.REFUSED, f"{told} is part of {of}; remove that")
-    after = _without(repository, [image], needed)
+        return Rejected(RejectReason.REFUSED, f"{display_name} is part of {of}; remove that")
+    after = _without_images(repository, [image], needed)
     if after.images:
         draft.repositories[after.name] = after
     else:
@@ -174,21 +183,21 @@ def _is_part(image: PushedImage, whole: PushedImage) -> bool:
     return is_other and any(blob.digest == image.digest for blob in whole.blobs)
 
 
-def _named(users: dict[str, list[int]]) -> str:
-    """`shop (v2, v3) and blog (v1)`."""
-    told = [
+def _format_users(users: dict[str, list[int]]) -> str:
+    """Format jobs and their versions, for example `shop (v2, v3) and blog (v1)`."""
+    labels = [
         f"{job} ({', '.join(f'v{one}' for one in sorted(users[job]))})" for job in sorted(users)
     ]
-    if len(told) > NAMED_MAX:
-        told = [*told[:NAMED_MAX], f"{len(told) - NAMED_MAX} more"]
-    return " and ".join(part for part in (", ".join(told[:-1]), told[-1]) if part)
+    if len(labels) > LISTED_JOBS_MAX:
+        labels = [*labels[:LISTED_JOBS_MAX], f"{len(labels) - LISTED_JOBS_MAX} more"]
+    return " and ".join(part for part in (", ".join(labels[:-1]), labels[-1]) if part)
 
 
-# Both
+# Helpers for pushing and removing
 
 
 def _users(draft: Draft, repository: Repository) -> dict[str, dict[str, list[int]]]:
-    """By digest of an image of the repository: the jobs that need it, and in which versions."""
+    """Return the jobs and job versions that use each image of the repository, by digest."""
     digests = {one.digest for one in repository.images}
     found: dict[str, dict[str, list[int]]] = {}
     for job in draft.jobs_with_images():
@@ -202,16 +211,16 @@ def _users(draft: Draft, repository: Repository) -> dict[str, dict[str, list[int
 
 
 def _names(repository: Repository, image: PushedImage) -> list[str]:
-    """By its tags; by its digest where it has none."""
+    """Return the image's tagged names, or its digest reference if it has no tags."""
     tags = sorted(tag for tag, digest in repository.tags.items() if digest == image.digest)
     return [f"{repository.name}:{tag}" for tag in tags] or [f"{repository.name}@{image.digest}"]
 
 
-def _without(
-    repository: Repository, gone: list[PushedImage], needed: Collection[str]
+def _without_images(
+    repository: Repository, removed: list[PushedImage], needed: Collection[str]
 ) -> Repository:
-    """Without these images, their tags, what belonged to them alone, and what was about them."""
-    digests = {one.digest for one in gone}
+    """Return the repository without these images, their tags, unshared parts and referrers."""
+    digests = {one.digest for one in removed}
     digests |= {
         one.digest
         for one in repository.images
@@ -219,7 +228,7 @@ def _without(
     }
     left = [one for one in repository.images if one.digest not in digests]
     tags = {tag: digest for tag, digest in repository.tags.items() if digest not in digests}
-    parts = {blob.digest for one in gone for blob in one.blobs}
+    parts = {blob.digest for one in removed for blob in one.blobs}
     parts -= {blob.digest for one in left for blob in one.blobs if blob.digest != one.digest}
     parts -= {*tags.values(), *needed}
     images = tuple(one for one in left if one.digest not in parts)

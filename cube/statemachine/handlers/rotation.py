@@ -1,8 +1,8 @@
-"""The cluster goes over to another CA and another cluster key (cube.model.security.rotation has
-the phases).
+"""Handlers that rotate the cluster's CA and cluster key.
 
-What each phase waits for is a function of the state, asked by the leader before it proposes the next one
-and here again: no phase begins while a registered node is behind.
+The phases are described in cube.model.security.rotation. Whether a phase is complete depends only
+on the state. The leader checks this before it proposes the next phase, and the handler checks it
+again, so no phase starts while a registered node is behind.
 """
 
 from __future__ import annotations
@@ -38,38 +38,40 @@ from cube.statemachine.draft import Draft
 OLD_SEAL = (
     "sealed with a cluster key that has just been replaced, so nothing was changed; try again"
 )
-_AFTER = {
+_NEXT_PHASE = {
     RotationPhase.SPREAD: RotationPhase.RESEAL,
     RotationPhase.RESEAL: RotationPhase.CERTIFY,
     RotationPhase.CERTIFY: None,
 }
 
 
-# What a phase waits for
+# Conditions for completing a phase
 
 
 def behind(nodes: Iterable[Node], rotation: CaRotation) -> list[Node]:
-    """The registered nodes that have not done what the phase asks of them, by name. Those that are down
-    too: they would be locked out."""
+    """Return the registered nodes that have not completed the current phase, sorted by name.
+
+    Nodes that are down are included, because they would otherwise be locked out.
+    """
     found = [node for node in nodes if not node.facts.keys.has_done(rotation)]
     return sorted(found, key=lambda node: node.name)
 
 
-def sealed_otherwise(
+def sealed_with_other_key(
     stored: Iterable[Stored], cluster_key_id: str
 ) -> list[tuple[Stored, StoredVersion]]:
-    """The versions of secrets that another cluster key has sealed."""
+    """Return the secret versions that are sealed with a different cluster key."""
     return [
-        (one, version)
-        for one in stored
-        if one.kind is StoredKind.SECRET
-        for version in one.versions
+        (secret, version)
+        for secret in stored
+        if secret.kind is StoredKind.SECRET
+        for version in secret.versions
         if sealed_with(version.data) != cluster_key_id
     ]
 
 
-def is_sealed_well(trust: TrustState, envelope: bytes) -> bool:
-    """False for what was on its way for so long that soon, or already, nobody has its key."""
+def is_sealed_with_valid_key(trust: TrustState, envelope: bytes) -> bool:
+    """Return True unless the envelope's cluster key is retired or about to be retired."""
     key, rotation = sealed_with(envelope), trust.rotation
     if rotation is not None and key == rotation.cluster_key_id:
         return True
@@ -79,11 +81,11 @@ def is_sealed_well(trust: TrustState, envelope: bytes) -> bool:
 
 
 def _obstacle(draft: Draft, rotation: CaRotation) -> str:
-    """Why the phase is not over; empty: it is."""
+    """Return why the phase cannot end yet, or an empty string if it can."""
     late = behind(draft.every_node(), rotation)
     if late:
         return f"node {late[0].name} is not as far"
-    if rotation.phase is RotationPhase.RESEAL and sealed_otherwise(
+    if rotation.phase is RotationPhase.RESEAL and sealed_with_other_key(
         draft.every_stored(), rotation.cluster_key_id
     ):
         return "some secrets are sealed with the old key"
@@ -94,11 +96,14 @@ def _obstacle(draft: Draft, rotation: CaRotation) -> str:
     return ""
 
 
-# Who is let in
+# Admission of nodes
 
 
 def refuses_node(draft: Draft, node: Node | None, facts: NodeFacts) -> str:
-    """Why these facts cannot be a node's; empty: they can. `node`: the one of this id, if there is one."""
+    """Return why a node cannot register with these facts, or an empty string if it can.
+
+    `node` is the registered node with the same id, if there is one.
+    """
     if node is not None:
         known = node.facts.keys.certificate_key
         if known and facts.keys.certificate_key != known:
@@ -107,8 +112,8 @@ def refuses_node(draft: Draft, node: Node | None, facts: NodeFacts) -> str:
                 "an empty data directory as a new node"
             )
         return ""
-    # A restored cluster has no nodes: its first one goes on with the rotation.
-    if draft.trust.lets_nodes_in or not draft.node_count():
+    # A restored cluster has no nodes, so its first node is admitted and continues the rotation.
+    if draft.trust.admits_nodes or not draft.node_count():
         return ""
     return "the cluster's CA is being replaced; nodes can join once all others know the new one"
 
@@ -120,22 +125,24 @@ def objection(
     is_issued_by: Callable[[str], bool],
     trusted_cas: Callable[[], Iterable[str]],
 ) -> str:
-    """Why whoever has shown a certificate of this node is not it; empty: it may speak. `is_issued_by`: the
-    CA with this certificate has made it. `trusted_cas` returns the CAs that this node's TLS accepts
-    now, which after a restart may be newer than its state.
+    """Return why a peer's certificate for this node is not valid, or an empty string if it is.
 
-    Who once had the CA's key can make a certificate for any node: for one that is registered it would
-    need that node's own key, and for a new one the CA that certifies new nodes. Honest nodes pass
-    whatever this node has missed: keys never change, and who is not registered here came later than all
-    that this node knows, so its CA is a later one, too.
+    `is_issued_by` tells whether a given CA issued the peer's certificate. `trusted_cas` returns the
+    CAs that this node's TLS accepts now, which after a restart may be newer than its state.
+
+    An attacker who once had the CA's key can forge a certificate for any node. To pose as a
+    registered node, the attacker also needs that node's key; to pose as a new node, the CA that
+    certifies new nodes. Honest nodes pass even if the local state is stale: node keys never change,
+    and a node that is not registered here joined later than all known nodes, so its CA is newer
+    too.
     """
     node = state.nodes.get(node_id)
     if node is not None:
         known = node.facts.keys.certificate_key
         return f"not the key of node {node.name}" if known and known != certificate_key else ""
     replaced = [pem for pem in (state.trust.outgoing_ca_pem, state.trust.former_ca_pem) if pem]
-    # Refusing the replaced CAs is not enough: TLS also accepts an intermediate CA or an issuer's name in
-    # another spelling, and an open connection may be older than both.
+    # Rejecting the replaced CAs is not enough. TLS also accepts an intermediate CA or a different
+    # spelling of the issuer's name, and an open connection may predate the replacement.
     if replaced and (any(map(is_issued_by, replaced)) or not any(map(is_issued_by, trusted_cas()))):
         return (
             f"node {node_id} is not registered, and its certificate is of a CA that was replaced; start "
@@ -148,35 +155,35 @@ def objection(
 
 
 def rotate(draft: Draft, body: c.BeginCaRotation | c.ResealSecrets | c.EndRotationPhase) -> Outcome:
-    """A step of a rotation."""
+    """Dispatch a CA rotation command to its handler."""
     match body:
         case c.BeginCaRotation():
-            return _begin(draft, body)
+            return _start(draft, body)
         case c.ResealSecrets():
             return _reseal(draft, body)
         case c.EndRotationPhase():
             return _end_phase(draft, body)
 
 
-def _begin(draft: Draft, body: c.BeginCaRotation) -> Outcome:
-    wrong = _wrong(draft.trust, body)
-    if wrong:
-        return Rejected(RejectReason.INVALID, wrong)
-    present = draft.trust.rotation
-    if (present.cluster_key_id if present is not None else "") != body.replaces:
+def _start(draft: Draft, body: c.BeginCaRotation) -> Outcome:
+    error = _validation_error(draft.trust, body)
+    if error:
+        return Rejected(RejectReason.INVALID, error)
+    current = draft.trust.rotation
+    if (current.cluster_key_id if current is not None else "") != body.replaces:
         return Rejected(RejectReason.REFUSED, "the cluster's CA is being replaced already")
-    if present is not None and present.phase is not RotationPhase.SPREAD:
+    if current is not None and current.phase is not RotationPhase.SPREAD:
         return Rejected(RejectReason.REFUSED, "all nodes have the new cluster key already")
     rotation = CaRotation(
         ca_certificate_pem=body.ca_certificate_pem,
         ca_key_sealed=body.ca_key_sealed,
         cluster_key_id=body.cluster_key_id,
-        begun_at_ms=draft.now_ms if present is None else present.begun_at_ms,
-        actor=draft.actor if present is None else present.actor,
-        reason=body.reason if present is None else present.reason,
-        compromised=body.compromised or (present is not None and present.compromised),
+        begun_at_ms=draft.now_ms if current is None else current.begun_at_ms,
+        actor=draft.actor if current is None else current.actor,
+        reason=body.reason if current is None else current.reason,
+        compromised=body.compromised or (current is not None and current.compromised),
     )
-    # Who was removed may know the join tokens, and they name the old CA.
+    # A removed node may know the join tokens, and the tokens refer to the old CA.
     change_trust(
         draft,
         "ca_rotation_begun",
@@ -188,7 +195,7 @@ def _begin(draft: Draft, body: c.BeginCaRotation) -> Outcome:
     return Done()
 
 
-def _wrong(trust: TrustState, body: c.BeginCaRotation) -> str:
+def _validation_error(trust: TrustState, body: c.BeginCaRotation) -> str:
     if not trust.ca_certificate_pem:
         return "this cluster has no CA yet"
     if not 0 < len(body.ca_certificate_pem) <= PEM_CHARS_MAX:
@@ -224,7 +231,10 @@ def _reseal(draft: Draft, body: c.ResealSecrets) -> Outcome:
 
 
 def _reseal_one(draft: Draft, value: ResealedValue) -> bool:
-    """False where there is another value now, or none: the leader looks again."""
+    """Store one resealed secret version and return True.
+
+    Return False if the value has since changed or been removed; the leader then checks again.
+    """
     stored = draft.stored(StoredRef(StoredKind.SECRET, value.name).key)
     version = None if stored is None else stored.at(value.version)
     if stored is None or version is None or version.fingerprint != value.was:
@@ -249,13 +259,14 @@ def _end_phase(draft: Draft, body: c.EndRotationPhase) -> Outcome:
     obstacle = _obstacle(draft, rotation)
     if obstacle:
         return Rejected(RejectReason.REFUSED, obstacle)
-    following = _AFTER[rotation.phase]
+    following = _NEXT_PHASE[rotation.phase]
     if following is not None:
         after = msgspec.structs.replace(rotation, phase=following)
         change_trust(draft, f"ca_rotation_{following}", rotation=after)
         return Done()
     _forget_fingerprints(draft)
-    if rotation.compromised:  # not earlier: the new keys must be sealed with the new cluster key
+    # Not done earlier, because the new site keys must be sealed with the new cluster key.
+    if rotation.compromised:
         _expose_site_keys(draft)
     change_trust(
         draft,
@@ -276,7 +287,7 @@ def _expose_site_keys(draft: Draft) -> None:
     """
     draft.drop_stored(StoredRef(StoredKind.SECRET, ORDER).key)
     for secret in draft.every_stored():
-        if not secret.is_users:
+        if not secret.is_user_provided:
             version = msgspec.structs.replace(secret.newest, is_exposed=True)
             draft.put_stored(msgspec.structs.replace(secret, versions=(version,)))
     for one in sorted(draft.certificates.values(), key=lambda one: one.name):
@@ -286,7 +297,7 @@ def _expose_site_keys(draft: Draft) -> None:
 
 
 def _forget_fingerprints(draft: Draft) -> None:
-    """Who has the old cluster key could guess values by them."""
+    """Drop the old fingerprints, which would let a holder of the old cluster key guess values."""
     for stored in draft.every_stored():
         if any(version.former_fingerprint for version in stored.versions):
             versions = (

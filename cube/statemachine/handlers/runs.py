@@ -1,10 +1,11 @@
-"""The runs of cron jobs: begun by the leader's plan or by hand, stopped, ended, forgotten.
+"""Start, stop, finish and delete the runs of cron jobs.
 
-`Job.cron.after_ms` is what makes a due time happen once: a step says after which time it was decided,
-and is refused when something later has been.
+A run is started by the leader's plan or manually. `Job.cron.after_ms` ensures that each due time is
+handled once: a step carries the value that it was based on, and is ignored if that value has since
+changed.
 
-A run is a Job with `parent`, of type batch, and not in `job_names`. Its id is the parent's with a number
-that is never used twice. Stopping or deleting the parent does so to its runs.
+A run is a batch Job that has a `parent` and is not in `job_names`. Its id is the parent's id plus a
+number that is never reused. Stopping or deleting the parent also stops or deletes its runs.
 """
 
 from __future__ import annotations
@@ -35,8 +36,10 @@ from cube.statemachine.handlers.tasks import want
 
 
 def follow(draft: Draft, before: Job | None, job: Job) -> Job:
-    """`job`, about to replace `before`, counts from now on where its schedule is a new one or it was
-    not running by it: what would have been due until now is nobody's."""
+    """Return `job` with its schedule counting from now if it is new, changed or was stopped.
+
+    `before` is the job being replaced. Due times that have already passed get no run.
+    """
     if job.spec.type is not JobType.CRON:
         return job
     cron = job.cron or CronState(after_ms=draft.now_ms)
@@ -50,11 +53,11 @@ def _timing(job: Job) -> tuple[str, str]:
     return ("", "") if spec is None else (spec.schedule, spec.timezone)
 
 
-# Beginning
+# Starting runs
 
 
 def trigger(draft: Draft, body: c.TriggerJob) -> Outcome:
-    """One more run of the job, from now; its schedule is what it was."""
+    """Start an extra run of the cron job now, without changing its schedule."""
     job = draft.job_named(body.job)
     if job is None:
         return Rejected(RejectReason.NOT_FOUND, f"there is no job {body.job}")
@@ -64,16 +67,16 @@ def trigger(draft: Draft, body: c.TriggerJob) -> Outcome:
         )
     if job.stopped:
         return Rejected(RejectReason.REFUSED, f"job {job.name} is stopped: cube start {job.name}")
-    cron = _with_room(draft, job, job.cron)
+    cron = _prune_for_next_run(draft, job, job.cron)
     refusal = overlap_refusal(cron, job.spec.cron.overlap)
     if refusal:
         return Rejected(RejectReason.REFUSED, f"{job.name}: {refusal}")
-    run = _begin(draft, job, cron, draft.now_ms, by_hand=True)
+    run = _start_run(draft, job, cron, draft.now_ms, by_hand=True)
     return RunStarted(run.job_id, job.name, run.run)
 
 
 def overlap_refusal(cron: CronState, overlap: Overlap) -> str:
-    """Why no run may begin now; empty: one may."""
+    """Return why no run may start now, or an empty string if a run may start."""
     active = cron.active
     if active and overlap is Overlap.FORBID:
         return f"run {active[0].run} has not ended, and overlap is forbid"
@@ -83,7 +86,7 @@ def overlap_refusal(cron: CronState, overlap: Overlap) -> str:
 
 
 def step(draft: Draft, body: c.RunStep) -> None:
-    """What the leader found due is done, unless the job has changed or it has been done already."""
+    """Start or skip a run that is due, unless the job changed or the time was already handled."""
     job = draft.job(body.job_id)
     if (
         job is None
@@ -97,11 +100,11 @@ def step(draft: Draft, body: c.RunStep) -> None:
     ):
         return
     cron = msgspec.structs.replace(job.cron, after_ms=body.scheduled_at_ms)
-    cron = _with_room(draft, job, cron)
-    refusal = overlap_refusal(cron, job.spec.cron.overlap) or _room_refusal(draft, job)
+    cron = _prune_for_next_run(draft, job, cron)
+    refusal = overlap_refusal(cron, job.spec.cron.overlap) or _size_limit_refusal(draft, job)
     refusal = refusal or apps.revoked(draft, job.spec)
     if refusal or not body.starts:
-        cron = _noted(
+        cron = _with_history_entry(
             cron, job.version, RunStatus.SKIPPED, body.scheduled_at_ms, body.missed + 1, refusal
         )
         _put(draft, job, cron, "run_skipped")
@@ -110,22 +113,24 @@ def step(draft: Draft, body: c.RunStep) -> None:
         message = (
             "nobody led when they were due" if body.missed > 1 else "nobody led when it was due"
         )
-        cron = _noted(cron, job.version, RunStatus.MISSED, body.missed_at_ms, body.missed, message)
-    _begin(draft, job, cron, body.scheduled_at_ms, by_hand=False)
+        cron = _with_history_entry(
+            cron, job.version, RunStatus.MISSED, body.missed_at_ms, body.missed, message
+        )
+    _start_run(draft, job, cron, body.scheduled_at_ms, by_hand=False)
 
 
-def _with_room(draft: Draft, job: Job, cron: CronState) -> CronState:
-    """Without the oldest finished runs, as far as the next one needs their room: see _room_refusal."""
+def _prune_for_next_run(draft: Draft, job: Job, cron: CronState) -> CronState:
+    """Delete the oldest finished runs until the next run's spec fits within the size limit."""
     for run in [run for run in cron.runs if run.job_id and not run.active]:
-        if not _room_refusal(draft, job):
+        if not _size_limit_refusal(draft, job):
             break
         cron = msgspec.structs.replace(cron, runs=tuple(one for one in cron.runs if one != run))
         forget(draft, run.job_id)
     return cron
 
 
-def _room_refusal(draft: Draft, job: Job) -> str:
-    """Why the specs of all jobs have no room for one more run's; empty: they have."""
+def _size_limit_refusal(draft: Draft, job: Job) -> str:
+    """Return why another run would exceed the total spec size limit, or an empty string."""
     limit = draft.specs_bytes_max
     if not limit or draft.specs_bytes + specs.size_of(job.spec) <= limit:
         return ""
@@ -147,13 +152,15 @@ def _version_of_run(draft: Draft, job: Job, spec: JobSpec) -> JobVersion:
     )
 
 
-def _begin(draft: Draft, job: Job, cron: CronState, scheduled_at_ms: int, *, by_hand: bool) -> Run:
-    """The job has one more run, from its newest spec. With overlap = replace, the others stop."""
+def _start_run(
+    draft: Draft, job: Job, cron: CronState, scheduled_at_ms: int, *, by_hand: bool
+) -> Run:
+    """Start a run from the job's newest spec. With overlap = replace, stop the other runs."""
     assert job.spec.cron is not None
     if job.spec.cron.overlap is Overlap.REPLACE:
         cron = _stop_active(draft, cron, "a younger run replaced it", StopReason.RUN_REPLACED)
     number = cron.next_run
-    while draft.job(run_id(job.id, number)) is not None:  # never, as long as ids are not used twice
+    while draft.job(run_id(job.id, number)) is not None:  # never true as long as ids are not reused
         number += 1
     late_ms = draft.now_ms - scheduled_at_ms
     late = f"began {format_duration(late_ms // 1000 * 1000)} after it was due"
@@ -182,10 +189,10 @@ def _begin(draft: Draft, job: Job, cron: CronState, scheduled_at_ms: int, *, by_
     return run
 
 
-def _noted(
+def _with_history_entry(
     cron: CronState, version: int, status: RunStatus, at_ms: int, count: int, message: str
 ) -> CronState:
-    """Due times without a run are in the history; those in a row share an entry."""
+    """Record skipped or missed due times in the history. Consecutive ones share an entry."""
     last = cron.runs[-1] if cron.runs else None
     runs = cron.runs
     if last is not None and last.status is status:
@@ -200,11 +207,11 @@ def _noted(
     return msgspec.structs.replace(cron, runs=(*runs, note))
 
 
-# Ending
+# Ending runs
 
 
 def stop_all(draft: Draft, job: Job) -> Job:
-    """`job`, about to be stored, has no run that is meant to go on."""
+    """Stop all active runs, and return the updated job for the caller to store."""
     if job.cron is None:
         return job
     cron = _stop_active(draft, job.cron, "the job was stopped", StopReason.JOB_STOPPED)
@@ -217,14 +224,14 @@ def _stop_active(draft: Draft, cron: CronState, message: str, reason: str) -> Cr
         if run.status is RunStatus.RUNNING:
             child = draft.job(run.job_id)
             if child is not None:
-                _rest(draft, child, "run_stopping", reason)
+                _stop_run(draft, child, "run_stopping", reason)
             run = msgspec.structs.replace(run, status=RunStatus.STOPPED, message=message)
         runs.append(run)
     return msgspec.structs.replace(cron, runs=tuple(runs))
 
 
-def _rest(draft: Draft, child: Job, kind: str, reason: str) -> None:
-    """Nothing of the run is meant to run. What has ended stays what it was; a lost task may be back."""
+def _stop_run(draft: Draft, child: Job, kind: str, reason: str) -> None:
+    """Stop the run's unfinished tasks, including lost ones because they may come back."""
     draft.put_job(msgspec.structs.replace(child, stopped=True), kind)
     for task in draft.tasks_of_job(child.id):
         if not task.ended or task.state is TaskState.LOST:
@@ -232,13 +239,13 @@ def _rest(draft: Draft, child: Job, kind: str, reason: str) -> None:
 
 
 def end(draft: Draft, body: c.RunEnd) -> None:
-    """The run is in the history with what came of it, and the oldest beyond RUNS_KEPT is gone."""
+    """Record the run's result in the history, and delete old runs beyond RUNS_KEPT."""
     child = draft.job(body.job_id)
     parent = None if child is None else draft.job(child.parent)
     if child is None or parent is None or parent.cron is None:
         return
     if body.status not in (RunStatus.COMPLETED, RunStatus.FAILED):
-        return  # no end: another would be a run that is over and not
+        return  # Any other status would leave the run both finished and active.
     if any(not task.ended for task in draft.tasks_of_job(child.id)):
         return
     runs = list(parent.cron.runs)
@@ -255,32 +262,38 @@ def end(draft: Draft, body: c.RunEnd) -> None:
                 failed=body.failed,
                 message="; ".join(part for part in (run.message, message) if part),
             )
-            _rest(draft, child, f"run_{status}", StopReason.RUN_OVER)
+            _stop_run(draft, child, f"run_{status}", StopReason.RUN_OVER)
             cron = msgspec.structs.replace(parent.cron, runs=tuple(runs))
             _put(draft, parent, cron, "")
             return
 
 
 def _put(draft: Draft, job: Job, cron: CronState, kind: str) -> None:
-    """Stored, with no more history than is kept."""
-    gone = _surplus(cron)
-    cron = msgspec.structs.replace(cron, runs=tuple([run for run in cron.runs if run not in gone]))
+    """Store the job with the given cron state, after trimming its run history."""
+    surplus = _surplus(cron)
+    cron = msgspec.structs.replace(
+        cron, runs=tuple([run for run in cron.runs if run not in surplus])
+    )
     draft.put_job(msgspec.structs.replace(job, cron=cron), kind)
-    for run in gone:
+    for run in surplus:
         forget(draft, run.job_id)
 
 
 def _surplus(cron: CronState) -> list[Run]:
-    """What finished before the newest RUNS_KEPT finished runs, and as many entries without a run."""
-    over = [run for run in cron.runs if not run.active]
-    runs = [at for at, run in enumerate(over) if run.job_id]
+    """Return the history entries to drop.
+
+    The newest RUNS_KEPT finished runs are kept, and at most as many entries for due times without a
+    run.
+    """
+    finished = [run for run in cron.runs if not run.active]
+    runs = [at for at, run in enumerate(finished) if run.job_id]
     first = runs[-RUNS_KEPT] if len(runs) > RUNS_KEPT else 0
-    notes = [run for run in over[first:] if not run.job_id]
-    return over[:first] + notes[:-RUNS_KEPT]
+    notes = [run for run in finished[first:] if not run.job_id]
+    return finished[:first] + notes[:-RUNS_KEPT]
 
 
 def forget(draft: Draft, job_id: JobId) -> None:
-    """No record is left of the run, but of tasks whose node has not said that they are gone."""
+    """Delete the run. Its task records remain until their nodes confirm the removal."""
     child = draft.job(job_id)
     if child is not None:
         draft.put_job(msgspec.structs.replace(child, deleted=True, stopped=True), "")
@@ -288,13 +301,13 @@ def forget(draft: Draft, job_id: JobId) -> None:
 
 
 def forget_all(draft: Draft, job: Job) -> None:
-    """The runs of a job that is deleted."""
+    """Delete all runs of a deleted job."""
     for run in () if job.cron is None else job.cron.runs:
         forget(draft, run.job_id)
 
 
 def remove_tasks(draft: Draft, job: Job) -> None:
-    """Of a deleted job: what it left is removed from the nodes, and forgotten as they say so."""
+    """Mark a deleted job's tasks for removal, and drop those that their nodes have released."""
     for task in draft.tasks_of_job(job.id):
         if task.released:
             draft.drop_task(task)

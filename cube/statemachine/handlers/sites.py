@@ -1,4 +1,4 @@
-"""Who has a site: a host name, perhaps with a path, leads to one job."""
+"""Check that each site (a host name with an optional path) routes to only one job."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from cube.statemachine.handlers.deployments import last_stable
 
 
 def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
-    """Why the job cannot have a site that it did not have before: another job has it, running or not."""
+    """Return a rejection if a site that the job adds belongs to another job, running or not."""
     wanted = sites_of(spec)
-    mine = draft.job_named(spec.name)
-    new = wanted.keys() - (sites_of(mine.spec).keys() if mine is not None else frozenset())
+    own_job = draft.job_named(spec.name)
+    new = wanted.keys() - (sites_of(own_job.spec).keys() if own_job is not None else frozenset())
     if not new:
         return None
     for job in draft.jobs_in_order():
-        if mine is not None and job.id == mine.id:
+        if own_job is not None and job.id == own_job.id:
             continue
         for site in sorted(new & sites_of(job.spec).keys()):
             return Rejected(
@@ -33,7 +33,7 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
         return None
     for site in sorted(new):
         if is_granted(draft, spec.name, NameKind.SITE.of(str(site))):
-            continue  # an operator has given it
+            continue  # an operator has granted this site
         owner = _owner(draft, site.host)
         if owner is not None and owner.name != spec.name:
             return Rejected(
@@ -49,13 +49,13 @@ def _owner(draft: Draft, host: str) -> Job | None:
     users = [
         (bool(site.path), job.created_at_ms, job.id, job)
         for job in draft.jobs_in_order()
-        for site in _held(job)
+        for site in _held_sites(job)
         if site.host == host
     ]
     return min(users, key=lambda user: user[:3])[3] if users else None
 
 
-def _held(job: Job) -> set[SiteName]:
+def _held_sites(job: Job) -> set[SiteName]:
     """Return the job's sites, including those that an automatic rollback would bring back."""
     stable = job.entry_of(last_stable(job))
     return {*sites_of(job.spec), *(() if stable is None else sites_of(stable.spec))}

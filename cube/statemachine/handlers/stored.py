@@ -1,8 +1,9 @@
-"""Secrets and configs: kept in versions, and which of them each version of a job has.
+"""Store versions of secrets and configs, and track which ones each job version uses.
 
-`JobVersion.uses` says so: key → version, 0 for what is looked up when it is needed (a registry's
-login, and all that a cron job names: its runs have versions of their own). A version of a job goes on
-with what it has, whatever comes later; going back to it goes back to that.
+`JobVersion.uses` maps each key to a version. Version 0 means that the value is looked up when
+needed. This applies to registry logins and to everything that a cron job names, because its runs
+record their own versions. A job version keeps its values whatever is stored later, so a rollback
+restores them too.
 """
 
 from __future__ import annotations
@@ -17,10 +18,10 @@ from cube.model.levels import KEPT_DATA
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason, StoredAccepted
 from cube.model.security.apps import NameKind
 from cube.model.storage.stored_values import (
-    BY_HAND,
     FINGERPRINT_BYTES,
     FROM_FILES,
     JOBS_MAX_EACH,
+    MANUAL,
     NAME_ACCEPTED,
     NAMES_MAX,
     SEALED_BYTES_MAX,
@@ -40,16 +41,16 @@ from cube.statemachine.handlers import deployments, rotation
 from cube.statemachine.handlers.apps import is_withheld, shown_job
 from cube.statemachine.handlers.volumes import follow_spec
 
-NAMED_MAX = 5  # jobs named in a sentence
-LISTED_MAX = 20  # jobs listed in an outcome
+MESSAGE_NAMES_MAX = 5  # maximum number of names listed in a message
+LISTED_MAX = 20  # maximum number of jobs listed in an outcome
 _ROLLED = (JobType.SERVICE, JobType.SYSTEM)
 
 
-# What jobs use
+# Use by jobs
 
 
 def uses_of(draft: Draft, spec: JobSpec) -> dict[str, int]:
-    """What a version of a job with this spec has when it begins now: all of it is there."""
+    """Return the secret and config versions that a new job version with this spec would use."""
     uses: dict[str, int] = {}
     for ref, is_in_tasks in refs_of(spec).items():
         stored = draft.stored(ref.key)
@@ -59,12 +60,16 @@ def uses_of(draft: Draft, spec: JobSpec) -> dict[str, int]:
 
 
 def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
-    """Why no version of a job can have this spec now, as far as it is about secrets and configs."""
+    """Return a rejection if a secret or config in the spec is missing or used by too many jobs."""
     refs = list(refs_of(spec))
     missing = [ref for ref in refs if draft.stored(ref.key) is None]
     if missing:
-        what = ", ".join(f"no {ref}" for ref in missing[:NAMED_MAX])
-        more = f" (and {len(missing) - NAMED_MAX} more)" if len(missing) > NAMED_MAX else ""
+        what = ", ".join(f"no {ref}" for ref in missing[:MESSAGE_NAMES_MAX])
+        more = (
+            f" (and {len(missing) - MESSAGE_NAMES_MAX} more)"
+            if len(missing) > MESSAGE_NAMES_MAX
+            else ""
+        )
         first = missing[0]
         return Rejected(
             RejectReason.REFUSED,
@@ -80,7 +85,7 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
 
 
 def lost(draft: Draft, uses: dict[str, int]) -> str:
-    """What of it was removed; empty: nothing."""
+    """Describe the first used secret or config that was removed, or return an empty string."""
     for key, version in sorted(uses.items()):
         stored = draft.stored(key)
         if stored is None or (version and stored.at(version) is None):
@@ -92,31 +97,41 @@ def lost(draft: Draft, uses: dict[str, int]) -> str:
 
 
 def store(draft: Draft, body: c.StoreVersion) -> Outcome:
-    """The value is the newest version, and services whose tasks are started with it have a new version
-    too, with a deployment that says so; but for `except_job`. The same value again changes nothing."""
-    wrong = _wrong(body)
-    if wrong:
-        return Rejected(RejectReason.INVALID, wrong)
+    """Store the value as the newest version, and redeploy the services that use it.
+
+    Each such service, except `except_job`, gets a new job version and a deployment that gives the
+    reason. Storing the same value again changes nothing.
+    """
+    error = _validation_error(body)
+    if error:
+        return Rejected(RejectReason.INVALID, error)
     ref = StoredRef(body.kind, body.name)
-    known = draft.stored(ref.key)
-    present = 0 if known is None else known.newest.version
-    if body.expected_version is not None and body.expected_version != present:
-        at = f"is at version {present}" if present else "does not exist"
-        wanted = f", not {body.expected_version}" if body.expected_version and present else ""
+    existing = draft.stored(ref.key)
+    current_version = 0 if existing is None else existing.newest.version
+    if body.expected_version is not None and body.expected_version != current_version:
+        at = f"is at version {current_version}" if current_version else "does not exist"
+        wanted = (
+            f", not {body.expected_version}" if body.expected_version and current_version else ""
+        )
         return Rejected(RejectReason.CONFLICT, f"{ref} {at}{wanted}")
-    origin = "" if draft.level < KEPT_DATA else FROM_FILES if body.except_job else BY_HAND
-    if known is not None and _is_same(known.newest, body):
-        if origin == FROM_FILES != known.newest.origin:  # the job's files have caught up
-            newest = msgspec.structs.replace(known.newest, origin=origin)
+    origin = "" if draft.level < KEPT_DATA else FROM_FILES if body.except_job else MANUAL
+    if existing is not None and _is_same(existing.newest, body):
+        # The job's files now contain the value that was set manually.
+        if origin == FROM_FILES != existing.newest.origin:
+            newest = msgspec.structs.replace(existing.newest, origin=origin)
             draft.put_stored(
-                msgspec.structs.replace(known, versions=(*known.versions[:-1], newest))
+                msgspec.structs.replace(existing, versions=(*existing.versions[:-1], newest))
             )
-        return StoredAccepted(body.kind, body.name, present, changed=False)
-    if body.kind is StoredKind.SECRET and not rotation.is_sealed_well(draft.trust, body.data):
+        return StoredAccepted(body.kind, body.name, current_version, changed=False)
+    if body.kind is StoredKind.SECRET and not rotation.is_sealed_with_valid_key(
+        draft.trust, body.data
+    ):
         return Rejected(RejectReason.REFUSED, rotation.OLD_SEAL)
-    using = draft.jobs_using(ref.key)
+    jobs_using = draft.jobs_using(ref.key)
     version = StoredVersion(
-        version=present + 1 if known is not None else _last_remembered(using, ref.key) + 1,
+        version=current_version + 1
+        if existing is not None
+        else _highest_used_version(jobs_using, ref.key) + 1,
         data=body.data,
         fingerprint=body.fingerprint,
         size_bytes=body.size_bytes,
@@ -124,20 +139,20 @@ def store(draft: Draft, body: c.StoreVersion) -> Outcome:
         actor=draft.actor,
         origin=origin,
     )
-    after = _with_version(draft, ref, known, version, using)
-    over = _over_limits(draft, known, after)
+    after = _with_version(draft, ref, existing, version, jobs_using)
+    over = _over_limits(draft, existing, after)
     if over:
         return Rejected(RejectReason.LIMIT, over)
     draft.put_stored(after)
     _announce(draft, ref, "set", version.version)
-    others = [job for job in using if job.name != body.except_job]
+    others = [job for job in jobs_using if job.name != body.except_job]
     rolled = _roll(draft, ref, version.version, others)
     return StoredAccepted(
         body.kind, body.name, version.version, True, tuple(rolled[:LISTED_MAX]), len(rolled)
     )
 
 
-def _wrong(body: c.StoreVersion) -> str:
+def _validation_error(body: c.StoreVersion) -> str:
     is_secret = body.kind is StoredKind.SECRET
     if not is_name(body.kind, body.name):
         return f"the name of a {body.kind.value} has {NAME_ACCEPTED}"
@@ -153,13 +168,18 @@ def _wrong(body: c.StoreVersion) -> str:
 
 
 def _is_same(newest: StoredVersion, body: c.StoreVersion) -> bool:
-    if body.kind is StoredKind.SECRET:  # sealed anew each time
+    # The ciphertext differs each time a secret is sealed, so compare fingerprints.
+    if body.kind is StoredKind.SECRET:
         return body.fingerprint in (newest.fingerprint, newest.former_fingerprint)
     return newest.data == body.data
 
 
-def _last_remembered(using: list[Job], key: str) -> int:
-    """A version of a job that remembers one of before must not take another value for it."""
+def _highest_used_version(using: list[Job], key: str) -> int:
+    """Return the highest version of the secret or config that any job version refers to.
+
+    Numbering continues from there, so that an old job version never gets a different value by
+    mistake.
+    """
     numbers = [entry.uses.get(key, 0) for job in using for entry in job.versions]
     return max(numbers, default=0)
 
@@ -167,22 +187,22 @@ def _last_remembered(using: list[Job], key: str) -> int:
 def _with_version(
     draft: Draft,
     ref: StoredRef,
-    known: Stored | None,
+    existing: Stored | None,
     version: StoredVersion,
     using: list[Job],
 ) -> Stored:
-    """With it, and without those of before that are neither recent nor any job's."""
-    if known is None:
+    """Return the record with the new version added and old, unused versions dropped."""
+    if existing is None:
         return Stored(kind=ref.kind, name=ref.name, versions=(version,), created_at_ms=draft.now_ms)
-    recent = known.versions[1 - VERSIONS_KEPT :]
+    recent = existing.versions[1 - VERSIONS_KEPT :]
     used = {entry.uses.get(ref.key, 0) for job in using for entry in job.versions}
-    older = [one for one in known.versions[: 1 - VERSIONS_KEPT] if one.version in used]
-    return msgspec.structs.replace(known, versions=(*older, *recent, version))
+    older = [one for one in existing.versions[: 1 - VERSIONS_KEPT] if one.version in used]
+    return msgspec.structs.replace(existing, versions=(*older, *recent, version))
 
 
-def _over_limits(draft: Draft, known: Stored | None, after: Stored) -> str:
+def _over_limits(draft: Draft, existing: Stored | None, after: Stored) -> str:
     others = [one for one in draft.every_stored() if one.ref != after.ref]
-    if known is None and sum(one.kind is after.kind for one in others) >= NAMES_MAX:
+    if existing is None and sum(one.kind is after.kind for one in others) >= NAMES_MAX:
         return f"the cluster has {NAMES_MAX} {after.kind.value}s, its limit"
     total = sum(one.size_bytes for one in others) + after.size_bytes
     if total > STORE_BYTES_MAX:
@@ -191,7 +211,7 @@ def _over_limits(draft: Draft, known: Stored | None, after: Stored) -> str:
 
 
 def _roll(draft: Draft, ref: StoredRef, version: int, using: list[Job]) -> list[str]:
-    """The names of the jobs that have a new version because of it, sorted."""
+    """Redeploy the services that use the changed value, and return their sorted names."""
     jobs = [
         job
         for job in using
@@ -208,7 +228,7 @@ def _roll(draft: Draft, ref: StoredRef, version: int, using: list[Job]) -> list[
         uses = {**newest.uses, ref.key: version}
         wanted = msgspec.structs.replace(newest, uses=uses, actor=draft.actor, reason=reason)
         after = deployments.add_version(draft, job, wanted)
-        # A new password must not bring a new image with it.
+        # Changing a secret must not also change the image.
         entry = msgspec.structs.replace(
             after.versions[-1], digests={**after.versions[-1].digests, **newest.digests}
         )
@@ -222,24 +242,28 @@ def _roll(draft: Draft, ref: StoredRef, version: int, using: list[Job]) -> list[
 
 
 def remove(draft: Draft, body: c.RemoveStored) -> Outcome:
-    """Nothing is kept of it. Refused while a job needs it, or would when it goes back."""
+    """Remove all versions of a secret or config, unless a job or its rollback needs it."""
     ref = StoredRef(body.kind, body.name)
-    known = draft.stored(ref.key)
-    if known is None:
+    existing = draft.stored(ref.key)
+    if existing is None:
         return Rejected(RejectReason.NOT_FOUND, f"there is no {ref}")
     users = sorted({shown_job(draft, name) for name in users_of(draft, ref.key)})
     if users:
         return Rejected(
             RejectReason.REFUSED,
-            f"{ref} is used by {listed(users, NAMED_MAX)}; run them without it first, or remove them",
+            f"{ref} is used by {listed(users, MESSAGE_NAMES_MAX)}; run them without it first, or remove them",
         )
     draft.drop_stored(ref.key)
-    _announce(draft, ref, "removed", known.newest.version)
+    _announce(draft, ref, "removed", existing.newest.version)
     return Done()
 
 
 def users_of(draft: Draft, key: str) -> list[str]:
-    """The jobs that need it, sorted: what they run with, want, or would go back to."""
+    """Return the sorted names of the jobs that need the secret or config.
+
+    A job needs it for its running tasks, its newest version or the version that it would roll back
+    to.
+    """
     return sorted({job.name for job in draft.jobs_using(key) if _needs(draft, job, key)})
 
 
@@ -261,23 +285,26 @@ def _announce(draft: Draft, ref: StoredRef, kind: str, version: int) -> None:
     draft.events.append(event(ref.name, kind, version))
 
 
-# Cube's own
+# Secrets that Cube manages itself
 
 
-def keep_own(draft: Draft, body: c.OwnSecret) -> Rejected | None:
-    """The secret has this value and no other: nobody goes back to an older one. None: done."""
+def store_managed_secret(draft: Draft, body: c.OwnSecret) -> Rejected | None:
+    """Store a secret that Cube manages itself, replacing all of its older versions.
+
+    Return None on success, otherwise the rejection.
+    """
     ref = StoredRef(StoredKind.SECRET, body.name)
-    known = draft.stored(ref.key)
-    if known is not None and known.is_users:
+    existing = draft.stored(ref.key)
+    if existing is not None and existing.is_user_provided:
         return Rejected(RejectReason.CONFLICT, f"{ref} was set by a user, and stays")
     if len(body.fingerprint) != FINGERPRINT_BYTES:
         return Rejected(RejectReason.INVALID, "no fingerprint of a secret")
     if not 0 < body.size_bytes < len(body.data) <= SEALED_BYTES_MAX:
         return Rejected(RejectReason.INVALID, "a secret that is not sealed")
-    if not rotation.is_sealed_well(draft.trust, body.data):
+    if not rotation.is_sealed_with_valid_key(draft.trust, body.data):
         return Rejected(RejectReason.REFUSED, rotation.OLD_SEAL)
     version = StoredVersion(
-        version=1 if known is None else known.newest.version + 1,
+        version=1 if existing is None else existing.newest.version + 1,
         data=body.data,
         fingerprint=body.fingerprint,
         size_bytes=body.size_bytes,
@@ -285,9 +312,9 @@ def keep_own(draft: Draft, body: c.OwnSecret) -> Rejected | None:
         actor="cube",
         is_ordered=True,
     )
-    created_at_ms = draft.now_ms if known is None else known.created_at_ms
+    created_at_ms = draft.now_ms if existing is None else existing.created_at_ms
     after = Stored(kind=ref.kind, name=ref.name, versions=(version,), created_at_ms=created_at_ms)
-    over = _over_limits(draft, known, after)
+    over = _over_limits(draft, existing, after)
     if over:
         return Rejected(RejectReason.LIMIT, over)
     draft.put_stored(after)

@@ -1,8 +1,8 @@
-"""What nodes report of their tasks, and what the manager wants of single ones.
+"""Handlers for the task reports that nodes send and for commands on single tasks.
 
-No unfinished task is ever on a node that is down: one that is reported there makes the node suspect, and
-the leader can declare it down again. A task's `fence` is the index of the entry that placed it, so later
-tasks of a slot have greater ones.
+A node that is down never has an unfinished task. If it reports one, the node becomes suspect, and
+the leader can declare it down again. A task's `fence` is the index of the log entry that placed it,
+so later tasks of a slot have higher fences.
 """
 
 from __future__ import annotations
@@ -32,15 +32,17 @@ from cube.statemachine.actors import named
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import images
 
-_NUMBER_MAX = 1 << 62  # what a message of the log can hold is more
+_NUMBER_MAX = 1 << 62  # safely below the largest integer that a log entry can hold
 _ENDED_LATE = {
     StopReason.REPLACED.value: "its node is back; another task had replaced it meanwhile"
 }
 
 
 def want(draft: Draft, task: Task, desired: Desired, reason: str) -> bool:
-    """The task is wanted to be no more than `desired`. False when that changed nothing: it was so
-    already, or the task is over and gone."""
+    """Advance the task's desired state to `desired`, and return True if that changed it.
+
+    Nothing changes if the desired state is already that far along or the task has been released.
+    """
     further_desired = further(task.desired, desired)
     if further_desired is task.desired or task.released:
         return False
@@ -50,8 +52,8 @@ def want(draft: Draft, task: Task, desired: Desired, reason: str) -> bool:
     return True
 
 
-def by_hand(draft: Draft, body: c.RestartTask | c.StopTask | c.NoteExec) -> Outcome:
-    """What people do to single tasks."""
+def handle_user_command(draft: Draft, body: c.RestartTask | c.StopTask | c.NoteExec) -> Outcome:
+    """Dispatch a user's command on a single task to its handler."""
     match body:
         case c.RestartTask():
             return restart(draft, body)
@@ -69,8 +71,10 @@ def stop(draft: Draft, body: c.StopTask) -> Outcome:
 
 
 def restart(draft: Draft, body: c.RestartTask) -> Outcome:
-    """The attempt that runs ends, and another follows; the task's node sees to it. One that is on its
-    way already stays on its way."""
+    """Tell the task's node to stop the current attempt and start a new one.
+
+    A restart that is already in progress is not repeated.
+    """
     task = draft.task(body.task_id)
     if task is None:
         return Rejected(RejectReason.NOT_FOUND, f"there is no task {body.task_id}")
@@ -91,8 +95,8 @@ def restart(draft: Draft, body: c.RestartTask) -> Outcome:
 
 
 def note_exec(draft: Draft, body: c.NoteExec) -> Outcome:
-    """Everybody can see it: as an event, and in the task's own history if it is still known."""
-    words = (
+    """Record an exec as an event, and in the task's history if the task still exists."""
+    fields = (
         draft.actor,
         body.role,
         body.name,
@@ -104,7 +108,7 @@ def note_exec(draft: Draft, body: c.NoteExec) -> Outcome:
     )
     numbers = (body.arguments, body.more, body.attempt, body.begun_at_ms)
     if not (
-        all(is_one_line(word, CALLER_CHARS_MAX) for word in words)
+        all(is_one_line(field, CALLER_CHARS_MAX) for field in fields)
         and is_one_line(body.program, PROGRAM_CHARS_MAX)
         and all(0 <= number < _NUMBER_MAX for number in numbers)
     ):
@@ -140,21 +144,21 @@ def note_exec(draft: Draft, body: c.NoteExec) -> Outcome:
 
 
 def exec_message(body: c.NoteExec, actor: str) -> str:
-    """A sentence for people."""
+    """Return a human-readable description of the exec."""
     more = f"{body.more} more command{'' if body.more == 1 else 's'}"
     if not body.program:
         return f"{more} ran beside it, which were only counted"
-    told = named(actor, body.role, body.name)
+    message = named(actor, body.role, body.name)
     count = "no" if body.arguments == 0 else str(body.arguments)
-    told += f" ran {body.program} with {count} argument{'' if body.arguments == 1 else 's'}"
-    told += " on a terminal" if body.tty else ""
-    told += f", from {body.remote}" if body.remote else ""
-    told += f" through {body.through}" if body.through else ""
-    return told + (f"; {more} before were only counted" if body.more else "")
+    message += f" ran {body.program} with {count} argument{'' if body.arguments == 1 else 's'}"
+    message += " on a terminal" if body.tty else ""
+    message += f", from {body.remote}" if body.remote else ""
+    message += f" through {body.through}" if body.through else ""
+    return message + (f"; {more} before were only counted" if body.more else "")
 
 
 def lose(draft: Draft, task: Task, reason: str) -> None:
-    """Its node is down: it has ended for everybody but that node. Its room there stays taken."""
+    """Mark the task as lost because its node is down. Its resources stay reserved."""
     draft.put_task(
         enter(draft, task, TaskState.LOST, reason=reason, message="its node is down"), "state"
     )
@@ -163,7 +167,7 @@ def lose(draft: Draft, task: Task, reason: str) -> None:
 def enter(
     draft: Draft, task: Task, state: TaskState, *, reason: str, message: str, attempt: int = 0
 ) -> Task:
-    """The task in `state` (and `attempt`, when given), with the change in its history."""
+    """Return the task in `state` (and `attempt`, if given), with the change in its history."""
     attempt = attempt or task.attempt
     entry = HistoryEntry(state, draft.now_ms, attempt, reason, message)
     return msgspec.structs.replace(
@@ -180,23 +184,26 @@ def enter(
 
 
 def _started_at_ms(draft: Draft, task: Task, state: TaskState, attempt: int) -> int:
-    kept = task.started_at_ms if attempt == task.attempt else 0
-    return kept or (draft.now_ms if state is TaskState.RUNNING else 0)
+    started_at_ms = task.started_at_ms if attempt == task.attempt else 0
+    return started_at_ms or (draft.now_ms if state is TaskState.RUNNING else 0)
 
 
 def report(draft: Draft, body: c.ReportTasks) -> Outcome:
-    """The tasks are what their node says, as far as the transition table allows."""
+    """Apply a node's task reports, as far as the state transition table allows."""
     changed = False
     for item in body.reports:
         task = draft.task(item.task_id)
         if task is not None and task.node_id == body.node_id and not task.released:
-            changed = _take(draft, task, item) or changed
+            changed = _apply_report(draft, task, item) or changed
     return Done(changed=changed)
 
 
 def _revive(draft: Draft, node_id: NodeId) -> None:
-    """A node that is down and runs a task is not down. What it is, the leader will judge; but only
-    of a node that is not down already can it say that it is, and so lose the task once more."""
+    """Mark a down node as suspect, because it has reported a running task.
+
+    The leader then decides the node's real status. It can only declare the node down, and the task
+    lost again, if the node is not already down.
+    """
     node = draft.node(node_id)
     if node is not None and node.status in (NodeStatus.DOWN, NodeStatus.LEFT):
         draft.put_node(
@@ -210,12 +217,12 @@ def _revive(draft: Draft, node_id: NodeId) -> None:
         )
 
 
-def _take(draft: Draft, task: Task, item: c.TaskReport) -> bool:
+def _apply_report(draft: Draft, task: Task, item: c.TaskReport) -> bool:
     moved = (item.state, item.attempt) != (task.state, task.attempt)
     if moved and (
-        item.state is TaskState.LOST  # not for a node to say
+        item.state is TaskState.LOST  # only the leader marks tasks as lost
         or not may_move(task.state, task.attempt, item.state, item.attempt)
-        or _overtaken(task, item)
+        or _revives_replaced_task(task, item)
     ):
         return False
     message = item.message[:MESSAGE_CHARS_MAX]
@@ -224,7 +231,7 @@ def _take(draft: Draft, task: Task, item: c.TaskReport) -> bool:
         if item.state not in ENDED:
             _revive(draft, task.node_id)
         elif task.desired is not Desired.RUN and reason in ("", task.reason):
-            # The node has no other reason than the one it read here: that the task was lost.
+            # The node only repeats the reason that it read from the state: that the task was lost.
             reason = task.desired_reason
             message = _ENDED_LATE.get(reason, "ended when its node was back")
     after = task
@@ -249,15 +256,18 @@ def _take(draft: Draft, task: Task, item: c.TaskReport) -> bool:
         after = msgspec.structs.replace(after, released=True)
     if after == task:
         return False
-    draft.put_task(after, _kind(task, after))
+    draft.put_task(after, _event_kind(task, after))
     if after.image_digest != task.image_digest:
         images.record(draft, after)
     return True
 
 
 def _health(draft: Draft, task: Task, item: c.TaskReport) -> Health:
-    """Whether it has checks is the manager's word, how they go the node's; of a group without any, the
-    image's own check counts, if it has one."""
+    """Return the task's health after the report.
+
+    The manager decides whether a task has checks, and the node reports their results. For a group
+    without checks, the image's own health check applies, if there is one.
+    """
     if item.image_checked:
         job = draft.job(task.job_id)
         group = None if job is None else job.group_of(task)
@@ -265,14 +275,14 @@ def _health(draft: Draft, task: Task, item: c.TaskReport) -> Health:
     return task.health if Health.NONE in (task.health, item.health) else item.health
 
 
-def _overtaken(task: Task, item: c.TaskReport) -> bool:
-    """A lost task that was replaced meanwhile may only end."""
+def _revives_replaced_task(task: Task, item: c.TaskReport) -> bool:
+    """Return True if the report would revive a lost task that has since been replaced."""
     return (
         task.state is TaskState.LOST and task.desired is not Desired.RUN and item.state not in ENDED
     )
 
 
-def _kind(before: Task, after: Task) -> str:
+def _event_kind(before: Task, after: Task) -> str:
     if (before.state, before.attempt) != (after.state, after.attempt):
         return "state"
     if before.released != after.released:

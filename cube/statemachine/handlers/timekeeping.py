@@ -1,10 +1,10 @@
-"""Cluster time returns from the future, or has jumped there: CorrectTime.
+"""Handle CorrectTime, which repairs the state after cluster time has jumped ahead.
 
-Cluster time goes on with the newest stamp, so a clock that was hours ahead would leave it there. Here the
-state becomes what it would be had the clock been right: what was stamped since the jump moves back by as
-much as time does, in the same order and with the same distances; what is older stays. The jump is where
-the state's stamps have a gap of that length. Where they have none the clock was wrong from the beginning,
-and everything moves.
+Cluster time follows the newest timestamp, so a clock that was hours ahead would leave it in the
+future. This module rewrites the state as if the clock had been right. Timestamps since the jump
+move back as far as cluster time does, keeping their order and spacing; older ones stay. The jump is
+found as a gap of that length between timestamps. Without such a gap, the clock was wrong from the
+start and all timestamps move.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from cube.model.units import format_duration
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 
-# When something happened.
+# Fields that record when something happened.
 STAMPS: dict[type, tuple[str, ...]] = {
     CaRotation: ("begun_at_ms",),
     Deployment: ("created_at_ms", "status_at_ms", "clock_at_ms"),
@@ -52,14 +52,15 @@ STAMPS: dict[type, tuple[str, ...]] = {
     TokenRecord: ("created_at_ms",),
     Volume: ("created_at_ms",),
 }
-# When something is to happen, by cluster time. What a token's `expires_at_ms` says goes with its creation.
+# Fields that hold a deadline in cluster time. A token's `expires_at_ms` is not listed, because it
+# moves with the token's creation time.
 DUE: dict[type, tuple[str, ...]] = {
     Challenge: ("until_ms",),
     Node: ("drain_deadline_ms", "restarting_until_ms"),
     Run: ("scheduled_at_ms",),
     SiteCertificate: ("retry_at_ms",),
 }
-# Which fields have such values in them.
+# Fields whose nested values contain timestamps or deadlines.
 PARTS: dict[type, tuple[str, ...]] = {
     CronState: ("runs",),
     Job: ("versions", "deployments", "cron"),
@@ -73,56 +74,57 @@ _EXPIRING = (JoinTokenRecord, TokenRecord)
 
 
 def corrected(state: ClusterState, entry: c.Entry, body: c.CorrectTime) -> ClusterState:
-    """The state at the entry's time, also where that is behind it by more than a little."""
+    """Return the state at the entry's time, moving timestamps back if the state is far ahead."""
     ahead_ms = state.now_ms - entry.at_ms
     if body.term != entry.term or ahead_ms <= TIME_OFF_MS:
         passed = msgspec.structs.replace(state, now_ms=max(state.now_ms, entry.at_ms))
         return passed if body.term != entry.term else _resumed(passed, -body.ahead_ms)
-    back = _Back(state, ahead_ms)
-    moved_jobs = back.map(state.jobs)
+    shift = _TimeShift(state, ahead_ms)
+    moved_jobs = shift.map(state.jobs)
     jobs = moved_jobs.mutate()
     for job_id, job in moved_jobs.items():
         before = state.jobs[job_id].cron
         if job.cron is not None and before is not None:
             cron = _schedule(before, job.cron, entry.at_ms, is_decided=job_id in body.decided)
             jobs[job_id] = msgspec.structs.replace(job, cron=cron)
-    tasks, ids = back.map(state.tasks), state.tasks_by_job.mutate()
+    tasks, ids = shift.map(state.tasks), state.tasks_by_job.mutate()
     moved = {task.job_id for id_, task in tasks.items() if task is not state.tasks[id_]}
-    for job_id in moved:  # who has the same ids as before takes it that the tasks are the same, too
+    # Readers assume that an identical id collection means unchanged tasks, so make a new one.
+    for job_id in moved:
         ids[job_id] = state.tasks_by_job[job_id].again()
-    trust = back.of(state.trust)
-    removed = {node_id: back.time(at_ms) for node_id, at_ms in trust.removed_nodes.items()}
+    trust = shift.of(state.trust)
+    removed = {node_id: shift.time(at_ms) for node_id, at_ms in trust.removed_nodes.items()}
     return msgspec.structs.replace(
         state,
         now_ms=entry.at_ms,
-        rebalance_since_ms=back.time(state.rebalance_since_ms),
+        rebalance_since_ms=shift.time(state.rebalance_since_ms),
         trust=msgspec.structs.replace(trust, removed_nodes=removed),
-        nodes=back.map(state.nodes),
+        nodes=shift.map(state.nodes),
         jobs=jobs.finish(),
         tasks=tasks,
         tasks_by_job=ids.finish(),
-        volumes=immutables.Map((key, back.map(inner)) for key, inner in state.volumes.items()),
-        stored=back.map(state.stored),
-        certificates=back.map(state.certificates),
-        acme_challenges=back.map(state.acme_challenges),
-        repositories=back.map(state.repositories),
+        volumes=immutables.Map((key, shift.map(inner)) for key, inner in state.volumes.items()),
+        stored=shift.map(state.stored),
+        certificates=shift.map(state.certificates),
+        acme_challenges=shift.map(state.acme_challenges),
+        repositories=shift.map(state.repositories),
     )
 
 
 def has_deadlines(state: ClusterState) -> bool:
-    """A jump forward would end something before its time."""
+    """Return True if a forward jump in time would cut a drain, restart or deployment short."""
     return any(_deadlines(node) for node in state.nodes.values()) or any(
         job.deployments and job.deployments[-1].is_open for job in state.jobs.values()
     )
 
 
 def _deadlines(node: Node) -> dict[str, int]:
-    """Of its drain and its restart, as far as they are under way."""
+    """Return the node's active drain and restart deadlines, by field name."""
     return {name: at_ms for name in DUE[Node] if (at_ms := getattr(node, name))}
 
 
 def _resumed(state: ClusterState, after_ms: int) -> ClusterState:
-    """Rollouts, drains and restarts have as much time left as before."""
+    """Extend deployments, drains and restarts by `after_ms`, so that they lose no time."""
     if after_ms <= 0:
         return state
     nodes, jobs = state.nodes.mutate(), state.jobs.mutate()
@@ -148,8 +150,11 @@ def announce_correction(draft: Draft, body: c.CorrectTime) -> Outcome:
 
 
 def _schedule(before: CronState, after: CronState, now_ms: int, *, is_decided: bool) -> CronState:
-    """A schedule counts from now where it had counted from a later time, unless that is decided: what is
-    due once more then gets no second run."""
+    """Return a cron job's state after cluster time has moved back.
+
+    A schedule that was counting from a future time counts from now instead. If `is_decided` is
+    true, it keeps that time, so that a due time that comes around again gets no second run.
+    """
     if not is_decided and before.after_ms > now_ms:
         return msgspec.structs.replace(after, after_ms=now_ms)
     runs = [
@@ -161,14 +166,14 @@ def _schedule(before: CronState, after: CronState, now_ms: int, *, is_decided: b
     return msgspec.structs.replace(after, runs=tuple(runs))
 
 
-class _Back:
-    """Times later than the jump, moved back. Their order stays."""
+class _TimeShift:
+    """A helper that moves timestamps later than the clock jump back, preserving their order."""
 
     def __init__(self, state: ClusterState, ahead_ms: int) -> None:
         self._ahead_ms = ahead_ms
         stamps = {state.now_ms}
         for part in _parts(state):
-            _note_stamps(tuple(part), stamps)
+            _collect_timestamps(tuple(part), stamps)
         newest_first = sorted((at_ms for at_ms in stamps if at_ms <= state.now_ms), reverse=True)
         gaps = (
             earlier
@@ -191,15 +196,16 @@ class _Back:
         return changed.finish()
 
     def of(self, value: Any) -> Any:
-        """The very same where nothing in it is later than the jump."""
+        """Return the value with its timestamps moved back, or the same object if none changed."""
         kind = type(value)
         if kind is tuple:
             if value and type(value[0]) is HistoryEntry and value[-1].at_ms <= self._jump_ms:
-                return value  # they are in order, and most of what a state has
-            moved = tuple([self.of(one) for one in value])
+                # Shortcut: history entries are sorted by time and make up most of the state.
+                return value
+            moved = tuple([self.of(item) for item in value])
             return moved if any(map(is_not, moved, value)) else value
         if kind is dict:
-            return {key: self.of(one) for key, one in value.items()}
+            return {key: self.of(item) for key, item in value.items()}
         changes: dict[str, Any] = {}
         for name in _TIMES.get(kind, ()):
             at_ms = getattr(value, name)
@@ -217,7 +223,7 @@ class _Back:
 
 
 def _parts(state: ClusterState) -> Iterator[Iterable[Any]]:
-    """All that has stamps; what comes together is of one type."""
+    """Yield the collections that contain timestamps, each with values of a single type."""
     yield (state.trust,)
     yield chain.from_iterable(inner.values() for inner in state.volumes.values())
     yield state.nodes.values()
@@ -228,15 +234,20 @@ def _parts(state: ClusterState) -> Iterator[Iterable[Any]]:
     yield state.repositories.values()
 
 
-def _note_stamps(values: Sequence[Any], found: set[int]) -> None:
-    """`values` are of one type: a column at a time, since there may be hundreds of thousands."""
+def _collect_timestamps(values: Sequence[Any], found: set[int]) -> None:
+    """Add the timestamps in `values`, which must all have the same type, to `found`.
+
+    This works one field at a time for speed, because there may be hundreds of thousands of values.
+    """
     if not values:
         return
     kind = type(values[0])
     for name in STAMPS.get(kind, ()):
         found.update(map(attrgetter(name), values))
     for name in PARTS.get(kind, ()):
-        _note_stamps([one for value in values for one in _each(getattr(value, name))], found)
+        _collect_timestamps(
+            [item for value in values for item in _each(getattr(value, name))], found
+        )
 
 
 def _each(part: Any) -> Iterable[Any]:

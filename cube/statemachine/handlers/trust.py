@@ -1,4 +1,7 @@
-"""Keys and tokens of the cluster, and who is not to come back. Secrets arrive hashed or sealed."""
+"""Handlers for the cluster's keys, API tokens and banned nodes.
+
+Secrets arrive already hashed or sealed.
+"""
 
 from __future__ import annotations
 
@@ -28,11 +31,11 @@ from cube.statemachine.actors import announce, change_trust
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import apps, rotation
 
-LIFETIME_MS_MAX = 10 * 365 * 86_400_000  # of a token: longer is "never", which has its own word
+LIFETIME_MS_MAX = 10 * 365 * 86_400_000  # longest token lifetime; use "never" for anything longer
 
 
 def init(draft: Draft, body: c.InitTrust) -> Outcome:
-    """The cluster has a CA, a gossip key, and an operator's token if one came with it."""
+    """Set up the cluster's CA and gossip key, and the operator's token if one is given."""
     if draft.trust.ca_certificate_pem:
         return Rejected(RejectReason.REFUSED, "this cluster has its CA already")
     if not 0 < len(body.ca_certificate_pem) <= PEM_CHARS_MAX:
@@ -43,17 +46,18 @@ def init(draft: Draft, body: c.InitTrust) -> Outcome:
         return _invalid("no sealed join token")
     if not 0 < (body.join_token_lifetime_ms or 1) <= LIFETIME_MS_MAX:
         return _invalid("a join token's lifetime is above zero and at most ten years")
-    wrong = _wrong_hash(body.join_token_hash) or _wrong_key(body.gossip_key)
-    if wrong:
-        return _invalid(wrong)
+    error = _hash_error(body.join_token_hash) or _gossip_key_error(body.gossip_key)
+    if error:
+        return _invalid(error)
     known = [key.id for key in draft.trust.gossip_keys]
-    if known and body.gossip_key.id not in known:  # by id: the same key is sealed anew each time
+    # Compare ids, because the ciphertext differs each time the same key is sealed.
+    if known and body.gossip_key.id not in known:
         return Rejected(RejectReason.REFUSED, "this cluster has another gossip key already")
     tokens = dict(draft.trust.tokens)
     if body.operator is not None:
-        wrong = _wrong_token(body.operator)
-        if wrong:
-            return _invalid(wrong)
+        error = _token_error(body.operator)
+        if error:
+            return _invalid(error)
         operator = msgspec.structs.replace(body.operator, created_at_ms=draft.now_ms)
         tokens[operator.id] = operator
     is_permanent = body.join_token_lifetime_ms is None
@@ -74,7 +78,7 @@ def init(draft: Draft, body: c.InitTrust) -> Outcome:
 
 
 def _first_join_token(body: c.InitTrust, now_ms: int) -> JoinTokenRecord:
-    """For any number of nodes."""
+    """Return the cluster's first join token, which any number of nodes may use."""
     assert body.join_token_lifetime_ms is not None, "else it is the permanent one"
     return JoinTokenRecord(
         hash=body.join_token_hash,
@@ -85,7 +89,7 @@ def _first_join_token(body: c.InitTrust, now_ms: int) -> JoinTokenRecord:
 
 
 def create_token(draft: Draft, body: c.CreateToken) -> Outcome:
-    """The token opens the API from now on, until it expires or is removed."""
+    """Add an API token, which is valid until it expires or is removed."""
     if body.lifetime_ms is not None and not 0 < body.lifetime_ms <= LIFETIME_MS_MAX:
         return _invalid("a token's lifetime is above zero and at most ten years")
     if body.id in draft.trust.tokens:
@@ -102,9 +106,9 @@ def create_token(draft: Draft, body: c.CreateToken) -> Outcome:
         key=body.key,
         app=body.app,
     )
-    wrong = _wrong_token(token)
-    if wrong:
-        return _invalid(wrong)
+    error = _token_error(token)
+    if error:
+        return _invalid(error)
     if body.app and (refusal := apps.register(draft, body.app, body.role)):
         return refusal
     change_trust(
@@ -149,7 +153,8 @@ def remove_tokens(draft: Draft, body: c.RemoveToken | RevokeTokens) -> Outcome:
 def _remove_token(draft: Draft, body: c.RemoveToken) -> Outcome:
     if body.id not in draft.trust.tokens:
         return Rejected(RejectReason.NOT_FOUND, "there is no such token")
-    announce(draft, "token_removed", body.id)  # first: whoever removes his own is named with it
+    # Announce first, so that the event can still name a caller who removes their own token.
+    announce(draft, "token_removed", body.id)
     tokens = {id_: token for id_, token in draft.trust.tokens.items() if id_ != body.id}
     draft.trust = msgspec.structs.replace(draft.trust, tokens=tokens)
     return Done()
@@ -158,7 +163,7 @@ def _remove_token(draft: Draft, body: c.RemoveToken) -> Outcome:
 def change_gossip_keys(
     draft: Draft, body: c.InstallGossipKey | c.UseGossipKey | c.RemoveGossipKey
 ) -> Outcome:
-    """A step of a rotation of them."""
+    """Dispatch a gossip key rotation command to its handler."""
     match body:
         case c.InstallGossipKey():
             return _install_gossip_key(draft, body)
@@ -169,14 +174,14 @@ def change_gossip_keys(
 
 
 def _install_gossip_key(draft: Draft, body: c.InstallGossipKey) -> Outcome:
-    """The key can be read by all who have applied this. The first one is in use at once."""
+    """Add a gossip key that nodes accept from now on. The first key is used immediately."""
     keys = draft.trust.gossip_keys
-    wrong = _wrong_key(body.key)
-    if wrong:
-        return _invalid(wrong)
+    error = _gossip_key_error(body.key)
+    if error:
+        return _invalid(error)
     if any(key.id == body.key.id for key in keys):
         return Done(changed=False)
-    if not rotation.is_sealed_well(draft.trust, body.key.sealed):
+    if not rotation.is_sealed_with_valid_key(draft.trust, body.key.sealed):
         return Rejected(RejectReason.REFUSED, rotation.OLD_SEAL)
     if len(keys) >= GOSSIP_KEYS_MAX:
         return Rejected(
@@ -213,14 +218,19 @@ def _remove_gossip_key(draft: Draft, body: c.RemoveGossipKey) -> Outcome:
 
 
 def ban(draft: Draft, node_id: NodeId) -> None:
-    """The node's certificates are refused. Those so long ago that none can be valid any more are
-    forgotten, and the oldest when there are too many."""
+    """Add the node to the removed nodes, whose certificates are rejected.
+
+    Entries are dropped once their certificates must have expired, and the oldest ones when the list
+    is full.
+    """
     expired_ms = draft.now_ms - NODE_CERTIFICATE_MS - BACKDATE_MS
-    kept = [(id_, at) for id_, at in draft.trust.removed_nodes.items() if at > expired_ms]
-    # A dict from a snapshot is in another order than the one that was built here: sort.
-    kept = sorted([*kept, (node_id, draft.now_ms)], key=lambda item: (item[1], item[0]))
-    kept = kept[-REMOVED_NODES_MAX:]
-    draft.trust = msgspec.structs.replace(draft.trust, removed_nodes=dict(kept))
+    removed_nodes = [(id_, at) for id_, at in draft.trust.removed_nodes.items() if at > expired_ms]
+    # Sort, because a dict loaded from a snapshot has a different order than one built here.
+    removed_nodes = sorted(
+        [*removed_nodes, (node_id, draft.now_ms)], key=lambda item: (item[1], item[0])
+    )
+    removed_nodes = removed_nodes[-REMOVED_NODES_MAX:]
+    draft.trust = msgspec.structs.replace(draft.trust, removed_nodes=dict(removed_nodes))
 
 
 def _change_keys(draft: Draft, kind: str, key: str, **changes: object) -> None:
@@ -231,21 +241,21 @@ def _invalid(what: str) -> Rejected:
     return Rejected(RejectReason.INVALID, what)
 
 
-def _wrong_hash(hash_: bytes) -> str:
+def _hash_error(hash_: bytes) -> str:
     return "" if len(hash_) == HASH_BYTES else f"a hash has {HASH_BYTES} bytes"
 
 
-def _wrong_key(key: GossipKey) -> str:
+def _gossip_key_error(key: GossipKey) -> str:
     if not (len(key.id) == TOKEN_ID_CHARS and key.id.isalnum() and key.id.isascii()):
         return f"the id of a gossip key has {TOKEN_ID_CHARS} letters and digits"
     return "" if 0 < len(key.sealed) <= SEALED_BYTES_MAX else "no sealed key"
 
 
-def _wrong_token(token: TokenRecord) -> str:
+def _token_error(token: TokenRecord) -> str:
     if not (len(token.id) == TOKEN_ID_CHARS and token.id.isalnum() and token.id.isascii()):
         return f"the id of a token has {TOKEN_ID_CHARS} letters and digits"
     if len(token.description) > DESCRIPTION_CHARS_MAX or not token.description.isprintable():
         return f"a description has at most {DESCRIPTION_CHARS_MAX} printable characters"
     if len(token.key) not in (0, TOKEN_KEY_BYTES):
         return f"the key of a token has {TOKEN_KEY_BYTES} bytes"
-    return _wrong_hash(token.hash)
+    return _hash_error(token.hash)

@@ -1,8 +1,8 @@
-"""Volumes make their slots sticky: a slot's tasks go where its volumes are, or nowhere.
+"""Track where volumes are stored, so that a slot's tasks only run on that node.
 
-The first task that is placed makes its node the volume's home. cube.model.storage.volumes
-describes how the record
-outlives the job and the node; below the level KEPT_DATA it is forgotten instead. The data is never touched.
+A volume belongs to the node where its first task is placed. cube.model.storage.volumes describes
+how the record outlives the job and the node. Below feature level KEPT_DATA the record is dropped
+instead. The data itself is never touched.
 """
 
 from __future__ import annotations
@@ -26,21 +26,21 @@ from cube.model.storage.volumes import (
 )
 from cube.statemachine.draft import Draft
 
-RETIRED_MAX = 10_000  # records in the cluster; beyond that the oldest are forgotten
+RETIRED_MAX = 10_000  # retired records per cluster; the oldest are dropped first
 
 Records = tuple[tuple[str, int, str], ...]  # group, slot and volume
 
 
-def elsewhere(draft: Draft, job: Job, records: Records, at: NodeId) -> bool:
-    """Whether one of the volumes is on another node than this one."""
+def is_on_other_node(draft: Draft, job: Job, records: Records, at: NodeId) -> bool:
+    """Return True if any of the volumes is on a node other than `at`."""
     return any(
         volume is not None and volume.node_id != at
         for volume in (draft.volume(job.volumes_id, *record) for record in records)
     )
 
 
-def settle(draft: Draft, job: Job, records: Records, at: NodeId) -> None:
-    """The volumes are on this node from now on."""
+def assign_to_node(draft: Draft, job: Job, records: Records, at: NodeId) -> None:
+    """Assign the volumes that have no node yet to the node `at`."""
     for name, slot, source in records:
         if draft.volume(job.volumes_id, name, slot, source) is None:
             draft.put_volume(
@@ -57,16 +57,18 @@ def settle(draft: Draft, job: Job, records: Records, at: NodeId) -> None:
 
 
 def sticky(job: Job, name: str, group: GroupSpec, slot: int) -> Records:
-    """What ties the slot to a node. A group that runs everywhere has a task on every node anyway, and on
-    each its own volumes."""
+    """Return the volume records that tie the slot to a node.
+
+    A group that runs everywhere has none, because it has a task and separate volumes on every node.
+    """
     return () if job.spec.is_everywhere(group) else records_of(name, slot, group)
 
 
 def follow_spec(draft: Draft, job: Job) -> None:
-    """Bring the job's records in line with its versions.
+    """Update the job's volume records to match its versions.
 
-    The newest version inherits the places of volumes that the job already has under another group, or had
-    earlier. Records that no remembered version or run of the job uses are retired.
+    The newest version inherits the locations of volumes that the job has under another group, or
+    had earlier. Records that no retained version or run of the job uses are retired.
     """
     if draft.level >= KEPT_DATA:
         _inherit(draft, job)
@@ -82,7 +84,7 @@ def follow_spec(draft: Draft, job: Job) -> None:
 
 
 def _inherit(draft: Draft, job: Job) -> None:
-    """Give each slot that has no record for a volume the place that the volume had before."""
+    """Give each slot that has no record for a volume the volume's previous location."""
     mounted = {
         (name, source)
         for name, group in job.spec.groups.items()
@@ -93,19 +95,20 @@ def _inherit(draft: Draft, job: Job) -> None:
         return
     own, retired = draft.volumes_under(job.id), draft.volumes_under(retired_id(job.name))
     # The records of a group that was renamed, or that handed its volume to another group.
-    orphans = [one for one in own if (one.group, one.name) not in mounted]
+    orphans = [record for record in own if (record.group, record.name) not in mounted]
     for name, source in sorted(mounted):
-        earlier = [one for one in (*orphans, *retired) if one.name == source]
+        earlier = [record for record in (*orphans, *retired) if record.name == source]
         # A group's own records come first: two groups may each have had a volume of this name.
-        for one in [one for one in earlier if one.group == name] or earlier:
-            if not one.is_for_all:
-                _copy_record(draft, job, one, name, one.slot)
-        if source in shared_by(job.spec.groups[name]):  # it may not have been shared before
-            for one in [one for one in (*own, *retired) if one.name == source][:1]:
-                _copy_record(draft, job, one, "", 0)
-    for one in retired:
-        if draft.volume(job.id, one.group, one.slot, one.name) is not None:
-            draft.drop_volume(one)
+        for record in [record for record in earlier if record.group == name] or earlier:
+            if not record.is_for_all:
+                _copy_record(draft, job, record, name, record.slot)
+        # The volume may not have been shared before.
+        if source in shared_by(job.spec.groups[name]):
+            for record in [record for record in (*own, *retired) if record.name == source][:1]:
+                _copy_record(draft, job, record, "", 0)
+    for record in retired:
+        if draft.volume(job.id, record.group, record.slot, record.name) is not None:
+            draft.drop_volume(record)
 
 
 def _copy_record(draft: Draft, job: Job, volume: Volume, group: str, slot: int) -> None:
@@ -114,7 +117,7 @@ def _copy_record(draft: Draft, job: Job, volume: Volume, group: str, slot: int) 
 
 
 def retire(draft: Draft, volumes: Iterable[Volume]) -> None:
-    """Keep the records under the name of their job, where a later version or job finds them."""
+    """File the volume records under their job's name, so that a later job can find them."""
     kept = []
     for volume in volumes:
         draft.drop_volume(volume)
@@ -129,12 +132,12 @@ def retire(draft: Draft, volumes: Iterable[Volume]) -> None:
 
 
 def _every_record(draft: Draft) -> Iterator[Volume]:
-    """Yield the records of the jobs that had volumes before this entry."""
+    """Yield the volume records of the jobs that had volumes before this log entry."""
     for job_id in sorted(draft.base.volumes):
         yield from draft.volumes_under(job_id)
 
 
-def lose_with(draft: Draft, node: Node) -> None:
+def mark_volumes_lost(draft: Draft, node: Node) -> None:
     """Mark the volumes of a removed node as lost, so that their slots wait."""
     for volume in _every_record(draft):
         if volume.node_id != node.id:
@@ -146,7 +149,7 @@ def lose_with(draft: Draft, node: Node) -> None:
 
 
 def relocate(draft: Draft, body: RelocateVolume) -> Outcome:
-    """Point the records of a lost or retired volume to another node, or forget them."""
+    """Point the records of a lost or retired volume to another node, or drop them."""
     if body.to and draft.node(body.to) is None:
         return Rejected(RejectReason.NOT_FOUND, f"there is no node {body.to}")
     found = [
@@ -171,19 +174,22 @@ def relocate(draft: Draft, body: RelocateVolume) -> Outcome:
 
 
 def moved_volumes(job: Job, spec: JobSpec, stable: int) -> Rejected | None:
-    """A volume of a group with a count is on the node that its slot remembers, one of a group that runs
-    everywhere on each node. Its data would not be found again after a change from one to the other: of the
-    newest version, or of `stable`, the one that a failure goes back to."""
+    """Reject a spec that switches a group with a volume between `count` and `everywhere`.
+
+    With a count, a volume is on the node recorded for its slot; with `everywhere`, each node has
+    its own. The data would not be found after a switch. The spec is compared with the newest
+    version and with `stable`, the version that a failed deployment rolls back to.
+    """
     for older in (job.spec, job.spec_of(stable)):
         for name, group in spec.groups.items():
             before = None if older is None else older.groups.get(name)
             if before is None or before.everywhere == group.everywhere:
                 continue
-            kept = [one for one in volumes_of(group) if one in volumes_of(before)]
-            if kept:
+            common = [one for one in volumes_of(group) if one in volumes_of(before)]
+            if common:
                 return Rejected(
                     RejectReason.REFUSED,
                     f"{job.name}/{name} cannot change between count and everywhere with the data of volume "
-                    f"{kept[0]}: give the volume another name, or remove the job first",
+                    f"{common[0]}: give the volume another name, or remove the job first",
                 )
     return None

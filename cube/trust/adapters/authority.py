@@ -1,6 +1,6 @@
-"""The cluster's CA and its nodes' certificates: ECDSA P-256, X.509.
+"""Create and inspect the X.509 certificates (ECDSA P-256) of the cluster's CA and nodes.
 
-Times and keys come in or out as values (PEM, milliseconds); nothing is read or written here.
+The module does no I/O: keys are passed as PEM strings and times as milliseconds.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from cube.model.errors import BadPacket
 from cube.model.ids import ClusterId
 from cube.model.security.rotation import NodeKeyFacts, ca_id
 from cube.model.security.trust import (
-    BORN_BEFORE_MS,
     CA_CERTIFICATE_DAYS,
     NODE_CERTIFICATE_MS,
     PEM_CHARS_MAX,
+    VALID_BEFORE_ISSUE_MS,
     CertificateIdentity,
     NodeCertificate,
     node_uri,
@@ -32,14 +32,15 @@ from cube.model.security.trust import (
 )
 from cube.trust.adapters import tickets
 
-NAMES_MAX = 16  # addresses that one certificate vouches for
-PEERS_REMEMBERED = 1_024  # certificates that were read: each request on a connection asks again
+NAMES_MAX = 16  # maximum number of host names and addresses in a certificate
+PEER_CACHE_SIZE = 1_024  # cached peer certificates; every request on a connection needs one
 _DAY_MS = 86_400_000
-_RELEASED_MS = 1_767_225_600_000  # 2026: a clock that shows less has not been set
+# start of 2026; a clock that shows an earlier time has not been set
+_RELEASED_MS = 1_767_225_600_000
 
 
 def make_key() -> str:
-    """A private key, as PEM without a password: it is kept 0600, or sealed."""
+    """Return a new private key as unencrypted PEM. Store it with mode 0600, or sealed."""
     key = ec.generate_private_key(ec.SECP256R1())
     return key.private_bytes(
         serialization.Encoding.PEM,
@@ -49,13 +50,16 @@ def make_key() -> str:
 
 
 def make_ca(cluster_id: ClusterId, key_pem: str, now_ms: int) -> str:
-    """A certificate that signs itself, good for 20 years, for nodes only (no CA below it). It was always
-    valid: no clock that is set right later may make it one of the future, or an expired one. Two CAs of a
-    cluster have different names: whoever trusts both must find the right one."""
+    """Return a self-signed CA certificate that lasts 20 years and cannot sign other CAs.
+
+    It is valid from 1970, and correcting a wrong clock later never makes it expired or not yet
+    valid. Each CA of a cluster has a different name, so that a peer that trusts two of them finds
+    the right one.
+    """
     key = _key(key_pem)
     subject_key = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
     name = _name(f"Cube CA {cluster_id[:36]} {subject_key.digest.hex()[:8]}")
-    builder = _begin(
+    builder = _certificate_builder(
         name, name, key.public_key(), 0, max(now_ms, _RELEASED_MS) + CA_CERTIFICATE_DAYS * _DAY_MS
     ).add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
     builder = builder.add_extension(usage(is_ca=True), critical=True)
@@ -64,8 +68,10 @@ def make_ca(cluster_id: ClusterId, key_pem: str, now_ms: int) -> str:
 
 
 def make_request(key_pem: str) -> str:
-    """A signing request. It proves who has the key and says nothing else: who the node is, the
-    issuer decides."""
+    """Return a certificate signing request for the key.
+
+    The request only proves possession of the key. The issuer decides the node's identity.
+    """
     builder = x509.CertificateSigningRequestBuilder().subject_name(_name("Cube node"))
     request = builder.sign(_key(key_pem), hashes.SHA256())
     return request.public_bytes(serialization.Encoding.PEM).decode()
@@ -79,8 +85,11 @@ def issue(
     names: Sequence[str],
     now_ms: int,
 ) -> str:
-    """A node's certificate, good for 90 days. `names`: the hosts (names or
-    addresses) at which HTTPS clients may find it. Raises BadPacket for a request that is none."""
+    """Issue a node certificate that is valid for 90 days.
+
+    `names` are the host names and addresses at which HTTPS clients can reach the node. Raise
+    BadPacket if the request is invalid.
+    """
     public_key = _requested_key(request_pem)
     ca = _certificate(ca_pem)
     ca_key = _key(ca_key_pem)
@@ -90,11 +99,11 @@ def issue(
         raise BadPacket(f"{len(names)} names in one certificate")
     alternatives += [_general_name(name) for name in names]
     builder = (
-        _begin(
+        _certificate_builder(
             _name(identity.node_id),
             ca.subject,
             public_key,
-            max(0, now_ms - BORN_BEFORE_MS),
+            max(0, now_ms - VALID_BEFORE_ISSUE_MS),
             now_ms + NODE_CERTIFICATE_MS,
         )
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
@@ -115,13 +124,13 @@ def issue(
 
 
 def fingerprint(certificate_pem: str) -> str:
-    """SHA-256 of its DER, in hex. Raises BadPacket."""
+    """Return the SHA-256 of the certificate's DER form in hex. Raise BadPacket if invalid."""
     der = _certificate(certificate_pem).public_bytes(serialization.Encoding.DER)
     return hashlib.sha256(der).hexdigest()
 
 
 def read_node_certificate(certificate_pem: str) -> NodeCertificate:
-    """What it says; nothing is verified. Raises BadPacket for one that names no node."""
+    """Parse a node certificate without verifying it. Raise BadPacket if it names no node."""
     certificate = _certificate(certificate_pem)
     try:
         extension = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
@@ -140,20 +149,23 @@ def read_node_certificate(certificate_pem: str) -> NodeCertificate:
 
 
 def expires_at_ms(certificate_pem: str) -> int:
-    """Of any certificate. Raises BadPacket."""
+    """Return the expiry time of any certificate. Raise BadPacket if it is invalid."""
     return _ms(_certificate(certificate_pem).not_valid_after_utc)
 
 
-def is_for(certificate_pem: str, names: Sequence[str]) -> bool:
-    """HTTPS clients accept it at each of these hosts. Raises BadPacket."""
+def covers_hosts(certificate_pem: str, names: Sequence[str]) -> bool:
+    """Return True if the certificate covers all these hosts. Raise BadPacket if invalid."""
     certificate = _certificate(certificate_pem)
     extension = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
     return set(map(_general_name, names)) <= set(extension.value)
 
 
-@functools.lru_cache(PEERS_REMEMBERED)
+@functools.lru_cache(PEER_CACHE_SIZE)
 def read_peer(certificate_der: bytes) -> tuple[CertificateIdentity, str]:
-    """Whom a certificate that was shown names, and a hash of its public key. Raises BadPacket."""
+    """Return the node identity and public key hash in a peer's certificate.
+
+    Raise BadPacket if the certificate is invalid.
+    """
     try:
         certificate = x509.load_der_x509_certificate(certificate_der)
         extension = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
@@ -163,9 +175,9 @@ def read_peer(certificate_der: bytes) -> tuple[CertificateIdentity, str]:
     return identity_of(uris), _key_hash(certificate)
 
 
-@functools.lru_cache(PEERS_REMEMBERED)
+@functools.lru_cache(PEER_CACHE_SIZE)
 def is_issued_by(certificate_der: bytes, ca_pem: str) -> bool:
-    """Nobody but who has this CA's key can have made it."""
+    """Return True if the certificate was signed with this CA's key."""
     try:
         x509.load_der_x509_certificate(certificate_der).verify_directly_issued_by(
             _certificate(ca_pem)
@@ -176,7 +188,10 @@ def is_issued_by(certificate_der: bytes, ca_pem: str) -> bool:
 
 
 def certificate_facts(certificate_pem: str, ca_pems: Sequence[str]) -> NodeKeyFacts:
-    """What to tell of a node's certificate, and which of these CAs has issued it. Raises BadPacket."""
+    """Return the key hash of a node's certificate and which of the CAs issued it.
+
+    Raise BadPacket if the certificate is invalid.
+    """
     certificate = _certificate(certificate_pem)
     der = certificate.public_bytes(serialization.Encoding.DER)
     issuers = (ca_id(pem) for pem in ca_pems if is_issued_by(der, pem))
@@ -191,7 +206,7 @@ def _key_hash(certificate: x509.Certificate) -> str:
 
 
 def identity_of(uris: Sequence[str]) -> CertificateIdentity:
-    """Whom the names of a certificate mean: exactly one node. Raises BadPacket."""
+    """Return the node named by a certificate's URIs. Raise BadPacket unless there is just one."""
     if len(uris) != 1:
         raise BadPacket(f"a certificate with {len(uris)} names of nodes")
     try:
@@ -201,8 +216,10 @@ def identity_of(uris: Sequence[str]) -> CertificateIdentity:
 
 
 def verify_issued(certificate_pem: str, ca_pem: str, key_pem: str) -> None:
-    """The certificate is of this key and by this CA: a joiner checks what it is given before it
-    keeps it. Raises BadPacket."""
+    """Raise BadPacket unless the certificate is for this key and was issued by this CA.
+
+    A joining node checks its new certificate before storing it.
+    """
     certificate = _certificate(certificate_pem)
     if certificate.public_key() != _key(key_pem).public_key():
         raise BadPacket("a certificate for another key")
@@ -213,13 +230,13 @@ def verify_issued(certificate_pem: str, ca_pem: str, key_pem: str) -> None:
 
 
 def node_of(certificate_pem: str) -> CertificateIdentity:
-    """Whom it names. Raises BadPacket."""
+    """Return the identity of the node in a certificate. Raise BadPacket if it is invalid."""
     found = read_node_certificate(certificate_pem)
     return CertificateIdentity(found.cluster_id, found.role, found.node_id)
 
 
 class X509Certificates:
-    """cube.ports.trust.Certificates."""
+    """The X.509 implementation of cube.ports.trust.Certificates."""
 
     make_ca = staticmethod(make_ca)
     make_key = staticmethod(make_key)
@@ -231,7 +248,7 @@ class X509Certificates:
     issue = staticmethod(issue)
 
 
-def _begin(
+def _certificate_builder(
     subject: x509.Name,
     issuer: x509.Name,
     public_key: ec.EllipticCurvePublicKey,
@@ -250,7 +267,7 @@ def _begin(
 
 
 def usage(*, is_ca: bool) -> x509.KeyUsage:
-    """Either to sign certificates, or to prove who one is."""
+    """Return the key usage extension: certificate signing for a CA, otherwise authentication."""
     return x509.KeyUsage(
         digital_signature=not is_ca,
         content_commitment=False,
@@ -276,7 +293,7 @@ def _general_name(name: str) -> x509.GeneralName:
 
 
 def _requested_key(request_pem: str) -> ec.EllipticCurvePublicKey:
-    """The key that the request is for and signed with. Raises BadPacket."""
+    """Return the public key of a signing request. Raise BadPacket if the request is invalid."""
     if len(request_pem) > PEM_CHARS_MAX:
         raise BadPacket("a signing request that is too long")
     try:
@@ -305,7 +322,8 @@ def _key(pem: str) -> ec.EllipticCurvePrivateKey:
     try:
         key = serialization.load_pem_private_key(pem.encode(), password=None)
     except (ValueError, TypeError):
-        raise BadPacket("not a private key") from None  # the cause may quote it
+        # The original exception may quote the private key.
+        raise BadPacket("not a private key") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise BadPacket("not a private key of ours")
     return key

@@ -1,4 +1,4 @@
-"""Secrets that travel through the log: sealed with the cluster key, which never does."""
+"""Encrypt secrets for the Raft log with the cluster key, which is never in the log itself."""
 
 from __future__ import annotations
 
@@ -11,26 +11,28 @@ from cube.model.errors import BadPacket
 from cube.model.security.rotation import ENVELOPE_VERSION, KEY_ID_BYTES
 from cube.model.security.trust import key_id
 
-_KNOWN = (
+_KNOWN_VERSIONS = (
     b"\x01",
     bytes((ENVELOPE_VERSION,)),
-)  # the first has no key id: of before keys were renewed
+)  # Version 1 predates key rotation and has no key id.
 NONCE_BYTES = 12
 TAG_BYTES = 16
 
 
 def seal_envelope(cluster_key: bytes, purpose: str, secret: bytes) -> bytes:
-    """Only open_envelope() with the same key and purpose gets the secret back. Which key it was, the
-    envelope says (cube.model.security.rotation.sealed_with)."""
+    """Encrypt a secret, so that open_envelope() needs the same key and purpose to read it.
+
+    The envelope records the key's id (see cube.model.security.rotation.sealed_with).
+    """
     nonce = os.urandom(NONCE_BYTES)
     head = bytes((ENVELOPE_VERSION,)) + bytes.fromhex(key_id(cluster_key))
     return head + nonce + AESGCM(cluster_key).encrypt(nonce, secret, head + purpose.encode())
 
 
 def open_envelope(cluster_key: bytes, purpose: str, envelope: bytes) -> bytes:
-    """The secret. Raises BadPacket for anything that this key did not seal for this purpose."""
+    """Decrypt a secret. Raise BadPacket unless it was sealed with this key for this purpose."""
     head_bytes = 1 + KEY_ID_BYTES if envelope[:1] == bytes((ENVELOPE_VERSION,)) else 1
-    if envelope[:1] not in _KNOWN or len(envelope) < head_bytes + NONCE_BYTES + TAG_BYTES:
+    if envelope[:1] not in _KNOWN_VERSIONS or len(envelope) < head_bytes + NONCE_BYTES + TAG_BYTES:
         raise BadPacket("no envelope")
     head, nonce_end = envelope[:head_bytes], head_bytes + NONCE_BYTES
     nonce, sealed = envelope[head_bytes:nonce_end], envelope[nonce_end:]

@@ -1,10 +1,12 @@
-"""gossip.seal.Seal with AES-256-GCM: only who has a gossip key of the cluster can say anything, and
-nothing is heard twice.
+"""An AES-256-GCM implementation of gossip.seal.Seal, with replay protection.
 
-Shape: version byte, 4 bytes of key id, length of the sender's id, the id, 12 random bytes of nonce;
-then, encrypted: epoch (8), number (8), data; then the tag (16). Each sender encrypts with a key of
-its own, derived from the cluster's, so that random nonces stay far from repeating. The cluster's id
-and all that precedes the nonce is authenticated.
+Only a holder of one of the cluster's gossip keys can send valid packets.
+
+A packet consists of a version byte, a 4-byte key id, the length of the sender's id, that id and a
+12-byte random nonce. The encrypted epoch (8 bytes), sequence number (8 bytes) and data follow, and
+then the 16-byte tag. Each sender encrypts with its own key, derived from the cluster's, so that
+random nonces are very unlikely to repeat. The cluster's id and everything before the nonce are
+authenticated.
 """
 
 from __future__ import annotations
@@ -26,40 +28,50 @@ from cube.model.ids import ClusterId, NodeId
 from cube.model.security.trust import KEY_BYTES, key_id
 from cube.ports.disk import Disk
 
-SEALED_VERSION = 2  # 1 had no keys
-HEARD = "gossip-heard"  # file in the data directory
+SEALED_VERSION = 2  # version 1 did not use keys
+REPLAY_STATE_FILE = "gossip-heard"  # file in the data directory
 NONCE_BYTES = 12
 TAG_BYTES = 16
-SENDER_BYTES_MAX = SEAL_BYTES_MAX - 6 - NONCE_BYTES - 16 - TAG_BYTES  # a UUID has 36
-CIPHERS_MAX = 8_192  # derived keys kept: every sender under two keys
+SENDER_BYTES_MAX = SEAL_BYTES_MAX - 6 - NONCE_BYTES - 16 - TAG_BYTES  # must fit a 36-character UUID
+CIPHERS_MAX = 8_192  # cached derived keys, enough for every sender under two gossip keys
 
 log = logging.getLogger(__name__)
 
 
 class Heard(msgspec.Struct, frozen=True):
-    """What outlives a restart. `epoch`: this node's own, of the run that wrote it."""
+    """The replay protection state that is saved across restarts.
+
+    `epoch` is this node's epoch at the time of writing.
+    """
 
     epoch: int
     bounds: dict[str, Bound]
 
 
-_HEARD = msgspec.msgpack.Decoder(Heard)
+_REPLAY_STATE_DECODER = msgspec.msgpack.Decoder(Heard)
 
 
 class AesSeal:
-    """One owner: the gossip loop. `disk` keeps what was heard, so that a restart forgets nothing."""
+    """A cipher for gossip packets that rejects replays. Only the gossip loop may use it.
+
+    The received sequence numbers are saved on `disk`, so that replays are also rejected after a
+    restart.
+    """
 
     def __init__(
         self, cluster_id: ClusterId, node_id: NodeId, keys: Sequence[bytes], disk: Disk, now_ms: int
     ) -> None:
-        """A new epoch of this node has begun, durably. `keys`: the first one seals, all of them
-        open. Raises Unavailable when the disk does not take it."""
+        """Start a new epoch for this node and save it to disk.
+
+        The first of `keys` encrypts, and all of them decrypt. Raise Unavailable if the write fails.
+        """
         self._cluster = cluster_id.encode()
         self._me = node_id.encode()
         assert 0 < len(self._me) <= SENDER_BYTES_MAX, node_id
         self._disk = disk
         last = _read(disk)
-        # Not the clock alone, which may go back; nor the count alone, which a lost file resets.
+        # Use both the clock and the counter: the clock may go back, and a lost file resets the
+        # counter.
         self._numbering = Numbering(min(max(last.epoch + 1, now_ms), NUMBER_MAX))
         self._replay = ReplayFilter(last.bounds)
         self._keys: dict[bytes, bytes] = {}
@@ -68,7 +80,7 @@ class AesSeal:
         self._write(last.bounds)
 
     def set_keys(self, keys: Sequence[bytes]) -> None:
-        """From now on. What is sealed with a key that is not among them is refused."""
+        """Replace the gossip keys. Packets sealed with any other key are rejected from now on."""
         assert keys
         assert all(len(key) == KEY_BYTES for key in keys)
         self._keys = {bytes.fromhex(key_id(key)): key for key in keys}
@@ -100,14 +112,14 @@ class AesSeal:
             raise BadPacket("not sealed by a member of this cluster") from error
         if len(plain) < 16:
             raise BadPacket("a sealed packet without numbers")
-        # Only now is the sender known to be one: nothing is kept for those who are not.
-        self._keep_cipher(key, sender, cipher)
+        # Cache the cipher only after authentication, so that forged packets cannot fill the cache.
+        self._cache_cipher(key, sender, cipher)
         epoch, number = int.from_bytes(plain[:8], "big"), int.from_bytes(plain[8:16], "big")
-        self._take(_text(sender), epoch, number)
+        self._check_replay(_text(sender), epoch, number)
         return plain[16:]
 
     def _parse(self, data: bytes) -> tuple[bytes, bytes, int]:
-        """Sender, key id, and where the nonce begins."""
+        """Return the packet's sender, key id and nonce offset."""
         if len(data) < 6 + NONCE_BYTES + TAG_BYTES or data[0] != SEALED_VERSION:
             raise BadPacket("not a sealed packet")
         length = data[5]
@@ -121,26 +133,28 @@ class AesSeal:
             raise BadPacket("a packet of this node's own")
         return sender, key, nonce_at
 
-    def _take(self, sender: str, epoch: int, number: int) -> None:
+    def _check_replay(self, sender: str, epoch: int, number: int) -> None:
         if self._replay.take(sender, epoch, number):
-            # It has just started, and may refuse numbers that it heard, or may have heard, before.
+            # The sender has just restarted and may reject sequence numbers that it could have seen
+            # before.
             self._numbering.jump()
         if self._replay.must_save(sender):
             try:
                 self._write(self._replay.bounds())
-            except Unavailable as error:  # gossip is needed most when something is wrong
+            # Keep going, because gossip matters most when something is broken.
+            except Unavailable as error:
                 log.warning("gossip_heard_not_kept cause=%s", error)
 
     def _write(self, bounds: dict[str, Bound]) -> None:
-        self._disk.replace(HEARD, codec.encode(Heard(self._numbering.epoch, bounds)))
+        self._disk.replace(REPLAY_STATE_FILE, codec.encode(Heard(self._numbering.epoch, bounds)))
 
     def _header(self, key: bytes, sender: bytes) -> bytes:
         return bytes((SEALED_VERSION,)) + key + bytes((len(sender),)) + sender
 
     def _cipher(self, key: bytes, sender: bytes) -> AESGCM:
-        kept = self._ciphers.get((key, sender))
-        if kept is not None:
-            return kept
+        cached = self._ciphers.get((key, sender))
+        if cached is not None:
+            return cached
         derived = hashlib.blake2b(
             self._cluster + b"\0" + sender,
             key=self._keys[key],
@@ -149,7 +163,7 @@ class AesSeal:
         )
         return AESGCM(derived.digest())
 
-    def _keep_cipher(self, key: bytes, sender: bytes, cipher: AESGCM) -> None:
+    def _cache_cipher(self, key: bytes, sender: bytes, cipher: AESGCM) -> None:
         if len(self._ciphers) >= CIPHERS_MAX:
             self._ciphers.clear()
         self._ciphers[key, sender] = cipher
@@ -163,11 +177,12 @@ def _text(sender: bytes) -> str:
 
 
 def _read(disk: Disk) -> Heard:
-    data = disk.read(HEARD)
+    data = disk.read(REPLAY_STATE_FILE)
     if data is None:
         return Heard(0, {})
     try:
-        return codec.decode(data, _HEARD)
-    except BadPacket as error:  # old packets may be heard once more: no reason to stay away
-        log.warning("gossip_heard_damaged file=%s cause=%s", HEARD, error)
+        return codec.decode(data, _REPLAY_STATE_DECODER)
+    # At worst, old packets are accepted once more, which is no reason not to start.
+    except BadPacket as error:
+        log.warning("gossip_heard_damaged file=%s cause=%s", REPLAY_STATE_FILE, error)
         return Heard(0, {})

@@ -1,4 +1,4 @@
-"""ports.trust.JoinRemote over HTTPS: two questions to a node, before one is a node."""
+"""The HTTPS client (ports.trust.JoinRemote) that a host uses to join a cluster."""
 
 from __future__ import annotations
 
@@ -19,22 +19,29 @@ from cube.trust.adapters.tls import ca_only_context, unverified_context
 CALL_TIMEOUT_S = 5.0
 ANSWER_BYTES_MAX = 64 << 10  # a grant is a few kilobytes
 
-CA_PATH = "/v1/internal/ca"  # GET: the CA certificate as PEM, for anyone
-BOOTSTRAP_PATH = "/v1/internal/bootstrap"  # GET, nonce: a sealed BootstrapView
-ENROL_PATH = "/v1/internal/enrol"  # POST: EnrolRequest; 200 EnrolGrant, 403 EnrolRefusal
+CA_PATH = "/v1/internal/ca"  # GET returns the CA certificate as PEM, without authentication
+BOOTSTRAP_PATH = "/v1/internal/bootstrap"  # GET with a nonce returns a sealed BootstrapView
+# POST an EnrolRequest; returns 200 with EnrolGrant or 403 with EnrolRefusal
+ENROL_PATH = "/v1/internal/enrol"
 
 
 class HttpJoin:
-    """A session per call: each speaks TLS of another kind, and there are few. This CA certifies
-    nodes only, so whoever gets past a ca_only_context is one."""
+    """An HTTPS client for the requests that a host makes while joining a cluster.
+
+    Each call opens its own session, because calls are rare and need different TLS settings. The
+    cluster's CA only certifies nodes, so any server that a ca_only_context accepts is a node.
+    """
 
     def __init__(self, *, is_insecure: bool = False) -> None:
-        """`is_insecure`: plain HTTP, on loopback."""
+        """Create a client. With `is_insecure`, use plain HTTP, which is meant for loopback."""
         self._scheme = "http" if is_insecure else "https"
 
     async def bootstrap(self, address: str, shared: bytes, nonce: str) -> BootstrapView:
-        """What the node at this address says of itself; it has the same shared secret, and answers
-        this very question. Raises Unavailable."""
+        """Return the bootstrap view of the node at `address`.
+
+        The response proves that the node has the same shared secret and is answering this nonce.
+        Raise Unavailable otherwise.
+        """
         path = f"{BOOTSTRAP_PATH}?nonce={nonce}"
         status, body = await self._call("GET", address, path, b"", unverified_context())
         if status != 200:
@@ -67,14 +74,14 @@ class HttpJoin:
             if status == 403:
                 return msgspec.json.decode(body, type=EnrolRefusal)
         except (msgspec.MsgspecError, ValueError, RecursionError):
-            # Without the cause: it might quote a key.
+            # Drop the original exception, because it might quote a key.
             raise Unavailable(f"{address} is not a Cube agent of this release") from None
         raise Unavailable(f"{address} answered {status}")
 
     async def _call(
         self, method: str, address: str, path: str, data: bytes, context: ssl.SSLContext
     ) -> tuple[int, bytes]:
-        """Status and body. Raises Unavailable."""
+        """Send a request and return the status and body. Raise Unavailable if it fails."""
         try:
             split_address(address)
             timeout = aiohttp.ClientTimeout(total=CALL_TIMEOUT_S)

@@ -1,5 +1,8 @@
-"""Ed25519 keys that are made of an API token's secret: who has the secret signs, and any node that has
-the public key from the log can tell, without being able to do it itself."""
+"""Sign tickets with Ed25519 keys derived from an API token's secret.
+
+The token's holder signs. Any node can verify the signature with the public key from the log, but
+cannot forge one.
+"""
 
 from __future__ import annotations
 
@@ -11,21 +14,21 @@ from cryptography.hazmat.primitives.asymmetric import ed25519
 SEED_BYTES = 32
 
 
-def _private(secret: bytes) -> ed25519.Ed25519PrivateKey:
+def _private_key(secret: bytes) -> ed25519.Ed25519PrivateKey:
     seed = hashlib.blake2b(secret, digest_size=SEED_BYTES, person=b"cube-ticket").digest()
     return ed25519.Ed25519PrivateKey.from_private_bytes(seed)
 
 
 def token_key(secret: bytes) -> bytes:
-    """The public key, which tells nothing of the secret."""
-    return _private(secret).public_key().public_bytes_raw()
+    """Return the public key derived from the token's secret. It does not reveal the secret."""
+    return _private_key(secret).public_key().public_bytes_raw()
 
 
 class Ed25519Tickets:
-    """ports.trust.TicketSigner."""
+    """The Ed25519 implementation of ports.trust.TicketSigner."""
 
     def sign(self, secret: bytes, message: bytes) -> bytes:
-        return _private(secret).sign(message)
+        return _private_key(secret).sign(message)
 
     def is_signed(self, key: bytes, message: bytes, signature: bytes) -> bool:
         try:

@@ -1,8 +1,8 @@
-"""TLS 1.3 between nodes: both sides show a certificate of the cluster's CA, and who they are is
-read from it.
+"""Mutual TLS 1.3 between nodes, which are identified by certificates from the cluster's CA.
 
-Python's TLS can take keys from files only; they are in the node's data directory (0600). After
-renew() new connections show the new certificate; those that are open stay as they are.
+Python's ssl module can only load keys from files, so they are stored in the node's data directory
+with mode 0600. After renew(), new connections use the new certificate and open connections are
+unaffected.
 """
 
 from __future__ import annotations
@@ -22,10 +22,12 @@ from cube.trust.adapters.authority import read_peer
 CERTIFICATE, KEY, CA = NODE_CERTIFICATE_FILE, NODE_KEY_FILE, CA_FILE  # in the data directory
 
 
-class LastingContext(ssl.SSLContext):
-    """What a server or a client is given once: each of its connections is made with the context that is
-    in `now` at that moment. A context cannot forget a CA, and OpenSSL crashes when one is changed while
-    another thread makes a connection of it; so none is ever changed."""
+class DelegatingContext(ssl.SSLContext):
+    """A long-lived TLS context that delegates each new connection to the context in `now`.
+
+    Contexts are replaced instead of modified. A context cannot drop a CA, and OpenSSL crashes if a
+    context changes while another thread creates a connection from it.
+    """
 
     now: ssl.SSLContext
 
@@ -42,14 +44,16 @@ class LastingContext(ssl.SSLContext):
 
 _Kind = TypeVar("_Kind", bound=ssl.SSLContext)
 
-# (node id, hash of the public key that its certificate shows, the certificate as DER) → why it is not
-# this node, or none that may speak; empty: it may.
+# Takes a peer's node id, public key hash and DER certificate. Returns why the peer is rejected, or
+# an empty string if it is accepted.
 Objection = Callable[[NodeId, str, bytes], str]
 
 
 class NodeTls:
-    """One node's contexts, for as long as its process lives. They are there from the start, and
-    good once the node has a certificate."""
+    """A node's TLS contexts, which last for the life of the process.
+
+    They exist from startup, but only work once the node has a certificate.
+    """
 
     def __init__(
         self,
@@ -57,29 +61,35 @@ class NodeTls:
         cluster_id: ClusterId | None = None,
         objection: Objection = lambda _id, _key, _der: "",
     ) -> None:
-        """With a cluster as after open(), which see."""
+        """Create the contexts, and call open() if `cluster_id` is given."""
         self._directory = directory
         self._cluster_id = cluster_id
         self._objection = objection
-        self.server = _lasting(ssl.PROTOCOL_TLS_SERVER, _context(ssl.PROTOCOL_TLS_SERVER))
-        self.client = _lasting(ssl.PROTOCOL_TLS_CLIENT, _context(ssl.PROTOCOL_TLS_CLIENT))
-        self.api_server = _lasting(ssl.PROTOCOL_TLS_SERVER, _api_context())
+        self.server = _delegating_context(
+            ssl.PROTOCOL_TLS_SERVER, _context(ssl.PROTOCOL_TLS_SERVER)
+        )
+        self.client = _delegating_context(
+            ssl.PROTOCOL_TLS_CLIENT, _context(ssl.PROTOCOL_TLS_CLIENT)
+        )
+        self.api_server = _delegating_context(ssl.PROTOCOL_TLS_SERVER, _api_context())
         if cluster_id is not None:
             self.open(cluster_id)
 
     @property
     def raft_server(self) -> ssl.SSLContext:
-        """Of this moment."""
+        """Return the current server context for Raft connections."""
         return self.server.now
 
     @property
     def raft_client(self) -> ssl.SSLContext:
         return self.client.now
 
-    def show_meanwhile(self, certificate: str, key: str) -> None:
-        """Until open() the API shows the certificate of these files of the directory, which proves
-        nothing: it says why the node is not ready to whoever asks without looking. Raises
-        Unavailable."""
+    def use_temporary_certificate(self, certificate: str, key: str) -> None:
+        """Serve the API with a temporary certificate from these files until open() is called.
+
+        The certificate proves nothing, but lets clients that skip verification learn why the node
+        is not ready. Raise Unavailable if the files cannot be used.
+        """
         context = _api_context()
         try:
             context.load_cert_chain(self._directory / certificate, self._directory / key)
@@ -88,15 +98,20 @@ class NodeTls:
         self.api_server.now = context
 
     def open(self, cluster_id: ClusterId | None) -> None:
-        """The node's own certificate is shown, and the others' are verified. None: of whatever
-        cluster the CA is (the node is about to learn which). Raises Unavailable when the files are
-        not there or do not fit each other."""
+        """Start presenting the node's own certificate and verifying those of its peers.
+
+        `cluster_id` is None while the node has not yet learned which cluster the CA belongs to.
+        Raise Unavailable if the files are missing or do not match.
+        """
         self._cluster_id = cluster_id
         self.renew()
 
     def renew(self) -> None:
-        """New connections show the certificate that is in the file now, and believe the CAs that are in
-        theirs, no others. Raises Unavailable."""
+        """Reload the node's certificate and the trusted CAs from disk, for new connections.
+
+        CAs that are no longer in the file are not trusted. Raise Unavailable if the files cannot be
+        used.
+        """
         server, client = _context(ssl.PROTOCOL_TLS_SERVER), _context(ssl.PROTOCOL_TLS_CLIENT)
         api_server = _api_context()
         for context in (server, client, api_server):
@@ -111,26 +126,28 @@ class NodeTls:
         self.server.now, self.client.now, self.api_server.now = server, client, api_server
 
     def peer(self, connection: ssl.SSLObject | ssl.SSLSocket) -> CertificateIdentity:
-        """Who is at the other end, whose certificate the handshake has verified. Asked again later, it
-        may be nobody any more. Raises BadPacket when it showed none, is of another cluster, or is not
-        the node that it says."""
+        """Return the identity in the peer's verified certificate.
+
+        Raise BadPacket if the peer has no certificate, belongs to another cluster or is not the
+        node it claims to be. A later call may reject a peer that was accepted before.
+        """
         if self._cluster_id is None:
             raise BadPacket("this node belongs to no cluster yet")
-        # The first is empty for what was not verified, the second is not.
-        shown = connection.getpeercert() and connection.getpeercert(binary_form=True)
-        if not shown:
+        # The first call returns nothing for an unverified certificate, unlike the binary form.
+        certificate_der = connection.getpeercert() and connection.getpeercert(binary_form=True)
+        if not certificate_der:
             raise BadPacket("a peer without a certificate")
-        identity, key = read_peer(shown)
+        identity, key = read_peer(certificate_der)
         if identity.cluster_id != self._cluster_id:
             raise BadPacket("a certificate of another cluster")
-        objection = self._objection(identity.node_id, key, shown)
+        objection = self._objection(identity.node_id, key, certificate_der)
         if objection:
             raise BadPacket(objection)
         return identity
 
 
 def ca_only_context(ca_pem: str) -> ssl.SSLContext:
-    """For a joiner: it has no certificate yet, and talks only to who has one of this CA."""
+    """Return a context for a joining node, which has no certificate and trusts only this CA."""
     context = _context(ssl.PROTOCOL_TLS_CLIENT)
     try:
         context.load_verify_locations(cadata=ca_pem)
@@ -140,7 +157,10 @@ def ca_only_context(ca_pem: str) -> ssl.SSLContext:
 
 
 def unverified_context() -> ssl.SSLContext:
-    """For the one question that needs no trust: which CA do you have? Nothing secret is sent."""
+    """Return a context without verification, for requests that send no secret.
+
+    A joining node uses it to fetch the cluster's CA.
+    """
     context = new_context(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
@@ -149,7 +169,7 @@ def unverified_context() -> ssl.SSLContext:
 
 
 def _api_context() -> ssl.SSLContext:
-    """A user's client shows no certificate; who shows one must show one of this cluster."""
+    """Return the API's server context. Client certificates are optional, but are verified."""
     context = _context(ssl.PROTOCOL_TLS_SERVER)
     context.verify_mode = ssl.CERT_OPTIONAL
     return context
@@ -159,18 +179,18 @@ def _context(protocol: int) -> ssl.SSLContext:
     return _strict(new_context(protocol), protocol)
 
 
-def _lasting(protocol: int, now: ssl.SSLContext) -> LastingContext:
-    """It says of itself what is true of those that its connections are made with."""
-    context = LastingContext(protocol)
+def _delegating_context(protocol: int, now: ssl.SSLContext) -> DelegatingContext:
+    """Return a delegating context with the same settings as the contexts that it wraps."""
+    context = DelegatingContext(protocol)
     context.now = now
     return _strict(context, protocol)
 
 
 def _strict(context: _Kind, protocol: int) -> _Kind:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    # Nodes are known by id, not by host name: the URI in the certificate says who it is.
+    # Nodes are identified by the id in the certificate's URI, not by host name.
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
     if protocol == ssl.PROTOCOL_TLS_SERVER:
-        context.num_tickets = 0  # a session that is resumed would skip the look at the certificate
+        context.num_tickets = 0  # A resumed session would skip the certificate check.
     return context

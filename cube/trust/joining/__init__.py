@@ -1,6 +1,7 @@
-"""How a host becomes a node of a cluster.
+"""Turn a host into a node of a cluster.
 
-It makes a cluster (`bootstrap`) or gets into one that is there (`join`), and writes down which (`record`).
-A join token gets it a certificate (`certificates`) and the cluster's keys (`keyring`). `registration` then
-tells the cluster what the node has. `token_desk` makes join tokens, and whatever else is secret.
+The host creates a cluster (`bootstrap`) or joins an existing one (`join`), and records which one
+(`record`). It exchanges a join token for a certificate (`certificates`) and the cluster's keys
+(`keyring`). `registration` then reports the node's facts to the cluster. `token_issuer` creates join
+tokens and other secrets.
 """

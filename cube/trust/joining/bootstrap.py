@@ -1,6 +1,7 @@
-"""A new cluster: which of its first nodes makes it, and what that node makes.
+"""Choose the node that creates a new cluster, and generate the cluster's CA and tokens.
 
-With bootstrap_expect each node vouches for one, for good, and says so only once it is durable.
+With bootstrap_expect, each node permanently vouches for one node, and announces its choice only
+after saving it.
 """
 
 from __future__ import annotations
@@ -35,14 +36,15 @@ from cube.ports.trust import Certificates
 from cube.trust.joining.certificates import CA, CA_KEY_PURPOSE, CERTIFICATE, KEY
 from cube.trust.joining.keyring import RandomBytes, SealEnvelope, first_gossip_key
 
-FOUNDING = "founding.json"  # in the data directory, 0600: what the log has not got yet
+# in the data directory, mode 0600; holds the InitTrust command until it is in the log
+FOUNDING = "founding.json"
 
 
-# Which node
+# Choosing the first node
 
 
 class Wait(msgspec.Struct, frozen=True):
-    """Nothing to do yet; `why` is shown."""
+    """The decision to wait, with a reason to show to the user."""
 
     why: str
 
@@ -52,11 +54,14 @@ class Vouch(msgspec.Struct, frozen=True):
 
 
 class Create(msgspec.Struct, frozen=True):
-    """Every one of the expected nodes vouches for this one."""
+    """The decision to create the cluster, because all expected nodes vouch for this node."""
 
 
 class JoinThrough(msgspec.Struct, frozen=True):
-    """`ca_fingerprint` is empty where there is no TLS to check it with."""
+    """The decision to join an existing cluster through the given address.
+
+    `ca_fingerprint` is empty if TLS is not in use.
+    """
 
     address: str
     ca_fingerprint: str = ""
@@ -68,10 +73,11 @@ def bootstrap_step(
     vouches_for: NodeId | None,
     views: Sequence[tuple[str, BootstrapView | None]],
 ) -> Wait | Vouch | Create | JoinThrough:
-    """The next safe step of one of `expect` nodes that were started with the same list.
+    """Return the next safe step for one of `expect` nodes started with the same join list.
 
-    At most one node is ever vouched for by all: each vouches once, for the lowest id it saw when it
-    saw all of them. Shape of `views`: one per address of the list, None where unreachable.
+    At most one node is ever vouched for by all: each node vouches once, for the lowest id, after it
+    has seen all nodes. `views` has one entry per address in the list, with None for an unreachable
+    node.
     """
     for address, view in views:
         if view is not None and view.cluster_id is not None:
@@ -79,33 +85,36 @@ def bootstrap_step(
     missing = sorted(address for address, view in views if view is None)
     if missing:
         return Wait(f"waiting for {', '.join(missing)}")
-    seen = {view.node_id: view for _, view in views if view is not None}
-    if len(seen) != expect:
-        return Wait(f"bootstrap_expect is {expect}, and the list leads to {len(seen)} nodes")
-    if me not in seen:
+    views_by_id = {view.node_id: view for _, view in views if view is not None}
+    if len(views_by_id) != expect:
+        return Wait(f"bootstrap_expect is {expect}, and the list leads to {len(views_by_id)} nodes")
+    if me not in views_by_id:
         return Wait("the join list does not contain this node")
-    wrong = sorted(node_id for node_id, view in seen.items() if view.expect != expect)
-    if wrong:
-        return Wait(f"bootstrap_expect differs at {', '.join(wrong)}")
-    lowest = min(seen)
+    mismatched = sorted(node_id for node_id, view in views_by_id.items() if view.expect != expect)
+    if mismatched:
+        return Wait(f"bootstrap_expect differs at {', '.join(mismatched)}")
+    lowest = min(views_by_id)
     if vouches_for is None:
         return Vouch(lowest)
-    if vouches_for not in seen:
+    if vouches_for not in views_by_id:
         return Wait(
             f"this node agreed to {vouches_for} as the first node, and that node is missing; "
             "if its disk is lost, empty all data directories and start again"
         )
-    if vouches_for == me and all(view.vouches_for == me for view in seen.values()):
+    if vouches_for == me and all(view.vouches_for == me for view in views_by_id.values()):
         return Create()
     return Wait("waiting for every node to agree on the first one")
 
 
-# What it makes
+# Creating the cluster's CA and tokens
 
 
 class NewTrust(msgspec.Struct, frozen=True):
-    """`command` goes into the log; the first node's own files are in its data directory already.
-    `operator_token` None: the API of this cluster asks for none."""
+    """The credentials of a new cluster, and the command that records them in the log.
+
+    The first node's files are already in its data directory. `operator_token` is None if the
+    cluster's API requires no tokens.
+    """
 
     command: InitTrust
     join_token: JoinToken
@@ -116,7 +125,7 @@ class NewTrust(msgspec.Struct, frozen=True):
 
 
 def make_api_token(random_bytes: RandomBytes) -> ApiToken:
-    """A new one. Its id and hash are for CreateToken."""
+    """Return a new random API token, whose id and hash can be passed to CreateToken."""
     return ApiToken(random_bytes(TOKEN_ID_CHARS // 2).hex(), random_bytes(KEY_BYTES))
 
 
@@ -134,10 +143,13 @@ def make_trust(
     has_tokens: bool = True,
     join_secret: bytes | None = None,
 ) -> NewTrust:
-    """A CA, and on disk: the first node's key, CA and certificate, the operator's token, and the
-    command until the log has it. Called anew after a crash it makes all of it anew: nothing leaves
-    this host before the node's record names the cluster. The certificate is written last.
-    `join_secret` None: a random one, which ends after a while."""
+    """Create the cluster's CA and tokens, and write the first node's files.
+
+    The files are the node's key, the CA, the node's certificate (written last), the operator's
+    token and the pending log command. Calling this again after a crash regenerates everything. That
+    is safe because nothing leaves the host until the node's record names the cluster. If
+    `join_secret` is None, a random secret that expires is used.
+    """
     ca_key = authority.make_key()
     ca_pem = authority.make_ca(cluster_id, ca_key, now_ms)
     key = authority.make_key()
@@ -174,7 +186,10 @@ def make_trust(
 
 
 def pending_trust(disk: Disk) -> InitTrust | None:
-    """What this node has founded and the log may not have. Raises BadPacket for a damaged file."""
+    """Return the saved InitTrust command that may not be in the log yet, or None.
+
+    Raise BadPacket if the file is damaged.
+    """
     data = disk.read(FOUNDING)
     if data is None:
         return None
@@ -185,5 +200,5 @@ def pending_trust(disk: Disk) -> InitTrust | None:
 
 
 def forget_pending_trust(disk: Disk) -> None:
-    """The log has it."""
+    """Delete the saved InitTrust command once it is in the log."""
     disk.delete(FOUNDING)

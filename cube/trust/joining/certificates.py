@@ -1,7 +1,7 @@
-"""A node's certificate: it gets one for a join token (Enrolment), from any node (EnrolDesk), and renews it.
+"""Obtain (Enrolment), issue (EnrolDesk) and renew node certificates.
 
-The joiner learns which CA the cluster has, compares it with its token, and only then sends the
-token's secret, to a peer that shows a certificate of that very CA.
+A joining node fetches the cluster's CA and compares it with the fingerprint in its join token. Only
+then does it send the token's secret, and only to a peer with a certificate from that CA.
 """
 
 from __future__ import annotations
@@ -37,20 +37,26 @@ from cube.ports.trust import (
 from cube.trust.admission import Admission
 from cube.trust.joining.keyring import Keyring, OpenEnvelope, open_sealed
 
-CA, CERTIFICATE, KEY = CA_FILE, NODE_CERTIFICATE_FILE, NODE_KEY_FILE  # in the data directory, 0600
-CA_KEY_PURPOSE = "ca-key"  # of an envelope in the log
-NAMES_MAX = 8  # a host's names and addresses
-RETRY_S = 0.5  # first pause between attempts; doubles up to
+# in the data directory, mode 0600
+CA, CERTIFICATE, KEY = CA_FILE, NODE_CERTIFICATE_FILE, NODE_KEY_FILE
+CA_KEY_PURPOSE = "ca-key"  # purpose string of the envelope that holds the CA's key in the log
+NAMES_MAX = 8  # maximum number of names and addresses per host
+RETRY_S = 0.5  # initial retry delay; doubles up to RETRY_MAX_S
 RETRY_MAX_S = 5.0
-RENEW_LOOK_S = 10.0  # a clock may be set back, and the node is not reached until it is renewed
-RENEW_RETRY_S = 60.0  # after a failure: there are 45 days
-_NODE_ID = re.compile(r"[A-Za-z0-9-]{1,50}")  # what fits the envelope of gossip
+# Check often: if the clock is set back, the node is unreachable until its certificate is renewed.
+RENEW_LOOK_S = 10.0
+RENEW_RETRY_S = 60.0  # delay after a failed renewal; renewal starts 45 days before expiry
+_NODE_ID = re.compile(r"[A-Za-z0-9-]{1,50}")  # the id must fit into a gossip packet's header
 
 _log = logging.getLogger(__name__)
 
 
 class EnrolDesk:
-    """Any node can sign: the CA's key is in the state, sealed with the key that all nodes have."""
+    """The service that issues certificates to joining nodes.
+
+    Any node can sign, because the CA's key is in the state, sealed with the cluster key that all
+    nodes have.
+    """
 
     def __init__(
         self,
@@ -61,7 +67,7 @@ class EnrolDesk:
         clock: Clock,
         admission: Admission | None,
     ) -> None:
-        """`admission` None: whoever reaches this desk may join (--insecure)."""
+        """Create the service. If `admission` is None, any host may join (--insecure)."""
         self._admission = admission
         self._state = state
         self._keyring = keyring
@@ -71,18 +77,21 @@ class EnrolDesk:
         self._refused = LogThrottle()
 
     def ca(self) -> str:
-        """For anyone who asks. Raises Unavailable while there is none."""
+        """Return the CA certificate, which is public. Raise Unavailable if there is no CA yet."""
         pem, _ = self._state().trust.signing_ca
         if not pem:
             raise Unavailable("this cluster has no CA yet")
         return pem
 
     async def enrol(self, host: str, request: EnrolRequest) -> EnrolGrant | EnrolRefusal:
-        """A certificate for a new node that knows the secret. `host` is where it asks from."""
+        """Issue a certificate to a new node that knows a join secret, or return a rejection.
+
+        `host` is the address that the request came from.
+        """
         refusal = await self._refusal(host, request)
         if (
             refusal is None and self._admission is not None
-        ):  # counted last: only who gets it uses it
+        ):  # Count the use last, so that a rejected request does not use up the token.
             refusal = await self._admission.count(secret_hash(request.secret), request.node_id)
         if refusal is None:
             answer = self._sign(request.node_id, request.request_pem, request.names)
@@ -90,9 +99,10 @@ class EnrolDesk:
                 _log.info("node_enrolled node=%s host=%s", request.node_id, host)
                 return EnrolGrant(certificate_pem=answer, keys=self._keyring.known)
             refusal = answer
-        count = self._refused.note(self._clock.monotonic_ms())  # anybody may ask, and often
+        # Throttle the log, because unauthenticated clients can send many requests.
+        count = self._refused.note(self._clock.monotonic_ms())
         if count:
-            # The id may be anything as long as the secret is not right: quoted, and cut.
+            # The node id is untrusted input, so it is quoted and truncated.
             _log.warning(
                 "node_refused count=%d node=%.60r host=%s reason=%s",
                 count, request.node_id, host, refusal.code,
@@ -102,7 +112,7 @@ class EnrolDesk:
     async def _refusal(self, host: str, request: EnrolRequest) -> EnrolRefusal | None:
         if not self._state().trust.ca_key_sealed or self._keyring.now is None:
             return EnrolRefusal(RefusalCode.NOT_READY, "this node cannot sign certificates yet")
-        if not self._state().trust.lets_nodes_in:
+        if not self._state().trust.admits_nodes:
             return EnrolRefusal(RefusalCode.NOT_READY, "the cluster's CA is being replaced")
         if self._admission is not None:
             refusal = await self._admission.check(host, request.secret, request.node_id)
@@ -117,7 +127,8 @@ class EnrolDesk:
                 "this node was removed from the cluster; to join again, it needs an empty data directory",
             )
         if request.node_id in state.nodes:
-            # It has a certificate, or had one: a token must not make anybody another node.
+            # This node already has or had a certificate. A join token must not allow impersonating
+            # it.
             return EnrolRefusal(
                 RefusalCode.TAKEN,
                 "a node with this id is already registered",
@@ -127,7 +138,7 @@ class EnrolDesk:
     def renew(
         self, node: CertificateIdentity, request_pem: str, names: Sequence[str]
     ) -> str | EnrolRefusal:
-        """A new certificate for a node that has shown its present one."""
+        """Issue a new certificate to a node that has authenticated with its current one."""
         if self._state().trust.is_removed(node.node_id):
             return EnrolRefusal(RefusalCode.REMOVED, "this node was removed from the cluster")
         if len(names) > NAMES_MAX:
@@ -156,7 +167,10 @@ class EnrolDesk:
 
 
 class Enrolment:
-    """A node without a certificate gets one. `on_obstacle` gets the sentence to show meanwhile."""
+    """The client that obtains a certificate for a node that has none.
+
+    `on_obstacle` receives status messages to show while the node waits.
+    """
 
     def __init__(
         self,
@@ -173,14 +187,16 @@ class Enrolment:
         self._on_obstacle = on_obstacle
 
     def is_done(self, token: JoinToken | None) -> bool:
-        """There is a certificate (it is the last thing that is kept: where it is, all is), by the
-        CA that the token names."""
+        """Return True if the node has a certificate from the CA that the join token names.
+
+        The certificate is saved last, so its presence means that the other files exist too.
+        """
         ca_pem = self._disk.read(CA)
         if ca_pem is None or self._disk.read(CERTIFICATE) is None:
             return False
-        return token is None or self._is_of(ca_pem.decode("ascii", "replace"), token)
+        return token is None or self._matches_token(ca_pem.decode("ascii", "replace"), token)
 
-    def _is_of(self, ca_pem: str, token: JoinToken) -> bool:
+    def _matches_token(self, ca_pem: str, token: JoinToken) -> bool:
         return hmac.compare_digest(self._certificates.fingerprint(ca_pem), token.fingerprint)
 
     async def run(
@@ -190,8 +206,12 @@ class Enrolment:
         node_id: NodeId,
         names: Sequence[str],
     ) -> EnrolRefusal | None:
-        """None: key, CA, keys and certificate are in the data directory. A refusal: asking again
-        would not help. Asks for ever otherwise. Without a token whoever answers is believed."""
+        """Request a certificate, retrying until it is granted or permanently rejected.
+
+        Return None once the node's key, the CA, the cluster's keys and the certificate are in the
+        data directory. Otherwise return the rejection. Without a token, any server that answers is
+        trusted.
+        """
         pause_s = RETRY_S
         while True:
             for address in addresses:
@@ -207,12 +227,12 @@ class Enrolment:
     async def _ask(
         self, address: str, token: JoinToken | None, node_id: NodeId, names: tuple[str, ...]
     ) -> EnrolRefusal | None:
-        """None: all is kept."""
+        """Try to enrol through one address. Return None once all files are saved, or a rejection."""
         try:
             ca_pem = await self._remote.ca(address)
-            if token is not None and not self._is_of(ca_pem, token):
-                # Maybe only this address is wrong, or somebody sits in between: ask the next.
-                return _later(
+            if token is not None and not self._matches_token(ca_pem, token):
+                # This address alone may be wrong or intercepted, so try the next one.
+                return _not_ready(
                     f"{address} does not belong to the join token's cluster; the token was not sent"
                 )
             key_pem = self._key()
@@ -227,33 +247,36 @@ class Enrolment:
                 return answer
             self._certificates.verify_issued(answer.certificate_pem, ca_pem, key_pem)
             if self._certificates.node_of(answer.certificate_pem).node_id != node_id:
-                return _later(f"{address} issued a certificate for another node")
+                return _not_ready(f"{address} issued a certificate for another node")
         except BadPacket as error:
-            return _later(f"{address} sent an invalid certificate: {error}")
+            return _not_ready(f"{address} sent an invalid certificate: {error}")
         except Unavailable as error:
-            return _later(str(error))
+            return _not_ready(str(error))
         self._keyring.take(answer.keys)
         self._disk.replace(CA, ca_pem.encode())
         self._disk.replace(CERTIFICATE, answer.certificate_pem.encode())
         return None
 
     def _key(self) -> str:
-        """The node's, kept before anybody signs for it."""
-        kept = self._disk.read(KEY)
-        if kept is not None:
-            return kept.decode("ascii", "replace")
-        made = self._certificates.make_key()
-        self._disk.replace(KEY, made.encode())
-        return made
+        """Return the node's private key, creating and saving it before it is first certified."""
+        saved_key = self._disk.read(KEY)
+        if saved_key is not None:
+            return saved_key.decode("ascii", "replace")
+        new_key = self._certificates.make_key()
+        self._disk.replace(KEY, new_key.encode())
+        return new_key
 
 
-def _later(message: str) -> EnrolRefusal:
+def _not_ready(message: str) -> EnrolRefusal:
     return EnrolRefusal(RefusalCode.NOT_READY, message)
 
 
 class Renewal:
-    """`renew` asks the cluster for a new certificate and puts it in use (files, TLS contexts). `fits`: the
-    present one names the node's hosts."""
+    """A loop that renews the node's certificate when necessary.
+
+    `renew` requests a new certificate and installs it in the files and TLS contexts. `fits` returns
+    True if the current certificate covers the node's host names.
+    """
 
     def __init__(
         self,
@@ -263,7 +286,7 @@ class Renewal:
         fits: Callable[[], bool] = lambda: True,
         is_sure: Callable[[], bool] = lambda: True,
     ) -> None:
-        """`is_sure`: ClusterClock's."""
+        """Create the loop. `is_sure` is the ClusterClock method of the same name."""
         self._clock = clock
         self._present = present
         self._renew = renew
@@ -271,21 +294,22 @@ class Renewal:
         self._is_sure = is_sure
 
     async def run(self) -> None:
-        """For ever."""
+        """Check and renew the certificate until cancelled."""
         while True:
             sleep_s = await self._look()
             await asyncio.sleep(sleep_s)
 
     async def _look(self) -> float:
-        """Renewed if it was time. How long to sleep until the next look."""
+        """Renew the certificate if it is due, and return the seconds until the next check."""
         now_ms, retry_s = self._clock.now_ms(), RENEW_RETRY_S
         try:
             certificate = self._present()
-            is_due = now_ms >= certificate.renew_at_ms() or self._is_of_the_future(
+            is_due = now_ms >= certificate.renew_at_ms() or self._is_future_dated(
                 certificate, now_ms
             )
             if now_ms >= certificate.not_after_ms:
-                # The node is cut off; what it needs to sign may just be being loaded.
+                # The node is cut off, so retry soon: the keys needed for signing may still be
+                # loading.
                 retry_s = RENEW_LOOK_S
             if not is_due and self._fits():
                 return min(RENEW_LOOK_S, (certificate.renew_at_ms() - now_ms) / 1000 + 1)
@@ -294,10 +318,14 @@ class Renewal:
             _log.warning("certificate_not_renewed cause=%s", error)
             return retry_s
         _log.info("certificate_renewed not_after_ms=%d", self._present().not_after_ms)
-        return RENEW_RETRY_S  # should it be of another clock and be old again, not in a circle
+        # Avoid a tight loop if a wrong clock makes the new certificate look old too.
+        return RENEW_RETRY_S
 
-    def _is_of_the_future(self, certificate: NodeCertificate, now_ms: int) -> bool:
-        """Where it is this node's clock that is behind, a new one would have expired for everybody else.
-        One that others accept lets the node ask them what time it is."""
+    def _is_future_dated(self, certificate: NodeCertificate, now_ms: int) -> bool:
+        """Return True if the certificate should be renewed because it is dated in the future.
+
+        If this node's own clock is behind, a new certificate would look expired to all other nodes.
+        Keeping one that they accept lets the node ask them for the time.
+        """
         is_accepted = certificate.not_before_ms <= now_ms
-        return certificate.is_of_the_future(now_ms) and (self._is_sure() or not is_accepted)
+        return certificate.is_issued_in_future(now_ms) and (self._is_sure() or not is_accepted)

@@ -1,4 +1,4 @@
-"""How a host becomes a node of a cluster: one that is there, or one that it makes itself."""
+"""Join an existing cluster, or create a new one."""
 
 from __future__ import annotations
 
@@ -13,12 +13,14 @@ from cube.ports.remote import Redirected, RemoteNodes
 from cube.trust.joining.bootstrap import Create, JoinThrough, Vouch, Wait, bootstrap_step
 from cube.trust.joining.record import NodeRecord, Records
 
-LOOK_S = 0.3  # between looks at the others while waiting for bootstrap_expect
-RETRY_S = 0.5  # first pause between attempts to join; doubles up to
+# interval for polling the other nodes while waiting for bootstrap_expect
+BOOTSTRAP_POLL_INTERVAL_S = 0.3
+RETRY_S = 0.5  # initial delay between join attempts; doubles up to RETRY_MAX_S
 RETRY_MAX_S = 5.0
-TWIN_S = 2.0  # for an answer from where this node was before: mostly nobody is there
-FIND_S = 1.0  # between looks for members that may be elsewhere
-REDIRECTS_MAX = 5  # from node to node towards the leader, in one attempt
+# timeout for querying this node's previous address, where usually nothing answers
+TWIN_TIMEOUT_S = 2.0
+SEARCH_INTERVAL_S = 1.0  # interval between searches for members that may have changed address
+REDIRECTS_MAX = 5  # redirects towards the leader that one attempt follows
 
 _log = logging.getLogger(__name__)
 
@@ -28,19 +30,25 @@ async def find_others(
     ask: Callable[[str], Awaitable[BootstrapView]],
     meet: Callable[[Sequence[str]], None],
 ) -> None:
-    """For ever, for a member that hears none of the others: they may all be elsewhere than it knows.
-    Those at these addresses are asked where they gossip, and gossip tells the rest."""
+    """Keep searching for other members, for a node that cannot reach any that it knows.
+
+    The members may all have changed address. The nodes at `addresses` are asked for their gossip
+    address, and gossip then finds the rest. Runs until cancelled.
+    """
     while True:
         for address in addresses:
             with contextlib.suppress(Unavailable, OutcomeUnknown, Redirected):
                 found = (await ask(address)).gossip_address
                 if found:
                     meet((found,))
-        await asyncio.sleep(FIND_S)
+        await asyncio.sleep(SEARCH_INTERVAL_S)
 
 
 class Joiner:
-    """Drives a fresh node to membership. `on_obstacle` gets the sentence to show meanwhile."""
+    """The procedure that makes a new node a member of a cluster.
+
+    `on_obstacle` receives status messages to show while the node waits.
+    """
 
     def __init__(
         self,
@@ -50,22 +58,26 @@ class Joiner:
         on_obstacle: Callable[[str], None],
         look: Callable[[str], Awaitable[BootstrapView]] | None = None,
     ) -> None:
-        """`look` asks a node of the bootstrap list what it says of itself; by default `remote`."""
+        """Create the joiner.
+
+        `look` fetches the bootstrap view of a node in the join list, and defaults to using
+        `remote`.
+        """
         self._look = look or remote.bootstrap
         self._records = records
         self._remote = remote
         self._request = request
         self._on_obstacle = on_obstacle
-        self._last_why = ""
+        self._last_obstacle = ""
 
-    def _obstacle(self, why: str) -> None:
-        if why != self._last_why:
+    def _report_obstacle(self, why: str) -> None:
+        if why != self._last_obstacle:
             _log.info("forming why=%s", why)
-            self._last_why = why
+            self._last_obstacle = why
         self._on_obstacle(why)
 
     def bootstrap_view(self, expect: int) -> BootstrapView:
-        """What this node says of itself."""
+        """Return this node's bootstrap status, as reported to the other nodes."""
         record = self._records.now
         return BootstrapView(
             node_id=record.node_id,
@@ -75,14 +87,14 @@ class Joiner:
         )
 
     def create(self, cluster_id: str, name: str, *, insecure: bool = False) -> NodeRecord:
-        """This node is the first of a new cluster."""
+        """Record this node as the first node of a new cluster."""
         _log.info("cluster_created cluster=%s name=%s", cluster_id, name)
         return self._records.update(
             cluster_id=cluster_id, cluster_name=name, created=True, insecure=insecure
         )
 
     async def bootstrap(self, expect: int, addresses: Sequence[str]) -> JoinThrough | None:
-        """None: this node is to create the cluster. Else through whom to join it."""
+        """Return the node to join through, or None if this node should create the cluster."""
         while True:
             views = await asyncio.gather(*(self._view(address) for address in addresses))
             record = self._records.now
@@ -98,13 +110,13 @@ class Joiner:
                     self._records.update(vouches_for=node_id)
                     continue
                 case Wait(why=why):
-                    self._obstacle(why)
-            await asyncio.sleep(LOOK_S)
+                    self._report_obstacle(why)
+            await asyncio.sleep(BOOTSTRAP_POLL_INTERVAL_S)
 
     async def has_twin(self, address: str) -> bool:
-        """Another agent with this node's identity answers there; this very one may, too."""
+        """Return True if a different agent with this node's id answers at `address`."""
         try:
-            async with asyncio.timeout(TWIN_S):
+            async with asyncio.timeout(TWIN_TIMEOUT_S):
                 view = await self._remote.bootstrap(address)
         except (Unavailable, OutcomeUnknown, Redirected, TimeoutError):
             return False
@@ -118,10 +130,13 @@ class Joiner:
             return None
 
     async def join(self, addresses: Sequence[str], *, insecure: bool = False) -> NodeRecord:
-        """This node has what it needs to follow the cluster; asks for ever, never makes one itself."""
+        """Request to join until the cluster accepts, then save and return the node's record.
+
+        This never creates a cluster.
+        """
         pause_s = RETRY_S
         if not addresses:
-            self._obstacle("joining: the join list contains no other node")
+            self._report_obstacle("joining: the join list contains no other node")
         while True:
             for address in addresses:
                 granted = await self._ask(address)
@@ -142,19 +157,21 @@ class Joiner:
             pause_s = min(pause_s * 2, RETRY_MAX_S)
 
     async def _ask(self, address: str) -> tuple[str, JoinGrant] | None:
-        """Who granted it, and what."""
+        """Send a join request, following redirects. Return the leader and its grant, or None."""
         for _ in range(REDIRECTS_MAX):
             try:
                 grant = await self._remote.join(address, self._request)
             except Redirected as redirect:
                 address = redirect.leader
             except (Unavailable, OutcomeUnknown) as error:
-                self._obstacle(f"joining: {error}")
+                self._report_obstacle(f"joining: {error}")
                 return None
             else:
                 if grant.cluster_id:
                     return address, grant
-                self._obstacle(f"joining: {address} is still creating its cluster")
+                self._report_obstacle(f"joining: {address} is still creating its cluster")
                 return None
-        self._obstacle(f"joining: sent from node to node {REDIRECTS_MAX} times, without a leader")
+        self._report_obstacle(
+            f"joining: sent from node to node {REDIRECTS_MAX} times, without a leader"
+        )
         return None

@@ -1,4 +1,4 @@
-"""The keys that this node keeps in its data directory, and how they follow the cluster's."""
+"""Store this node's keys in its data directory and keep them in sync with the cluster."""
 
 from __future__ import annotations
 
@@ -16,39 +16,44 @@ from cube.model.security.trust import KEY_BYTES, GossipKey, NodeKeys, TrustState
 from cube.ports.cluster import MemberView
 from cube.ports.disk import Disk
 
-KEYS = "keys.json"  # file in the data directory, 0600
-ROTATION_LOOK_S = 2.0  # between looks at a rotation: statistics are as old
-OFFERS_MAX = 4  # operators who begin a rotation at the same moment; one of them does
-GOSSIP_PURPOSE = "gossip-key"  # of an envelope in the log
+KEYS = "keys.json"  # file in the data directory, mode 0600
+# poll interval during a key rotation; member statistics are no fresher than this
+ROTATION_POLL_INTERVAL_S = 2.0
+OFFERS_MAX = 4  # candidate keys kept when several operators start a rotation at once; only one wins
+GOSSIP_PURPOSE = "gossip-key"  # purpose string of the envelopes that hold gossip keys in the log
 
 _log = logging.getLogger(__name__)
 
 RandomBytes = Callable[[int], bytes]
-OpenEnvelope = Callable[[bytes, str, bytes], bytes]  # cluster key, purpose, envelope
-SealEnvelope = Callable[[bytes, str, bytes], bytes]  # cluster key, purpose, secret
+OpenEnvelope = Callable[[bytes, str, bytes], bytes]  # arguments: cluster key, purpose, envelope
+SealEnvelope = Callable[[bytes, str, bytes], bytes]  # arguments: cluster key, purpose, secret
 
 
 class Keyring:
-    """The keys and their file, always equal. There are some before the node's record names a
-    cluster: whoever is in a cluster has its keys."""
+    """This node's keys, kept in sync with their file.
+
+    The keys are saved before the node's record names a cluster, so every member of a cluster has
+    keys.
+    """
 
     def __init__(self, disk: Disk) -> None:
-        """What the file says. Raises BadPacket when it is damaged."""
+        """Load the keys from their file. Raise BadPacket if the file is damaged."""
         self._disk = disk
         self.now: NodeKeys | None = None
-        # Made here or handed over: the one that the state names as the next cluster key is kept.
+        # Candidate cluster keys, generated here or received from another node. The one that the
+        # state names as the next cluster key is kept.
         self.offered: tuple[bytes, ...] = ()
         data = disk.read(KEYS)
         if data is not None:
             try:
                 self.now = msgspec.json.decode(data, type=NodeKeys)
             except (msgspec.MsgspecError, ValueError, RecursionError):
-                # Without the cause: it might quote a key.
+                # Drop the original exception, because it might quote a key.
                 raise BadPacket(f"{KEYS} in the data directory is damaged") from None
 
     @property
     def known(self) -> NodeKeys:
-        """Raises Unavailable when there are none."""
+        """Return the node's keys. Raise Unavailable if it has none."""
         if self.now is None:
             raise Unavailable(
                 f"this data directory belongs to a cluster and has no {KEYS}; put the file back, or "
@@ -57,7 +62,7 @@ class Keyring:
         return self.now
 
     def create(self, random_bytes: RandomBytes) -> NodeKeys:
-        """Keys of a new cluster; those of an attempt that a crash cut short are used again."""
+        """Generate the keys of a new cluster, or reuse those saved before a crash."""
         if self.now is None:
             self.take(
                 NodeKeys(
@@ -67,11 +72,11 @@ class Keyring:
         return self.known
 
     def offer(self, cluster_key: bytes) -> None:
-        """It may become the next cluster key."""
+        """Remember a candidate for the next cluster key."""
         self.offered = (*self.offered[1 - OFFERS_MAX :], cluster_key)
 
     def take(self, keys: NodeKeys) -> None:
-        """Durable before they are used."""
+        """Save the keys to disk, and only then start using them."""
         self._disk.replace(KEYS, msgspec.json.encode(keys))
         self.now = keys
 
@@ -79,7 +84,7 @@ class Keyring:
 def open_sealed(
     keys: NodeKeys, open_envelope: OpenEnvelope, purpose: str, envelope: bytes
 ) -> bytes:
-    """Opened with whichever of the node's cluster keys has sealed it. Raises BadPacket."""
+    """Decrypt an envelope with any of the node's cluster keys. Raise BadPacket if none fits."""
     *others, last = reversed(keys.cluster_keys)
     for key in others:
         with contextlib.suppress(BadPacket):
@@ -88,7 +93,7 @@ def open_sealed(
 
 
 def first_gossip_key(keys: NodeKeys, seal_envelope: SealEnvelope) -> GossipKey:
-    """What the node that made the cluster tells it, so that the key can be rotated."""
+    """Return the founding node's gossip key, sealed for the log so that it can be rotated."""
     secret = keys.gossip_keys[0]
     return GossipKey(key_id(secret), seal_envelope(keys.cluster_key, GOSSIP_PURPOSE, secret))
 
@@ -96,8 +101,10 @@ def first_gossip_key(keys: NodeKeys, seal_envelope: SealEnvelope) -> GossipKey:
 def cluster_gossip_keys(
     trust: TrustState, keys: NodeKeys, open_envelope: OpenEnvelope
 ) -> tuple[bytes, ...]:
-    """The cluster's gossip keys, the one in use first; () when it has agreed on none. Raises
-    BadPacket when one cannot be opened."""
+    """Return the cluster's gossip keys with the active one first, or () if it has none yet.
+
+    Raise BadPacket if a key cannot be decrypted.
+    """
     found: dict[str, bytes] = {}
     for key in trust.gossip_keys:
         secret = open_sealed(keys, open_envelope, GOSSIP_PURPOSE, key.sealed)
@@ -110,10 +117,11 @@ def cluster_gossip_keys(
 def rotation_step(
     trust: TrustState, applied: Iterable[int]
 ) -> UseGossipKey | RemoveGossipKey | None:
-    """The next safe step of a rotation, once all who are alive have taken the last one; None while
-    they have not, or there is nothing to do. `applied`: the applied index of each member alive.
+    """Return the next safe step of a gossip key rotation, or None if there is none yet.
 
-    All that is needed is in the state: whoever leads goes on where the last leader died.
+    A step is safe once all live members have applied the previous one. `applied` holds the applied
+    index of each live member. Progress is kept in the state, so a new leader continues where the
+    last one stopped.
     """
     keys = trust.gossip_keys
     if len(keys) < 2 or any(index < trust.gossip_changed_index for index in applied):
@@ -129,14 +137,15 @@ async def rotate_keys(
     members: Callable[[], Sequence[MemberView]],
     propose: Callable[[Body], Awaitable[object]],
 ) -> None:
-    """For ever: while this node leads, a rotation that somebody has begun goes on."""
+    """Advance any gossip key rotation while this node is the leader. Run until cancelled."""
     while True:
-        await asyncio.sleep(ROTATION_LOOK_S)
+        await asyncio.sleep(ROTATION_POLL_INTERVAL_S)
         trust = states.state.trust
         if len(trust.gossip_keys) < 2 or not leads():
             continue
-        # Who is suspect or has not said what it applied is waited for; the dead are not.
-        # Neither are removed nodes and strangers: with a stolen key, they could delay this forever.
+        # Wait for suspect members and for those that have not reported an applied index. Do not
+        # wait for dead, removed or unknown members: with a stolen key, they could delay the
+        # rotation forever.
         nodes = states.state.nodes
         waited_for = [
             m for m in members() if m.state in ("alive", "suspect") and m.node_id in nodes
@@ -157,15 +166,17 @@ async def follow_keys(
     open_envelope: OpenEnvelope,
     use: Callable[[Sequence[bytes]], None],
 ) -> None:
-    """For ever: what the cluster agrees on is in the file, and in use. A cluster that has agreed on
-    nothing yet goes on with the keys of the file."""
-    index, seen = -1, None
+    """Save and use the cluster's gossip keys whenever they change. Run until cancelled.
+
+    While the state has no gossip keys, the keys in the file stay in use.
+    """
+    index, last_trust = -1, None
     while True:
         state = await states.changed(index)
         index = state.index
-        if state.trust is seen:
+        if state.trust is last_trust:
             continue
-        seen = state.trust
+        last_trust = state.trust
         keys = keyring.known
         try:
             gossip_keys = cluster_gossip_keys(state.trust, keys, open_envelope)
@@ -174,5 +185,5 @@ async def follow_keys(
                 use(gossip_keys)
                 _log.info("gossip_keys_changed keys=%d", len(gossip_keys))
         except (BadPacket, Unavailable) as error:
-            # The old keys serve as long as the others keep them; the next change is another try.
+            # The old keys work as long as other nodes keep them. Try again on the next change.
             _log.error("gossip_keys_not_taken cause=%s", error)

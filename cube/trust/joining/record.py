@@ -1,6 +1,7 @@
-"""What a node knows of itself before it has its cluster's log: its record in the data directory.
+"""The node's record: its identity and membership, available before it has the cluster's log.
 
-It is durable before it is said or acted on: so no crash makes two clusters, or two nodes of one.
+The record is saved before it is reported or acted on, so a crash never creates two clusters or two
+identities for one node.
 """
 
 from __future__ import annotations
@@ -16,16 +17,20 @@ RECORD = NODE_RECORD_FILE
 
 
 class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """A node's identity and membership, in its data directory. `cluster_id` None: not in one yet.
-    `created`: this node made the cluster. `lineage`: the history of the cluster that it joined
-    (LogStatus). `raft_address` is where it is now; what it is called among the voters stays."""
+    """A node's identity and membership, as stored in its data directory.
+
+    `cluster_id` is None until the node is in a cluster. `created` is true if this node created the
+    cluster. `lineage` identifies the history of the cluster that it joined (see LogStatus).
+    `raft_address` is the node's current address; its Raft member name never changes.
+    """
 
     node_id: NodeId
     raft_address: str
     cluster_id: str | None = None
     cluster_name: str = ""
     created: bool = False
-    insecure: bool | None = None  # the cluster asks nobody who they are; None: it was restored
+    # whether the cluster runs without authentication; None after a restore
+    insecure: bool | None = None
     voters: tuple[str, ...] = ()
     gossip_seeds: tuple[str, ...] = ()
     peers: tuple[str, ...] = ()
@@ -35,17 +40,17 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def member(self) -> str:
-        """See NodeFacts.member."""
+        """Return the node's Raft member name. See NodeFacts.member."""
         return self.raft_name or self.raft_address
 
     def at(self, raft_address: str) -> NodeRecord:
-        """The same node, at another address."""
+        """Return a copy of the record with a new Raft address and the same member name."""
         name = "" if self.member == raft_address else self.member
         return msgspec.structs.replace(self, raft_address=raft_address, raft_name=name)
 
 
 def read_record(disk: Disk) -> NodeRecord | None:
-    """None: the data directory has none. Raises BadPacket for a damaged file."""
+    """Return the node's saved record, or None if there is none. Raise BadPacket if damaged."""
     data = disk.read(RECORD)
     if data is None:
         return None
@@ -60,19 +65,19 @@ def write_record(disk: Disk, record: NodeRecord) -> None:
 
 
 class Records:
-    """The record and its file, always equal."""
+    """The node's record, kept in sync with its file."""
 
     def __init__(self, disk: Disk, fresh: NodeRecord) -> None:
-        """The record of the data directory, or `fresh`, stored. Raises BadPacket for a damaged file."""
+        """Load the saved record, or save `fresh` if there is none. Raise BadPacket if damaged."""
         self._disk = disk
         self.now = read_record(disk) or self.put(fresh)
 
     def update(self, **changes: object) -> NodeRecord:
-        """Durable before it is visible."""
+        """Change fields of the record, saving it to disk before the change becomes visible."""
         return self.put(msgspec.structs.replace(self.now, **changes))
 
     def put(self, record: NodeRecord) -> NodeRecord:
-        """As update()."""
+        """Replace the record, saving it to disk before the change becomes visible."""
         write_record(self._disk, record)
         self.now = record
         return record

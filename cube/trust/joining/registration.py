@@ -1,4 +1,4 @@
-"""This node's facts in the cluster's state."""
+"""Register this node's facts in the cluster's state."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.outcome import NodeRegistered, Rejected
 from cube.ports.cluster import Proposed
 
-RETRY_S = 0.5  # first pause when the cluster could not be told; doubles up to
+RETRY_S = 0.5  # initial delay after a failed registration; doubles up to RETRY_MAX_S
 RETRY_MAX_S = 5.0
-LOOK_S = 60.0  # the cluster's level rises once in a release
+LOOK_S = 60.0  # can be long, because the feature level rises at most once per release
 
 _log = logging.getLogger(__name__)
 
 
 class Registration:
-    """The state says of this node what `facts` says: told at the start, and whenever that has changed."""
+    """A loop that registers this node's facts at startup and whenever they change."""
 
     def __init__(
         self,
@@ -32,43 +32,46 @@ class Registration:
         level: Callable[[], int],
         changed: asyncio.Event,
     ) -> None:
-        """`may_begin`: `facts` is complete. (Without its drivers a node would be given nothing.) `changed`:
-        it may be another now.
-        `level`: the cluster's. What is above it is left out of the facts (model.levels), so they are told
-        again when it has risen."""
+        """Create the loop.
+
+        `may_begin` is set once `facts` is complete, because a node that reports no drivers would
+        get no tasks. `changed` is set when the facts may have changed. `level` returns the
+        cluster's feature level. Facts above that level are left out (see model.levels), so the node
+        registers again when the level rises.
+        """
         self._facts = facts
         self._level = level
-        self._may_begin = may_begin
+        self._may_start = may_begin
         self._propose = propose
         self.changed = changed
         self._registered = asyncio.Event()
         self._name = ""
 
     async def name(self) -> str:
-        """As the cluster calls this node, once it is registered."""
+        """Wait until this node is registered, and return its name in the cluster."""
         await self._registered.wait()
         return self._name
 
     async def run(self) -> None:
-        told: tuple[int, NodeFacts] | None = None
+        registered: tuple[int, NodeFacts] | None = None
         pause_s = RETRY_S
         self.changed.set()
-        await self._may_begin.wait()
+        await self._may_start.wait()
         while True:
             await within(LOOK_S, self.changed.wait())
             self.changed.clear()
             facts = self._level(), self._facts()
-            if facts == told:
+            if facts == registered:
                 continue
-            if await self._tell(RegisterNode(facts[1])):
-                told = facts
+            if await self._register(RegisterNode(facts[1])):
+                registered = facts
                 pause_s = RETRY_S
             else:
                 await asyncio.sleep(pause_s)
                 pause_s = min(pause_s * 2, RETRY_MAX_S)
                 self.changed.set()
 
-    async def _tell(self, body: Body) -> bool:
+    async def _register(self, body: Body) -> bool:
         try:
             proposed: Proposed = await self._propose(body, actor="node")
         except (Unavailable, OutcomeUnknown) as error:

@@ -1,4 +1,4 @@
-"""What is secret and made on request: API tokens, join tokens, gossip keys. ports.cluster.TokenIssuer."""
+"""Generate API tokens, join tokens and gossip keys. Implements ports.cluster.TokenIssuer."""
 
 from __future__ import annotations
 
@@ -24,8 +24,11 @@ from cube.trust.joining.keyring import GOSSIP_PURPOSE, Keyring, RandomBytes, Sea
 
 
 class KeyringTokenIssuer:
-    """A request that is repeated under the same key must get the secret of the first time, on
-    whichever node: then it is derived from the cluster's key, which all nodes have."""
+    """A generator of secrets that uses the node's keyring.
+
+    A request repeated with the same idempotency key must get the same secret on any node. Such
+    secrets are therefore derived from the cluster key, which all nodes have.
+    """
 
     def __init__(
         self,
@@ -50,10 +53,10 @@ class KeyringTokenIssuer:
         return hashlib.blake2b(seed.encode(), digest_size=length, key=key, person=purpose).digest()
 
     def api_token(self, seed: str | None) -> ApiToken:
-        made = [self._api_token(seed, key) for key in self._keyring.known.cluster_keys]
-        # The cluster key may have been replaced between two tries of one request.
+        candidates = [self._api_token(seed, key) for key in self._keyring.known.cluster_keys]
+        # The cluster key may have been rotated between two tries of the same request.
         known = self._state().trust.tokens
-        return next((token for token in made if token.id in known), made[0])
+        return next((token for token in candidates if token.id in known), candidates[0])
 
     def _api_token(self, seed: str | None, key: bytes) -> ApiToken:
         id_ = self._secret(b"cube-token-id", seed, TOKEN_ID_CHARS // 2, key).hex()
@@ -66,7 +69,7 @@ class KeyringTokenIssuer:
         trust = self._state().trust
         if not trust.ca_certificate_pem:
             raise Unavailable("this cluster has no CA yet")
-        if not trust.lets_nodes_in:
+        if not trust.admits_nodes:
             raise Unavailable(
                 "the cluster's CA is being replaced; join tokens are available again when every node "
                 "has the new one (`cube cluster rotate-ca` shows the progress)"

@@ -1,20 +1,22 @@
-"""Whether a port of this host can be had. The worker asks before it starts a task there."""
+"""Check whether a host port is free before the worker starts a task on it."""
 
 from __future__ import annotations
 
 import errno
 import socket
 
-from cube.host.descriptors import is_lack
+from cube.host.descriptors import is_resource_exhaustion
 from cube.model.errors import DriverFailed
 from cube.model.job import Protocol
 
 
 def port_free(host: str, port: int, protocol: Protocol) -> bool:
-    """A task could bind it now. Of an address that is not this host's own (it is behind a
-    translation), all addresses are asked. A test, not a reservation: the next moment may differ.
-    Raises DriverFailed where it cannot be tested now, OSError where it never can: PermissionError for one
-    below 1024, where this process is not root."""
+    """Return True if a task could bind the port right now. The port is not reserved.
+
+    If `host` is not a local address (because of NAT), test the wildcard address instead. Raise
+    DriverFailed if the test fails temporarily, and OSError if it can never succeed, such as
+    PermissionError for a port below 1024 without root.
+    """
     kind = socket.SOCK_STREAM if protocol is Protocol.TCP else socket.SOCK_DGRAM
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     wildcard = "::" if family == socket.AF_INET6 else "0.0.0.0"
@@ -24,7 +26,7 @@ def port_free(host: str, port: int, protocol: Protocol) -> bool:
         except OSError as error:
             if error.errno == errno.EADDRINUSE:
                 return False
-            if is_lack(error):
+            if is_resource_exhaustion(error):
                 message = f"cannot test port {port}: {error.strerror}"
                 raise DriverFailed("host_refused", message, transient=True) from error
             if address == wildcard or error.errno != errno.EADDRNOTAVAIL:
@@ -37,8 +39,9 @@ def port_free(host: str, port: int, protocol: Protocol) -> bool:
 def _bind(family: int, kind: int, address: str, port: int) -> None:
     with socket.socket(family, kind) as probe:
         if kind == socket.SOCK_STREAM:
-            # Connections of the last owner that linger are no obstacle; a listener still is.
+            # Ignore lingering connections of the previous owner. A listener still makes the test
+            # fail.
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         probe.bind((address, port))
         if kind == socket.SOCK_STREAM:
-            probe.listen(1)  # two may bind with SO_REUSEADDR, only one may listen
+            probe.listen(1)  # Two sockets can bind with SO_REUSEADDR, but only one can listen.

@@ -1,4 +1,4 @@
-"""Which program of this host has a port, as the kernel tells it: its name and pid, and no more."""
+"""Find the name and pid of the program that uses a host port, by reading /proc."""
 
 from __future__ import annotations
 
@@ -11,15 +11,19 @@ from collections.abc import Iterator
 from cube.drivers.process.host import read_text
 from cube.model.job import Protocol
 
-LOOKS_MAX = 100_000  # open files: a fifth of a second, and a host with more is told without a name
+# open files to scan (about 0.2 s); on a host with more, the program is not named
+LOOKS_MAX = 100_000
 NAME_CHARS_MAX = 100
 _TASK = "CUBE_TASK_NAME="
-_ENDED = "06"  # TIME_WAIT: a connection that nobody has any more
+_TIME_WAIT = "06"  # TIME_WAIT: the connection no longer belongs to any process
 
 
 def user_of(host: str, port: int, protocol: Protocol) -> str:
-    """`nginx (pid 812)`, `task shop.web.0 (pid 90)`, `a program of www-data` where this process may not see
-    more; empty: nobody, or nobody of this host."""
+    """Describe the program that uses the port, or return an empty string if none is found.
+
+    Examples are `nginx (pid 812)`, `task shop.web.0 (pid 90)` and, if this process lacks permission
+    to see more, `a program of www-data`.
+    """
     owners = {inode: uid for inode, uid, _ in _sockets(host, port, protocol)}
     if not owners:
         return ""
@@ -37,17 +41,17 @@ def user_of(host: str, port: int, protocol: Protocol) -> str:
 def is_used_outside(
     port: int, protocol: Protocol, networks: tuple[str, ...], *, connections: bool = True
 ) -> bool:
-    """Return whether a socket has this port at an IPv4 address outside of these networks."""
-    ours = [ipaddress.IPv4Network(network) for network in networks]
+    """Return True if a socket uses this port at an IPv4 address outside these networks."""
+    parsed_networks = [ipaddress.IPv4Network(network) for network in networks]
     sockets = _sockets("0.0.0.0", port, protocol, connections=connections)
     used = [at for _, _, at in sockets if at.version == 4]
-    return any(all(at not in network for network in ours) for at in used)
+    return any(all(at not in network for network in parsed_networks) for at in used)
 
 
 def _sockets(
     host: str, port: int, protocol: Protocol, *, connections: bool = True
 ) -> Iterator[tuple[str, int, ipaddress.IPv4Address | ipaddress.IPv6Address]]:
-    """Yield the inode, user and address of each socket that keeps others from this port."""
+    """Yield the inode, user id and address of each socket that occupies this port."""
     try:
         wanted = ipaddress.ip_address(host)
     except ValueError:
@@ -56,9 +60,10 @@ def _sockets(
         for line in read_text(f"/proc/net/{protocol}{family}").splitlines()[1:]:
             fields = line.split()
             address, _, number = fields[1].partition(":")
-            if int(number, 16) != port or fields[3] == _ENDED:
+            if int(number, 16) != port or fields[3] == _TIME_WAIT:
                 continue
-            if not connections and not fields[2].endswith(":0000"):  # it has a remote port
+            # a remote port means that this is a connection
+            if not connections and not fields[2].endswith(":0000"):
                 continue
             at = _address(address)
             if at.is_unspecified or wanted.is_unspecified or at == wanted:
@@ -66,7 +71,7 @@ def _sockets(
 
 
 def _address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
-    """The kernel writes words of four bytes, each in the order of this machine."""
+    """Parse an address from /proc/net, which is written as 32-bit words in host byte order."""
     words = (text[at : at + 8] for at in range(0, len(text), 8))
     raw = b"".join(int(word, 16).to_bytes(4, "little") for word in words)
     found = ipaddress.ip_address(raw)
@@ -74,13 +79,16 @@ def _address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
 
 
 def _pid_of(sockets: set[str]) -> int:
-    """The first process that has one of them: of a server with workers, the one that started them."""
-    looks = 0
+    """Return the lowest pid that has one of the sockets open, or 0 if none is found.
+
+    For a server with worker processes, this is normally their parent.
+    """
+    scanned = 0
     for pid in sorted(int(name) for name in os.listdir("/proc") if name.isdigit()):
         with contextlib.suppress(OSError), os.scandir(f"/proc/{pid}/fd") as files:
             for file in files:
-                looks += 1
-                if looks > LOOKS_MAX:
+                scanned += 1
+                if scanned > LOOKS_MAX:
                     return 0
                 with contextlib.suppress(OSError):
                     if os.readlink(file.path) in sockets:
@@ -89,13 +97,13 @@ def _pid_of(sockets: set[str]) -> int:
 
 
 def _name_of(pid: int) -> str:
-    """Its program's, or the task's that it is of, in this cluster or another one."""
+    """Return the name of the process's task (in any cluster), or else of its program."""
     for entry in read_text(f"/proc/{pid}/environ").split("\0"):
         if entry.startswith(_TASK):
-            return f"task {_plain(entry.removeprefix(_TASK))}"
-    return _plain(read_text(f"/proc/{pid}/comm").strip()) or "a program"
+            return f"task {_printable(entry.removeprefix(_TASK))}"
+    return _printable(read_text(f"/proc/{pid}/comm").strip()) or "a program"
 
 
-def _plain(text: str) -> str:
-    """Programs choose their names: no control characters."""
+def _printable(text: str) -> str:
+    """Truncate a name and replace control characters, because programs choose their own names."""
     return "".join(char if char.isprintable() else "?" for char in text[:NAME_CHARS_MAX])

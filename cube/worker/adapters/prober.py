@@ -5,16 +5,19 @@ import asyncio
 import aiohttp
 from yarl import URL
 
-from cube.host.descriptors import is_lack
+from cube.host.descriptors import is_resource_exhaustion
 from cube.model.units import format_duration
 from cube.ports.prober import RESPONSE_BYTES_MAX, Probed
 
-LINE_BYTES_MAX = 8 * 1024  # of a status line or header: more is not an answer we want
+LINE_BYTES_MAX = 8 * 1024  # limit for a status line or header; a longer one fails the check
 READ_BYTES = 16 * 1024
 
 
 class SocketProber:
-    """cube.ports.prober.Prober over real sockets. One session, no connection kept."""
+    """The implementation of cube.ports.prober.Prober that uses real sockets.
+
+    It has one HTTP session and never reuses a connection.
+    """
 
     def __init__(self) -> None:
         self._session: aiohttp.ClientSession | None = None
@@ -34,7 +37,7 @@ class SocketProber:
                 self._open().get(url, allow_redirects=False) as response,
             ):
                 read = 0
-                # To the end, so that a server that breaks off is noticed; but not for ever.
+                # Read the body, up to a limit, to notice a server that aborts its response.
                 while read < RESPONSE_BYTES_MAX:
                     chunk = await response.content.read(READ_BYTES)
                     if not chunk:
@@ -61,8 +64,9 @@ class SocketProber:
     def _open(self) -> aiohttp.ClientSession:
         if self._session is None:
             self._session = aiohttp.ClientSession(
-                # force_close: a kept connection would say nothing about new ones. limit 0: a check
-                # that hangs must not make another wait; checks are bounded by the worker.
+                # force_close is set because a reused connection would not show whether new ones
+                # work. limit is 0 so that a hanging check cannot block others; the worker limits
+                # the number of checks.
                 connector=aiohttp.TCPConnector(force_close=True, limit=0, use_dns_cache=False),
                 cookie_jar=aiohttp.DummyCookieJar(),
                 auto_decompress=False,
@@ -76,7 +80,7 @@ class SocketProber:
 
 
 def _url(address: str, port: int, path: str) -> URL | None:
-    """None when the path would lead anywhere but to this address and port: `@elsewhere/`."""
+    """Return the check's URL, or None if the path (like `@elsewhere/`) would change the host."""
     host = f"[{address}]" if ":" in address else address
     try:
         url = URL(f"http://{host}:{port}{path}", encoded=True)
@@ -92,6 +96,6 @@ def _failed(error: Exception) -> Probed:
         error = error.os_error
     if isinstance(error, ConnectionRefusedError):
         return Probed(False, "connection refused")
-    is_ours = isinstance(error, OSError) and is_lack(error)
+    is_local_problem = isinstance(error, OSError) and is_resource_exhaustion(error)
     text = str(error) or type(error).__name__
-    return Probed(None if is_ours else False, text[:200])
+    return Probed(None if is_local_problem else False, text[:200])

@@ -1,4 +1,4 @@
-"""What was found on the host, matched with what is wanted: at boot, and again at each resync."""
+"""Match the containers and processes on the host to the wanted tasks, at boot and on resync."""
 
 from __future__ import annotations
 
@@ -10,21 +10,22 @@ from cube.model.job import GroupSpec, JobType
 from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import ENDED, Health, TaskState
 from cube.model.task import Task
-from cube.worker.core.answers import look, on_running
-from cube.worker.core.health import adopted_checks, hears_image
+from cube.worker.core.answers import apply_observation, on_running
+from cube.worker.core.health import adopted_checks, uses_image_check
 from cube.worker.core.inputs import AssignedTask
 from cube.worker.core.local_task import LocalTask, Phase, view_of
 from cube.worker.core.restart import restart_times
 from cube.worker.core.step import StepContext
 
-# Of a task whose template nobody has: it is stopped by the signal that its container was made with.
-_FORGOTTEN = GroupSpec(stop_signal="")
+# Fallback spec for a task whose real one is unknown. The task is stopped with the signal that its
+# container was created with.
+_FALLBACK_GROUP = GroupSpec(stop_signal="")
 _NEVER_RAN = frozenset({TaskState.SCHEDULED, TaskState.PREPARING, TaskState.STARTING})
 
 
 def local_of(wanted: AssignedTask) -> LocalTask:
-    """A task of the state that is new here: held, until it is adopted."""
-    group = wanted.group or _FORGOTTEN
+    """Return the local record for a newly assigned task, which is held until it is adopted."""
+    group = wanted.group or _FALLBACK_GROUP
     view = view_of(wanted.task, group)
     return LocalTask(
         id=wanted.task.id,
@@ -42,14 +43,14 @@ def local_of(wanted: AssignedTask) -> LocalTask:
 
 
 def stray_of(driver: str, found: Sequence[Observation]) -> LocalTask:
-    """Something with our mark that no task of the state stands for: it is on its way to its end."""
+    """Return a record that cleans up a Cube container or process unknown to the state."""
     first = found[0]
     view = TaskReport(first.task_id, first.attempt, TaskState.RUNNING)
     stray = LocalTask(
         id=first.task_id,
         driver=driver,
         task=None,
-        group=_FORGOTTEN,
+        group=_FALLBACK_GROUP,
         has_template=False,
         job_type=JobType.SERVICE,
         attempt=first.attempt,
@@ -62,8 +63,10 @@ def stray_of(driver: str, found: Sequence[Observation]) -> LocalTask:
 
 
 def clear(local: LocalTask, found: Sequence[Observation]) -> None:
-    """What was found is stopped if it runs, and removed; what the task ended as stays."""
-    running = [seen.attempt for seen in found if seen.state is RunState.RUNNING]
+    """Stop and remove the task's containers or processes, without changing its final state."""
+    running = [
+        observation.attempt for observation in found if observation.state is RunState.RUNNING
+    ]
     local.leftovers = running[1:]
     if running:
         local.attempt = running[0]
@@ -76,8 +79,11 @@ def clear(local: LocalTask, found: Sequence[Observation]) -> None:
 def adopt(
     local: LocalTask, found: Sequence[Observation], leader_now_ms: int, step: StepContext
 ) -> None:
-    """The held task is where what was found of it says. Nothing that runs and is wanted is touched:
-    same attempt, same handle."""
+    """Set the held task's phase from the containers or processes found on the host.
+
+    A running attempt that is still wanted is left untouched, with the same attempt number and
+    handle.
+    """
     task = local.task
     assert task is not None
     assert local.phase is Phase.HELD
@@ -87,15 +93,16 @@ def adopt(
         _adopt_ended(local, task, found)
         return
     local.is_deaf = task.state is TaskState.RUNNING and task.health is Health.NONE
-    runs = [seen for seen in found if seen.state is RunState.RUNNING]
-    subject = max(runs or found, key=lambda seen: seen.attempt, default=None)
-    local.leftovers = [seen.attempt for seen in runs if seen is not subject]
+    runs = [observation for observation in found if observation.state is RunState.RUNNING]
+    subject = max(runs or found, key=lambda observation: observation.attempt, default=None)
+    local.leftovers = [observation.attempt for observation in runs if observation is not subject]
     if subject is not None and subject.attempt >= local.attempt:
         local.attempt = subject.attempt
         on_running(local, subject, adopted_checks(local.group, task.health, step.now_ms))
-        if subject.attempt == task.attempt:  # what the state has forgotten was long ago
+        # OOM kills that the state no longer counts happened long ago.
+        if subject.attempt == task.attempt:
             local.kills.before = max(0, subject.oom_kills - task.oom_kills)
-        look(local, subject, step)
+        apply_observation(local, subject, step)
         return
     if subject is not None and subject.state is RunState.RUNNING:
         local.leftovers.append(subject.attempt)
@@ -113,7 +120,7 @@ def _adopt_ended(local: LocalTask, task: Task, found: Sequence[Observation]) -> 
 
 
 def _adopt_missing(local: LocalTask, task: Task, leader_now_ms: int, step: StepContext) -> None:
-    """Nothing was found of the attempt that the state speaks of."""
+    """Adopt a task whose current attempt was not found on the host."""
     if task.state is TaskState.PENDING:
         policy = local.group.restart
         recent = [at for at in local.restarts_ms if at > step.now_ms - policy.window_ms]
@@ -125,7 +132,7 @@ def _adopt_missing(local: LocalTask, task: Task, leader_now_ms: int, step: StepC
         local.is_touched = task.state is not TaskState.SCHEDULED or local.is_touched
         local.enter(Phase.WAITING)
     else:
-        # It ran when it was last heard of. A look says whether it is really gone.
+        # The task was last known to be running. Inspect it to confirm that it is really gone.
         local.may_run = local.is_touched = local.was_started = True
         local.is_hinted = True
         local.enter(Phase.RUNNING)
@@ -133,22 +140,28 @@ def _adopt_missing(local: LocalTask, task: Task, leader_now_ms: int, step: StepC
 
 
 def compare(local: LocalTask, found: Sequence[Observation]) -> None:
-    """Resync: differences between a listing, which may be a little old, and what was believed."""
+    """Compare the task's record with a driver listing, which may be slightly stale, on resync."""
     if local.phase is Phase.HELD:
         return
-    for seen in found:
-        is_other = seen.attempt != local.attempt and local.phase is not Phase.DONE
-        if is_other and seen.state is RunState.RUNNING and seen.attempt not in local.leftovers:
-            local.leftovers.append(seen.attempt)
-    mine = [seen for seen in found if seen.attempt == local.attempt]
+    for observation in found:
+        is_other = observation.attempt != local.attempt and local.phase is not Phase.DONE
+        if (
+            is_other
+            and observation.state is RunState.RUNNING
+            and observation.attempt not in local.leftovers
+        ):
+            local.leftovers.append(observation.attempt)
+    current = [observation for observation in found if observation.attempt == local.attempt]
     if local.phase is Phase.RUNNING:
-        local.is_hinted |= not any(seen.state is RunState.RUNNING for seen in mine)
-        local.is_hinted |= any(seen.oom_kills > local.kills.seen for seen in mine)
-        if hears_image(local.group, local.job_type) and not local.is_deaf:
-            told = (Health.UNKNOWN, local.view.health)
-            local.is_hinted |= any(seen.health not in told for seen in mine)
+        local.is_hinted |= not any(observation.state is RunState.RUNNING for observation in current)
+        local.is_hinted |= any(observation.oom_kills > local.kills.seen for observation in current)
+        if uses_image_check(local.group, local.job_type) and not local.is_deaf:
+            known_health = (Health.UNKNOWN, local.view.health)
+            local.is_hinted |= any(
+                observation.health not in known_health for observation in current
+            )
     elif local.phase is Phase.DONE and found:
-        runs = any(seen.state is RunState.RUNNING for seen in found)
-        # A listing from before its removal may still have what has ended.
+        runs = any(observation.state is RunState.RUNNING for observation in found)
+        # A listing taken before the removal may still show the exited attempt.
         if runs or not local.is_removed:
             clear(local, found)

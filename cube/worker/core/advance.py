@@ -1,5 +1,8 @@
-"""One task, one step further (after swarmkit's exec.Do): the phase says which instruction is next, its
-answer (answers.py) says which phase follows. Nothing here knows of other tasks."""
+"""Advance a single task by one step. Modelled on swarmkit's exec.Do.
+
+The task's phase determines the next instruction, and the instruction's result (see answers.py)
+determines the next phase. This module knows nothing about other tasks.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +15,12 @@ from cube.model.job import CheckType
 from cube.model.lifecycle import PARTNER_CHANGED, TaskState
 from cube.model.reasons import TaskReason
 from cube.worker.core.endings import (
-    end_as_asked,
     fail_attempt,
     finish,
     lose_lease,
     restart,
     shutdown_delay_ms,
+    stop_on_request,
 )
 from cube.worker.core.health import CheckState
 from cube.worker.core.instructions import Cancel, Inspect, Kill, Prepare, Probe, Remove, Start, Stop
@@ -25,16 +28,16 @@ from cube.worker.core.launch import LaunchRefused, build_launch
 from cube.worker.core.local_task import BEFORE_ENDING, Cause, LocalTask, Phase, first_health
 from cube.worker.core.step import StepContext
 
-# Task.reason while one that needs a lease is not started for want of it.
+# Task.reason while a task cannot start because it has no lease.
 NO_LEASE = TaskReason.NO_LEASE
 
-# Likewise, for want of the container whose network it is to have.
+# Task.reason while a task waits for the container whose network it shares.
 NO_PARTNER = TaskReason.NO_PARTNER
 
 
 def advance(local: LocalTask, step: StepContext) -> None:
-    """All that can be done for the task now is under way."""
-    while _go_on(local, step):
+    """Issue every instruction and health check that is currently due for the task."""
+    while _advance_once(local, step):
         pass
     if local.phase is Phase.RUNNING:
         kills = local.kills.current(local.view.oom_kills, step.now_ms)
@@ -46,8 +49,8 @@ def advance(local: LocalTask, step: StepContext) -> None:
                 _probe(local, check, step)
 
 
-def _go_on(local: LocalTask, step: StepContext) -> bool:
-    """True when the phase changed, so that there may be more to do."""
+def _advance_once(local: LocalTask, step: StepContext) -> bool:
+    """Take one step, and return True if the phase changed so that another step may follow."""
     if local.phase is Phase.HELD:
         return False
     if local.operation:
@@ -56,7 +59,7 @@ def _go_on(local: LocalTask, step: StepContext) -> bool:
             step.instructions.append(Cancel(local.operation))
         return False
     if not local.leftovers and not local.is_wanted and local.phase in BEFORE_ENDING:
-        end_as_asked(local, step)
+        stop_on_request(local, step)
         return True
     if step.lease.must_stop(local, step.now_ms):
         lose_lease(local)
@@ -64,8 +67,9 @@ def _go_on(local: LocalTask, step: StepContext) -> bool:
     if local.phase is Phase.WITHDRAWING and (
         not shutdown_delay_ms(local) or step.lease.is_over(local, step.now_ms)
     ):
-        local.due_ms = None  # it was to be removed meanwhile, or there is no time left for it
-    if _is_to_restart(local):
+        # Skip the shutdown delay: the task is now being removed, or its lease has run out.
+        local.due_ms = None
+    if _should_restart(local):
         restart(local, step)
         return True
     if _has_other_partner(local):
@@ -80,32 +84,36 @@ def _go_on(local: LocalTask, step: StepContext) -> bool:
     if local.leftovers:
         step.give(local, functools.partial(_stop, local, local.leftovers[0], step))
         return False
-    return _do(local, step)
+    return _run_phase(local, step)
 
 
-def _is_to_restart(local: LocalTask) -> bool:
-    """Somebody has asked for another attempt, and this one is not it."""
+def _should_restart(local: LocalTask) -> bool:
+    """Return True if a restart was requested and the current attempt does not satisfy it."""
     if local.task is None or local.leftovers or not local.is_wanted:
         return False
     after = local.task.restart_after
-    if local.phase is Phase.WAITING:  # for the attempt after that one
+    # The task is already waiting for its next attempt, so only the delay is skipped.
+    if local.phase is Phase.WAITING:
         return local.due_ms is not None and after == local.attempt - 1 and after > 0
     return local.phase is Phase.RUNNING and local.cause is None and after >= local.attempt
 
 
 def _has_other_partner(local: LocalTask) -> bool:
-    """The container whose network it has is no more, and there is another: it would never hear of it."""
+    """Return True if the container whose network the task shares has been replaced.
+
+    The task would never notice this by itself.
+    """
     is_running = local.phase is Phase.RUNNING and local.cause is None and not local.leftovers
     return is_running and local.partner not in ("", local.had_partner)
 
 
-def _do(local: LocalTask, step: StepContext) -> bool:
-    """The phase's instruction is given, or there is none and the next phase has come (True)."""
+def _run_phase(local: LocalTask, step: StepContext) -> bool:
+    """Issue the current phase's instruction, or enter the next phase and return True."""
     match local.phase:
         case Phase.WAITING:
             local.prepared = None
             local.enter(Phase.PREPARING)
-            _say_on_the_way(local, TaskState.PREPARING)
+            _report_progress(local, TaskState.PREPARING)
             return True
         case Phase.PREPARING if local.prepared is not None:
             return on_prepared(local)
@@ -124,11 +132,11 @@ def _do(local: LocalTask, step: StepContext) -> bool:
         case Phase.FAILING | Phase.STOPPING:
             step.give(local, functools.partial(_stop, local, local.attempt, step))
         case Phase.REMOVING if _is_evidence(local):
-            pass  # the state's showing its end brings us here again
+            pass  # Wait: this runs again once the state shows that the task has ended.
         case Phase.REMOVING:
-            keeps = local.task is not None
-            local.logs_removed = not keeps
-            step.give(local, lambda t: Remove(t, local.driver, local.id, keep_logs=keeps))
+            keep_logs = local.task is not None
+            local.logs_removed = not keep_logs
+            step.give(local, lambda t: Remove(t, local.driver, local.id, keep_logs=keep_logs))
         case Phase.DONE:
             if local.task is None and local.is_touched and not local.logs_removed:
                 local.enter(Phase.REMOVING)
@@ -139,8 +147,11 @@ def _do(local: LocalTask, step: StepContext) -> bool:
 
 
 def _is_evidence(local: LocalTask) -> bool:
-    """What is left of the task is the only trace of how it ended: were it removed, and this process
-    to die before the state knows, a batch task that is done would be run again."""
+    """Return True if the task's container or process is the only record of how it ended.
+
+    If it were removed and the agent died before the state knew the result, a completed batch task
+    would run again.
+    """
     task = local.task
     if task is None or not local.is_wanted or local.end is None:
         return False
@@ -148,27 +159,32 @@ def _is_evidence(local: LocalTask) -> bool:
 
 
 def on_prepared(local: LocalTask) -> bool:
-    """It is started once its image is the one that the job's version runs on every node: the first
-    that was reported. True when there is something to do."""
-    # A lost task that has not begun can tell the state of nothing but its start.
-    is_unheard = local.task is not None and local.task.state is TaskState.LOST and not local.digest
-    # It was asked for that one, which is not to be had any more: this is what its tag means now.
-    is_instead = bool(local.digest) and local.asked == local.digest
-    # Both empty: no registry knows it, each node has its own.
-    if local.prepared == local.digest or is_instead or is_unheard:
+    """Start a prepared task if its image is the one that the job version uses on all nodes.
+
+    That is the first image that any node reported. Return True if there is more to do.
+    """
+    # For a lost task that has not started, the state accepts no report before the start itself.
+    cannot_report = (
+        local.task is not None and local.task.state is TaskState.LOST and not local.digest
+    )
+    # The pinned digest was requested but no longer exists, so use the tag's current image.
+    is_substitute = bool(local.digest) and local.asked == local.digest
+    # Both digests are empty if no registry has the image and each node uses its own copy.
+    if local.prepared == local.digest or is_substitute or cannot_report:
         local.enter(Phase.STARTING)
-        _say_on_the_way(local, TaskState.STARTING)
+        _report_progress(local, TaskState.STARTING)
         return True
     if local.digest:
-        local.prepared = None  # another node was first, and the tag has another meaning here
+        # Another node reported a different digest for the tag first, so prepare that one.
+        local.prepared = None
         return True
     if local.view.image_digest != local.prepared:
-        _say_on_the_way(local, TaskState.PREPARING)
+        _report_progress(local, TaskState.PREPARING)
     return False
 
 
-def _say_on_the_way(local: LocalTask, state: TaskState) -> None:
-    # Why the attempt before it ended is of interest until this one runs.
+def _report_progress(local: LocalTask, state: TaskState) -> None:
+    # Keep the reason why the previous attempt ended until the new one is running.
     view = local.view
     local.say(
         state,
@@ -185,7 +201,7 @@ def _launch(local: LocalTask, step: StepContext) -> bool:
     if not local.has_template:
         finish(local, TaskState.FAILED, "template_missing", "its job's version is forgotten")
         return True
-    if local.phase is Phase.STARTING and not step.lease.may_begin(local, step.now_ms):
+    if local.phase is Phase.STARTING and not step.lease.may_start(local, step.now_ms):
         if local.view.reason != NO_LEASE:
             local.say(reason=NO_LEASE, message="waits until a leader acknowledges this node")
         return False
@@ -198,7 +214,9 @@ def _launch(local: LocalTask, step: StepContext) -> bool:
         return False
     if local.phase is Phase.PREPARING:
         local.asked = local.digest
-    is_instead = local.phase is Phase.STARTING and local.asked == local.digest  # see on_prepared()
+    is_substitute = (
+        local.phase is Phase.STARTING and local.asked == local.digest
+    )  # see on_prepared()
     launch = build_launch(
         task,
         local.group,
@@ -206,7 +224,7 @@ def _launch(local: LocalTask, step: StepContext) -> bool:
         step.node,
         step.lease.from_ms,
         local.uses,
-        digest=("" if is_instead else local.digest) or local.prepared or "",
+        digest=("" if is_substitute else local.digest) or local.prepared or "",
         partner=local.partner,
     )
     if isinstance(launch, LaunchRefused):
@@ -234,7 +252,10 @@ def _stop(local: LocalTask, attempt: int, step: StepContext, token: int) -> Stop
 
 
 def _probe(local: LocalTask, check: CheckState, step: StepContext) -> None:
-    """Its own address and port only: what a job file says of hosts never reaches a prober."""
+    """Issue a health check against the task's own address and port.
+
+    A host name from a job file never reaches the prober.
+    """
     assert local.task is not None
     spec = check.spec
     port, target, address = 0, 0, step.node.advertise

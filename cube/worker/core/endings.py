@@ -1,12 +1,13 @@
-"""How attempts and tasks end: as asked, by themselves, or given up.
+"""Handle the end of attempts and tasks: requested stops, exits and final failures.
 
-A task that ends by itself is reported first, and what is left of it is removed once the state shows the
-end. A planned ending stops, removes, and is reported once, with `released`.
+A task that exits by itself is reported first, and cleaned up once the state shows that it has
+ended. A task that is stopped on request is stopped, removed and then reported once, with
+`released`.
 
-An end that somebody else caused (Observation.interrupted, or nothing is left of the attempt) is not the
-task's own: another attempt follows after a second, whatever the restart policy says, and it counts as no
-failure. An attempt that was asked for (Task.restart_after) counts as none either. It is in the state, so an
-agent that dies in between does it when it is back, once.
+An attempt that was ended from outside (Observation.interrupted, or it has vanished) does not count
+as a failure. Another attempt follows after a second, whatever the restart policy says. A requested
+restart (Task.restart_after) is not a failure either. The request is in the state, so an agent that
+dies in between carries it out exactly once when it returns.
 """
 
 from __future__ import annotations
@@ -29,26 +30,28 @@ from cube.worker.core.local_task import Cause, LocalTask, Phase, first_health
 from cube.worker.core.restart import Final, after_end
 from cube.worker.core.step import StepContext
 
-# What shells and the container's init mean by these; a program may mean something else.
+# What shells and the container's init mean by these exit codes. Programs may use them differently.
 _SHELL_CODES = {126: "a command that cannot be executed?", 127: "command not found?"}
 STOPPED = "stopped"
-SIGNAL_EXIT_BASE = 128  # killed by signal N: the exit code is 128 + N
-SIGNAL_MAX = 64  # the kernel has no signal above it: 193 to 255 are a program's own codes
-# Before the attempt after an interruption. It does not grow, because the task did nothing wrong. Whoever
-# ends it again and again costs its node a start a second at most.
+SIGNAL_EXIT_BASE = 128  # a process killed by signal N has exit code 128 + N
+SIGNAL_MAX = 64  # highest signal number; exit codes 193 to 255 therefore come from the program
+# Delay before the next attempt after an interruption. There is no backoff, because the task did
+# nothing wrong. Repeated interruptions cost the node at most one start per second.
 INTERRUPTION_PAUSE_MS = 1_000
 
 
 def shutdown_delay_ms(local: LocalTask) -> int:
-    """Between leaving discovery (state `stopping`) and the signal."""
+    """Return the delay between removing the task from discovery and sending its stop signal."""
     if local.task is None or local.is_stopping_quietly:
         return 0
     return local.group.shutdown_delay_ms if _is_planned(local.task.stop_reason) else 0
 
 
 def _is_planned(reason: StopReason) -> bool:
-    """Return True for endings that wait for the task's clients: who has just looked it up is still
-    served. `cube stop`, removal and the end of a lost task do not wait."""
+    """Return True if a stop for this reason waits for clients that just looked the task up.
+
+    `cube stop`, removing a job and stopping a lost task do not wait.
+    """
     match reason:
         case (
             StopReason.SCALE_DOWN
@@ -82,8 +85,8 @@ def _is_planned(reason: StopReason) -> bool:
             assert_never(reason)
 
 
-def end_as_asked(local: LocalTask, step: StepContext) -> None:
-    """The task is on its way to its end, by the shortest way from where it is."""
+def stop_on_request(local: LocalTask, step: StepContext) -> None:
+    """Start stopping a task that is no longer wanted, skipping the phases it does not need."""
     is_serving = local.phase is Phase.RUNNING
     local.end = TaskState.COMPLETED
     local.cause = None
@@ -100,8 +103,10 @@ def end_as_asked(local: LocalTask, step: StepContext) -> None:
 
 
 def lose_lease(local: LocalTask) -> None:
-    """No leader has acknowledged this node for so long that another task may soon take its place: it
-    is stopped, and has failed once it has ended."""
+    """Stop a task whose lease has expired, and mark it as failed once it has exited.
+
+    No leader has acknowledged this node for so long that another task may soon replace this one.
+    """
     local.end = TaskState.FAILED
     local.cause = None
     local.is_hinted = local.kill = False
@@ -115,7 +120,7 @@ def lose_lease(local: LocalTask) -> None:
 
 
 def restart(local: LocalTask, step: StepContext) -> None:
-    """As somebody asked: what runs is stopped as at its end, and what waits need not."""
+    """Restart the task on request: stop a running attempt gracefully, or skip a pending delay."""
     if local.phase is Phase.WAITING:
         local.due_ms = None
     else:
@@ -131,7 +136,7 @@ def finish(
     exit_code: int | None = None,
     oom_killed: bool = False,
 ) -> None:
-    """It has ended by itself, or is given up for good: said at once, cleaned up next."""
+    """Report the final state of a task that exited or failed permanently, then clean it up."""
     local.end = state
     local.cause = None
     local.say(state, reason=reason, message=message, exit_code=exit_code, oom_killed=oom_killed)
@@ -143,7 +148,7 @@ def finish(
 
 
 def fail_attempt(local: LocalTask, cause: Cause, step: StepContext, *, kill: bool) -> None:
-    """The attempt is over for this cause, once it is sure that nothing of it runs."""
+    """End the attempt with this cause, first stopping it if it may still be running."""
     if local.may_run:
         local.cause = cause
         local.kill = kill
@@ -153,7 +158,7 @@ def fail_attempt(local: LocalTask, cause: Cause, step: StepContext, *, kill: boo
 
 
 def conclude(local: LocalTask, cause: Cause, step: StepContext) -> None:
-    """Nothing of the attempt runs any more: another one follows, or the task has ended."""
+    """Decide whether to restart or finish the task after its attempt has stopped."""
     assert not local.may_run
     local.cause = None
     local.is_hinted = False
@@ -170,7 +175,7 @@ def conclude(local: LocalTask, cause: Cause, step: StepContext) -> None:
     if cause.reason in NO_FAILURES:
         pause_ms = INTERRUPTION_PAUSE_MS if cause.reason in (INTERRUPTED, VANISHED) else 0
         message = f"{cause.message} (attempt {local.attempt + 1})"
-        _begin_again(local, cause, message, step.now_ms + pause_ms)
+        _schedule_next_attempt(local, cause, message, step.now_ms + pause_ms)
         return
     policy = local.group.restart
     now_ms = step.now_ms
@@ -193,12 +198,12 @@ def conclude(local: LocalTask, cause: Cause, step: StepContext) -> None:
         return
     local.restarts_ms.append(now_ms)
     message = restarting(cause.message, verdict.delay_ms, local.attempt + 1)
-    _begin_again(local, cause, message, now_ms + verdict.delay_ms)
+    _schedule_next_attempt(local, cause, message, now_ms + verdict.delay_ms)
     local.failure = cause
 
 
-def _begin_again(local: LocalTask, cause: Cause, message: str, due_ms: int) -> None:
-    """The next attempt waits until then."""
+def _schedule_next_attempt(local: LocalTask, cause: Cause, message: str, due_ms: int) -> None:
+    """Schedule the next attempt for `due_ms`."""
     local.attempt += 1
     local.checks = {}
     local.failure = None
@@ -216,38 +221,45 @@ def _begin_again(local: LocalTask, cause: Cause, message: str, due_ms: int) -> N
 
 
 def settle(local: LocalTask) -> None:
-    """Nothing of the task is left here, and the state may know."""
+    """Mark the task as cleaned up, and report it as released."""
     local.enter(Phase.DONE)
     if local.end is not None:
         view = local.view
         local.say(local.end, reason=view.reason, message=view.message, released=True)
 
 
-def cause_of(seen: Observation, memory_max_bytes: int = 0) -> Cause:
-    """Why it does not run, from what the driver saw. `memory_max_bytes`: its limit; 0: it has none."""
-    if seen.state is RunState.GONE:
-        return Cause(VANISHED, seen.reason or "its container or process has disappeared")
-    code = seen.exit_code
-    if seen.interrupted:
-        return Cause(INTERRUPTED, f"interrupted: {seen.interrupted}", code)
-    if seen.message:
-        return Cause(seen.reason, seen.message, code, oom_killed=seen.oom_killed)
-    if seen.oom_killed:
+def cause_of(observation: Observation, memory_max_bytes: int = 0) -> Cause:
+    """Return why the attempt ended, based on the driver's observation.
+
+    `memory_max_bytes` is the task's memory limit, or 0 if it has none.
+    """
+    if observation.state is RunState.GONE:
+        return Cause(VANISHED, observation.reason or "its container or process has disappeared")
+    code = observation.exit_code
+    if observation.interrupted:
+        return Cause(INTERRUPTED, f"interrupted: {observation.interrupted}", code)
+    if observation.message:
+        return Cause(
+            observation.reason, observation.message, code, oom_killed=observation.oom_killed
+        )
+    if observation.oom_killed:
         limit = f" (memory_max is {format_size(memory_max_bytes)})"
         where = f"out of memory{limit}" if memory_max_bytes else "the node is out of memory"
-        # Another code: only processes that it had started were killed, perhaps long ago.
-        is_itself = code in (None, SIGNAL_EXIT_BASE + signal.SIGKILL)
+        # Any other exit code means that only child processes were killed, perhaps long ago.
+        is_main_process = code in (None, SIGNAL_EXIT_BASE + signal.SIGKILL)
         what = (
-            "killed" if is_itself else f"exited with code {code}; a process of it had been killed"
+            "killed"
+            if is_main_process
+            else f"exited with code {code}; a process of it had been killed"
         )
         return Cause("oom_killed", f"{what}: {where}", code, oom_killed=True)
     if code is None:
-        return Cause("exited", seen.reason or "exited; exit code unknown")
+        return Cause("exited", observation.reason or "exited; exit code unknown")
     if _is_signal(code):
-        why = f" ({seen.reason})" if seen.reason else ""
+        why = f" ({observation.reason})" if observation.reason else ""
         return Cause("exited", f"killed by signal {code - SIGNAL_EXIT_BASE}{why}", code)
     if code in _SHELL_CODES:
-        message = f"exited with code {code} ({seen.reason or _SHELL_CODES[code]})"
+        message = f"exited with code {code} ({observation.reason or _SHELL_CODES[code]})"
         return Cause("exited", message, code)
     return Cause("exited", f"exited with code {code}", code, is_success=code == 0)
 
@@ -256,12 +268,14 @@ def _is_signal(code: int) -> bool:
     return SIGNAL_EXIT_BASE < code <= SIGNAL_EXIT_BASE + SIGNAL_MAX
 
 
-def end_message(local: LocalTask, seen: Observation) -> str:
-    """What is said of a command that has exited after it was asked to stop. A good end is no `killed by
-    signal 15`."""
-    code = seen.exit_code
-    if local.end is not TaskState.COMPLETED or seen.oom_killed or seen.message:
-        return cause_of(seen, local.group.memory_max_bytes).message
+def end_message(local: LocalTask, observation: Observation) -> str:
+    """Return the message for a task that exited after being asked to stop.
+
+    A clean stop is not reported as `killed by signal 15`.
+    """
+    code = observation.exit_code
+    if local.end is not TaskState.COMPLETED or observation.oom_killed or observation.message:
+        return cause_of(observation, local.group.memory_max_bytes).message
     if code == SIGNAL_EXIT_BASE + signal.SIGKILL:
         return f"killed: not stopped within {format_duration(local.group.stop_timeout_ms)}"
     return STOPPED if not code or _is_signal(code) else f"{STOPPED}, exit code {code}"

@@ -1,11 +1,12 @@
-"""Thresholds and grace of health checks: when to probe next and what the answers mean.
+"""Schedule health checks and evaluate their results against thresholds and grace periods.
 
-Until its first success, and for max(start_period, interval) at most, a check is probed every half second
-and failures do not count. So a ready task is known within half a second, and a slow one is judged as if it
-had been probed at its interval all along. A probe that could not be made counts neither way.
+Until its first success, and for at most max(start_period, interval), a check runs every half second
+and failures do not count. A ready task is therefore detected within half a second, and a slow one
+is judged as if it had been checked at its normal interval. A check that could not be run counts as
+neither success nor failure.
 
-The engine runs an image's own check. It counts only where a group has no checks, and only for services: a
-batch task is often another program of a server's image.
+The Docker engine runs an image's own health check. It only counts for groups without checks, and
+only for services, because a batch task often runs a different program from a server's image.
 """
 
 from __future__ import annotations
@@ -22,24 +23,27 @@ from cube.model.job import (
 from cube.model.lifecycle import Health
 from cube.model.reasons import IMAGE_CHECK
 
-BY_ENGINE = -1  # CheckState.token of the image's own check, which is not for us to make
+BY_ENGINE = -1  # CheckState.token of an image's own health check, which the engine runs
 
 
 class CheckState(msgspec.Struct):
-    """One check of one attempt. Mutable; owned by its task. `token` 0: no probe is under way."""
+    """The mutable state of one health check for one attempt, owned by its task.
+
+    `token` is 0 when no probe is in progress.
+    """
 
     spec: CheckSpec
     due_ms: int
     grace_until_ms: int
     status: Health = Health.UNKNOWN
     token: int = 0
-    successes: int = 0  # in a row
-    failures: int = 0  # in a row, counted ones
-    message: str = ""  # of the last failure
+    successes: int = 0  # consecutive successes
+    failures: int = 0  # consecutive failures, not counting the grace period
+    message: str = ""  # message of the last failure
 
     @property
     def is_failing(self) -> bool:
-        """It is unhealthy, or would be if it went on like this: there is something to tell."""
+        """Return True if the check is unhealthy, or is failing before it has ever been healthy."""
         if self.status is Health.UNKNOWN:
             return self.failures > 0
         return self.status is Health.UNHEALTHY
@@ -47,9 +51,12 @@ class CheckState(msgspec.Struct):
     def on_result(
         self, is_healthy: bool | None, message: str, now_ms: int, probe_start_ms: int
     ) -> bool:
-        """True when this answer made the check unhealthy. None counts neither way."""
+        """Record a probe result, and return True if it made the check unhealthy.
+
+        A result of None counts as neither success nor failure.
+        """
         self.token = 0
-        was = self.status
+        previous_status = self.status
         if is_healthy is None:
             self.due_ms = now_ms + self.spec.interval_ms
             return False
@@ -67,7 +74,7 @@ class CheckState(msgspec.Struct):
             if self.failures >= self.spec.unhealthy_after:
                 self.status = Health.UNHEALTHY
         self.due_ms = now_ms + self._pause_ms(now_ms, probe_start_ms)
-        return self.status is Health.UNHEALTHY and was is not Health.UNHEALTHY
+        return self.status is Health.UNHEALTHY and previous_status is not Health.UNHEALTHY
 
     def _pause_ms(self, now_ms: int, probe_start_ms: int) -> int:
         is_starting = self.status is Health.UNKNOWN and (
@@ -77,19 +84,21 @@ class CheckState(msgspec.Struct):
             return self.spec.interval_ms
         pause_ms = min(probe_start_ms, self.spec.interval_ms)
         if now_ms < self.grace_until_ms:
-            # The first probe that counts comes as the grace ends, not an interval later.
+            # Probe as soon as the grace period ends, not an interval later.
             pause_ms = max(1, min(pause_ms, self.grace_until_ms - now_ms))
         return pause_ms
 
 
 def fresh_checks(group: GroupSpec, now_ms: int) -> dict[str, CheckState]:
-    """The checks of an attempt that runs since now."""
+    """Return the initial check states for an attempt that has just started."""
     return {spec.name: _fresh(spec, now_ms) for spec in group.checks}
 
 
 def adopted_checks(group: GroupSpec, health: Health, now_ms: int) -> dict[str, CheckState]:
-    """The checks of an attempt that ran before this process did: what was healthy still counts as
-    that, and no grace is given to it."""
+    """Return the check states for an attempt that was running before this agent started.
+
+    A healthy task stays healthy and gets no new grace period.
+    """
     checks = fresh_checks(group, now_ms)
     if health is Health.HEALTHY:
         if not checks:
@@ -104,7 +113,7 @@ def adopted_checks(group: GroupSpec, health: Health, now_ms: int) -> dict[str, C
 def changed_checks(
     checks: dict[str, CheckState], group: GroupSpec, now_ms: int
 ) -> dict[str, CheckState]:
-    """After an update in place: what is the same goes on, what is new starts."""
+    """Return the check states after an in-place update. Unchanged checks keep their state."""
     return {
         spec.name: old
         if (old := checks.get(spec.name)) is not None and old.spec == spec
@@ -113,21 +122,30 @@ def changed_checks(
     }
 
 
-def hears_image(group: GroupSpec, job_type: JobType) -> bool:
-    """The image's own check counts. It is about the server that the image is made for: a task that ends
-    by itself is another program of it."""
-    ends = group.one_shot or job_type not in (JobType.SERVICE, JobType.SYSTEM)
-    return not group.checks and not ends
+def uses_image_check(group: GroupSpec, job_type: JobType) -> bool:
+    """Return True if the image's own health check applies to the group's tasks.
+
+    That check is written for the image's server, so it does not apply to tasks that run to
+    completion.
+    """
+    runs_to_completion = group.one_shot or job_type not in (JobType.SERVICE, JobType.SYSTEM)
+    return not group.checks and not runs_to_completion
 
 
 def image_check() -> CheckState:
-    """Return the state of an image's HEALTHCHECK. As in Docker, a failure only marks the task."""
+    """Return the initial state of an image's HEALTHCHECK.
+
+    As in Docker, a failure marks the task as unhealthy but does not restart it.
+    """
     spec = CheckSpec(IMAGE_CHECK, CheckType.EXEC, on_failure=OnCheckFailure.IGNORE)
     return CheckState(spec, due_ms=0, grace_until_ms=0, token=BY_ENGINE)
 
 
 def overall(checks: dict[str, CheckState]) -> Health:
-    """NONE without checks; the worst of them otherwise, unknown being worse than healthy."""
+    """Return the worst status of the checks, or NONE if there are no checks.
+
+    UNKNOWN is worse than HEALTHY.
+    """
     if not checks:
         return Health.NONE
     statuses = {check.status for check in checks.values()}

@@ -1,4 +1,4 @@
-"""What the worker is told. Everything that happened reaches it as one of these."""
+"""The input events that the worker's state machine receives."""
 
 from __future__ import annotations
 
@@ -10,20 +10,24 @@ from cube.model.task import Task
 
 
 class AssignedTask(msgspec.Struct, frozen=True):
-    """A task of this node as the state has it. `group` None: the state forgot its template. `uses`:
-    the secrets and configs it was made with (JobVersion.uses)."""
+    """A task that the state assigns to this node.
+
+    `group` is None if the state no longer has the task's spec. `uses` lists the secret and config
+    versions that the task was created with (see JobVersion.uses).
+    """
 
     task: Task
     group: GroupSpec | None
     job_type: JobType
     uses: dict[str, int] = {}
-    digest: str = ""  # of the image, as its job's version has it; empty: nobody has said yet
+    digest: str = ""  # image digest of the job version; empty until a node reports one
 
 
 class Assignments(msgspec.Struct, frozen=True, kw_only=True):
-    """All tasks of this node in the state at `index`, by id. `leader_now_ms` is the state's time.
+    """All tasks that the state at `index` assigns to this node, sorted by id.
 
-    `complete` False: this replica may be far behind, so nothing may be concluded from it.
+    `leader_now_ms` is the state's time. If `complete` is False, this replica may be far behind and
+    must not be acted on.
     """
 
     tasks: tuple[AssignedTask, ...]
@@ -34,22 +38,25 @@ class Assignments(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Recovered(msgspec.Struct, frozen=True):
-    """The answer to Recover: all that the driver has of this node."""
+    """The result of Recover, which lists all of this node's attempts that the driver has."""
 
     token: int
     observations: tuple[Observation, ...]
 
 
 class Observed(msgspec.Struct, frozen=True):
-    """A driver's hint. What is true is asked for (Inspect)."""
+    """A hint from a driver that an attempt has changed. The worker confirms it with Inspect."""
 
     driver: str
     observation: Observation
 
 
 class InstructionDone(msgspec.Struct, frozen=True):
-    """Prepare and Remove come back without an observation, the others with one. `digest`: of the
-    image that was prepared, empty when it has none."""
+    """The result of a successful instruction.
+
+    Results of Prepare and Remove have no observation; all others do. `digest` is that of the
+    prepared image, or empty if it has none.
+    """
 
     token: int
     observation: Observation | None = None
@@ -57,7 +64,10 @@ class InstructionDone(msgspec.Struct, frozen=True):
 
 
 class InstructionFailed(msgspec.Struct, frozen=True):
-    """As DriverFailed. A cancelled Prepare comes back with the code CANCELLED."""
+    """The result of a failed instruction, with the same fields as DriverFailed.
+
+    A cancelled Prepare fails with the code CANCELLED.
+    """
 
     token: int
     code: str
@@ -66,7 +76,10 @@ class InstructionFailed(msgspec.Struct, frozen=True):
 
 
 class ProbeResult(msgspec.Struct, frozen=True):
-    """`is_healthy` None: the check could not be made, which is not the task's fault."""
+    """The result of a health check.
+
+    `is_healthy` is None if the check could not be run, which is not the task's fault.
+    """
 
     token: int
     is_healthy: bool | None
@@ -74,22 +87,28 @@ class ProbeResult(msgspec.Struct, frozen=True):
 
 
 class Reported(msgspec.Struct, frozen=True):
-    """The reports are committed and applied here; Assignments of `index` or later shows them."""
+    """Confirmation that a batch of task reports was committed and applied on this node.
+
+    Assignments at `index` or later reflect the reports.
+    """
 
     token: int
     index: int
 
 
 class ReportFailed(msgspec.Struct, frozen=True):
-    """They may or may not be committed."""
+    """A notice that sending task reports failed. They may still have been committed."""
 
     token: int
     message: str
 
 
 class Leased(msgspec.Struct, frozen=True):
-    """A leader has acknowledged this node, by a heartbeat that was sent at `sent_ms` (monotonic). The
-    newest Assignments before this input has whatever was committed when the leader heard it."""
+    """A notice that a leader acknowledged the heartbeat sent at `sent_ms` (monotonic time).
+
+    The latest Assignments before this input includes everything that was committed when the leader
+    received the heartbeat.
+    """
 
     sent_ms: int
 

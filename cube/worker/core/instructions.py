@@ -1,5 +1,8 @@
-"""What the worker wants done. Each is carried out beside the others and answered by one input that
-bears its token; WakeAt and Cancel are not answered."""
+"""The instructions that the worker's state machine issues.
+
+Instructions run concurrently. Each is answered by one input with the same token, except for WakeAt
+and Cancel, which have no answer.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,10 @@ from cube.model.launch import Launch
 
 
 class Recover(msgspec.Struct, frozen=True):
-    """Open the driver if it is not yet, and ask it for everything it has of this node. → Recovered"""
+    """An instruction to open a driver if necessary and list this node's attempts.
+
+    It is answered by Recovered.
+    """
 
     token: int
     driver: str
@@ -31,8 +37,11 @@ class Prepare(msgspec.Struct, frozen=True):
 
 
 class Start(msgspec.Struct, frozen=True):
-    """`test_ports`: fail with port_taken unless every host port is free. Only asked for when nothing
-    of this attempt can be running yet."""
+    """An instruction to start an attempt.
+
+    With `test_ports`, it fails with port_taken unless every host port is free. The flag is only set
+    if the attempt cannot be running yet.
+    """
 
     token: int
     driver: str
@@ -86,7 +95,10 @@ class Remove(msgspec.Struct, frozen=True):
 
 
 class Cancel(msgspec.Struct, frozen=True):
-    """Give the Prepare with this token up. It is answered all the same: done, or CANCELLED."""
+    """An instruction to cancel the Prepare with the given token.
+
+    The Prepare is still answered, either as done or with the code CANCELLED.
+    """
 
     of_token: int
 
@@ -95,8 +107,11 @@ class Cancel(msgspec.Struct, frozen=True):
 
 
 class Probe(msgspec.Struct, frozen=True):
-    """One check, once. `address` and `port` are the task's own; port 0 for exec. `target`: the port as
-    the program in the task knows it, which is how people know it too. → ProbeResult"""
+    """An instruction to run a health check once. It is answered by ProbeResult.
+
+    `address` and `port` are the task's own, and `port` is 0 for an exec check. `target` is the port
+    inside the task, which is the number that users know.
+    """
 
     token: int
     driver: str
@@ -112,7 +127,10 @@ class Probe(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct, frozen=True):
-    """Propose these. One is under way at a time. → Reported | ReportFailed"""
+    """An instruction to propose task reports to the cluster, answered by Reported or ReportFailed.
+
+    Only one is in progress at a time.
+    """
 
     token: int
     reports: tuple[TaskReport, ...]
@@ -122,7 +140,10 @@ class Report(msgspec.Struct, frozen=True):
 
 
 class WakeAt(msgspec.Struct, frozen=True):
-    """Step again at this (monotonic) time, even without inputs. Replaces the one before."""
+    """An instruction to call step() at this monotonic time, even without inputs.
+
+    It replaces the previous WakeAt.
+    """
 
     at_ms: int
 

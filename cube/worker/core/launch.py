@@ -1,4 +1,4 @@
-"""From a placed task and its template to what a driver is told."""
+"""Build the Launch that a driver receives from a placed task and its group's spec."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ EVERYWHERE = ("0.0.0.0", "::")
 
 
 class LaunchRefused(msgspec.Struct, frozen=True):
-    """It can never be run as it is asked for."""
+    """The reason why a task can never be launched as specified."""
 
     code: str
     message: str
@@ -52,8 +52,11 @@ def build_launch(
     digest: str = "",
     partner: str = "",
 ) -> Launch | LaunchRefused:
-    """What this attempt of the task is started with, but for the values of secrets. CUBE_* wins over
-    the group's own env. `uses`: of the task's version of the job (JobVersion.uses)."""
+    """Return the launch for this attempt of the task, without the values of secrets.
+
+    CUBE_* variables override the group's own environment. `uses` is JobVersion.uses of the task's
+    job version.
+    """
     for ref in refs_in_tasks(group):
         if not uses.get(ref.key):
             return LaunchRefused(
@@ -64,7 +67,8 @@ def build_launch(
     ports = launch_ports(task, group, node.advertise)
     env = {key: value for key, value in group.env.items() if isinstance(value, str)}
     env.update(cube_env(task, ports, node))
-    if task.driver != DriverName.PROCESS:  # whose driver knows where they are
+    # The process driver sets these directory variables itself.
+    if task.driver != DriverName.PROCESS:
         kinds = {mount.type for mount in group.mounts}
         env.update((name, DIRECTORY[type_]) for type_, name in VARIABLE.items() if type_ in kinds)
     return Launch(
@@ -105,7 +109,7 @@ def build_launch(
 
 
 def with_app_limits(launch: Launch, apps: dict[str, App]) -> Launch:
-    """Return the launch with the limits of applications that only its node can enforce."""
+    """Return the launch with the application restrictions that only its node can enforce."""
     app = owner_of(apps, NameKind.JOB.of(launch.job))
     volumes = [mount.source for mount in launch.mounts if mount.type is MountType.VOLUME]
     claims = {
@@ -114,7 +118,7 @@ def with_app_limits(launch: Launch, apps: dict[str, App]) -> Launch:
         for owner, record in apps.items()
         if NameKind.VOLUME.of(volume) in record.claimed
     }
-    if app:  # releasing a claimed name must not let a waiting task mount the older data
+    if app:  # Releasing a claimed name must not let a waiting task mount the older data.
         claims |= {one: app for one in volumes if not apps[app].may_use(NameKind.VOLUME.of(one))}
     must_prove_access = bool(app) and not apps[app].may_use(NODE_IMAGES)
     return msgspec.structs.replace(
@@ -152,13 +156,13 @@ def _files(group: GroupSpec, uses: Mapping[str, int]) -> tuple[LaunchFile, ...]:
 
 
 def _login_from(group: GroupSpec) -> LaunchValue | None:
-    """The newest: a pull tomorrow is not helped by the password of today."""
+    """Return a reference to the newest registry secret, since an old password may not work."""
     name = group.docker.registry_secret
     return LaunchValue(StoredRef(StoredKind.SECRET, name), 0) if name else None
 
 
 def _docker(group: GroupSpec) -> DockerOptions:
-    """The engine's options, with the ulimits of both places."""
+    """Return the group's Docker options with the group-level ulimits added."""
     if not group.ulimits:
         return group.docker
     ulimits = group.docker.ulimits + group.ulimits
@@ -172,7 +176,7 @@ def _lease(group: GroupSpec, leased_from_ms: int | None) -> LaunchLease | None:
 
 
 def launch_network(task: Task, group: GroupSpec) -> LaunchNetwork | None:
-    """None: the task is in no network between tasks."""
+    """Return the task's network settings, or None if it does not use the cluster network."""
     if task.driver == DriverName.PROCESS or group.docker.network_mode:
         return None
     short = (task.group, *group.aliases)
@@ -187,8 +191,12 @@ def launch_network(task: Task, group: GroupSpec) -> LaunchNetwork | None:
 
 
 def launch_ports(task: Task, group: GroupSpec, advertise: str) -> tuple[LaunchPort, ...]:
-    """A process listens on its host port; in a container the target stands, 0 being the host port. One
-    that the task has as the published one answers on every address of the host, as it does elsewhere."""
+    """Return the task's ports as the driver should bind them.
+
+    A process listens on its host port. A container listens on the target port, where 0 means the
+    host port. A host port that is also the published port is bound on all addresses, like other
+    published ports.
+    """
     is_process = task.driver == DriverName.PROCESS
     published = {name: port.publish for name, port in group.ports.items() if port.publish}
     everywhere = EVERYWHERE[":" in advertise]
@@ -206,7 +214,7 @@ def launch_ports(task: Task, group: GroupSpec, advertise: str) -> tuple[LaunchPo
 
 
 def cube_env(task: Task, ports: tuple[LaunchPort, ...], node: LocalNode) -> dict[str, str]:
-    """What each task finds in its environment, beside what its group says."""
+    """Return the CUBE_* environment variables that every task receives."""
     env = {
         "CUBE_JOB": task.job,
         "CUBE_GROUP": task.group,

@@ -1,8 +1,10 @@
-"""Until when this node may run the tasks of groups with on_partition = "stop" (at_most_one among them).
+"""The lease that limits how long this node may run tasks with on_partition = "stop".
 
-A lease counts from when the last acknowledged heartbeat was sent, on this node's clock; the leader counts
-from when it heard one, and longer (scheduler/singleton.py). At its end the task gets its stop signal,
-`stop_timeout` later KILL, and by then nothing of it may run: who is late shortens the timeout.
+This includes at_most_one groups. The node counts its lease from when it sent the last acknowledged
+heartbeat, on its own clock. The leader counts from when it received the heartbeat, and waits longer
+(see scheduler/singleton.py). When the lease expires, the task gets its stop signal, and SIGKILL
+follows after `stop_timeout`. The task must be gone by then, so a stop that starts late gets a
+shorter timeout.
 """
 
 from __future__ import annotations
@@ -13,8 +15,11 @@ _MAY_BE_RUNNING = frozenset({Phase.STARTING, Phase.RUNNING})
 
 
 class Lease:
-    """`from_ms` None: no leader has acknowledged this node since its host was booted, as far as is
-    known. Tasks that are found running all the same are counted from `boot_ms`; nothing is begun."""
+    """This node's lease for running tasks that must stop during a network partition.
+
+    `from_ms` is None if no leader is known to have acknowledged the node since the host booted. In
+    that case no such task is started, and the lease of those found running counts from `boot_ms`.
+    """
 
     def __init__(self, from_ms: int | None) -> None:
         self.from_ms = from_ms
@@ -24,14 +29,14 @@ class Lease:
         self.from_ms = sent_ms if self.from_ms is None else max(self.from_ms, sent_ms)
 
     def end_ms(self, local: LocalTask) -> int | None:
-        """None: the task needs no lease."""
+        """Return when the task's lease expires, or None if it needs no lease."""
         if not local.group.is_leased:
             return None
         from_ms = self.boot_ms if self.from_ms is None else self.from_ms
         assert from_ms is not None
         return from_ms + local.group.lost_after_ms
 
-    def may_begin(self, local: LocalTask, now_ms: int) -> bool:
+    def may_start(self, local: LocalTask, now_ms: int) -> bool:
         end_ms = self.end_ms(local)
         return end_ms is None or (self.from_ms is not None and now_ms < end_ms)
 
@@ -40,13 +45,13 @@ class Lease:
         return end_ms is not None and now_ms >= end_ms
 
     def must_stop(self, local: LocalTask, now_ms: int) -> bool:
-        """Something of it may be running, nobody has asked it to end, and its time is up."""
+        """Return True if the task may be running, is still wanted and its lease has expired."""
         if not (local.is_wanted and local.may_run and local.phase in _MAY_BE_RUNNING):
             return False
         return self.is_over(local, now_ms)
 
     def stop_timeout_ms(self, local: LocalTask, now_ms: int) -> int:
-        """What is left of the group's stop_timeout, so that KILL is in time."""
+        """Return the remaining part of the group's stop_timeout, so that SIGKILL is sent in time."""
         timeout_ms = local.group.stop_timeout_ms
         end_ms = self.end_ms(local)
         return (
@@ -54,7 +59,7 @@ class Lease:
         )
 
     def due_ms(self, local: LocalTask) -> int | None:
-        """When the task must be looked at because of its lease, if nothing happens before."""
+        """Return when the task must next be checked because of its lease, or None."""
         if local.operation or not local.may_run:
             return None
         if local.phase in _MAY_BE_RUNNING or local.phase is Phase.WITHDRAWING:

@@ -1,4 +1,4 @@
-"""What the worker knows of one task: the state's word, the driver's word, and how far it is."""
+"""The worker's record of one task: its desired state, observed state and current phase."""
 
 from __future__ import annotations
 
@@ -18,23 +18,23 @@ from cube.worker.core.kills import Kills
 
 
 class Phase(enum.Enum):
-    """What is being done for a task. Each phase but HELD and DONE has one instruction; it is given
-    when none is under way and `due_ms` has come, and its answer leads to the next phase.
+    """The stage of the worker's handling of a task.
+
+    Every phase except HELD and DONE has one instruction. It is issued when no other is in progress
+    and `due_ms` has passed, and its result leads to the next phase.
 
         HELD → WAITING → PREPARING → STARTING → RUNNING → WITHDRAWING → STOPPING → REMOVING → DONE
                   ↑                     │          │                       ↑          ↑
                   └────── FAILING ──────┴──────────┘           (unwanted)  ┴──────────┘ (ended)
     """
 
-    HELD = "held"  # its driver has not said yet what it has: nothing is done, nothing concluded
-    WAITING = "waiting"  # for due_ms, before an attempt
+    HELD = "held"  # waiting for the driver's first listing; nothing is done until then
+    WAITING = "waiting"  # waiting for due_ms before starting an attempt
     PREPARING = "preparing"
     STARTING = "starting"
-    RUNNING = "running"  # Inspect, after a hint
-    FAILING = (
-        "failing"  # the attempt is given up (`cause` says why) but may still run: Stop or Kill
-    )
-    WITHDRAWING = "withdrawing"  # shutdown_delay of a planned ending
+    RUNNING = "running"  # inspected after a hint from the driver
+    FAILING = "failing"  # the attempt has failed (see `cause`) and is being stopped or killed
+    WITHDRAWING = "withdrawing"  # waiting for the shutdown_delay of a planned stop
     STOPPING = "stopping"
     REMOVING = "removing"
     DONE = "done"
@@ -46,7 +46,7 @@ BEFORE_ENDING = frozenset(
 
 
 class Cause(msgspec.Struct, frozen=True):
-    """Why an attempt is over. `is_success`: it ran and exited with 0."""
+    """The reason why an attempt ended. `is_success` means that it ran and exited with code 0."""
 
     reason: str
     message: str
@@ -57,55 +57,56 @@ class Cause(msgspec.Struct, frozen=True):
 
 @dataclass(slots=True, kw_only=True)
 class LocalTask:
-    """Mutable, and written by cube.worker only, inside Worker.step.
+    """The worker's mutable record of one task. Only Worker.step may change it.
 
-    Invariants: at most one instruction is under way (`operation` is its token, 0: none), probes
-    aside. `may_run` is False only when nothing of `attempt` can be running. `told` is the last
-    report that was acknowledged, or what the state said at first.
+    Apart from probes, at most one instruction is in progress; `operation` is its token, or 0.
+    `may_run` is False only if `attempt` is certainly not running. `told` is the last acknowledged
+    report, or initially the task as found in the state.
     """
 
     id: TaskId
     driver: str
-    task: Task | None  # None: not in the state (any more); then nothing is reported
+    task: Task | None  # None if the task is not in the state, in which case nothing is reported
     group: GroupSpec
     has_template: bool
     job_type: JobType
     uses: dict[str, int] = field(default_factory=dict)
     attempt: int
-    view: TaskReport  # what the state should say
+    view: TaskReport  # the task's status as it should appear in the state
     told: TaskReport
     phase: Phase = Phase.HELD
     operation: int = 0
     is_cancelling: bool = False
     due_ms: int | None = None
-    tries: int = 0  # of the phase's instruction, failed in a row
+    tries: int = 0  # consecutive failures of the current phase's instruction
     may_run: bool = False
-    is_touched: bool = False  # the driver may have something of it
-    was_started: bool = False  # a Start of this attempt was given: its ports may be its own
+    is_touched: bool = False  # whether the driver may have something to clean up
+    was_started: bool = False  # whether this attempt got a Start, and so may hold its own ports
     is_hinted: bool = False
-    kill: bool = False  # without the stop signal
+    kill: bool = False  # whether to kill the task without sending its stop signal first
     logs_removed: bool = False
-    is_removed: bool = False  # in this process's life
+    is_removed: bool = False  # whether this agent process has removed the task
     cause: Cause | None = None
-    failure: Cause | None = None  # why the attempt before this one ended, until this one runs
-    end: TaskState | None = None  # what it ends as, once that is settled
-    leftovers: list[int] = field(default_factory=list)  # other attempts that run and must not
-    digest: str = ""  # of the image, as the state has it for this version of the job
-    partner: str = ""  # of a group that has another one's network: the container that has it now
-    had_partner: str = ""  # and the one whose network this attempt has
-    asked: str = ""  # the digest that the last Prepare was to bring; empty: whatever its tag means
-    prepared: str | None = (
-        None  # the digest that the last Prepare came back with; None: not prepared
-    )
-    restarts_ms: list[int] = field(default_factory=list)  # when, for the restart policy's window
+    failure: Cause | None = None  # why the previous attempt ended; cleared once this one runs
+    end: TaskState | None = None  # the task's final state, once it is decided
+    # other attempts that are running and must be stopped
+    leftovers: list[int] = field(default_factory=list)
+    digest: str = ""  # image digest that the state records for this job version
+    partner: str = ""  # current container whose network the task should share, if any
+    had_partner: str = ""  # container whose network this attempt was started in
+    asked: str = ""  # digest requested by the last Prepare; empty for the tag's current image
+    prepared: str | None = None  # digest returned by the last Prepare; None if not prepared
+    # restart times, for the restart policy's window
+    restarts_ms: list[int] = field(default_factory=list)
     checks: dict[str, CheckState] = field(default_factory=dict)
-    # The attempt was begun by a release that did not hear the image's own check, and served whatever that
-    # said: it goes on so.
+    # Whether to ignore the image's own health check. This is set for an attempt started by an older
+    # release, which kept tasks in service whatever that check reported.
     is_deaf: bool = False
-    kills: Kills = field(default_factory=Kills)  # of the attempt that runs
-    armed_ms: int | None = None  # the earliest timer that is set
-    reports_ms: list[int] = field(default_factory=list)  # when, over the last minute
-    told_index: int = 0  # a state of this index has `told` in it
+    kills: Kills = field(default_factory=Kills)  # OOM kills in the running attempt
+    armed_ms: int | None = None  # due time of the task's earliest timer
+    # times of the reports sent in the last minute
+    reports_ms: list[int] = field(default_factory=list)
+    told_index: int = 0  # log index from which the state includes `told`
     again_ms: int = 0
     again_tries: int = 0
 
@@ -115,7 +116,7 @@ class LocalTask:
 
     @property
     def is_stopping_quietly(self) -> bool:
-        """It is over for everybody else (lost and replaced): only its real end is worth telling."""
+        """Return True if the task was lost and replaced, so that only its final state is reported."""
         return (
             self.task is not None
             and self.task.state is TaskState.LOST
@@ -135,11 +136,11 @@ class LocalTask:
         message: str = "",
         **changes: object,
     ) -> None:
-        """The view, changed. Reason and message belong to the moment: not given, they are empty."""
-        is_heard = self.view.image_checked or IMAGE_CHECK in self.checks
+        """Update the status to report for the task. Reason and message are cleared unless given."""
+        is_image_checked = self.view.image_checked or IMAGE_CHECK in self.checks
         self.view = msgspec.structs.replace(
             self.view,
-            image_checked=is_heard and not self.group.checks,
+            image_checked=is_image_checked and not self.group.checks,
             attempt=self.attempt,
             state=self.view.state if state is None else state,
             reason=reason,
@@ -148,7 +149,7 @@ class LocalTask:
         )
 
     def next_due_ms(self, lease_due_ms: int | None = None) -> int | None:
-        """When this task wants to be looked at, if nothing happens before."""
+        """Return when the task next needs attention if no input arrives first, or None."""
         due = [
             check.due_ms
             for check in (self.checks.values() if self.phase is Phase.RUNNING else ())
@@ -164,7 +165,7 @@ class LocalTask:
 
 
 def view_of(task: Task, group: GroupSpec) -> TaskReport:
-    """The report that would change nothing."""
+    """Return the report that matches the task's current record in the state."""
     return TaskReport(
         task_id=task.id,
         attempt=task.attempt,
@@ -183,5 +184,5 @@ def view_of(task: Task, group: GroupSpec) -> TaskReport:
 
 
 def first_health(group: GroupSpec) -> Health:
-    """Of an attempt that has not been probed."""
+    """Return the health of an attempt that has not been checked yet."""
     return Health.UNKNOWN if group.checks else Health.NONE

@@ -1,9 +1,11 @@
-"""The node's own tasks: inputs in, instructions out. No clock, no driver, no socket.
+"""The state machine that runs a node's tasks. It turns inputs into instructions, without I/O.
 
-Two truths meet here. The state says which tasks this node shall run (Wanted); the drivers say what
-there is (Recovered, Inspect). Nothing is started or stopped before both have spoken, and silence of
-either one changes nothing: a control plane that is away never touches a healthy task.
-Source: dask worker_state_machine.py (the form), swarmkit agent/exec (one step of one task).
+The cluster state says which tasks this node should run (Assignments), and the drivers report what
+exists (Recovered, Inspect). Nothing is started or stopped until both are known. If either falls
+silent, nothing changes, so a control plane outage never affects a healthy task.
+
+The structure follows dask's worker_state_machine.py, and the per-task steps follow swarmkit's
+agent/exec.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from cube.model.task import Task
 from cube.worker.core import inputs as i
 from cube.worker.core.adopt import adopt, compare, local_of, stray_of
 from cube.worker.core.advance import advance
-from cube.worker.core.answers import on_done, on_failed, on_probe, say_health
+from cube.worker.core.answers import on_done, on_failed, on_probe, report_health
 from cube.worker.core.endings import finish
 from cube.worker.core.health import changed_checks
 from cube.worker.core.instructions import Instruction, WakeAt
@@ -35,13 +37,17 @@ from cube.worker.core.step import StepContext
 
 class _DriverRecord(msgspec.Struct):
     is_recovered: bool = False
-    is_asked: bool = False  # a Recover is under way
+    is_asked: bool = False  # whether a Recover is in progress
     failures: int = 0
-    due_ms: int = 0  # of the next Recover
+    due_ms: int = 0  # time of the next Recover
 
 
 class Worker:
-    """Call step() with everything that happened; carry its instructions out; answer each one."""
+    """The state machine for all tasks of a node.
+
+    The caller passes all inputs to step(), carries out the returned instructions and feeds their
+    results back.
+    """
 
     def __init__(
         self,
@@ -52,24 +58,31 @@ class Worker:
         drivers: Sequence[str],
         leased_from_ms: int | None = None,
     ) -> None:
-        """`drivers`: names of those this node has. Their order is that of the first Recovers.
-        `leased_from_ms`: the last of i.Leased that an earlier process of this node was given."""
+        """Create the worker.
+
+        `drivers` names this node's drivers, in the order in which they are first recovered.
+        `leased_from_ms` is the time in the last i.Leased input that a previous agent process
+        received.
+        """
         self._settings = settings
         node = LocalNode(cluster_id, node_id, "", advertise)
         self._context = StepContext(settings, node, leased_from_ms)
         self._drivers = {name: _DriverRecord() for name in drivers}
         self._tasks: dict[TaskId, LocalTask] = {}
-        self._followers: dict[TaskId, None] = {}  # those that have the network of another one
+        self._followers: dict[TaskId, None] = {}  # tasks that share another task's network
         self._outbox = ReportQueue(settings)
         self._timers: list[tuple[int, TaskId]] = []
         self._touched: dict[TaskId, None] = {}
-        self._index = -1  # of the newest complete Wanted, −1: none yet
+        self._index = -1  # index of the newest complete Assignments, or -1
         self._leader_now_ms = 0
         self._wake_at_ms: int | None = None
 
     def step(self, inputs: Iterable[i.Input], now_ms: int) -> list[Instruction]:
-        """All inputs are taken up, in order, and everything whose time has come is done. `now_ms` is
-        monotonic. The last instruction is a WakeAt when the next time to wake has changed."""
+        """Process the inputs in order, do all work that is due, and return the instructions.
+
+        `now_ms` is monotonic time. If the next wake-up time has changed, the last instruction is a
+        WakeAt.
+        """
         context = self._context
         assert now_ms >= context.now_ms, "monotonic time went back"
         context.now_ms = now_ms
@@ -77,10 +90,10 @@ class Worker:
             context.lease.boot_ms = now_ms
         context.instructions = []
         if self._wake_at_ms is not None and now_ms >= self._wake_at_ms:
-            self._wake_at_ms = None  # the alarm has rung
+            self._wake_at_ms = None  # the wake-up timer has fired
         for item in inputs:
-            self._take(item)
-        self._ask_drivers()
+            self._handle_input(item)
+        self._recover_drivers()
         self._pop_timers()
         while self._touched:
             touched, self._touched = self._touched, {}
@@ -89,12 +102,12 @@ class Worker:
         report = self._outbox.collect(self._tasks, now_ms, context.token)
         if report is not None:
             context.instructions.append(report)
-        self._set_alarm()
+        self._schedule_wakeup()
         return context.instructions
 
     @property
     def wants_lease(self) -> bool:
-        """There is a task here that runs only while leaders acknowledge this node."""
+        """Return True if any task here may only run while a leader acknowledges this node."""
         return any(
             local.group.is_leased and local.phase is not Phase.DONE
             for local in self._tasks.values()
@@ -102,19 +115,19 @@ class Worker:
 
     @property
     def tasks(self) -> dict[TaskId, LocalTask]:
-        """For tests and debugging. Not to be written to."""
+        """Return the worker's task records, for tests and debugging. Do not modify them."""
         return self._tasks
 
-    def _take(self, item: i.Input) -> None:
+    def _handle_input(self, item: i.Input) -> None:
         match item:
             case i.Assignments():
-                self._on_wanted(item)
+                self._on_assignments(item)
             case i.Recovered():
                 self._on_recovered(item)
             case i.Observed():
                 self._on_observed(item)
             case i.InstructionDone():
-                local = self._operated(item.token)
+                local = self._task_for_token(item.token)
                 if local is not None:
                     on_done(local, item.observation, item.digest, self._context)
             case i.InstructionFailed():
@@ -131,15 +144,16 @@ class Worker:
 
     def _on_leased(self, sent_ms: int) -> None:
         lease = self._context.lease
-        is_first = lease.from_ms is None  # until now adopted tasks were counted from the boot
+        # Until the first lease, the leases of adopted tasks were counted from boot.
+        is_first = lease.from_ms is None
         lease.extend(sent_ms)
         for local in self._tasks.values():
             if local.group.is_leased and (is_first or local.phase is Phase.STARTING):
-                self._touch(local.id)  # it may have waited for this
+                self._touch(local.id)  # the task may be waiting for the lease
 
-    # The state's word
+    # Inputs from the cluster state
 
-    def _on_wanted(self, wanted: i.Assignments) -> None:
+    def _on_assignments(self, wanted: i.Assignments) -> None:
         if not wanted.complete or wanted.index < self._index:
             return
         self._index = self._outbox.state_index = wanted.index
@@ -167,15 +181,18 @@ class Worker:
         driver = self._drivers.get(local.driver)
         is_new = item.task.state is TaskState.SCHEDULED
         if driver is None:
-            self._go_without_driver(local, item.task)
+            self._handle_missing_driver(local, item.task)
         elif driver.is_recovered:
             adopt(local, (), self._leader_now_ms, self._context)
         elif is_new:
             local.due_ms = self._context.now_ms + self._settings.driver_patience_ms
 
-    def _go_without_driver(self, local: LocalTask, task: Task) -> None:
-        """What ran under a driver that was since taken away is out of our hands. It is over once it is to
-        stop: nobody can tell when it really ends, and another task may be waiting for that."""
+    def _handle_missing_driver(self, local: LocalTask, task: Task) -> None:
+        """Handle a task whose driver this node does not have, or no longer has.
+
+        The task counts as ended as soon as it should stop. Its real end cannot be observed, and
+        another task may be waiting for it.
+        """
         message = f"this node has no {local.driver} driver"
         has_ended = task.ended and task.state is not TaskState.LOST
         if task.released or local.end is not None:
@@ -195,7 +212,7 @@ class Worker:
         local.uses = item.uses
         local.digest = item.digest
         if local.driver not in self._drivers:
-            self._go_without_driver(local, item.task)
+            self._handle_missing_driver(local, item.task)
         if item.group is not None and item.group is not local.group:
             is_rechecked = item.group.checks != local.group.checks
             local.group = item.group
@@ -203,14 +220,20 @@ class Worker:
             if is_rechecked and local.phase is Phase.RUNNING:
                 now_ms = self._context.now_ms
                 local.checks = changed_checks(local.checks, item.group, now_ms)
-                local.is_hinted, local.is_deaf = True, False  # without any, the image's own counts
-                say_health(local)
+                # Inspect the task, because the image's own health check applies if no checks are
+                # left.
+                local.is_hinted, local.is_deaf = True, False
+                report_health(local)
         self._touch(local.id)
 
-    # The drivers' word
+    # Inputs from the drivers
 
-    def _ask_drivers(self) -> None:
-        """Not before the state is known: what a driver says is then acted on while it is fresh."""
+    def _recover_drivers(self) -> None:
+        """Send Recover to each driver that is due.
+
+        This waits until the state is known, so that a driver's listing is acted on while it is
+        fresh.
+        """
         if self._index < 0:
             return
         for name, driver in self._drivers.items():
@@ -234,15 +257,15 @@ class Worker:
         for local in self._tasks.values():
             if local.driver != name:
                 continue
-            mine = found.pop(local.id, [])
+            task_observations = found.pop(local.id, [])
             if local.phase is Phase.HELD:
-                adopt(local, mine, self._leader_now_ms, self._context)
+                adopt(local, task_observations, self._leader_now_ms, self._context)
             else:
-                compare(local, mine)
+                compare(local, task_observations)
             self._touch(local.id)
-        for task_id, seen_list in found.items():
+        for task_id, observations in found.items():
             if task_id not in self._tasks:
-                self._tasks[task_id] = stray_of(name, seen_list)
+                self._tasks[task_id] = stray_of(name, observations)
                 self._touch(task_id)
 
     def _on_recover_failed(self, name: str, failure: i.InstructionFailed) -> None:
@@ -264,11 +287,11 @@ class Worker:
         if local is None or local.attempt != seen.attempt or local.driver != item.driver:
             return
         if local.phase in (Phase.STARTING, Phase.RUNNING):
-            # While it starts, too: a short command ends before its start has been answered, and
-            # that hint comes once.
+            # Also accept the hint while starting: a short command can exit before Start returns,
+            # and the hint is only sent once.
             local.is_hinted = True
         elif local.phase is Phase.WITHDRAWING and seen.state is not RunState.RUNNING:
-            local.due_ms = None  # nobody is served any more
+            local.due_ms = None  # The task has exited, so there is no need to wait for its clients.
         self._touch(local.id)
 
     def _on_instruction_failed(self, failure: i.InstructionFailed) -> None:
@@ -276,12 +299,12 @@ class Worker:
         if name is not None:
             self._on_recover_failed(name, failure)
             return
-        local = self._operated(failure.token)
+        local = self._task_for_token(failure.token)
         if local is not None:
             on_failed(local, failure, self._context)
 
-    def _operated(self, token: int) -> LocalTask | None:
-        """The task that waited for this answer. None: answered already, or forgotten."""
+    def _task_for_token(self, token: int) -> LocalTask | None:
+        """Return the task that awaits this token's result, or None if the token is stale."""
         task_id = self._context.operations.pop(token, None)
         local = None if task_id is None else self._tasks.get(task_id)
         if local is None or local.operation != token:
@@ -294,11 +317,11 @@ class Worker:
         local = None if task_id is None else self._tasks.get(task_id)
         check = None if local is None else local.checks.get(name)
         if local is None or check is None or check.token != result.token:
-            return  # of an attempt, or a version of the check, that is no more
+            return  # the result belongs to an earlier attempt or an earlier version of the check
         on_probe(local, check, result, self._context)
         self._touch(local.id)
 
-    # One task after the other
+    # Advancing single tasks
 
     def _touch(self, task_id: TaskId) -> None:
         self._touched[task_id] = None
@@ -308,7 +331,7 @@ class Worker:
         if local is None:
             return
         if local.phase is Phase.HELD:
-            self._look_after_held(local)
+            self._handle_held(local)
         if local.group.partner:
             self._followers[task_id] = None
             local.partner = self._partner_of(local)
@@ -329,9 +352,12 @@ class Worker:
     def _partner_of(self, follower: LocalTask) -> str:
         return partner_now(self._tasks.values(), follower)
 
-    def _look_after_held(self, local: LocalTask) -> None:
-        """A task that its driver has not spoken of: a new one is not kept waiting for ever, and one
-        that nobody asks about any more is forgotten (if it is found later, it is a stray)."""
+    def _handle_held(self, local: LocalTask) -> None:
+        """Handle a task whose driver has not reported yet.
+
+        A new task is rejected after a timeout. A task that is no longer in the state is dropped; if
+        it is found later, it is cleaned up as a stray.
+        """
         if local.task is None:
             local.phase = Phase.DONE
             local.is_touched = False
@@ -349,7 +375,7 @@ class Worker:
                 local.armed_ms = None
                 self._touch(task_id)
 
-    def _set_alarm(self) -> None:
+    def _schedule_wakeup(self) -> None:
         now_ms = self._context.now_ms
         due = [self._timers[0][0]] if self._timers else []
         if self._index >= 0:

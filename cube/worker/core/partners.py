@@ -1,7 +1,8 @@
-"""Tasks that have the network of another task of their job, on the same node (GroupSpec.partner).
+"""Support for tasks that share the network of another task of their job (GroupSpec.partner).
 
-Such a task starts once its partner runs on this node, in that container's network. When the partner has
-another container the task starts again, as its network is gone. That counts as no failure.
+Such a task starts once its partner runs on the same node, inside the partner container's network.
+If the partner gets a new container, the task is restarted because its network is gone. This does
+not count as a failure.
 """
 
 from __future__ import annotations
@@ -13,20 +14,23 @@ from cube.worker.core.local_task import LocalTask, Phase
 
 
 def is_partner(other: LocalTask, follower: LocalTask) -> bool:
-    """The follower is to have the network of this task, or of another one in its slot."""
-    mine, its = follower.task, other.task
+    """Return True if `other` is in the slot whose network `follower` should share."""
+    follower_task, other_task = follower.task, other.task
     if (
-        mine is None
-        or its is None
-        or (mine.job_id, follower.group.partner) != (its.job_id, its.group)
+        follower_task is None
+        or other_task is None
+        or (follower_task.job_id, follower.group.partner) != (other_task.job_id, other_task.group)
     ):
         return False
     is_everywhere = follower.group.everywhere or follower.job_type is JobType.SYSTEM
-    return is_everywhere or mine.slot == its.slot
+    return is_everywhere or follower_task.slot == other_task.slot
 
 
 def partner_now(tasks: Iterable[LocalTask], follower: LocalTask) -> str:
-    """The handle of the container whose network it is to have; empty: none runs. Of two, the newer."""
+    """Return the handle of the running container whose network `follower` should share.
+
+    Return the newest one if there are several, and an empty string if there is none.
+    """
     running = [
         (other.task.fence, other.view.handle)
         for other in tasks

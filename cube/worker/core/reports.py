@@ -1,7 +1,8 @@
-"""Which reports are due. State is truth: what it shows is not said again, what it lacks is.
+"""Decide which task reports to send, by comparing local tasks with the cluster state.
 
-One batch is under way at a time, and what waits is merged. A task is reported at most 30 times a minute,
-its end excepted, and one in a crash loop waits up to a second for others like it.
+One batch is in flight at a time, and waiting reports are merged. A task is reported at most 30
+times a minute, except for its final state. A task in a crash loop waits up to a second, so that its
+report can be batched with others.
 """
 
 from __future__ import annotations
@@ -21,44 +22,44 @@ from cube.worker.core.local_task import LocalTask
 from cube.worker.core.settings import WorkerSettings
 
 MINUTE_MS = 60_000
-LOOP_RESTARTS = 2  # in place, within the restart policy's window: from then on it is a crash loop
+LOOP_RESTARTS = 2  # in-place restarts within the policy's window that count as a crash loop
 
 
 class ReportQueue:
-    """Reports on their way into the state: one batch under way, the rest waits and is merged.
+    """A queue of task reports, with one batch in flight and the others merged while waiting.
 
-    A task that changes faster than it may be reported is reported as it is when its turn comes.
+    If a task changes faster than it may be reported, only its latest status is sent.
     """
 
     def __init__(self, settings: WorkerSettings) -> None:
-        self.state_index = 0  # of the newest state that the tasks were compared with
+        self.state_index = 0  # index of the newest state that the tasks were compared with
         self._settings = settings
-        self._dirty: dict[TaskId, None] = {}  # to be looked at; ordered
-        self._token = 0  # of the batch under way, 0: none
+        self._dirty: dict[TaskId, None] = {}  # ordered set of the tasks to check
+        self._token = 0  # token of the batch in flight, or 0
         self._sent: tuple[TaskReport, ...] = ()
         self._failures = 0
         self._due_ms: int | None = None
-        self._is_leisurely = False  # what is due so far is of tasks in crash loops only
+        self._only_crash_loops = False  # whether all due reports are for tasks in crash loops
 
     def mark(self, task_id: TaskId) -> None:
-        """What the task or the state says may have changed."""
+        """Mark the task for checking, because its local status or its state may have changed."""
         self._dirty[task_id] = None
 
     def collect(
         self, locals_: dict[TaskId, LocalTask], now_ms: int, new_token: Callable[[], int]
     ) -> Report | None:
-        """The next batch, when it is time for one. It is answered by on_reported or on_failed."""
+        """Return the next batch if one is due. Pass its result to on_reported or on_failed."""
         if self._token or not self._dirty:
             return None
-        if self._due_ms is None or self._is_leisurely:
+        if self._due_ms is None or self._only_crash_loops:
             due = self._look(locals_, now_ms)
             if not due:
-                self._due_ms, self._is_leisurely = None, False
+                self._due_ms, self._only_crash_loops = None, False
                 return None
             self._set_due(locals_, due, now_ms)
         if self._due_ms is not None and now_ms < self._due_ms:
             return None
-        self._due_ms, self._is_leisurely = None, False
+        self._due_ms, self._only_crash_loops = None, False
         reports = self._look(locals_, now_ms)
         if not reports:
             return None
@@ -69,22 +70,22 @@ class ReportQueue:
     def _set_due(
         self, locals_: dict[TaskId, LocalTask], due: list[TaskReport], now_ms: int
     ) -> None:
-        loops = all(_in_loop(locals_[one.task_id], now_ms) for one in due)
+        loops = all(_in_crash_loop(locals_[report.task_id], now_ms) for report in due)
         if loops and self._due_ms is not None:
-            return  # already set
+            return  # the delay is already running
         wait_ms = self._settings.loop_delay_ms if loops else self._settings.report_delay_ms
         due_ms = now_ms + wait_ms
         self._due_ms = due_ms if self._due_ms is None else min(self._due_ms, due_ms)
-        self._is_leisurely = loops
+        self._only_crash_loops = loops
 
     def _look(self, locals_: dict[TaskId, LocalTask], now_ms: int) -> list[TaskReport]:
-        """At most REPORTS_MAX that are due; forgets those of whom nothing is to be told."""
+        """Return up to REPORTS_MAX due reports, and unmark the tasks that have nothing to report."""
         reports: list[TaskReport] = []
         for task_id in list(self._dirty):
             local = locals_.get(task_id)
-            if local is None or not _is_owed(local, self.state_index):
+            if local is None or not _needs_report(local, self.state_index):
                 del self._dirty[task_id]
-            elif _may_go(local, self._settings, now_ms) <= now_ms:
+            elif _earliest_send_ms(local, self._settings, now_ms) <= now_ms:
                 reports.append(local.view)
                 if len(reports) == REPORTS_MAX:
                     break
@@ -96,7 +97,7 @@ class ReportQueue:
         if self._due_ms is not None:
             return self._due_ms
         waits = [
-            _may_go(local, self._settings, now_ms)
+            _earliest_send_ms(local, self._settings, now_ms)
             for task_id in self._dirty
             if (local := locals_.get(task_id)) is not None
         ]
@@ -134,8 +135,8 @@ class ReportQueue:
         )
 
 
-def _is_owed(local: LocalTask, state_index: int) -> bool:
-    """The state does not say what the task is, and may be told."""
+def _needs_report(local: LocalTask, state_index: int) -> bool:
+    """Return True if the state differs from the task's status and would accept a report."""
     task = local.task
     if task is None or task.released:
         return False
@@ -144,7 +145,7 @@ def _is_owed(local: LocalTask, state_index: int) -> bool:
         local.again_tries = 0
         if local.view == local.told:
             return False
-    return _is_legal(task, local, state_index)
+    return _is_valid_transition(task, local, state_index)
 
 
 def _shorten(local: LocalTask) -> None:
@@ -154,7 +155,10 @@ def _shorten(local: LocalTask) -> None:
 
 
 def shows(task: Task, view: TaskReport) -> bool:
-    """The state says it, as far as it matters to others. Words are compared with what was told."""
+    """Return True if the state already shows the parts of the report that matter to others.
+
+    Reason and message are not compared here; the caller compares them with the last report.
+    """
     if (task.state, task.attempt) != (view.state, view.attempt):
         return False
     if task.state in ENDED:
@@ -167,19 +171,22 @@ def shows(task: Task, view: TaskReport) -> bool:
     return task.state is not TaskState.RUNNING or task.handle == view.handle
 
 
-def _is_legal(task: Task, local: LocalTask, state_index: int) -> bool:
-    """From what the state says, or will say once we see the last report applied, this is a move. A
-    rejection that comes too late to be one is a failure."""
+def _is_valid_transition(task: Task, local: LocalTask, state_index: int) -> bool:
+    """Return True if the task's report is a valid transition.
+
+    The transition starts from the state, or from the last report if that is not visible yet. A
+    rejection that is too late to be valid is changed into a failure.
+    """
     state, attempt = task.state, task.attempt
-    told = local.told
+    last_report = local.told
     is_ahead = state_index < local.told_index
-    if is_ahead and may_move(state, attempt, told.state, told.attempt):
-        state, attempt = told.state, told.attempt
+    if is_ahead and may_move(state, attempt, last_report.state, last_report.attempt):
+        state, attempt = last_report.state, last_report.attempt
     view = local.view
     if (state, attempt) == (view.state, view.attempt):
         return True
     if may_move(state, attempt, view.state, view.attempt):
-        return not _is_overtaken(task, view)
+        return not _revives_replaced_task(task, view)
     if view.state is TaskState.REJECTED and may_move(
         state, attempt, TaskState.FAILED, view.attempt
     ):
@@ -189,8 +196,8 @@ def _is_legal(task: Task, local: LocalTask, state_index: int) -> bool:
     return False
 
 
-def _is_overtaken(task: Task, report: TaskReport) -> bool:
-    """A lost task that was replaced meanwhile may only end."""
+def _revives_replaced_task(task: Task, report: TaskReport) -> bool:
+    """Return True if the report would revive a lost task that has since been replaced."""
     return (
         task.state is TaskState.LOST
         and task.desired is not Desired.RUN
@@ -202,9 +209,12 @@ def _is_real_end(state: TaskState) -> bool:
     return state in ENDED and state is not TaskState.LOST
 
 
-def _in_loop(local: LocalTask, now_ms: int) -> bool:
-    """It fails again and again: the first failures were told at once, what it does next may wait
-    for what others like it do. A task that ran well for a minute is not in a loop."""
+def _in_crash_loop(local: LocalTask, now_ms: int) -> bool:
+    """Return True if the task is in a crash loop, so that its reports can wait for a batch.
+
+    The first failures are reported at once. A task that has run for a minute without changes is not
+    in a loop.
+    """
     if local.task is None or not local.is_wanted or local.view.state is TaskState.COMPLETED:
         return False
     if not local.reports_ms or local.reports_ms[-1] <= now_ms - MINUTE_MS:
@@ -212,8 +222,11 @@ def _in_loop(local: LocalTask, now_ms: int) -> bool:
     return local.task.reschedules > 0 or len(local.restarts_ms) >= LOOP_RESTARTS
 
 
-def _may_go(local: LocalTask, settings: WorkerSettings, now_ms: int) -> int:
-    """When the report may be sent: at once, but for repetitions and for tasks that change a lot."""
+def _earliest_send_ms(local: LocalTask, settings: WorkerSettings, now_ms: int) -> int:
+    """Return the earliest time to send the task's report.
+
+    This is now, unless the report is a repeat or the task has hit its rate limit.
+    """
     if local.view == local.told:
         return local.again_ms
     if local.view.state in ENDED or len(local.reports_ms) < settings.reports_per_minute_max:

@@ -1,7 +1,8 @@
-"""Whether an attempt that ended is followed by another one here, and when.
+"""Decide whether and when to restart a task on this node after an attempt ends.
 
-After a restart of the agent, earlier restarts are read from the task's history. That has 20 entries, so a
-policy that allows more than about six attempts in its window is looser then.
+After the agent restarts, earlier task restarts are read from the task's history. The history has 20
+entries, so a policy that allows more than about six attempts per window is then enforced less
+strictly.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ from cube.model.job import JobType, RestartCondition, RestartPolicy
 from cube.model.lifecycle import NO_FAILURES, TaskState
 from cube.model.task import Task
 
-JITTER_PART = 10  # restarts are spread over up to a tenth of their delay: no herd after an outage
+# Add up to a tenth of the delay as jitter, to avoid a thundering herd after an outage.
+JITTER_PART = 10
 DELAY_MS_MIN = 100  # a policy without delay must not become a busy loop
 
 
@@ -25,7 +27,7 @@ class RestartAfter(msgspec.Struct, frozen=True):
 
 
 class Final(msgspec.Struct, frozen=True):
-    """`exhausted`: it would have been restarted, had restarts been left."""
+    """The decision not to restart a task. `exhausted` means that it ran out of restarts."""
 
     state: TaskState
     exhausted: bool = False
@@ -39,11 +41,14 @@ def after_end(
     task_id: TaskId,
     attempt: int,
 ) -> RestartAfter | Final:
-    """What follows the end of `attempt`, which nobody asked for. `is_success`: it ran and exited 0.
-    `recent_restarts`: those within the policy's window."""
+    """Decide whether to restart a task whose attempt ended without being asked to stop.
+
+    `is_success` means that it ran and exited with code 0. `recent_restarts` counts the restarts
+    within the policy's window.
+    """
     if is_success:
-        runs_to_an_end = job_type in (JobType.BATCH, JobType.CRON)
-        if runs_to_an_end or policy.policy is not RestartCondition.ALWAYS:
+        runs_to_completion = job_type in (JobType.BATCH, JobType.CRON)
+        if runs_to_completion or policy.policy is not RestartCondition.ALWAYS:
             return Final(TaskState.COMPLETED)
     if policy.policy is RestartCondition.NEVER:
         return Final(TaskState.FAILED)
@@ -55,14 +60,16 @@ def after_end(
 
 
 def spread_ms(key: str, span_ms: int) -> int:
-    """0 ≤ result ≤ span_ms, the same for the same key: jitter without dice."""
+    """Return a deterministic jitter from 0 to `span_ms` inclusive, derived from `key`."""
     digest = hashlib.blake2b(key.encode(), digest_size=4).digest()
     return int.from_bytes(digest, "big") % (span_ms + 1)
 
 
 def restart_times(task: Task, leader_now_ms: int, now_ms: int) -> list[int]:
-    """When the task's remembered restarts were, on this process's monotonic scale (so possibly
-    negative): an agent that was started again goes on counting where the last one was."""
+    """Return the times of the restarts in the task's history, on this process's monotonic clock.
+
+    The times may be negative. They let a restarted agent continue the previous agent's count.
+    """
     first_seen: dict[int, int] = {}
     for entry in task.history:
         if entry.attempt > 1 and entry.reason not in NO_FAILURES:

@@ -4,30 +4,33 @@ import msgspec
 
 
 class WorkerSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """How patient a node is. Defaults are right for real nodes; tests shorten what they wait for."""
+    """The worker's timeouts and retry limits. Defaults suit real nodes; tests shorten them."""
 
-    report_delay_ms: int = 20  # reports of one node share a log entry
-    report_retry_ms: int = 200  # after a report that did not get through; doubles
-    report_retry_ms_max: int = 5_000  # a new leader is told of everything within this
+    report_delay_ms: int = 20  # delay that lets a node's reports share one log entry
+    report_retry_ms: int = 200  # delay after a failed report; doubles each time
+    report_retry_ms_max: int = 5_000  # a new leader receives all reports within this time
     report_again_ms: int = (
-        1_000  # acknowledged but not to be seen in the state: said again; doubles
+        1_000  # delay before repeating an acknowledged report that the state does not show; doubles
     )
     report_again_ms_max: int = 60_000
     reports_per_minute_max: int = (
-        30  # of one task, ends excepted: a crash loop must not fill the log
+        30  # per task, except for final states, so that a crash loop cannot fill the log
     )
-    loop_delay_ms: int = 1_000  # reports of tasks in crash loops share a log entry
-    resync_ms: int = 60_000  # hints of drivers may be lost; this bounds how long that goes unseen
-    recover_retry_ms: int = 1_000  # an engine that does not answer is asked again; doubles
+    # delay that lets reports of tasks in crash loops share one log entry
+    loop_delay_ms: int = 1_000
+    resync_ms: int = 60_000  # interval between full listings, which catch lost driver hints
+    recover_retry_ms: int = 1_000  # delay before retrying an unresponsive engine; doubles each time
     recover_retry_ms_max: int = 15_000
     driver_patience_ms: int = (
-        10_000  # new tasks wait this long for a driver that never answered yet
+        10_000  # how long a new task waits for a driver that has never responded
     )
-    start_retries_max: int = 3  # of a preparation or start that failed for a passing reason
-    # Likewise of a task that has run here, while its engine is away: five minutes, then others may have it.
+    start_retries_max: int = 3  # retries after a transient error while preparing or starting
+    # Retries during an engine outage for a task that has already run here. After about five
+    # minutes, the task can move to another node.
     engine_retries_max: int = 32
-    start_retry_ms: int = 1_000  # doubles
+    start_retry_ms: int = 1_000  # delay before retrying a start; doubles each time
     start_retry_ms_max: int = 10_000
-    stop_retry_ms: int = 1_000  # of a stop or removal, without end: doubles
+    # delay before retrying a stop or removal, which is retried forever; doubles each time
+    stop_retry_ms: int = 1_000
     stop_retry_ms_max: int = 30_000
-    probe_start_ms: int = 500  # between probes until the first success, when its interval is longer
+    probe_start_ms: int = 500  # maximum interval between probes until a check first succeeds

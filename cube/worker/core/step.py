@@ -1,4 +1,4 @@
-"""One step's collected instructions, and who awaits which answer."""
+"""Collect the instructions of one worker step, and track the results still awaited."""
 
 from __future__ import annotations
 
@@ -14,8 +14,11 @@ from cube.worker.core.settings import WorkerSettings
 
 
 class StepContext:
-    """What the functions of this package share while one Worker.step runs, and between the steps
-    the tokens under way. Tokens count up and are never used twice."""
+    """The context that this package's functions share during Worker.step.
+
+    Between steps, it keeps the tokens of instructions in progress. Tokens increase and are never
+    reused.
+    """
 
     def __init__(
         self, settings: WorkerSettings, node: LocalNode, leased_from_ms: int | None = None
@@ -35,7 +38,7 @@ class StepContext:
         return self._last_token
 
     def give(self, local: LocalTask, make: Callable[[int], DriverInstruction]) -> None:
-        """The instruction is the task's one operation from now on."""
+        """Issue an instruction as the task's only operation in progress."""
         assert not local.operation, f"{local.id} has {local.operation} under way"
         local.operation = self.token()
         self.operations[local.operation] = local.id

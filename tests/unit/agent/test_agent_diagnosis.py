@@ -1,4 +1,4 @@
-"""The end of its log that an agent keeps for bug reports."""
+"""Tests for the recent log lines and host details that an agent provides for bug reports."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import logging
 from cube.agent.runtime.diagnosis import LINE_CHARS_MAX, LINES_MAX, RecentLog, diagnose
 
 
-def test_the_last_lines_are_kept_and_no_more() -> None:
+def test_recent_log_keeps_only_the_last_lines_and_truncates_long_ones() -> None:
     recent = RecentLog()
     log = logging.Logger("cube.test")
     log.addHandler(recent)
@@ -19,7 +19,7 @@ def test_the_last_lines_are_kept_and_no_more() -> None:
     assert len(recent.lines[-1]) == LINE_CHARS_MAX
 
 
-def test_a_host_tells_what_it_is() -> None:
-    told = diagnose().host
-    assert {"kernel", "python", "load", "agent_threads"} <= set(told)
-    assert all(told[name] for name in ("kernel", "python"))
+def test_diagnosis_includes_kernel_python_and_load_of_the_host() -> None:
+    host_info = diagnose().host
+    assert {"kernel", "python", "load", "agent_threads"} <= set(host_info)
+    assert all(host_info[name] for name in ("kernel", "python"))

@@ -1,4 +1,4 @@
-"""What an agent says that cannot go on, or not yet."""
+"""Tests for the messages that an agent prints when it cannot start or continue."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from cube.agent.runtime.fatal_errors import EXIT_REMOVED, end_with_log
+from cube.agent.runtime.fatal_errors import EXIT_REMOVED, exit_on_log_failure
 from cube.model.errors import Unavailable
 from cube.raft import node
 from cube.raft.log import EXIT_CODE_BUG
 from cube.raft.replication import EntriesLost
-from cube.tls import why_not_dated
+from cube.tls import explain_date_error
 from tests.support.raft_support import RealCluster
 
 
@@ -24,7 +24,7 @@ from tests.support.raft_support import RealCluster
     [(EntriesLost(), EXIT_REMOVED, "cube cluster recover --data-dir /data\n"),
      (AssertionError("a bug"), EXIT_CODE_BUG, "")],
 )  # fmt: skip
-def test_who_has_what_the_others_lost_says_how_to_choose(
+def test_agent_with_entries_that_the_majority_lost_exits_with_recovery_advice(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str],
     error: BaseException, code: int, told: str,
 ) -> None:  # fmt: skip
@@ -34,12 +34,14 @@ def test_who_has_what_the_others_lost_says_how_to_choose(
     monkeypatch.setattr(os, "_exit", leave)
     monkeypatch.setattr(logging, "shutdown", lambda: None)
     with pytest.raises(SystemExit) as ended:
-        end_with_log("/data", error)
+        exit_on_log_failure("/data", error)
     assert ended.value.code == code
     assert capsys.readouterr().err.endswith(told)
 
 
-async def test_a_full_disk_is_a_sentence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_full_disk_at_startup_gives_a_readable_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def fail(*_: object) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
@@ -51,8 +53,10 @@ async def test_a_full_disk_is_a_sentence(tmp_path: Path, monkeypatch: pytest.Mon
 @pytest.mark.parametrize(
     ("number", "told"), [(10, "has expired, or this host's clock"), (9, "not valid yet"), (20, "")]
 )
-def test_a_certificate_refused_for_its_dates_names_the_clock(number: int, told: str) -> None:
+def test_expired_or_not_yet_valid_certificate_error_mentions_the_clock(
+    number: int, told: str
+) -> None:
     error = ssl.SSLCertVerificationError()
     error.verify_code = number
-    assert told in why_not_dated(error)
-    assert bool(told) == bool(why_not_dated(error))
+    assert told in explain_date_error(error)
+    assert bool(told) == bool(explain_date_error(error))

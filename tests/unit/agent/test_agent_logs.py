@@ -1,4 +1,4 @@
-"""How the agent's own log is written."""
+"""Tests for the formats of the agent's own log: text, JSON and the systemd journal."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ complain("a port is in use", "another agent", "end it")
 """
 
 
-def written(*words: str) -> list[str]:
-    done = subprocess.run(
-        [sys.executable, "-c", WRITER, *words], capture_output=True, text=True, check=True,
+def logged_lines(*args: str) -> list[str]:
+    result = subprocess.run(
+        [sys.executable, "-c", WRITER, *args], capture_output=True, text=True, check=True,
         env={**os.environ, "PYTHONPATH": str(ROOT)}, timeout=60,
     )  # fmt: skip
-    return done.stderr.splitlines()
+    return result.stderr.splitlines()
 
 
 def record(level: int, text: str, error: BaseException | None = None) -> logging.LogRecord:
@@ -48,15 +48,15 @@ def record(level: int, text: str, error: BaseException | None = None) -> logging
     ("level", "number"),
     [(logging.DEBUG, 7), (logging.INFO, 6), (logging.WARNING, 4), (logging.ERROR, 3), (50, 2)],
 )
-def test_each_line_in_the_journal_has_its_level(level: int, number: int) -> None:
-    made = JournalFormatter(logging.Formatter("%(name)s %(message)s"))
-    assert made.format(record(level, "one\ntwo")) == f"<{number}>cube.x one\n<{number}>two"
+def test_journal_formatter_prefixes_every_line_with_its_priority(level: int, number: int) -> None:
+    formatter = JournalFormatter(logging.Formatter("%(name)s %(message)s"))
+    assert formatter.format(record(level, "one\ntwo")) == f"<{number}>cube.x one\n<{number}>two"
     assert in_journal("", level) == f"<{number}>"
 
 
-def test_lines_about_a_request_have_its_id_and_its_trace() -> None:
+def test_log_lines_include_the_request_id_and_trace_id() -> None:
     trace = Trace("ab" * 16, f"00-{'ab' * 16}-{'cd' * 8}-01")
-    for asked, told, more in (
+    for context, expected_ids, more in (
         (None, {}, ""),
         (RequestContext("mine"), {"request_id": "mine"}, ""),
         (
@@ -65,46 +65,46 @@ def test_lines_about_a_request_have_its_id_and_its_trace() -> None:
             f" trace_id={trace.id}",
         ),
     ):
-        before = REQUEST.set(asked)
+        before = REQUEST.set(context)
         try:
             found = json.loads(JsonFormatter().format(record(logging.INFO, "x")))
-            assert {key: found[key] for key in found if key.endswith("_id")} == told
+            assert {key: found[key] for key in found if key.endswith("_id")} == expected_ids
             assert TextFormatter("%(message)s").format(record(logging.INFO, "x")) == f"x{more}"
         finally:
             REQUEST.reset(before)
 
 
-def test_json_has_the_exception_in_the_same_line() -> None:
+def test_json_log_record_keeps_the_exception_on_the_same_line() -> None:
     line = JsonFormatter().format(record(logging.ERROR, 'a "b"\nc', ValueError("why")))
     assert "\n" not in line
-    told = json.loads(line)
-    assert (told["level"], told["logger"], told["message"]) == ("error", "cube.x", 'a "b"\nc')
-    assert told["error"] == "ValueError: why"
-    assert told["time"].endswith("Z")
+    entry = json.loads(line)
+    assert (entry["level"], entry["logger"], entry["message"]) == ("error", "cube.x", 'a "b"\nc')
+    assert entry["error"] == "ValueError: why"
+    assert entry["time"].endswith("Z")
 
 
-def test_a_log_for_people_has_times_and_no_levels_for_a_journal() -> None:
-    for words in (
+def test_text_log_outside_the_journal_has_timestamps_and_no_priority_prefix() -> None:
+    for args in (
         (),
         ("elsewhere",),
-    ):  # the journal is another stream: standard output, or a parent's
-        first, *rest = written(*words)
+    ):  # JOURNAL_STREAM refers to another stream, such as stdout or a parent process's
+        first, *rest = logged_lines(*args)
         assert first[:2] == "20"
         assert first.endswith(" WARNING cube.x suspect node=n2")
         assert rest == ["error: a port is in use", "  why: another agent", "  try: end it"]
 
 
-def test_a_log_in_the_journal_has_levels_and_no_times() -> None:
-    assert written("journal") == [
+def test_log_in_the_journal_has_priority_prefixes_and_no_timestamps() -> None:
+    assert logged_lines("journal") == [
         "<4>cube.x suspect node=n2", "<3>error: a port is in use", "<3>  why: another agent",
         "<3>  try: end it",
     ]  # fmt: skip
 
 
-def test_a_log_in_json_is_an_object_a_line_and_so_is_its_last_word() -> None:
-    for words, begin in ((("json",), ""), (("json", "journal"), "<")):
-        first, last = written(*words)
-        assert first.startswith(begin)
+def test_json_log_writes_one_object_per_line_including_the_fatal_error() -> None:
+    for args, prefix in ((("json",), ""), (("json", "journal"), "<")):
+        first, last = logged_lines(*args)
+        assert first.startswith(prefix)
         assert json.loads(first[first.index("{") :])["message"] == "suspect node=n2"
-        told = json.loads(last[last.index("{") :])
-        assert told["message"] == "a port is in use\n  why: another agent\n  try: end it"
+        entry = json.loads(last[last.index("{") :])
+        assert entry["message"] == "a port is in use\n  why: another agent\n  try: end it"

@@ -1,4 +1,4 @@
-"""Where a node has a part in the network between tasks, and which range a new cluster takes."""
+"""Tests for when a node joins the task network, and for a new cluster's address range."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cube.agent.network import why_none
+from cube.agent.network import mesh_if_unsupported
 from cube.config import build
 from cube.model.errors import Unavailable
 from cube.model.network.addressing import RANGES, MeshKind
@@ -28,22 +28,23 @@ REACHABLE = {"bind": {"advertise": "10.0.0.1"}}
         ({"drivers": {"docker": {"host": "unix:///nowhere/docker.sock"}}}, {}, MeshKind.NONE),
     ],
 )
-def test_where_the_host_is_left_alone(
+def test_node_skips_host_network_setup_when_disabled_or_without_a_usable_engine(
     tree: dict[str, object], flags: dict[str, object], kind: MeshKind
 ) -> None:
-    found = why_none(build(REACHABLE | tree, {}, flags), {}, lambda: False)
+    found = mesh_if_unsupported(build(REACHABLE | tree, {}, flags), {}, lambda: False)
     assert found is not None
     assert found.kind is kind
     assert found.reason
 
 
-def test_a_host_with_an_engine_is_asked(tmp_path: Path) -> None:
+def test_host_with_a_local_engine_joins_the_task_network(tmp_path: Path) -> None:
     socket = tmp_path / "docker.sock"
     socket.touch()
     config = build(REACHABLE, {}, {})
-    assert why_none(config, {"DOCKER_HOST": f"unix://{socket}"}, lambda: False) is None
-    socket.unlink()  # the engine is being upgraded: its containers run on
-    assert why_none(config, {"DOCKER_HOST": f"unix://{socket}"}, lambda: True) is None
+    assert mesh_if_unsupported(config, {"DOCKER_HOST": f"unix://{socket}"}, lambda: False) is None
+    # the socket disappears during an engine upgrade, but the containers keep running
+    socket.unlink()
+    assert mesh_if_unsupported(config, {"DOCKER_HOST": f"unix://{socket}"}, lambda: True) is None
 
 
 def routes(monkeypatch: pytest.MonkeyPatch, *found: dict[str, str]) -> None:
@@ -53,10 +54,10 @@ def routes(monkeypatch: pytest.MonkeyPatch, *found: dict[str, str]) -> None:
     monkeypatch.setattr(ranges, "attempt", attempt)
 
 
-def test_a_new_cluster_takes_the_first_range_that_hides_nothing(
+def test_new_cluster_picks_the_first_address_range_without_conflicts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    own = {"dst": "10.212.1.0/24", "dev": "cube1"}  # of a cluster that was here
+    own = {"dst": "10.212.1.0/24", "dev": "cube1"}  # left over from an earlier cluster on this host
     routes(monkeypatch, {"dst": "default", "dev": "eth0"}, {"dst": "0.0.0.0/1", "dev": "vpn"}, own)
     assert ranges.free_range("cube", ()) == RANGES[0]
     assert ranges.free_range("cube", ("10.213.0.53", "::1")) == RANGES[1]
@@ -66,7 +67,9 @@ def test_a_new_cluster_takes_the_first_range_that_hides_nothing(
     assert ranges.is_taken(RANGES[3], "cube", ()) == ""
 
 
-def test_a_host_that_cannot_tell_takes_the_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_first_address_range_is_used_when_routes_cannot_be_read(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def attempt(*argv: str) -> subprocess.CompletedProcess[str]:
         raise Unavailable("ip is missing")
 

@@ -1,4 +1,4 @@
-"""What an agent takes over of its configuration while it runs."""
+"""Tests for reloading an agent's configuration while it runs."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from collections.abc import Mapping
 
 import pytest
 
-from cube.agent.runtime.reloading import APPLIED, Changes, _flat, adopted, changes
+from cube.agent.runtime.reloading import APPLIED, Changes, _flatten, adopted, changes
 from cube.config import Config, build
 
 RUNNING = build({}, {}, {})
 
 
-def said(tree: Mapping[str, object]) -> Config:
+def config_from(tree: Mapping[str, object]) -> Config:
     return build(tree, {}, {})
 
 
@@ -26,21 +26,24 @@ def said(tree: Mapping[str, object]) -> Config:
         ({"node": {"reserved": {"cpu": 1}}}, Changes((), ("node.reserved.cpu",))),
         ({"bind": {"port_range": "21000-22000"}}, Changes((), ("bind.port_range",))),
         ({"gc": {"finished_for": "7d"}}, Changes((), (), ("gc.finished_for",))),
-        ({"cluster": {"join": ["10.0.0.1"]}}, Changes()),  # it has joined
+        # ignored, because the node has already joined
+        ({"cluster": {"join": ["10.0.0.1"]}}, Changes()),
     ],
 )
-def test_what_needs_a_restart(tree: Mapping[str, object], found: Changes) -> None:
-    assert changes(RUNNING, said(tree)) == found
+def test_config_changes_are_classified_by_whether_they_need_a_restart(
+    tree: Mapping[str, object], found: Changes
+) -> None:
+    assert changes(RUNNING, config_from(tree)) == found
 
 
-def test_only_what_needs_no_restart_is_taken_over() -> None:
-    new = said({"logs": {"level": "debug", "files": 3}, "gc": {"disk_free_min": "2GiB"}})
+def test_reload_applies_only_settings_that_need_no_restart() -> None:
+    new = config_from({"logs": {"level": "debug", "files": 3}, "gc": {"disk_free_min": "2GiB"}})
     config = adopted(RUNNING, new)
     assert (config.logs.level, config.logs.files) == ("debug", RUNNING.logs.files)
     assert config.gc.disk_free_min_bytes == 2 << 30
-    # What was left is told again at the next look.
+    # Changes that were not applied are reported again on the next reload.
     assert changes(config, new) == Changes((), ("logs.files",))
 
 
-def test_every_key_that_is_applied_exists() -> None:
-    assert set(_flat(RUNNING)) >= APPLIED
+def test_every_reloadable_key_exists_in_the_config() -> None:
+    assert set(_flatten(RUNNING)) >= APPLIED

@@ -1,4 +1,4 @@
-"""Two agents of one data directory: the one that registered first ends."""
+"""Tests that when two agents share a node identity, the one that registered first exits."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cube.agent.duplicate_identity import end_of_twins
+from cube.agent.duplicate_identity import exit_on_duplicate_identity
 from cube.agent.runtime.fatal_errors import EXIT_REMOVED, Ended
 from cube.cluster.state_feed import StateFeed
 from cube.model import commands as c
@@ -19,7 +19,7 @@ from tests.support.builders import commit, facts
 BEFORE, HERE, THERE = (facts("n1", raft_address=place, raft_name="n1:7701") for place in "bht")
 
 
-def test_who_registered_first_ends() -> None:
+def test_agent_exits_when_another_agent_registers_with_its_node_id() -> None:
     async def main() -> None:
         feed = StateFeed()
         feed.open(asyncio.get_running_loop())
@@ -29,11 +29,13 @@ def test_who_registered_first_ends() -> None:
             commit(feed, body)
             return Proposed(NodeRegistered(HERE.id, "n1"), feed.state.index)
 
-        commit(feed, c.RegisterNode(BEFORE))  # it has moved: no reason to end
+        commit(feed, c.RegisterNode(BEFORE))  # the node's own earlier address is not a duplicate
         begin = asyncio.Event()
         registration = Registration(lambda: HERE, propose, begin, lambda: 1, asyncio.Event())
         registering = asyncio.create_task(registration.run())
-        watching = asyncio.create_task(end_of_twins(registration, feed, HERE, Path("/data")))
+        watching = asyncio.create_task(
+            exit_on_duplicate_identity(registration, feed, HERE, Path("/data"))
+        )
         await asyncio.sleep(0.01)
         begin.set()
         await registration.name()

@@ -1,4 +1,4 @@
-"""Exit codes after which starting an agent again does not help."""
+"""Tests for the exit codes that signal that restarting the agent will not help."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from cube.model.ids import ClusterId
 from cube.raft.log import EXIT_CODE_BUG
 
 
-def test_a_command_of_a_later_release_says_so() -> None:
+def test_command_from_a_newer_release_raises_too_old() -> None:
     with pytest.raises(TooOld, match="too old for its cluster"):
         StateFeed().apply(1, 1, 0, b"\x01what is this")
 
@@ -32,7 +32,7 @@ def test_a_command_of_a_later_release_says_so() -> None:
         (ValueError("a bug"), EXIT_CODE_BUG, ""),
     ],
 )
-def test_what_the_log_cannot_apply_ends_the_process(
+def test_agent_exits_when_a_log_entry_cannot_be_applied(
     error: Exception, code: int, told: str, monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:  # fmt: skip
@@ -41,26 +41,26 @@ def test_what_the_log_cannot_apply_ends_the_process(
 
     monkeypatch.setattr(os, "_exit", leave)
     with pytest.raises(SystemExit) as left:
-        fatal_errors.end_with_log("data", error)
+        fatal_errors.exit_on_log_failure("data", error)
     assert left.value.code == code
     assert capsys.readouterr().err.startswith(told)
 
 
-def test_files_of_two_clusters_are_told_apart() -> None:
+def test_data_from_another_cluster_causes_a_final_exit_code() -> None:
     check_cluster(ClusterId("a"), "a")
     with pytest.raises(fatal_errors.Ended) as ended:
         check_cluster(ClusterId("a"), "b")
     assert ended.value.code == fatal_errors.EXIT_FOREIGN_DATA
-    assert ended.value.code in fatal_errors.FINAL
+    assert ended.value.code in fatal_errors.NO_RESTART_EXIT_CODES
 
 
 @pytest.mark.parametrize(
     ("flags", "is_final"),
     [({"http": 0}, True), ({"advertise": "192.0.2.9"}, False)],
 )
-def test_a_host_that_boots_may_get_its_address_later(
+def test_missing_host_address_is_retryable_but_invalid_config_is_final(
     flags: dict[str, object], is_final: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "environ", {})
     code = run(None, {"data_dir": str(tmp_path), **flags})
-    assert (code != 0, code in fatal_errors.FINAL) == (True, is_final)
+    assert (code != 0, code in fatal_errors.NO_RESTART_EXIT_CODES) == (True, is_final)

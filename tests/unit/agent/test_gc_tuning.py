@@ -1,4 +1,4 @@
-"""What is old and large is looked at once by the garbage collector, not each time."""
+"""Tests for freezing long-lived objects, so that the garbage collector does not rescan them."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from cube.agent.runtime import gc_tuning
-from cube.agent.runtime.gc_tuning import LONG_S, keep_collections_short
+from cube.agent.runtime.gc_tuning import SLOW_COLLECTION_S, keep_collections_short
 from tests.support.virtual_time import run_virtual
 
 
 class Clock:
-    """Every look at it is `step_s` later than the one before."""
+    """A fake clock that advances by `step_s` on every call."""
 
     def __init__(self) -> None:
         self.step_s = 0.0
@@ -30,9 +30,11 @@ class Clock:
 
 @pytest.fixture(scope="module", autouse=True)
 def _own_garbage_only() -> None:
-    """What other tests left frozen (as an agent's is: cube.cluster.state_feed) is collected, or one of
-    these would be blamed for it. The rest, all tests that the process has in its memory, would take long
-    each time."""
+    """Collect the garbage that other tests left frozen, and freeze the remaining objects.
+
+    Other tests freeze objects through cube.cluster.state_feed, and these tests must not be blamed
+    for that garbage. Freezing the rest keeps each collection fast.
+    """
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", ResourceWarning)
         gc.unfreeze()
@@ -42,27 +44,27 @@ def _own_garbage_only() -> None:
 
 @pytest.fixture
 def clock() -> Iterator[Clock]:
-    made = Clock()
-    undo: Callable[[], None] = keep_collections_short(made)
-    yield made
+    fake_clock = Clock()
+    undo: Callable[[], None] = keep_collections_short(fake_clock)
+    yield fake_clock
     undo()
 
 
-def test_what_survives_a_long_full_collection_is_frozen(clock: Clock) -> None:
-    kept = [[number] for number in range(5_000)]
+def test_objects_that_survive_a_slow_full_collection_are_frozen(clock: Clock) -> None:
+    survivors = [[number] for number in range(5_000)]
     before = gc.get_freeze_count()
     assert before > 0, "what was there at the start is"
-    clock.step_s = LONG_S / 2
+    clock.step_s = SLOW_COLLECTION_S / 2
     gc.collect()
     assert gc.get_freeze_count() <= before
-    clock.step_s = 2 * LONG_S
+    clock.step_s = 2 * SLOW_COLLECTION_S
     gc.collect(1)
     assert gc.get_freeze_count() <= before, "younger generations are left alone"
     gc.collect()
-    assert gc.get_freeze_count() >= before + len(kept)
+    assert gc.get_freeze_count() >= before + len(survivors)
 
 
-def test_garbage_in_a_cycle_is_collected_before_the_rest_is_frozen(clock: Clock) -> None:
+def test_cyclic_garbage_is_collected_before_survivors_are_frozen(clock: Clock) -> None:
     gone: list[str] = []
 
     class Cyclic:
@@ -73,24 +75,25 @@ def test_garbage_in_a_cycle_is_collected_before_the_rest_is_frozen(clock: Clock)
             gone.append("gone")
 
     Cyclic()
-    clock.step_s = 2 * LONG_S
+    clock.step_s = 2 * SLOW_COLLECTION_S
     gc.collect()
     assert gone == ["gone"]
 
 
 class Connection:
-    """As a transport and its protocol are."""
+    """An object in a reference cycle, like an asyncio transport and its protocol."""
 
     def __init__(self) -> None:
         self.me = self
 
 
 @pytest.mark.parametrize(("frozen_max", "left"), [(sys.maxsize, 0), (0, 100)])
-def test_what_was_frozen_and_became_a_cycle_is_given_back_unless_the_state_is_large(
+def test_frozen_garbage_cycles_are_collected_unless_too_many_objects_are_frozen(
     clock: Clock, monkeypatch: pytest.MonkeyPatch, frozen_max: int, left: int
 ) -> None:
-    clock.step_s = 2 * LONG_S
-    monkeypatch.setattr(gc_tuning, "QUIET_SHARE", 10.0)  # virtual seconds take no time
+    clock.step_s = 2 * SLOW_COLLECTION_S
+    # needed because virtual seconds pass in no real time
+    monkeypatch.setattr(gc_tuning, "QUIET_SHARE", 10.0)
     monkeypatch.setattr(gc_tuning, "FROZEN_MAX", frozen_max)
 
     async def main() -> None:

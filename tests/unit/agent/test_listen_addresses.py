@@ -1,4 +1,4 @@
-"""Where a node listens and is reached: found, or checked before anything is written."""
+"""Tests for how a node chooses and validates its bind and advertise addresses."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cube.agent.addresses import find_place
+from cube.agent.addresses import resolve_addresses
 from cube.config import build
 from cube.model.errors import BadConfig
 from cube.model.parsing.addresses import is_loopback
@@ -15,7 +15,7 @@ NAMES = {"alpha": "10.0.0.1", "beta": "10.0.0.2", "debian": "127.0.1.1"}
 
 
 class Host:
-    """With one network interface."""
+    """A fake host with one network interface."""
 
     own = "10.0.0.2"
 
@@ -36,7 +36,7 @@ class Host:
 
 def place(home: str = "", expect: int = 0, **flags: Any) -> tuple[str, str]:
     tree = {"cluster": {"bootstrap_expect": expect, "secret_file": "s"}} if expect else {}
-    bind = find_place(build(tree, {}, flags), home, Host()).bind
+    bind = resolve_addresses(build(tree, {}, flags), home, Host()).bind
     return bind.address, bind.advertise
 
 
@@ -53,24 +53,27 @@ def place(home: str = "", expect: int = 0, **flags: Any) -> tuple[str, str]:
         ({"advertise": "beta", "join": ["alpha"]}, "10.0.0.2", "beta"),
         ({"advertise": "203.0.113.9", "bind": "0.0.0.0"}, "0.0.0.0", "203.0.113.9"),  # NAT
         ({"advertise": "203.0.113.9", "bind": "10.0.0.2"}, "10.0.0.2", "203.0.113.9"),
-        # A node of a cluster stays where it is, whatever is left out, and needs no name server.
+        # A node that has joined keeps its address when flags are omitted, and needs no DNS.
         ({"home": "10.0.0.2"}, "10.0.0.2", "10.0.0.2"),
         ({"home": "10.0.0.2", "join": ["nobody"]}, "10.0.0.2", "10.0.0.2"),
         ({"home": "10.0.0.2", "bind": "0.0.0.0"}, "0.0.0.0", "10.0.0.2"),
-        # Its host has another address now.
+        # The host's address has changed.
         ({"home": "10.0.0.7"}, "10.0.0.2", "10.0.0.2"),
         ({"home": "10.0.0.7", "join": ["10.0.0.7"]}, "10.0.0.2", "10.0.0.2"),
         ({"home": "10.0.0.7", "bind": "0.0.0.0"}, "0.0.0.0", "10.0.0.2"),
         ({"home": "127.0.0.2", "bind": "10.0.0.2"}, "10.0.0.2", "10.0.0.2"),
-        ({"home": "203.0.113.9", "bind": "0.0.0.0"}, "0.0.0.0", "203.0.113.9"),  # a router's
+        # a NAT router's address
+        ({"home": "203.0.113.9", "bind": "0.0.0.0"}, "0.0.0.0", "203.0.113.9"),
         ({"home": "10.0.0.7", "advertise": "10.0.0.2"}, "10.0.0.2", "10.0.0.2"),
         ({"home": "gone", "bind": "0.0.0.0", "advertise": "gone"}, "0.0.0.0", "gone"),
-        # Hosts that begin together find themselves in the list that they share.
+        # Hosts that bootstrap together find their own address in the shared join list.
         ({"expect": 2, "join": ["alpha", "beta"]}, "10.0.0.2", "beta"),
         ({"expect": 2, "join": ["10.0.0.1", "10.0.0.2"]}, "10.0.0.2", "10.0.0.2"),
     ],
 )
-def test_where_a_node_is(flags: dict[str, Any], listens_at: str, reached_at: str) -> None:
+def test_bind_and_advertise_addresses_are_derived_from_flags_and_host(
+    flags: dict[str, Any], listens_at: str, reached_at: str
+) -> None:
     assert place(**flags) == (listens_at, reached_at)
 
 
@@ -84,7 +87,7 @@ def test_where_a_node_is(flags: dict[str, Any], listens_at: str, reached_at: str
             "10.0.0.9 is not an address",
             "--advertise",
         ),
-        # Said at its first start, and no longer true.
+        # The address was valid at the first start, but the host no longer has it.
         (
             {"advertise": "10.0.0.7", "home": "10.0.0.7"},
             "10.0.0.7 is not an",
@@ -105,7 +108,9 @@ def test_where_a_node_is(flags: dict[str, Any], listens_at: str, reached_at: str
         ({"join": ["alpha"], "bind": "0.0.0.0", "advertise": "ITS"}, "address of ITS", "10.0.0.2"),
     ],
 )
-def test_what_nobody_could_reach_is_refused(flags: dict[str, Any], problem: str, hint: str) -> None:
+def test_unreachable_address_configuration_is_rejected_with_a_hint(
+    flags: dict[str, Any], problem: str, hint: str
+) -> None:
     with pytest.raises(BadConfig) as caught:
         _ = place(**flags)
     (error,) = caught.value.errors

@@ -1,4 +1,4 @@
-"""What nodes ask of each other, and what the API sees of its node: over a log in memory."""
+"""Tests for node-to-node requests and the API's view of its node, using an in-memory log."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from cube.agent.cluster_view import ClusterView
-from cube.agent.peers import PeerDesk
+from cube.agent.peers import PeerRequestHandler
 from cube.cluster.leader_clock import LeaderClock
 from cube.cluster.readiness import Readiness
 from cube.cluster.state_digests import StateDigests
@@ -63,7 +63,7 @@ class Node(LogNode):
             clock,
             None,
         )
-        self.desk = PeerDesk(
+        self.desk = PeerRequestHandler(
             self.view, self._bootstrap_view, f"{name}:7702", enrolling, None,
             StateDigests(node_id, self.feed, clock), lambda _key: None,
         )  # fmt: skip
@@ -77,7 +77,7 @@ class Node(LogNode):
             5,
             10_000,
         )
-        self.leader_loop = LeaderLoop(  # which does not run
+        self.leader_loop = LeaderLoop(  # never started
             node_id, self.log, self.feed, clock, self.leader_clock, self.proposer.propose, dict,
             lambda: "seed", Liveness,
         )  # fmt: skip
@@ -111,19 +111,19 @@ def request(name: str, raft: str = "") -> JoinRequest:
     )  # fmt: skip
 
 
-async def refused(call: Any) -> str:
+async def unavailable_message(call: Any) -> str:
     with pytest.raises(Unavailable) as caught:
         await call
     return str(caught.value)
 
 
-def test_a_leader_grants_what_a_joiner_needs() -> None:
+def test_leader_grants_a_join_with_cluster_id_voters_and_gossip_seeds() -> None:
     async def main() -> None:
         node = Node(FakeLogCluster(), "n1")
-        assert "starting" in await refused(node.desk.join(request("n2")))
+        assert "starting" in await unavailable_message(node.desk.join(request("n2")))
         assert node.desk.leader_http() is None
         await node.start()
-        assert "still being created" in await refused(node.desk.join(request("n2")))
+        assert "still being created" in await unavailable_message(node.desk.join(request("n2")))
         await node.init()
         grant = await node.desk.join(request("n2"))
         assert (grant.cluster_id, grant.cluster_name) == ("x", "X")
@@ -132,7 +132,7 @@ def test_a_leader_grants_what_a_joiner_needs() -> None:
     run_virtual(main())
 
 
-def test_a_leader_whose_loop_is_dead_hears_who_could_vote() -> None:
+def test_heartbeats_track_voter_candidates_even_when_the_leader_loop_is_not_running() -> None:
     async def main() -> None:
         node = Node(FakeLogCluster(), "n1")
         await node.start()
@@ -145,7 +145,7 @@ def test_a_leader_whose_loop_is_dead_hears_who_could_vote() -> None:
     run_virtual(main())
 
 
-def following(name: str, *, was_member: bool, index: int = 0) -> LogRequest:
+def log_request(name: str, *, was_member: bool, index: int = 0) -> LogRequest:
     return LogRequest(
         node_id=NodeId(f"id-{name}"),
         was_member=was_member,
@@ -154,17 +154,19 @@ def following(name: str, *, was_member: bool, index: int = 0) -> LogRequest:
     )
 
 
-def test_a_voter_feeds_whoever_has_no_vote() -> None:
+def test_voter_serves_its_log_to_a_learner() -> None:
     async def main() -> None:
         cluster = FakeLogCluster()
         node = Node(cluster, "n1")
-        assert "starting" in await refused(node.desk.log(following("n2", was_member=False)))
+        assert "starting" in await unavailable_message(
+            node.desk.log(log_request("n2", was_member=False))
+        )
         await node.start()
         await node.init()
         joiner = FakeLog("n2:7701", cluster, StateFeed(), joining=True)
         await joiner.start()
         assert joiner.status().leader is None
-        answer = await node.desk.log(following("n2", was_member=False))
+        answer = await node.desk.log(log_request("n2", was_member=False))
         await joiner.take("n1", answer)
         assert joiner.status().leader == "n1:7701"
         assert joiner.status().role is RaftRole.LEARNER
@@ -173,60 +175,67 @@ def test_a_voter_feeds_whoever_has_no_vote() -> None:
     run_virtual(main())
 
 
-def test_who_has_no_vote_feeds_nobody_and_says_who_leads() -> None:
+def test_learner_does_not_serve_the_log_and_redirects_to_the_leader() -> None:
     async def main() -> None:
         cluster = FakeLogCluster()
         first, second = Node(cluster, "n1"), Node(cluster, "n2", joining=True)
         await first.start()
         await first.init()
         await second.start()
-        assert "not a voter" in await refused(second.desk.log(following("n3", was_member=False)))
+        assert "not a voter" in await unavailable_message(
+            second.desk.log(log_request("n3", was_member=False))
+        )
         await first.proposer.propose(c.RegisterNode(facts("n1")))
         await second.log.take("n1", await first.log.feed(second.log.position(), 0))
         with pytest.raises(Redirected) as caught:
-            await second.desk.log(following("n3", was_member=False))
+            await second.desk.log(log_request("n3", was_member=False))
         assert caught.value.leader == "n1:7700"
 
     run_virtual(main())
 
 
-def test_a_removed_node_is_told_so() -> None:
+def test_log_request_from_a_removed_node_is_rejected_with_the_reason() -> None:
     async def main() -> None:
         node = Node(FakeLogCluster(), "n1")
         await node.start()
         await node.init()
-        returning = following("n2", was_member=True)
-        assert "was removed from this cluster" in await refused(node.desk.log(returning))
-        # It is ahead: this node may not have heard of it yet.
-        await node.desk.log(following("n2", was_member=True, index=99))
+        returning = log_request("n2", was_member=True)
+        assert "was removed from this cluster" in await unavailable_message(
+            node.desk.log(returning)
+        )
+        # The requester's log is ahead, so this node may simply not have seen its registration yet.
+        await node.desk.log(log_request("n2", was_member=True, index=99))
         await node.proposer.propose(c.RegisterNode(facts("n2")))
         await node.desk.log(returning)
-        # One that has forgotten that it was a member is told as well.
+        # A removed node is also rejected if it no longer remembers being a member.
         term = node.log.status().term
         await node.proposer.propose(c.SetNodeStatus(term, NodeId("id-n2"), NodeStatus.DOWN))
         await node.proposer.propose(c.RemoveNode(NodeId("id-n2")))
-        fresh = following("n2", was_member=False)
-        assert "was removed from this cluster" in await refused(node.desk.log(fresh))
+        fresh = log_request("n2", was_member=False)
+        assert "was removed from this cluster" in await unavailable_message(node.desk.log(fresh))
 
     run_virtual(main())
 
 
-def test_a_node_that_was_removed_cannot_tell_itself_that_it_is_a_member() -> None:
-    """It led before, and a node that is behind sends it to the leader."""
+def test_node_rejects_a_log_request_from_itself() -> None:
+    """A lagging node may redirect a removed ex-leader to itself, which must not confirm its membership."""
 
     async def main() -> None:
         node = Node(FakeLogCluster(), "n1")
         await node.start()
         await node.init()
         await node.proposer.propose(c.RegisterNode(facts("n1")))
-        assert "asking itself" in await refused(node.desk.log(following("n1", was_member=True)))
+        assert "asking itself" in await unavailable_message(
+            node.desk.log(log_request("n1", was_member=True))
+        )
 
     run_virtual(main())
 
 
-def test_a_raft_address_has_one_owner() -> None:
-    """A voter that lost its disk must not come back in under its old address: it has forgotten what
-    it acknowledged."""
+def test_join_is_rejected_when_the_raft_address_belongs_to_another_node() -> None:
+    """A voter that lost its disk must not rejoin at its old address, because it has forgotten the
+    entries that it acknowledged.
+    """
 
     async def main() -> None:
         cluster = FakeLogCluster()
@@ -235,20 +244,20 @@ def test_a_raft_address_has_one_owner() -> None:
         await node.init()
         await node.proposer.propose(c.RegisterNode(facts("n2")))
         taken = request("other", raft="n2:7701")
-        assert "belongs to node n2" in await refused(node.desk.join(taken))
-        await node.desk.join(request("n2"))  # its own
-        # A voter whose node is not known (any more): nobody's name is on the address.
+        assert "belongs to node n2" in await unavailable_message(node.desk.join(taken))
+        await node.desk.join(request("n2"))  # the address's owner may join again
+        # The address of a voter is also protected when no registered node owns it.
         joiner = FakeLog("n3:7701", cluster, StateFeed(), joining=True)
         await joiner.start()
         await node.log.add_voter("n3:7701", 1000)
         wiped = request("wiped", raft="n3:7701")
-        assert "already belongs to a voter" in await refused(node.desk.join(wiped))
+        assert "already belongs to a voter" in await unavailable_message(node.desk.join(wiped))
 
     run_virtual(main())
 
 
-def test_an_address_that_a_node_has_left_is_free() -> None:
-    """The one that left it is still called by it among the voters, so the new one is called otherwise."""
+def test_raft_address_can_be_reused_after_its_node_has_moved() -> None:
+    """The moved node keeps the old address as its Raft name, so the new node gets a different name."""
 
     async def main() -> None:
         node = Node(FakeLogCluster(), "n1")
@@ -259,20 +268,20 @@ def test_an_address_that_a_node_has_left_is_free() -> None:
         assert (await node.desk.join(request("new", raft="n2:7701"))).raft_name == "n2:7701#id-new"
         assert (await node.desk.join(request("n3"))).raft_name == ""
         taken = request("new", raft="elsewhere:7701")
-        assert "belongs to node n2" in await refused(node.desk.join(taken))
+        assert "belongs to node n2" in await unavailable_message(node.desk.join(taken))
 
     run_virtual(main())
 
 
-def test_who_does_not_lead_says_who_does() -> None:
+def test_follower_rejects_a_join_and_knows_the_leaders_address() -> None:
     async def main() -> None:
         cluster = FakeLogCluster()
         first, second = Node(cluster, "n1", ("n2",)), Node(cluster, "n2")
         await asyncio.gather(first.start(), second.start())
         leader, other = (first, second) if cluster.leader == "n1:7701" else (second, first)
         await leader.init()
-        assert "not the leader" in await refused(other.desk.join(request("n3")))
-        assert other.desk.leader_http() is None  # it has not registered yet
+        assert "not the leader" in await unavailable_message(other.desk.join(request("n3")))
+        assert other.desk.leader_http() is None  # the leader has not registered yet
         name = leader.log.address.partition(":")[0]
         await leader.proposer.propose(c.RegisterNode(facts(name)))
         assert other.desk.leader_http() == f"{name}:7700"
@@ -281,10 +290,10 @@ def test_who_does_not_lead_says_who_does() -> None:
     run_virtual(main())
 
 
-# The API's view
+# The API's view of the node
 
 
-def test_before_it_has_joined_a_node_says_why() -> None:
+def test_cluster_view_reports_why_the_node_has_not_joined_yet() -> None:
     async def main() -> None:
         node = Node(FakeLogCluster(), "n1")
         view = node.view
@@ -292,8 +301,11 @@ def test_before_it_has_joined_a_node_says_why() -> None:
         assert view.state().index == 0
         assert view.leader_http() is None
         node.readiness.not_ready("joining: cannot reach one")
-        assert await refused(view.propose(c.Noop(), actor="x")) == "joining: cannot reach one"
-        assert await refused(view.barrier(100)) == "joining: cannot reach one"
+        assert (
+            await unavailable_message(view.propose(c.Noop(), actor="x"))
+            == "joining: cannot reach one"
+        )
+        assert await unavailable_message(view.barrier(100)) == "joining: cannot reach one"
         for ask in (
             view.log_status,
             view.members,
@@ -311,23 +323,25 @@ def test_before_it_has_joined_a_node_says_why() -> None:
     run_virtual(main())
 
 
-def test_what_an_operator_should_know_is_a_warning() -> None:
+def test_warnings_report_a_single_voter_a_disk_fault_and_unresponsive_nodes() -> None:
     async def main() -> None:
         node = Node(FakeLogCluster(), "n1")
         await node.start()
         [alone] = node.view.warnings()
         assert "one voter" in alone
-        whole = node.log.status()
-        failing = msgspec.structs.replace(whole, fault="disk: No space left on device")
+        healthy_status = node.log.status()
+        failing = msgspec.structs.replace(healthy_status, fault="disk: No space left on device")
         node.log.status = lambda: failing  # type: ignore[method-assign]
         [disk, still_alone] = node.view.warnings()
         assert disk == "this node cannot write its log: disk: No space left on device"
         assert still_alone == alone
-        node.log.status = lambda: whole  # type: ignore[method-assign]
+        node.log.status = lambda: healthy_status  # type: ignore[method-assign]
         for name in ("n1", "n2", "n3"):
             await node.proposer.propose(c.RegisterNode(facts(name)))
         for name in ("n2", "n3"):
-            body = c.SetNodeStatus(whole.term, NodeId(f"id-{name}"), NodeStatus.SUSPECT, BRAKED)
+            body = c.SetNodeStatus(
+                healthy_status.term, NodeId(f"id-{name}"), NodeStatus.SUSPECT, BRAKED
+            )
             await node.proposer.propose(body)
         brake = node.view.warnings()[-1]
         assert brake.startswith("2 of 3 nodes are not responding (n2, n3)")

@@ -1,4 +1,4 @@
-"""Registration, heartbeats, roll call, peers, and the view that the API has of its node."""
+"""Tests for node registration, heartbeats, leases and gossip metadata."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from hypothesis import given
 
-from cube.agent.cluster_view import strangers
+from cube.agent.cluster_view import lineage_warnings
 from cube.cluster.heartbeats import HEARTBEAT_S, Heartbeats, Leases
 from cube.cluster.member_list import (
     NAME_CHARS_MAX,
@@ -44,8 +44,8 @@ ME = NodeId("id-n1")
 # Registration
 
 
-class Desk:
-    """A Propose that answers as told, and then for ever "registered as n1"."""
+class FakePropose:
+    """A fake Propose that returns or raises the given answers, and then always succeeds."""
 
     def __init__(self, *answers: Outcome | Exception) -> None:
         self.answers = list(answers)
@@ -62,17 +62,17 @@ class Desk:
 
 
 def registering(
-    desk: Desk,
+    propose: FakePropose,
     test: Callable[[Registration, list[NodeFacts]], Any],
     level: Callable[[], int] = lambda: 1,
 ) -> None:
     async def main() -> None:
         now = [facts("n1")]
         may_begin = asyncio.Event()
-        registration = Registration(lambda: now[0], desk, may_begin, level, asyncio.Event())
+        registration = Registration(lambda: now[0], propose, may_begin, level, asyncio.Event())
         running = asyncio.create_task(registration.run())
         await asyncio.sleep(60)
-        assert desk.told == [], "before all facts are known"
+        assert propose.told == [], "before all facts are known"
         may_begin.set()
         await test(registration, now)
         assert not running.done()
@@ -81,54 +81,56 @@ def registering(
     run_virtual(main())
 
 
-def test_a_node_tells_its_facts_at_the_start_and_when_they_change() -> None:
-    desk = Desk()
+def test_node_registers_its_facts_at_startup_and_when_they_change() -> None:
+    propose = FakePropose()
 
     async def test(registration: Registration, now: list[NodeFacts]) -> None:
         assert await registration.name() == "n1-2"
         registration.changed.set()
         await asyncio.sleep(60)
-        assert len(desk.told) == 1  # touched, and the same
+        assert len(propose.told) == 1  # a change was signalled, but the facts are the same
         now[0] = facts("n1", version="2")
         registration.changed.set()
         await asyncio.sleep(1)
-        assert [told.version for told in desk.told] == ["0", "2"]
+        assert [told.version for told in propose.told] == ["0", "2"]
 
-    registering(desk, test)
+    registering(propose, test)
 
 
-def test_a_node_tells_its_facts_again_when_more_of_them_may_be_told() -> None:
-    desk, level = Desk(), [1]
+def test_node_registers_again_when_the_feature_level_rises() -> None:
+    propose, level = FakePropose(), [1]
 
     async def test(_registration: Registration, _now: list[NodeFacts]) -> None:
         await asyncio.sleep(5 * LOOK_S)
-        assert len(desk.told) == 1
+        assert len(propose.told) == 1
         level[0] = 2
         await asyncio.sleep(5 * LOOK_S)
-        assert len(desk.told) == 2
+        assert len(propose.told) == 2
 
-    registering(desk, test, lambda: level[0])
+    registering(propose, test, lambda: level[0])
 
 
-def test_a_node_tells_its_facts_until_it_is_heard() -> None:
+def test_node_retries_registration_until_it_succeeds() -> None:
     refusal = Rejected(RejectReason.LIMIT, "full")
-    desk = Desk(Unavailable("x"), OutcomeUnknown("x"), refusal, *([Unavailable("x")] * 20))
+    propose = FakePropose(
+        Unavailable("x"), OutcomeUnknown("x"), refusal, *([Unavailable("x")] * 20)
+    )
 
     async def test(registration: Registration, now: list[NodeFacts]) -> None:
         await asyncio.sleep(5)
         now[0] = facts("n1", version="newer")
         async with asyncio.timeout(30 * RETRY_MAX_S):
             assert await registration.name() == "n1-2"
-        assert len(desk.told) == 24
-        assert desk.told[-1].version == "newer"
+        assert len(propose.told) == 24
+        assert propose.told[-1].version == "newer"
 
-    registering(desk, test)
+    registering(propose, test)
 
 
 # Heartbeats
 
 
-def test_a_node_tells_the_leader_that_it_is_there_whatever_the_weather(
+def test_heartbeats_continue_through_errors_and_leader_changes(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     remote = FakeRemote()
@@ -158,12 +160,12 @@ def test_a_node_tells_the_leader_that_it_is_there_whatever_the_weather(
         running.cancel()
 
     run_virtual(main())
-    # Once when it breaks and once when it is mended, not each second.
+    # The failure and the recovery are each logged once, not on every heartbeat.
     events = [record.getMessage().split()[0] for record in caplog.records]
     assert events == ["heartbeat_failed", "heartbeat_restored"]
 
 
-def test_a_slow_leader_does_not_stretch_the_interval() -> None:
+def test_slow_leader_does_not_lengthen_the_heartbeat_interval() -> None:
     at_s: list[float] = []
 
     class Slow(FakeRemote):
@@ -194,7 +196,7 @@ def leases(wanted: list[bool], given: list[tuple[int, int]], here: int | None = 
     )
 
 
-def test_a_lease_counts_from_the_sending_of_its_heartbeat() -> None:
+def test_lease_starts_when_its_heartbeat_was_sent() -> None:
     given: list[tuple[int, int]] = []
     wanted = [False]
 
@@ -222,7 +224,7 @@ def test_a_lease_counts_from_the_sending_of_its_heartbeat() -> None:
     run_virtual(main())
 
 
-def test_who_waits_for_a_lease_does_not_wait_for_the_next_second() -> None:
+def test_waiting_for_a_lease_triggers_an_immediate_heartbeat() -> None:
     given: list[tuple[int, int]] = []
     wanted = [False]
 
@@ -243,13 +245,15 @@ def test_who_waits_for_a_lease_does_not_wait_for_the_next_second() -> None:
 
 
 @pytest.mark.parametrize("here", [9, None])
-def test_a_leader_leases_to_itself_what_it_can_confirm(here: int | None) -> None:
+def test_leader_grants_itself_a_lease_only_when_its_leadership_is_confirmed(
+    here: int | None,
+) -> None:
     given: list[tuple[int, int]] = []
 
     async def main() -> None:
-        made = leases([True], given, here)
+        own_leases = leases([True], given, here)
         running = asyncio.create_task(
-            Heartbeats(ME, FakeRemote(), lambda: None, lambda: 1, made).run()
+            Heartbeats(ME, FakeRemote(), lambda: None, lambda: 1, own_leases).run()
         )
         await asyncio.sleep(2.5)
         assert [index for _, index in given] == ([9] * 3 if here else [])
@@ -258,7 +262,7 @@ def test_a_leader_leases_to_itself_what_it_can_confirm(here: int | None) -> None
     run_virtual(main())
 
 
-async def test_a_lease_is_on_disk_before_it_is_used_and_a_full_disk_costs_supervised_tasks_only(
+async def test_lease_is_written_to_disk_before_use_but_still_granted_if_the_write_fails(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     order: list[object] = []
@@ -272,31 +276,33 @@ async def test_a_lease_is_on_disk_before_it_is_used_and_a_full_disk_costs_superv
     keeper = LeaseKeeper(write, lambda sent_ms, index: order.append((sent_ms, index)))
     running = asyncio.create_task(keeper.run())
     keeper.put(1, 10)
-    keeper.put(2, 11)  # the newest counts
+    keeper.put(2, 11)  # only the newest lease is used
 
-    async def told(last: object) -> None:
+    async def wait_for_last(last: object) -> None:
         async with asyncio.timeout(30):
             while order[-1:] != [last]:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
 
-    await told((2, 11))
+    await wait_for_last((2, 11))
     assert order == [2, (2, 11)]
     is_full = True
     for sent_ms in (3, 4):
         keeper.put(sent_ms, 12)
-        await told((sent_ms, 12))
+        await wait_for_last((sent_ms, 12))
     assert [record.getMessage().split()[0] for record in caplog.records] == ["lease_not_written"]
     running.cancel()
 
 
-# Roll call
+# Gossip metadata
 
 ADDRESS = "a-quite-long-name-of-a-host.in.some.department.example.org:65535"
 
 
 @pytest.mark.parametrize("name", ["n1", "x" * 500, "ü" * 500, "🙂" * 500])
 @pytest.mark.parametrize("address", ["10.0.0.1:7700", ADDRESS, "h" * 253 + ":65535"])
-def test_meta_always_fits(name: str, address: str) -> None:
+def test_gossip_metadata_fits_its_size_limit_for_any_name_and_address(
+    name: str, address: str
+) -> None:
     lineage = "0123456789abcdef"
     data = encode_meta(name, address, address, lineage)
     assert len(data) <= META_BYTES_MAX
@@ -323,21 +329,21 @@ def test_meta_always_fits(name: str, address: str) -> None:
         backup_fault=st.text(max_size=300),
     )
 )
-def test_stats_fit_and_come_back(stats: MemberStats) -> None:
+def test_member_stats_fit_their_size_limit_and_round_trip(stats: MemberStats) -> None:
     data = encode_stats(stats)
     assert len(data) <= STATS_BYTES_MAX
-    back = _decode_stats(data)
-    assert back is not None
-    assert encode_stats(back) == data
+    decoded = _decode_stats(data)
+    assert decoded is not None
+    assert encode_stats(decoded) == data
 
 
 @given(st.binary(max_size=80))
-def test_what_others_say_of_themselves_does_no_harm(data: bytes) -> None:
+def test_decoding_arbitrary_gossip_metadata_never_raises(data: bytes) -> None:
     assert isinstance(decode_meta(data), Meta)
     _decode_stats(data)
 
 
-def test_a_newer_release_may_say_more() -> None:
+def test_extra_gossip_metadata_fields_from_a_newer_release_are_ignored() -> None:
 
     longer = msgspec.msgpack.encode(["n", "h:1", "r:1", "", "", "and more"])
     assert decode_meta(longer) == Meta("n", "h:1", "r:1")
@@ -348,13 +354,13 @@ def test_a_newer_release_may_say_more() -> None:
     [("alive", "", "n2", True), ("alive", "b", "n2", True), ("alive", "a", "n2", False),
      ("dead", "", "n2", False), ("alive", "", "", False)],
 )  # fmt: skip
-def test_nodes_of_another_history_are_told_while_they_live(
+def test_live_nodes_of_a_different_lineage_are_reported(
     state: str, lineage: str, name: str, is_told: bool
 ) -> None:
     member = MemberView(
         node_id=ME, name=name, state=state, incarnation=1, gossip_address="g:1",
         http_address="h:7700", raft_address="r:1", last_seen_ms=0, stats=None, lineage=lineage,
     )  # fmt: skip
-    told = strangers("a", [member])
-    assert len(told) == is_told
-    assert all("n2 at h:7700" in sentence for sentence in told)
+    warnings = lineage_warnings("a", [member])
+    assert len(warnings) == is_told
+    assert all("n2 at h:7700" in sentence for sentence in warnings)

@@ -1,5 +1,7 @@
-"""Two nodes with tokens, one of which passes on what it is asked. Who says that a node passed a
-request on stands for a connection that has shown that node's certificate."""
+"""Helpers for testing requests that one node forwards to another, with tokens enabled.
+
+The forwarding header stands in for a connection authenticated with that node's certificate.
+"""
 
 from __future__ import annotations
 
@@ -15,16 +17,16 @@ from cube.model.security.trust import CertificateIdentity, NodeRole, TokenRole, 
 from cube.trust.adapters.tickets import Ed25519Tickets, token_key
 from tests.unit.api.test_api_auth import IDS, SECRET
 
-Heard = Callable[[CIMultiDictProxy[str]], None]
+OnHeaders = Callable[[CIMultiDictProxy[str]], None]
 
 
-def passed_on_access(heard: Heard = lambda _: None) -> Access:
+def forwarding_access(heard: OnHeaders = lambda _: None) -> Access:
     def node_of(request: web.BaseRequest) -> CertificateIdentity | None:
         heard(request.headers)
-        by = request.headers.get(FORWARDED)
-        if by is None:
+        forwarder = request.headers.get(FORWARDED)
+        if forwarder is None:
             return None
-        return CertificateIdentity(ClusterId("cluster-1"), NodeRole.NODE, NodeId(by))
+        return CertificateIdentity(ClusterId("cluster-1"), NodeRole.NODE, NodeId(forwarder))
 
     return Access(tokens=True, node_of=node_of, signer=Ed25519Tickets())
 

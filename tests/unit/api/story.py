@@ -1,6 +1,6 @@
-"""The examples of /v1/openapi.json: a small cluster is asked everything once, and its answers are kept.
+"""Generates the examples in /v1/openapi.json by calling every route on a small cluster.
 
-The real handlers answer, over a state that the real state machine made: the same story each time.
+The responses come from the real handlers and the real state machine, and are the same on every run.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ from tests.fakes.served import Served, served
 from tests.support.builders import START_MS, TERM, World, job_spec, node_facts
 from tests.unit.api.passing import create_token
 from tests.unit.api.test_api_auth import IDS, bearer
-from tests.unit.api.test_api_ca import found_ca
+from tests.unit.api.test_api_ca import init_ca
 
-VERSION = "0.3.0"  # of every release: examples should not change with it
+VERSION = "0.3.0"  # fixed, so that the examples do not change with each release
 WEB = {
     "count": 2,
     "image": "nginx:1.27-alpine",
@@ -79,7 +79,8 @@ NO_ROOM = Explanation(
     ("add a node with 64 MiB of memory free",), START_MS,
 )  # fmt: skip
 
-# In this order; of each operation the first is kept. A function acts as a node or a leader would.
+# The steps run in order, and the first call of each operation becomes its example. A function step
+# acts as a node or the leader would.
 STORY: list[Any] = [
     ("GET", "/v1/livez"), ("GET", "/v1/readyz"), ("GET", "/v1/status"), ("GET", "/v1/gossip?limit=1"),
     ("GET", "/v1/raft"), ("GET", "/v1/nodes?limit=1"), ("GET", "/v1/nodes/n1"),
@@ -130,7 +131,7 @@ STORY: list[Any] = [
     ("POST", "/v1/cluster/rotate-keys"), ("GET", "/v1/cluster/ca"),
     ("PUT", "/v1/nodes/n1/eligibility", {"eligible": False}),
     ("PUT", "/v1/nodes/n1/drain", {"deadline": "10m"}), lambda api: with_volume_on(api, "n3"),
-    lambda api: lose(api.world, "n3"), ("DELETE", "/v1/nodes/n3"),
+    lambda api: mark_down(api.world, "n3"), ("DELETE", "/v1/nodes/n3"),
     ("POST", "/v1/volumes/recover", {"name": "wiki_db", "node": "n2"}),
     ("POST", "/v1/raft/transfer", {"node": "n2"}),
     ("POST", "/tasks", BOOK_TASK), ("GET", "/tasks"), ("GET", "/nodes"), ("GET", "/stats"),
@@ -139,7 +140,7 @@ STORY: list[Any] = [
 ]  # fmt: skip
 
 
-def lose(world: World, node: str) -> None:
+def mark_down(world: World, node: str) -> None:
     world.do(c.SetNodeStatus(TERM, world.state.node_names[node], NodeStatus.DOWN))
 
 
@@ -166,7 +167,7 @@ def with_volume_on(api: Served, node: str) -> None:
 
 
 def with_volumes(api: Served) -> None:
-    """The run's task has one, and an older one is nobody's."""
+    """Add a volume that the cron run's task uses, an unused volume, and garbage to collect."""
     state = api.world.state
     child = next(job for job in state.jobs.values() if job.parent)
     placement = c.GroupPlacement(child.id, child.version, "dump", (0,), (0,), ((),))
@@ -193,7 +194,7 @@ def push(api: Served) -> None:
 
 
 def operation(method: str, path: str) -> str:
-    """The name that the document has for this request."""
+    """Return the OpenAPI operation id for this request."""
     for route in described(ROUTES):
         pattern = re.sub(r"{\w+:([^}]+)}", r"\1", route.path)
         pattern = re.sub(r"{\w+}", "[^/]+", pattern)
@@ -203,8 +204,10 @@ def operation(method: str, path: str) -> str:
 
 
 async def tell(*, is_behind: bool = False) -> dict[str, Any]:
-    """What examples.json has: by operation, its body, the status and the answer. `is_behind`: whenever the
-    node is asked to write, it has heard of nothing since the beginning."""
+    """Run all steps and return each operation's request body, status and response, as in examples.json.
+
+    If `is_behind` is True, the node handles every write with a stale copy of the initial state.
+    """
     facts = [
         node_facts(
             f"n{number}", number, version=cube.__version__,
@@ -213,10 +216,10 @@ async def tell(*, is_behind: bool = False) -> dict[str, Any]:
         )
         for number in (1, 2, 3)
     ]  # fmt: skip
-    found: dict[str, Any] = {}
-    made = ""
+    examples: dict[str, Any] = {}
+    created_id = ""
     async with served(World(*facts), access=Access(tokens=True)) as api:
-        found_ca(api)
+        init_ca(api)
         for role in TokenRole:
             api.world.do(create_token(role))
         api.local_tasks.chunks = [LogChunk("stdout", b"GET / 200\n", START_MS)]
@@ -229,18 +232,18 @@ async def tell(*, is_behind: bool = False) -> dict[str, Any]:
                 step(api)
                 continue
             method, path, *body = step
-            path = path.replace("{made}", made)
-            body = [{**one, "code": made} if "code" in one else one for one in body]
+            path = path.replace("{made}", created_id)
+            body = [{**one, "code": created_id} if "code" in one else one for one in body]
             reads = method == "GET" or path.endswith("/plan")
             api.cluster.behind = beginning if is_behind and not reads else None
-            told = await ask(api, f"step-{number}", method, path, *body)
+            example = await ask(api, f"step-{number}", method, path, *body)
             if path.endswith(("tokens", "codes")):
-                made = told["answer"].get("id") or told["answer"].get("code", "")
-            found.setdefault(operation(method, path), told)
-        for name in ("make_code", "sign_in"):  # random, and a secret
-            text = json.dumps(found[name])
-            found[name] = json.loads(re.sub(r'("code"|"token"): "[^"]+"', r'\1: "…"', text))
-        text = json.dumps(found).replace(api.address, "10.0.0.1:7700")
+                created_id = example["answer"].get("id") or example["answer"].get("code", "")
+            examples.setdefault(operation(method, path), example)
+        for name in ("make_code", "sign_in"):  # these contain random secrets
+            text = json.dumps(examples[name])
+            examples[name] = json.loads(re.sub(r'("code"|"token"): "[^"]+"', r'\1: "…"', text))
+        text = json.dumps(examples).replace(api.address, "10.0.0.1:7700")
     return dict(sorted(json.loads(text.replace(f'"{cube.__version__}"', f'"{VERSION}"')).items()))
 
 
@@ -250,20 +253,20 @@ async def ask(api: Served, key: str, method: str, path: str, *body: Any) -> dict
     async with api.client.request(method, path, headers=headers, **sent) as response:
         data = await response.read()
         assert response.status < 300, (method, path, response.status, data)
-        told: dict[str, Any] = {"body": body[0]} if body else {}
+        example: dict[str, Any] = {"body": body[0]} if body else {}
         if data:
-            told["status"] = response.status
-            told["answer"] = same_each_time(READ[response.content_type](data))
-        return told
+            example["status"] = response.status
+            example["answer"] = mask_random_values(DECODERS[response.content_type](data))
+        return example
 
 
 def first_event(data: bytes) -> dict[str, str]:
-    """Of a stream of them."""
+    """Return the fields of the first event in a server-sent event stream."""
     lines = data.decode().partition("\n\n")[2].partition("\n\n")[0].splitlines()
     return dict(line.split(": ", 1) for line in lines)
 
 
-READ: dict[str, Any] = {
+DECODERS: dict[str, Any] = {
     "application/json": msgspec.json.decode,
     "text/plain": bytes.decode,
     "application/x-ndjson": bytes.decode,
@@ -271,8 +274,8 @@ READ: dict[str, Any] = {
 }
 
 
-def same_each_time(answer: Any) -> Any:
-    """Without what is made of random keys."""
+def mask_random_values(answer: Any) -> Any:
+    """Replace the values that derive from random keys with fixed placeholders."""
     if isinstance(answer, dict):
         if "certificates" in answer:
             answer |= {"id": "9f2c61d07a3be458", "certificates": "-----BEGIN CERTIFICATE-----\n…"}

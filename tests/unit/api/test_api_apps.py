@@ -1,4 +1,4 @@
-"""The API under a token of one application."""
+"""Tests for API access with a token that is scoped to one application."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ CLOSED_TO_APPS = """GET /metrics, GET /v1/rebalance, GET /v1/nodes/{node}/stats,
     GET /nodes, GET /stats, DELETE /v2/{name}/blobs/{digest}"""
 
 
-def test_every_route_of_viewers_and_deployers_is_classified() -> None:
+def test_every_viewer_and_deployer_route_is_open_or_closed_to_app_tokens() -> None:
     routes = {f"{r.method} {r.path}" for r in ROUTES if r.role in (Role.VIEWER, Role.DEPLOYER)}
     assert routes - APP_ROUTES == {one.strip() for one in CLOSED_TO_APPS.split(",")}
     assert APP_ROUTES - routes == {"GET /v1/tasks/{task}/exec"}
 
 
-async def test_no_read_shows_a_job_of_another_application() -> None:
+async def test_app_token_cannot_read_jobs_of_another_application() -> None:
     async with served(access=Access(tokens=True)) as api:
         api.world.do(c.CreateToken("0000000a", secret_hash(SECRET), TokenRole.DEPLOYER, app="shop"))
         api.world.do(ChangeApp("shop", AppAction.GRANT, ("allow=process",)))

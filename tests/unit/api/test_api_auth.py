@@ -1,4 +1,4 @@
-"""Every route under every identity, and what a browser may be tricked into."""
+"""Tests for API authentication and authorisation, and for defences against browser-based attacks."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ from tests.fakes.served import Served, served
 from tests.support.builders import TERM, job_spec
 
 SECRET = b"s" * 32
-NODE_HEADER = "X-Test-Node"  # stands for a connection that has shown that node's certificate
+NODE_HEADER = "X-Test-Node"  # simulates a connection authenticated with that node's certificate
 REMOVED = "removed-node"
 
-# What each identity sends, and the roles of the routes that it may use.
+# The headers that each identity sends, and the route roles that it may use.
 IDS = {"viewer": "0000000a", "deployer": "0000000b", "operator": "0000000c", "expired": "0000000d"}
 READS = {Role.OPEN, Role.VIEWER}
-MAY = {
+ALLOWED_ROLES = {
     "nobody": {Role.OPEN},
     "viewer": READS,
     "deployer": READS | {Role.DEPLOYER},
@@ -50,7 +50,8 @@ MAY = {
     "garbage": {Role.OPEN},
     "removed node": {Role.OPEN},
     "another cluster's node": {Role.OPEN},
-    # What a node has of a user is a ticket (test_passing_on.py); a token makes it nobody else.
+    # A node acts for a user only with a ticket (see test_passing_on.py); a token gives it no extra
+    # rights.
     "node for an operator": READS | {Role.NODE},
     "node for a viewer": READS | {Role.NODE},
     "node with a token of its own": READS | {Role.NODE},
@@ -68,7 +69,7 @@ def bearer(id_: str, secret: bytes = SECRET) -> dict[str, str]:
     return {"Authorization": f"Bearer {format_api_token(ApiToken(id_, secret))}"}
 
 
-SENDS = {
+HEADERS_BY_IDENTITY = {
     "nobody": {},
     **{name: bearer(id_) for name, id_ in IDS.items()},
     "node": {NODE_HEADER: "some-node"},
@@ -99,30 +100,32 @@ def node_of(request: web.BaseRequest) -> CertificateIdentity | None:
 async def guarded() -> AsyncIterator[Served]:
     async with served(access=Access(tokens=True, node_of=node_of)) as found:
         for role in TokenRole:
-            made = found.world.do(c.CreateToken(IDS[role], secret_hash(SECRET), role))
-            assert made == Done()
+            outcome = found.world.do(c.CreateToken(IDS[role], secret_hash(SECRET), role))
+            assert outcome == Done()
         expiring = c.CreateToken(IDS["expired"], secret_hash(SECRET), TokenRole.OPERATOR, 1)
         assert found.world.do(expiring) == Done()
-        ban = found.world.state.node_names["n2"]
-        found.world.do(c.SetNodeStatus(TERM, ban, NodeStatus.DOWN))
-        found.world.do(c.RemoveNode(ban))
-        SENDS["removed node"][NODE_HEADER] = ban
+        removed_id = found.world.state.node_names["n2"]
+        found.world.do(c.SetNodeStatus(TERM, removed_id, NodeStatus.DOWN))
+        found.world.do(c.RemoveNode(removed_id))
+        HEADERS_BY_IDENTITY["removed node"][NODE_HEADER] = removed_id
         found.clock.wall_ms = found.world.state.now_ms + 1_000
         yield found
 
 
-@pytest.mark.parametrize("who", sorted(MAY))
-async def test_every_route_under_every_identity(guarded: Served, who: str) -> None:
+@pytest.mark.parametrize("who", sorted(ALLOWED_ROLES))
+async def test_each_identity_can_use_exactly_the_routes_of_its_role(
+    guarded: Served, who: str
+) -> None:
     wrong: list[str] = []
     for route in ROUTES:
         path = re.sub(r"\{[^{}]+\}", "nothing", route.path)
         assert "{" not in path
         before = guarded.world.state
         async with guarded.client.request(
-            route.method, path, headers=SENDS[who], allow_redirects=False
+            route.method, path, headers=HEADERS_BY_IDENTITY[who], allow_redirects=False
         ) as response:
             status = response.status
-        if route.role in MAY[who]:
+        if route.role in ALLOWED_ROLES[who]:
             expected = status not in (401, 403)
         else:
             expected = status == (403 if who in FORBIDDEN else 401)
@@ -133,14 +136,13 @@ async def test_every_route_under_every_identity(guarded: Served, who: str) -> No
     assert not wrong
 
 
-def test_every_identity_and_role_is_in_the_table() -> None:
+def test_access_table_covers_every_identity_and_role() -> None:
     assert {route.role for route in ROUTES} == set(Role)
-    assert set(MAY) == set(SENDS)
+    assert set(ALLOWED_ROLES) == set(HEADERS_BY_IDENTITY)
 
 
-async def test_a_node_that_has_not_caught_up_condemns_no_token(guarded: Served) -> None:
-    """Which tokens there are is in the state that it is still reading: 503, another node knows. A
-    client gives up for good when it is told 401."""
+async def test_node_that_is_catching_up_answers_unknown_tokens_with_503(guarded: Served) -> None:
+    """The node may not have seen the token yet, and a 401 would make the client give up permanently."""
     guarded.cluster.not_joined = "this node is catching up"
     for sent in (bearer("0000000e"), bearer(IDS["operator"], b"x" * 32)):
         async with guarded.client.get("/v1/jobs", headers=sent) as response:
@@ -155,7 +157,7 @@ async def test_a_node_that_has_not_caught_up_condemns_no_token(guarded: Served) 
         assert response.status == 401
 
 
-async def test_who_did_it_is_remembered(guarded: Served) -> None:
+async def test_job_version_records_the_token_that_submitted_it(guarded: Served) -> None:
     body = b'{"name":"shop","type":"service","groups":{"web":{"driver":"process","command":["x"]}}}'
     headers = {**bearer(IDS["deployer"]), "Content-Type": "application/json"}
     async with guarded.client.post("/v1/jobs", data=body, headers=headers) as response:
@@ -165,7 +167,7 @@ async def test_who_did_it_is_remembered(guarded: Served) -> None:
     assert job.versions[-1].actor == f"token:{IDS['deployer']}"
 
 
-async def test_an_idempotency_key_belongs_to_its_sender(guarded: Served) -> None:
+async def test_idempotency_keys_are_scoped_to_the_caller(guarded: Served) -> None:
     guarded.world.submit(job_spec("shop"))
     for id_ in (IDS["deployer"], IDS["operator"]):
         headers = {**bearer(id_), "Idempotency-Key": "same"}
@@ -175,7 +177,7 @@ async def test_an_idempotency_key_belongs_to_its_sender(guarded: Served) -> None
     assert len(stops) == 2
 
 
-async def test_a_token_that_is_removed_opens_nothing_any_more(guarded: Served) -> None:
+async def test_removed_token_is_rejected_with_401(guarded: Served) -> None:
     await guarded.get("/v1/nodes", 200, **bearer(IDS["viewer"]))
     guarded.world.do(c.RemoveToken(IDS["viewer"]))
     found = await guarded.get("/v1/nodes", 401, **bearer(IDS["viewer"]))
@@ -184,7 +186,7 @@ async def test_a_token_that_is_removed_opens_nothing_any_more(guarded: Served) -
     assert SECRET.hex() not in str(found)
 
 
-async def test_a_token_in_the_query_is_none(guarded: Served) -> None:
+async def test_token_in_a_query_string_or_cookie_is_ignored(guarded: Served) -> None:
     token = bearer(IDS["operator"])["Authorization"].removeprefix("Bearer ")
     async with guarded.client.get(f"/v1/nodes?token={token}") as response:
         assert response.status == 401
@@ -192,12 +194,12 @@ async def test_a_token_in_the_query_is_none(guarded: Served) -> None:
         assert response.status == 401
 
 
-async def test_a_slow_clock_does_not_lengthen_a_token(guarded: Served) -> None:
+async def test_slow_node_clock_does_not_extend_a_tokens_lifetime(guarded: Served) -> None:
     guarded.clock.wall_ms = 0
     await guarded.get("/v1/nodes", 401, **bearer(IDS["expired"]))
 
 
-async def test_without_tokens_all_is_open_but_to_browsers_of_others() -> None:
+async def test_api_without_tokens_is_open_except_to_cross_site_browser_requests() -> None:
     async with served() as found:
         await found.get("/v1/raft")
         async with found.client.post("/v1/jobs/validate", data=b"") as response:
@@ -217,7 +219,7 @@ async def test_without_tokens_all_is_open_but_to_browsers_of_others() -> None:
 
 
 @pytest.mark.parametrize("method", ["GET", "POST", "DELETE", "PUT"])
-async def test_a_route_that_does_not_exist_is_refused_to_strangers_alike(method: str) -> None:
+async def test_foreign_host_header_is_rejected_even_for_unknown_routes(method: str) -> None:
     async with (
         served() as found,
         found.client.request(method, "/nothing", headers={"Host": "evil.example"}) as response,
@@ -225,7 +227,7 @@ async def test_a_route_that_does_not_exist_is_refused_to_strangers_alike(method:
         assert response.status == 421
 
 
-OWN = frozenset({"n1.internal"})
+OWN_HOSTS = frozenset({"n1.internal"})
 
 
 @pytest.mark.parametrize(
@@ -236,9 +238,9 @@ OWN = frozenset({"n1.internal"})
         "[fe80::1]:7700", "n1.internal", "N1.Internal:7700",
     ],
 )  # fmt: skip
-def test_names_that_are_ours(host: str) -> None:
-    assert is_own_host(host, OWN)
-    check_browser(CIMultiDict({"Host": host, "Origin": f"http://{host}"}), OWN)
+def test_localhost_ip_addresses_and_own_names_are_accepted_as_host(host: str) -> None:
+    assert is_own_host(host, OWN_HOSTS)
+    check_browser(CIMultiDict({"Host": host, "Origin": f"http://{host}"}), OWN_HOSTS)
 
 
 @pytest.mark.parametrize(
@@ -250,10 +252,10 @@ def test_names_that_are_ours(host: str) -> None:
         "n1.internal.evil.example", "[localhost]", "127.1", "2130706433",
     ],
 )  # fmt: skip
-def test_names_that_are_not_ours(host: str) -> None:
-    assert not is_own_host(host, OWN)
+def test_foreign_or_malformed_host_header_is_rejected_with_421(host: str) -> None:
+    assert not is_own_host(host, OWN_HOSTS)
     with pytest.raises(Problem) as found:
-        check_browser(CIMultiDict({"Host": host}), OWN)
+        check_browser(CIMultiDict({"Host": host}), OWN_HOSTS)
     assert found.value.status == 421
 
 
@@ -276,25 +278,28 @@ def test_names_that_are_not_ours(host: str) -> None:
         ("localhost:7700", "chrome-extension://abc", False),
     ],
 )
-def test_pages_of_our_own(host: str, origin: str, is_same: bool) -> None:
+def test_origin_header_is_accepted_only_when_it_matches_the_host(
+    host: str, origin: str, is_same: bool
+) -> None:
     headers = CIMultiDict({"Host": host, "Origin": origin})
     if is_same:
-        check_browser(headers, OWN)
+        check_browser(headers, OWN_HOSTS)
     else:
         with pytest.raises(Problem) as found:
-            check_browser(headers, OWN)
+            check_browser(headers, OWN_HOSTS)
         assert found.value.status == 403
 
 
-def test_two_hosts_are_none_and_none_is_no_browser() -> None:
-    check_browser(CIMultiDict(), OWN)
+def test_missing_host_header_is_allowed_but_duplicate_is_rejected() -> None:
+    check_browser(CIMultiDict(), OWN_HOSTS)
     with pytest.raises(Problem):
-        check_browser(CIMultiDict([("Host", "localhost"), ("Host", "evil.example")]), OWN)
+        check_browser(CIMultiDict([("Host", "localhost"), ("Host", "evil.example")]), OWN_HOSTS)
 
 
-def test_kinds_and_standings_stay_apart() -> None:
-    """A peer's route is for nodes, but for the three that make one; there is no role without a
-    standing."""
+def test_peer_routes_require_the_node_role_except_for_enrolment() -> None:
+    """Only the three routes needed to become a node are open. Every other role has a matching
+    caller kind.
+    """
     assert {str(role) for role in Role} - {"open"} <= {str(kind) for kind in CallerKind}
     peers = [route for route in ROUTES if route.kind is Kind.PEER]
     assert {route.path for route in peers if route.role is Role.OPEN} == {

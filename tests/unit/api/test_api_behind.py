@@ -1,4 +1,4 @@
-"""A node that has not heard of the newest changes yet writes like any other."""
+"""Tests that a node with stale state handles writes in the same way as an up-to-date node."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from tests.fakes.served import read, served
 from tests.support.builders import job_spec
 from tests.unit.api import story
 
-# It shows the log's members too, as this node knows them.
-OTHERWISE = {"transfer_leadership"}
+# This response also lists the Raft members as this node sees them, so it may differ.
+MAY_DIFFER = {"transfer_leadership"}
 
 
-async def test_it_answers_every_write_as_the_others_do() -> None:
-    told, behind = await story.tell(), await story.tell(is_behind=True)
+async def test_lagging_node_answers_every_write_like_an_up_to_date_node() -> None:
+    current, behind = await story.tell(), await story.tell(is_behind=True)
     reads = {name_of(route) for route in described(ROUTES) if route.method == "GET"}
-    differ = {name for name in told if told[name] != behind[name]}
-    assert differ <= OTHERWISE | reads
+    differ = {name for name in current if current[name] != behind[name]}
+    assert differ <= MAY_DIFFER | reads
 
 
-async def test_settings_that_are_written_together_are_not_taken_back() -> None:
+async def test_settings_update_on_a_lagging_node_keeps_newer_settings() -> None:
     async with served() as api:
         before = api.world.state
         async with api.client.put(
@@ -35,17 +35,17 @@ async def test_settings_that_are_written_together_are_not_taken_back() -> None:
         assert api.world.state.settings.certificates.email == "me@shop.example"
 
 
-async def test_a_task_of_the_book_is_removed() -> None:
+async def test_lagging_node_can_delete_a_new_task_through_the_book_api() -> None:
     async with served() as api:
         before = api.world.state
         async with api.client.post("/tasks", json=story.BOOK_TASK) as response:
-            made: Any = await read(response, 201)
+            created: Any = await read(response, 201)
         api.cluster.behind = before
-        async with api.client.delete(f"/tasks/{made['ID']}") as response:
+        async with api.client.delete(f"/tasks/{created['ID']}") as response:
             assert response.status == 204, await response.text()
 
 
-async def test_what_it_would_refuse_is_done_by_the_newest_state() -> None:
+async def test_lagging_node_validates_writes_against_the_latest_state() -> None:
     async with served() as api:
         api.world.submit(job_spec(web={}))
         before_it_grew = api.world.state
@@ -57,14 +57,14 @@ async def test_what_it_would_refuse_is_done_by_the_newest_state() -> None:
         before_it_ran = api.world.state
         [task, *_] = api.world.assign("shop", "api", [0, 1, 2])
         api.world.report(task, TaskState.RUNNING)
-        for method, what in (("POST", "/restart"), ("DELETE", "")):
+        for method, suffix in (("POST", "/restart"), ("DELETE", "")):
             api.cluster.behind = before_it_ran
-            async with api.client.request(method, f"/v1/tasks/{task.name}{what}") as response:
+            async with api.client.request(method, f"/v1/tasks/{task.name}{suffix}") as response:
                 changed: Any = await read(response, 202)
                 assert (changed["id"], changed["changed"]) == (task.id, True)
 
 
-async def test_the_book_takes_no_name_of_a_job_that_is_news() -> None:
+async def test_book_api_on_a_lagging_node_rejects_the_name_of_a_new_job() -> None:
     async with served() as api:
         before = api.world.state
         api.world.submit(job_spec("hello", web={}))

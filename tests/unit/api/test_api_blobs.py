@@ -1,4 +1,4 @@
-"""What nodes ask of each other about blobs: what is refused, and what breaks off."""
+"""Tests for the node-to-node blob routes, including invalid requests and interrupted transfers."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ BLOBS = "/v1/internal/blobs"
 
 
 @pytest.mark.parametrize("digest", ["sha256:ABC", "sha512:" + "0" * 64, "..", "%2e%2e%2fnode.key"])
-async def test_names_that_are_no_digests(tmp_path: Path, digest: str) -> None:
+async def test_blob_request_with_an_invalid_digest_is_rejected(tmp_path: Path, digest: str) -> None:
     async with blob_world(tmp_path, 1) as world, served(blobs=world.nodes[0].blobs) as api:
         response = await api.client.get(f"{BLOBS}/{digest}")
         assert response.status in (400, 404)
 
 
-async def test_a_node_without_it(tmp_path: Path) -> None:
+async def test_missing_blob_returns_404_and_missing_blob_store_returns_503(tmp_path: Path) -> None:
     async with blob_world(tmp_path, 1) as world, served(blobs=world.nodes[0].blobs) as api:
         await api.problem("GET", f"{BLOBS}/{ABSENT}", 404)
         assert await api.get(f"{BLOBS}/{ABSENT}/size") == {"size_bytes": None}
@@ -31,7 +31,7 @@ async def test_a_node_without_it(tmp_path: Path) -> None:
         await api.problem("GET", f"{BLOBS}/{ABSENT}", 503)
 
 
-async def test_the_rest_of_a_blob(tmp_path: Path) -> None:
+async def test_blob_download_can_resume_from_an_offset(tmp_path: Path) -> None:
     data = noise(PIECE_BYTES + 7)
     async with blob_world(tmp_path, 1) as world, served(blobs=world.nodes[0].blobs) as api:
         digest = await world.nodes[0].upload(data)
@@ -41,12 +41,13 @@ async def test_the_rest_of_a_blob(tmp_path: Path) -> None:
                 assert await response.read() == data[first:]
 
 
-async def test_damage_on_the_way_out_breaks_the_answer(tmp_path: Path) -> None:
+async def test_corrupt_blob_aborts_the_download_and_is_discarded(tmp_path: Path) -> None:
     data = noise(4 * PIECE_BYTES)
     async with blob_world(tmp_path, 2) as world:
         first, second = world.nodes
         digest = await first.upload(data)
-        await first.blobs.secure([Blob(digest, len(data))])  # nobody else reads it from now on
+        # replicate now, so that no background copy reads it later
+        await first.blobs.secure([Blob(digest, len(data))])
         first.path(digest).write_bytes(b"y" * len(data))
         await first.store.open()
         address = world.world.state.nodes[first.id].facts.http_address

@@ -1,4 +1,4 @@
-"""The book's curl lines, and what nodes ask of each other."""
+"""Tests for the API from the book "Build an Orchestrator in Go", and for node-to-node routes."""
 
 from __future__ import annotations
 
@@ -39,11 +39,15 @@ EVENT: Json = {
 }
 
 
-async def test_a_task_of_the_book_lives_and_is_deleted() -> None:
+async def test_book_api_creates_lists_and_deletes_a_task() -> None:
     async with served() as api:
         async with api.client.post("/tasks", json=EVENT) as response:
-            made: Json = await read(response, 201)
-        assert (made["ID"], made["State"], made["Image"]) == (TASK_ID, 0, "sun4ikmh/echo:v2")
+            created: Json = await read(response, 201)
+        assert (created["ID"], created["State"], created["Image"]) == (
+            TASK_ID,
+            0,
+            "sun4ikmh/echo:v2",
+        )
         async with api.client.post("/tasks", json=EVENT) as response:
             await read(response, 201)
         assert len(api.world.state.jobs) == 1
@@ -65,7 +69,7 @@ def _list(value: object) -> list[Json]:
     return value
 
 
-async def test_the_book_sees_every_task_and_stops_any() -> None:
+async def test_book_api_lists_and_stops_tasks_of_regular_jobs() -> None:
     async with served() as api:
         first, second = api.world.running(job_spec(web={"count": 2}))
         api.world.report(second, TaskState.FAILED)
@@ -76,7 +80,7 @@ async def test_the_book_sees_every_task_and_stops_any() -> None:
         assert api.world.state.tasks[first.id].desired.value == "stop"
 
 
-async def test_bad_tasks_of_the_book_are_refused_in_its_words() -> None:
+async def test_book_api_rejects_invalid_tasks_using_the_books_field_names() -> None:
     async with served() as api:
         api.world.submit(job_spec("taken"))
         for task, status, word in (
@@ -95,7 +99,7 @@ async def test_bad_tasks_of_the_book_are_refused_in_its_words() -> None:
         await api.problem("POST", "/tasks", 400, data=b"{", headers=json)
 
 
-async def test_nodes_and_stats_in_the_spelling_of_the_book() -> None:
+async def test_book_api_returns_nodes_and_stats_with_the_books_field_names() -> None:
     async with served() as api:
         api.world.running(job_spec())
         nodes = _list(await api.get("/nodes"))
@@ -111,7 +115,7 @@ JOINER = {
 }  # fmt: skip
 
 
-async def test_a_node_joins_through_the_leader() -> None:
+async def test_leader_handles_join_heartbeat_and_bootstrap_requests() -> None:
     async with served() as api:
         async with api.client.post("/v1/internal/join", json=JOINER) as response:
             grant: Json = await read(response)
@@ -126,8 +130,8 @@ async def test_a_node_joins_through_the_leader() -> None:
             noted: Json = await read(response)
         assert noted["lease_index"] == 41
         assert api.peers.leases == ["n9"]
-        told = {"index": 20, "digest": "d16e57", "of a newer release": 1}
-        body = {"node_id": "n9", "state": told, "of a newer release": 1}
+        digest = {"index": 20, "digest": "d16e57", "of a newer release": 1}
+        body = {"node_id": "n9", "state": digest, "of a newer release": 1}
         async with api.client.post("/v1/internal/heartbeat", json=body) as response:
             noted = await read(response)
         assert api.peers.digests[-1] == ("n9", StateDigest(20, "d16e57"))
@@ -138,7 +142,7 @@ async def test_a_node_joins_through_the_leader() -> None:
         await api.problem("POST", "/v1/internal/heartbeat", 422, json={"node": "n9"})
 
 
-async def test_another_node_says_who_leads_when_it_knows() -> None:
+async def test_follower_names_the_leader_in_its_error_when_it_knows_the_leader() -> None:
     async with served() as api:
         api.cluster.leader, api.peers.leads = "n2", False
         for path, body in (
@@ -152,7 +156,7 @@ async def test_another_node_says_who_leads_when_it_knows() -> None:
             assert "leader" not in problem
 
 
-async def test_a_node_follows_the_log_of_another() -> None:
+async def test_node_fetches_the_log_from_another_node_over_http() -> None:
     peers = HttpPeers()
     request = LogRequest(
         node_id=NodeId("n9"),
@@ -179,7 +183,7 @@ async def test_a_node_follows_the_log_of_another() -> None:
     await peers.close()
 
 
-async def test_nodes_are_answered_before_this_one_has_joined() -> None:
+async def test_bootstrap_route_responds_before_the_node_has_joined() -> None:
     async with served() as api:
         api.cluster.not_joined = "waiting for 3 nodes"
         await api.get("/v1/internal/bootstrap")

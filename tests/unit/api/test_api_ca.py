@@ -1,4 +1,4 @@
-"""/v1/cluster/ca and rotate-ca: begun once, shown to all, and refused where keys prove nothing."""
+"""Tests for the API routes that show and rotate the cluster's CA and revoke tokens."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ OPERATOR, VIEWER = bearer(IDS["operator"]), bearer(IDS["viewer"])
 @pytest.fixture
 async def api() -> AsyncIterator[Served]:
     async with served(access=Access(tokens=True)) as found:
-        found_ca(found)
+        init_ca(found)
         for role in (TokenRole.OPERATOR, TokenRole.VIEWER):
             found.world.do(create_token(role))
         yield found
 
 
-def found_ca(api: Served) -> None:
+def init_ca(api: Served) -> None:
     ca = X509Certificates()
     key = ca.make_key()
     api.world.do(
@@ -62,14 +62,14 @@ async def call(api: Served, method: str, path: str, status: int, body: Any = Non
         return await response.json(), response.headers["X-Cube-CA"].split(",")
 
 
-async def test_a_rotation_is_begun_once_and_says_whom_it_waits_for(api: Served) -> None:
+async def test_ca_rotation_starts_once_and_lists_the_nodes_it_waits_for(api: Served) -> None:
     before, ids = await call(api, "GET", "/v1/cluster/ca", 200)
     assert (before["phase"], ids) == ("", [before["id"]])
     begun, _ = await call(api, "POST", "/v1/cluster/rotate-ca", 202, {"reason": "theft"})
     assert (begun["begun"], begun["phase"], begun["reason"]) == (True, "spread", "theft")
     assert begun["actor"] == f"token:{IDS['operator']}"
     names = sorted(api.world.state.node_names)
-    assert [one["name"] for one in begun["waiting"]] == names == begun["nodes"]
+    assert [node["name"] for node in begun["waiting"]] == names == begun["nodes"]
     again, ids = await call(api, "POST", "/v1/cluster/rotate-ca", 200, {})
     assert (again["begun"], again["id"]) == (False, begun["id"])
     assert ids == [begun["id"], before["id"]]
@@ -79,25 +79,27 @@ async def test_a_rotation_is_begun_once_and_says_whom_it_waits_for(api: Served) 
     assert ca_id(before["certificates"]) == before["id"]
 
 
-async def test_there_are_no_join_tokens_until_all_know_the_new_ca(api: Served) -> None:
+async def test_join_tokens_cannot_be_created_until_all_nodes_know_the_new_ca(api: Served) -> None:
     await call(api, "POST", "/v1/cluster/rotate-ca", 202, {})
-    told, _ = await call(api, "POST", "/v1/cluster/join-tokens", 503, {})
-    assert "being replaced" in told["detail"]
+    problem, _ = await call(api, "POST", "/v1/cluster/join-tokens", 503, {})
+    assert "being replaced" in problem["detail"]
 
 
-async def test_without_tokens_there_is_nothing_to_protect() -> None:
+async def test_ca_rotation_is_rejected_in_insecure_mode() -> None:
     async with served() as api:
-        found_ca(api)
-        told = await api.problem("POST", "/v1/cluster/rotate-ca", 409, json={})
-        assert "--insecure" in str(told["detail"])
+        init_ca(api)
+        problem = await api.problem("POST", "/v1/cluster/rotate-ca", 409, json={})
+        assert "--insecure" in str(problem["detail"])
 
 
-async def test_a_reason_is_one_line(api: Served) -> None:
+async def test_ca_rotation_rejects_a_multiline_reason(api: Served) -> None:
     await call(api, "POST", "/v1/cluster/rotate-ca", 422, {"reason": "two\nlines"})
     assert api.world.state.trust.rotation is None
 
 
-async def test_revocation_keeps_caller_and_refuses_requests_under_way(api: Served) -> None:
+async def test_revocation_keeps_the_callers_token_and_rejects_in_flight_requests(
+    api: Served,
+) -> None:
     await call(api, "POST", "/v1/cluster/revoke-tokens", 200, {})
     late = create_token(TokenRole.OPERATOR, id_="0000000f")
     api.world.do(late, actor=f"token:{IDS['viewer']}")
@@ -108,13 +110,15 @@ async def test_revocation_keeps_caller_and_refuses_requests_under_way(api: Serve
 async def test_token_cannot_be_recomputed_from_the_log_and_the_cluster_key(api: Served) -> None:
     headers = {**OPERATOR, "Idempotency-Key": "only-the-client-knows"}
     async with api.client.post("/v1/tokens", json={"role": "viewer"}, headers=headers) as response:
-        made = await response.json()
+        created = await response.json()
     recomputed = {api.shared.tokens.api_token(id_).id for id_ in api.world.state.outcomes}
-    assert recomputed and made["id"] not in recomputed
+    assert recomputed and created["id"] not in recomputed
 
 
 @pytest.mark.parametrize("level", [OWNERSHIP - 1, OWNERSHIP])
-async def test_keep_tokens_removes_only_the_token_stored_on_a_node(api: Served, level: int) -> None:
+async def test_revoking_with_keep_tokens_removes_only_the_token_stored_on_a_node(
+    api: Served, level: int
+) -> None:
     stored = create_token(TokenRole.OPERATOR, id_="0000000f")
     api.world.do(msgspec.structs.replace(stored, description=FIRST_OPERATOR))
     api.world.state = msgspec.structs.replace(api.world.state, level=level)
@@ -126,7 +130,7 @@ async def test_keep_tokens_removes_only_the_token_stored_on_a_node(api: Served, 
 
 
 @pytest.mark.parametrize("place", ["context", "data directory", "stolen data directory"])
-async def test_new_token_is_saved_in_place_of_old_one_except_on_stolen_node(
+async def test_new_token_replaces_the_saved_token_except_on_a_stolen_node(
     api: Served,
     place: str,
     tmp_path: Path,
@@ -137,7 +141,7 @@ async def test_new_token_is_saved_in_place_of_old_one_except_on_stolen_node(
     ca = api.world.state.trust.ca_certificate_pem
     for name in ("XDG_CONFIG_HOME", "CUBE_DATA_DIR"):
         monkeypatch.setenv(name, str(tmp_path))
-    # A token that was found, not given, is sent only over TLS, which this API does not have.
+    # The CLI sends a token that it found on disk only over TLS, which this test API does not use.
     monkeypatch.setattr(
         Settings,
         "another_client",
@@ -164,7 +168,7 @@ async def test_new_token_is_saved_in_place_of_old_one_except_on_stolen_node(
     assert is_stolen or file.stat().st_mode & 0o777 == 0o600
 
 
-async def test_rotation_after_theft_stays_marked_when_it_is_begun_anew(api: Served) -> None:
+async def test_restarted_ca_rotation_keeps_its_compromised_flag(api: Served) -> None:
     await call(api, "POST", "/v1/cluster/rotate-ca", 202, {"compromised": True})
     first = api.world.state.trust.rotation
     assert first is not None

@@ -1,4 +1,4 @@
-"""Who asks, as /v1/status tells them: a page offers only what their role allows."""
+"""Tests for how the API identifies callers, which the dashboard uses to offer only allowed actions."""
 
 from __future__ import annotations
 
@@ -13,22 +13,24 @@ from cube.model.security.trust import TokenRole, secret_hash
 from tests.fakes.served import served
 from tests.support.builders import job_spec
 from tests.unit.api.test_api_auth import IDS, NODE_HEADER, SECRET, bearer, node_of
-from tests.unit.api.test_api_streams import past
+from tests.unit.api.test_api_streams import past_events
 
 Json = Any
 
 
 @pytest.mark.parametrize("role", TokenRole)
-async def test_a_token_has_its_role_and_its_description(role: TokenRole) -> None:
+async def test_status_reports_the_role_and_description_of_the_callers_token(
+    role: TokenRole,
+) -> None:
     async with served(access=Access(tokens=True, node_of=node_of)) as api:
-        made = c.CreateToken(IDS[role], secret_hash(SECRET), role, description="ana")
-        api.world.do(made)
+        create = c.CreateToken(IDS[role], secret_hash(SECRET), role, description="ana")
+        api.world.do(create)
         found: Json = await api.get("/v1/status", 200, **bearer(IDS[role]))
         actor = f"token:{IDS[role]}"
         assert found["caller"] == {"name": "ana", "role": role.value, "actor": actor}
 
 
-async def test_a_node_may_look_and_who_needs_no_token_may_do_everything() -> None:
+async def test_status_reports_nodes_as_viewers_and_insecure_callers_as_operators() -> None:
     async with served(access=Access(tokens=True, node_of=node_of)) as api:
         found: Json = await api.get("/v1/status", 200, **{NODE_HEADER: "some-node"})
         assert found["caller"] == {"name": "", "role": "viewer", "actor": "node:some-node"}
@@ -37,7 +39,7 @@ async def test_a_node_may_look_and_who_needs_no_token_may_do_everything() -> Non
         assert found["caller"] == {"name": "", "role": "operator", "actor": "anonymous"}
 
 
-async def test_what_somebody_did_is_told_with_their_name() -> None:
+async def test_versions_and_events_name_the_user_who_made_the_change() -> None:
     async with served() as api:
         id_ = IDS["deployer"]
         api.world.do(c.CreateToken(id_, secret_hash(SECRET), TokenRole.DEPLOYER, description="ana"))
@@ -46,9 +48,9 @@ async def test_what_somebody_did_is_told_with_their_name() -> None:
         api.world.assign("shop", "web", [0], "n2")
         found: Json = await api.get("/v1/jobs/shop/versions")
         assert [one["by"] for one in found["items"]] == ["ana"]
-        submitted = (await past(api, "&topic=job"))[-1][2]
+        submitted = (await past_events(api, "&topic=job"))[-1][2]
         assert (submitted["actor"], submitted["by"]) == (f"token:{id_}", "ana")
-        placed = (await past(api, "&topic=task"))[-1][2]
+        placed = (await past_events(api, "&topic=task"))[-1][2]
         assert (placed["by"], placed["node"]) == ("", "n2")
         api.world.do(c.RemoveToken(id_))
-        assert (await past(api, "&topic=job"))[-1][2]["by"] == ""
+        assert (await past_events(api, "&topic=job"))[-1][2]["by"] == ""

@@ -1,4 +1,4 @@
-"""A task's health checks with their last answers, from any node."""
+"""Tests for reading a task's health checks and their latest results through any node."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ UP = {
 }  # fmt: skip
 
 
-async def test_every_check_and_what_it_said_last_from_any_node() -> None:
+async def test_any_node_returns_a_tasks_checks_with_their_latest_results() -> None:
     async with two_nodes() as (first, second):
         [task] = first.world.running(job_spec(web=CHECKS), "n2")
-        said = CheckAnswer(True, "200 OK in 4ms", START_MS)
-        second.local_tasks.answers[task.id, "up"] = said
+        result = CheckAnswer(True, "200 OK in 4ms", START_MS)
+        second.local_tasks.answers[task.id, "up"] = result
         for api in (first, second):
             found: Json = await api.get(f"/v1/tasks/{task.id}")
             up, deep = found["checks"]
@@ -44,8 +44,8 @@ async def test_every_check_and_what_it_said_last_from_any_node() -> None:
             assert "checks" not in found["items"][0]
 
 
-async def test_a_node_that_does_not_answer_costs_its_answers_only() -> None:
-    async with served() as api:  # nobody listens at n2
+async def test_task_on_an_unreachable_node_is_returned_without_check_results() -> None:
+    async with served() as api:  # no server is running for n2
         [task] = api.world.running(job_spec(web=CHECKS), "n2")
         silent = UP | {"answer": "node n2 is not responding"}
         found: Json = await api.get(f"/v1/tasks/{task.id}")
@@ -55,7 +55,7 @@ async def test_a_node_that_does_not_answer_costs_its_answers_only() -> None:
         assert found["checks"][0] == silent
 
 
-async def test_a_node_of_an_older_release_answers_without_its_checks() -> None:
+async def test_task_on_an_older_release_is_returned_without_check_results() -> None:
     async def reply(_: web.Request) -> web.Response:
         return web.json_response({"state": "running"})
 
@@ -69,7 +69,7 @@ async def test_a_node_of_an_older_release_answers_without_its_checks() -> None:
         assert found["checks"][0] == UP
 
 
-async def test_what_does_not_run_has_checks_without_answers() -> None:
+async def test_task_that_is_not_running_lists_its_checks_without_results() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec(web=CHECKS))
         api.local_tasks.answers[task.id, "up"] = CheckAnswer(True, "200 OK", START_MS)
@@ -82,7 +82,7 @@ async def test_what_does_not_run_has_checks_without_answers() -> None:
         assert found["checks"][0] == UP | {"target": "GET :80/healthz"}
 
 
-async def test_the_check_of_an_image_is_told_as_the_engine_has_it() -> None:
+async def test_image_healthcheck_is_reported_with_the_engines_result() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec())
         found: Json = await api.get(f"/v1/tasks/{task.id}")
@@ -93,6 +93,6 @@ async def test_the_check_of_an_image_is_told_as_the_engine_has_it() -> None:
         )
         assert bad.health is Health.UNHEALTHY
         found = await api.get(f"/v1/tasks/{task.id}")
-        [one] = found["checks"]
-        assert (one["type"], one["passing"], one["every"]) == ("image", False, None)
-        assert one["answer"] == "curl -f localhost → exit code 7"
+        [check] = found["checks"]
+        assert (check["type"], check["passing"], check["every"]) == ("image", False, None)
+        assert check["answer"] == "curl -f localhost → exit code 7"

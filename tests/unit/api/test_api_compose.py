@@ -1,4 +1,4 @@
-"""Compose files in request bodies: a job like any other, with what it says in vain, or every error."""
+"""Tests for submitting Compose files to the job routes, including warnings and errors."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ async def post(api: Served, path: str, status: int, data: bytes) -> Json:
         return await read(response, status)
 
 
-async def test_a_compose_file_is_a_job() -> None:
+async def test_submitting_a_compose_file_creates_a_regular_job() -> None:
     async with served() as api:
         created = await post(api, "/v1/jobs", 201, BUILT)
         assert (created["name"], created["version"]) == ("blog", 1)
@@ -33,7 +33,7 @@ async def test_a_compose_file_is_a_job() -> None:
         assert same["changed"] is False
 
 
-async def test_it_is_validated_and_planned_without_a_change() -> None:
+async def test_validating_or_planning_a_compose_file_does_not_change_the_state() -> None:
     async with served() as api:
         before = api.world.state
         found = await post(api, "/v1/jobs/validate", 200, BUILT)

@@ -1,4 +1,4 @@
-"""/v1/deployments, and the verbs of jobs that begin one."""
+"""Tests for /v1/deployments and for the job routes that start a deployment."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Json = Any
 
 
 def settle(world: Machine, version: int, status: DeploymentStatus, message: str = "") -> None:
-    """The leader's verdict."""
+    """Set the deployment's status as the leader would."""
     job = world.state.job_named("shop")
     assert job is not None
     verdict = DeploymentStep(job.id, version, status, message)
@@ -24,7 +24,7 @@ def update(canaries: int = 0) -> dict[str, object]:
     return {"count": 2, "command": ["two"], "update": {"canaries": canaries}}
 
 
-async def test_a_deployment_is_shown_listed_and_counted() -> None:
+async def test_deployments_can_be_fetched_and_listed_with_their_task_counts() -> None:
     async with served() as api:
         api.world.running(job_spec(web={"count": 2}))
         found: Json = await api.get("/v1/deployments/shop.v1")
@@ -49,12 +49,12 @@ async def test_a_deployment_is_shown_listed_and_counted() -> None:
         assert [item["id"] for item in rest["items"]] == ["shop.v2"]
 
 
-async def test_only_the_newest_of_each_job_when_asked() -> None:
+async def test_latest_filter_lists_only_the_newest_deployment_of_each_job() -> None:
     async with served() as api:
         for name in ("a", "b"):
             api.world.submit(job_spec(name, web={"count": 2}))
         api.world.submit(job_spec("b", web=update()))
-        api.world.submit(job_spec("c", "batch"))  # has none
+        api.world.submit(job_spec("c", "batch"))  # batch jobs have no deployments
         for query, expected in (
             ("latest=1", ["a.v1", "b.v2"]),
             ("latest=0", ["a.v1", "b.v1", "b.v2"]),
@@ -70,7 +70,7 @@ async def test_only_the_newest_of_each_job_when_asked() -> None:
         await api.problem("GET", "/v1/deployments?latest=yes", 400)
 
 
-async def test_deployments_are_steered() -> None:
+async def test_deployment_can_be_paused_resumed_and_failed() -> None:
     async with served() as api:
         api.world.running(job_spec(web={"count": 2}))
         settle(api.world, 1, DeploymentStatus.SUCCESSFUL)
@@ -94,7 +94,7 @@ async def test_deployments_are_steered() -> None:
         assert found["status"] == "rolled_back"
 
 
-async def test_rollback_and_restart_are_new_versions() -> None:
+async def test_rollback_and_restart_create_new_job_versions() -> None:
     async with served() as api:
         api.world.submit(job_spec(web={"count": 2}))
         await api.problem("POST", "/v1/jobs/shop/rollback", 409)
@@ -115,7 +115,7 @@ async def test_rollback_and_restart_are_new_versions() -> None:
         await api.problem("POST", "/v1/jobs/none/rollback", 404)
 
 
-async def test_a_batch_job_has_none() -> None:
+async def test_requesting_the_deployment_of_a_batch_job_returns_404() -> None:
     async with served() as api:
         api.world.submit(job_spec(type_="batch"))
         problem = await api.problem("GET", "/v1/deployments/shop", 404)

@@ -1,4 +1,4 @@
-"""Commands beside tasks over a WebSocket: here, through another node, and what is refused."""
+"""Tests for exec sessions over a WebSocket: local, forwarded to another node, and rejected."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from aiohttp import ClientWebSocketResponse, WSMsgType, WSServerHandshakeError
 
-from cube.api.errors import problem_in_short
+from cube.api.errors import decode_problem_header
 from cube.model import commands as c
 from cube.model.errors import DriverFailed
 from cube.model.lifecycle import NodeStatus, TaskState
@@ -21,11 +21,11 @@ from tests.fakes.served import SETTINGS, Served, served
 from tests.fakes.sessions import PIECE_BYTES, WAITING_MAX
 from tests.support.builders import TERM, World, job_spec
 from tests.support.waiting import until
-from tests.unit.api.passing import create_token, passed_on_access
+from tests.unit.api.passing import create_token, forwarding_access
 from tests.unit.api.test_api_auth import IDS, bearer
 from tests.unit.api.test_api_streams import two_nodes
 
-PATIENCE_S = 10
+TIMEOUT_S = 10
 
 
 @contextlib.asynccontextmanager
@@ -34,44 +34,44 @@ async def command(
 ) -> AsyncIterator[ClientWebSocketResponse]:
     async with api.client.ws_connect(f"/v1/tasks/{task}/exec", headers=headers) as socket:
         await socket.send_str(json.dumps({"argv": argv, **order}))
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             yield socket
 
 
-async def heard(socket: ClientWebSocketResponse) -> list[Any]:
-    """All messages to the end: bytes, or the JSON of a text."""
+async def receive_all(socket: ClientWebSocketResponse) -> list[Any]:
+    """Return all messages until the socket closes, with text messages decoded as JSON."""
     return [
         message.data if message.type is WSMsgType.BINARY else json.loads(message.data)
         async for message in socket
     ]
 
 
-async def test_output_and_exit_code_come_from_any_node() -> None:
+async def test_exec_returns_output_and_exit_code_through_any_node() -> None:
     async with two_nodes() as (first, second):
         [task] = first.world.running(job_spec(), "n2")
         for api in (first, second):
             async with command(api, task.id[:6], "say", "hello", "3") as socket:
-                assert await heard(socket) == [
+                assert await receive_all(socket) == [
                     {"started": True}, b"\x01hello\n", {"ended": True, "exit_code": 3},
                 ]  # fmt: skip
         async with command(first, "shop.web.0", "/no/such/command") as socket:
-            told = await heard(socket)
-            assert told[1][:1] == b"\x02" and told[2]["exit_code"] == 127
+            received = await receive_all(socket)
+            assert received[1][:1] == b"\x02" and received[2]["exit_code"] == 127
         assert first.local_tasks.sessions == []
         assert all(session.is_closed for _, _, session in second.local_tasks.sessions)
         assert {actor for _, actor, _ in second.local_tasks.sessions} == {"anonymous"}
 
 
-async def test_input_its_end_and_sizes_go_to_the_command() -> None:
+async def test_exec_forwards_input_eof_and_terminal_size_to_the_command() -> None:
     async with two_nodes() as (first, _):
         [task] = first.world.running(job_spec(), "n2")
         async with command(first, task.id, "copy") as socket:
             await socket.send_bytes(b"one")
             await socket.send_bytes(b"two")
             await socket.send_str('{"end_input":true}')
-            told = await heard(socket)
-            assert b"".join(m[1:] for m in told if isinstance(m, bytes)) == b"onetwo"
-            assert told[-1] == {"ended": True, "exit_code": 0}
+            received = await receive_all(socket)
+            assert b"".join(m[1:] for m in received if isinstance(m, bytes)) == b"onetwo"
+            assert received[-1] == {"ended": True, "exit_code": 0}
         async with command(first, task.id, "size", tty=True, rows=10, columns=20) as socket:
             assert (await socket.receive()).type is WSMsgType.TEXT
             assert (await socket.receive()).data == b"\x0110 20\n"
@@ -79,7 +79,7 @@ async def test_input_its_end_and_sizes_go_to_the_command() -> None:
             assert (await socket.receive()).data == b"\x0130 40\n"
 
 
-async def test_who_does_not_take_the_output_makes_the_command_wait() -> None:
+async def test_exec_command_blocks_when_the_client_does_not_read_its_output() -> None:
     async with two_nodes() as (first, second):
         [task] = first.world.running(job_spec(), "n2")
         everything = 512 << 20
@@ -89,17 +89,17 @@ async def test_who_does_not_take_the_output_makes_the_command_wait() -> None:
             held = WAITING_MAX * PIECE_BYTES
             await until(lambda: session.written_bytes > held)
             written = -1
-            while written != session.written_bytes:  # until it stands still
+            while written != session.written_bytes:  # wait until the command stops writing
                 written = session.written_bytes
                 await asyncio.sleep(0.3)
-            # What the sockets of three hops hold, and no more.
+            # No more output is buffered than the sockets of the three hops can hold.
             assert written < 64 << 20
             assert (await socket.receive()).type is WSMsgType.TEXT
             assert (await socket.receive()).data[:2] == b"\x01x"
         await until(lambda: session.is_closed)
 
 
-async def test_a_client_that_goes_ends_the_command_wherever_it_waits() -> None:
+async def test_client_disconnect_closes_the_exec_session() -> None:
     async with two_nodes() as (first, second):
         [task] = first.world.running(job_spec(), "n2")
         for argv in (("hang",), ("copy",), ("pour", str(1 << 30))):
@@ -110,28 +110,29 @@ async def test_a_client_that_goes_ends_the_command_wherever_it_waits() -> None:
         await until(lambda: not first.shared.lasting and not second.shared.lasting)
 
 
-async def test_a_command_ends_with_its_task_and_that_is_said() -> None:
+async def test_exec_session_ends_with_a_reason_when_its_task_exits() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec())
         async with command(api, task.id, "hang") as socket:
             await socket.receive()
             api.world.report(task, TaskState.FAILED)
             api.local_tasks.task_over.set()
-            [last] = await heard(socket)
+            [last] = await receive_all(socket)
         assert last["exit_code"] == 137 and "has finished" in last["reason"]
 
 
-async def test_a_node_that_goes_down_meanwhile_ends_the_conversation() -> None:
+async def test_exec_session_closes_when_the_tasks_node_goes_down() -> None:
     async with two_nodes() as (first, _):
         [task] = first.world.running(job_spec(), "n2")
         async with command(first, task.id, "hang") as socket:
             await socket.receive()
             node_id = first.world.state.node_names["n2"]
             first.world.do(c.SetNodeStatus(TERM, node_id, NodeStatus.DOWN))
-            assert await heard(socket) == []  # no exit code: the client must not invent one
+            # no exit code is sent, and the client must not invent one
+            assert await receive_all(socket) == []
 
 
-ORDERS = [
+INVALID_REQUESTS = [
     ("{", "invalid"),
     ('{"argv":[]}', "invalid"),
     ('{"argv":["a\\u0000b"]}', "invalid"),
@@ -142,39 +143,39 @@ ORDERS = [
 ]
 
 
-@pytest.mark.parametrize(("order", "code"), ORDERS)
-async def test_an_order_that_is_none_is_refused(order: str | bytes, code: str) -> None:
+@pytest.mark.parametrize(("order", "code"), INVALID_REQUESTS)
+async def test_invalid_exec_request_is_rejected(order: str | bytes, code: str) -> None:
     async with served() as api:
         [task] = api.world.running(job_spec())
         async with api.client.ws_connect(f"/v1/tasks/{task.id}/exec") as socket:
             await (socket.send_str(order) if isinstance(order, str) else socket.send_bytes(order))
-            [told] = await heard(socket)
-            assert told["problem"]["code"] == code
-            # What a newer command line asks for is no mistake of whoever typed it.
-            assert ("upgrade" in str(told["problem"])) == ("colums" in str(order))
+            [received] = await receive_all(socket)
+            assert received["problem"]["code"] == code
+            # An unknown field may come from a newer CLI, so the error suggests an upgrade.
+            assert ("upgrade" in str(received["problem"])) == ("colums" in str(order))
         assert api.local_tasks.sessions == []
 
 
-async def test_no_order_is_waited_for_for_ever() -> None:
+async def test_exec_times_out_when_the_client_sends_no_request() -> None:
     settings = msgspec.structs.replace(SETTINGS, body_timeout_ms=50)
     async with served(settings=settings) as api:
         [task] = api.world.running(job_spec())
         async with api.client.ws_connect(f"/v1/tasks/{task.id}/exec") as socket:
-            [told] = await heard(socket)
-        assert told["problem"]["code"] == "body_timeout"
+            [received] = await receive_all(socket)
+        assert received["problem"]["code"] == "body_timeout"
 
 
-async def test_nonsense_in_between_ends_the_command() -> None:
+async def test_invalid_control_message_closes_the_exec_session() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec())
         async with command(api, task.id, "hang") as socket:
             await socket.send_str('{"resize":"big"}')
-            told = await heard(socket)
-            assert told[-1]["problem"]["code"] == "invalid"
+            received = await receive_all(socket)
+            assert received[-1]["problem"]["code"] == "invalid"
         assert api.local_tasks.sessions[0][2].is_closed
 
 
-async def test_what_cannot_be_is_refused_before_there_is_a_socket() -> None:
+async def test_exec_on_a_missing_or_stopped_task_fails_before_the_websocket_upgrade() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec())
         path = f"/v1/tasks/{task.id}/exec"
@@ -187,7 +188,7 @@ async def test_what_cannot_be_is_refused_before_there_is_a_socket() -> None:
             await api.problem("GET", f"/v1/tasks/{name}/exec", status, headers=headers)
 
 
-async def test_a_driver_that_refuses_says_why() -> None:
+async def test_exec_reports_the_drivers_reason_for_rejecting_it() -> None:
     async with two_nodes() as (first, second):
         [task] = first.world.running(job_spec(), "n2")
         for code, shown in (
@@ -196,11 +197,11 @@ async def test_a_driver_that_refuses_says_why() -> None:
         ):
             second.local_tasks.failure = DriverFailed(code, "no", transient=False)
             async with command(first, task.id, "hang") as socket:
-                [told] = await heard(socket)
-            assert (told["problem"]["code"], told["problem"]["detail"]) == (shown, "no")
+                [received] = await receive_all(socket)
+            assert (received["problem"]["code"], received["problem"]["detail"]) == (shown, "no")
 
 
-async def test_a_node_that_cannot_be_reached_is_named_before_there_is_a_socket() -> None:
+async def test_exec_on_an_unreachable_node_names_the_node_before_the_websocket_upgrade() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec(), "n2")
         headers = {"Upgrade": "websocket"}
@@ -208,8 +209,8 @@ async def test_a_node_that_cannot_be_reached_is_named_before_there_is_a_socket()
         assert problem["code"] == "node_unreachable" and "node n2" in str(problem["detail"])
 
 
-async def test_what_its_node_says_of_a_refusal_is_what_is_told() -> None:
-    """Not that it could not be reached: somebody would look for a broken network."""
+async def test_forwarded_exec_returns_the_remote_nodes_rejection() -> None:
+    """Reporting the node as unreachable would send the user looking for a network fault."""
     world = World()
     crowded = msgspec.structs.replace(SETTINGS, streams_max=0)
     async with served(world, "n1") as first, served(world, "n2", settings=crowded) as second:
@@ -226,13 +227,13 @@ async def test_what_its_node_says_of_a_refusal_is_what_is_told() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "%", "%FF", "{}", '{"code":"none","detail":""}', "[" * 9_000])
-def test_a_header_that_says_nothing(text: str) -> None:
-    assert problem_in_short(text) is None
+def test_malformed_problem_header_is_ignored(text: str) -> None:
+    assert decode_problem_header(text) is None
 
 
-async def test_only_an_operator_may_and_is_known_at_the_other_end() -> None:
+async def test_exec_requires_an_operator_whose_identity_reaches_the_remote_node() -> None:
     world = World()
-    access = passed_on_access()
+    access = forwarding_access()
     async with (
         served(world, "n1", access=access) as first,
         served(world, "n2", access=access) as second,
@@ -240,20 +241,20 @@ async def test_only_an_operator_may_and_is_known_at_the_other_end() -> None:
         for role in TokenRole:
             world.do(create_token(role))
         [task] = world.running(job_spec(), "n2")
-        for who in ("viewer", "deployer"):
+        for role_name in ("viewer", "deployer"):
             with pytest.raises(WSServerHandshakeError) as refused:
-                async with command(first, task.id, "hang", headers=bearer(IDS[who])):
+                async with command(first, task.id, "hang", headers=bearer(IDS[role_name])):
                     pass
             assert refused.value.status == 403
         operator = bearer(IDS["operator"])
         async with command(first, task.id, "say", "x", "0", headers=operator) as socket:
-            assert len(await heard(socket)) == 3
+            assert len(await receive_all(socket)) == 3
         assert [actor for _, actor, _ in second.local_tasks.sessions] == [
             f"token:{IDS['operator']}"
         ]
         async with command(first, task.id, "hang", headers=operator) as socket:
             assert (await socket.receive()).type is WSMsgType.TEXT
             world.do(c.RemoveToken(IDS["operator"]))
-            told = await heard(socket)
-            assert [one["problem"]["code"] for one in told] == ["unauthenticated"]
+            received = await receive_all(socket)
+            assert [message["problem"]["code"] for message in received] == ["unauthenticated"]
         assert all(session.is_closed for _, _, session in second.local_tasks.sessions)

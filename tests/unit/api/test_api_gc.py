@@ -1,4 +1,4 @@
-"""What a node could be rid of, over HTTP and on the command line."""
+"""Tests for garbage collection on nodes, through the HTTP API and the command line."""
 
 from __future__ import annotations
 
@@ -23,37 +23,37 @@ OLD = ImageVerdict(
     id="sha256:" + 64 * "a", names=("r.test/app@sha256:1", "r.test/app:1"), size_bytes=5 << 20,
     used_at_ms=1_700_000_000_000,
 )  # fmt: skip
-THEIRS = ImageVerdict(
+FOREIGN_IMAGE = ImageVerdict(
     id="sha256:" + 64 * "b",
     names=("nginx:1",),
     size_bytes=7,
     keep="not pulled by Cube on this node",
 )
 NAMELESS = ImageVerdict(id="sha256:" + 64 * "c", names=(), size_bytes=7, keep="Cube did not …")
-LEFT = OutputVerdict(driver="process", task_id=TaskId("gone-1"))
+ORPHANED_OUTPUT = OutputVerdict(driver="process", task_id=TaskId("gone-1"))
 KEPT = OutputVerdict(
     driver="docker", task_id=TaskId("t-2"), name="shop.web.0", ended_at_ms=1_700_000_000_000,
     keep="the cluster still keeps the task's record",
 )  # fmt: skip
-FOUND = Waste(
-    images=(OLD, THEIRS, NAMELESS),
-    outputs=(LEFT, KEPT),
+WASTE = Waste(
+    images=(OLD, FOREIGN_IMAGE, NAMELESS),
+    outputs=(ORPHANED_OUTPUT, KEPT),
     path="/var/lib/docker",
     room=DiskRoom(total_bytes=100 << 30, free_bytes=30 << 30),
     room_wanted_bytes=20 << 30,
 )
 
 
-async def test_the_plan_as_json() -> None:
+async def test_gc_plan_is_returned_as_json_without_removing_anything() -> None:
     async with served() as api:
-        api.node_gc.found = FOUND
+        api.node_gc.found = WASTE
         found: Json = await api.get("/v1/nodes/n1/gc")
         assert found["node"] == "n1"
         assert found["disk"] == {
             "path": "/var/lib/docker", "total_bytes": 100 << 30, "free_bytes": 30 << 30,
             "wanted_free_bytes": 20 << 30,
         }  # fmt: skip
-        assert [one["keep"] for one in found["images"]] == [None, THEIRS.keep, NAMELESS.keep]
+        assert [one["keep"] for one in found["images"]] == [None, FOREIGN_IMAGE.keep, NAMELESS.keep]
         assert found["images"][0]["used_at"] == "2023-11-14T22:13:20.000Z"
         assert found["images"][1]["used_at"] is None
         assert found["outputs"][0] == {
@@ -64,12 +64,12 @@ async def test_the_plan_as_json() -> None:
         assert (await api.get("/v1/nodes/n1/gc"))["disk"] is None  # type: ignore[index]
 
 
-async def test_it_is_done_for_who_asks() -> None:
+async def test_post_to_gc_route_collects_garbage_and_rejects_bad_requests() -> None:
     async with served() as api:
         api.node_gc.answers = [Cleaned(images=(OLD,), freed_bytes=9, is_more=True)]
         async with api.client.post("/v1/nodes/n1/gc") as response:
-            done: Json = await read(response)
-        assert (done["freed_bytes"], done["more"], len(done["images"])) == (9, True, 1)
+            result: Json = await read(response)
+        assert (result["freed_bytes"], result["more"], len(result["images"])) == (9, True, 1)
         assert len(api.node_gc.asked) == 1
         async with api.client.post("/v1/nodes/n1/gc", data=b'{"force": true}') as response:
             await read(response, 422)
@@ -78,7 +78,7 @@ async def test_it_is_done_for_who_asks() -> None:
         assert len(api.node_gc.asked) == 1
 
 
-async def test_a_node_that_is_down_is_not_asked() -> None:
+async def test_gc_on_a_down_node_returns_503() -> None:
     async with served() as api:
         down = api.world.state.node_names["n2"]
         api.world.do(c.SetNodeStatus(TERM, down, NodeStatus.DOWN, "gone"))
@@ -89,24 +89,24 @@ async def test_a_node_that_is_down_is_not_asked() -> None:
             await api.problem(method, "/v1/nodes/n2/gc", 503, headers=headers)
 
 
-async def test_another_node_is_asked_for_its_own() -> None:
+async def test_gc_request_for_another_node_is_forwarded_to_it() -> None:
     async with served(node="n1") as one, served(one.world, node="n2") as two:
-        two.node_gc.found = FOUND
+        two.node_gc.found = WASTE
         two.node_gc.answers = [Cleaned(images=(OLD,))]
         found: Json = await one.get("/v1/nodes/n2/gc")
         assert (found["node"], len(found["images"])) == ("n2", 3)
         async with one.client.post("/v1/nodes/n2/gc") as response:
-            done: Json = await read(response)
-        assert (done["node"], len(done["images"])) == ("n2", 1)
+            result: Json = await read(response)
+        assert (result["node"], len(result["images"])) == ("n2", 1)
         assert (one.node_gc.asked, len(two.node_gc.asked)) == ([], 1)
 
 
-async def test_the_plan_on_the_command_line() -> None:
+async def test_node_gc_plan_command_lists_removed_and_kept_items() -> None:
     async with served() as api:
         down = api.world.state.node_names["n2"]
         api.world.do(c.SetNodeStatus(TERM, down, NodeStatus.DOWN, "gone"))
-        api.node_gc.found = FOUND
-        code, out, told = await cube(api, "node", "gc", "--plan")
+        api.node_gc.found = WASTE
+        code, out, err = await cube(api, "node", "gc", "--plan")
         lines = [line.split() for line in out.splitlines()]
         assert code == 0
         assert lines[0] == ["NODE", "WHAT", "NAME", "SIZE", "LAST", "USED", "WHY"]
@@ -115,10 +115,10 @@ async def test_the_plan_on_the_command_line() -> None:
             ["n1", "remove", "output", "gone-1"],
             ["n1", "keep", "image", "nginx:1"],
         ]
-        assert "n2 is down; nothing is removed on it" in told
-        assert "30 GiB of 100 GiB free in /var/lib/docker; below 20 GiB" in told
-        assert "output of 1 finished task is kept" in told
-        assert "1 image and output of 1 old task would be removed. next: cube node gc n1" in told
+        assert "n2 is down; nothing is removed on it" in err
+        assert "30 GiB of 100 GiB free in /var/lib/docker; below 20 GiB" in err
+        assert "output of 1 finished task is kept" in err
+        assert "1 image and output of 1 old task would be removed. next: cube node gc n1" in err
         wide = await cube(api, "node", "gc", "n1", "--plan", "-o", "wide")
         assert "shop.web.0" in wide[1]
         names = await cube(api, "node", "gc", "n1", "--plan", "-o", "name")
@@ -130,13 +130,13 @@ async def test_the_plan_on_the_command_line() -> None:
         assert "nothing to remove" in (await cube(api, "node", "gc", "n1", "--plan"))[2]
 
 
-async def test_it_goes_on_until_all_is_gone_and_says_what_went() -> None:
+async def test_node_gc_command_repeats_until_done_and_lists_removed_items() -> None:
     async with served() as api:
         api.node_gc.answers = [
             Cleaned(images=(OLD,), freed_bytes=3 << 20, is_more=True),
-            Cleaned(outputs=(LEFT,), freed_bytes=1 << 20),
+            Cleaned(outputs=(ORPHANED_OUTPUT,), freed_bytes=1 << 20),
         ]
-        code, out, told = await cube(api, "node", "gc", "n1")
+        code, out, err = await cube(api, "node", "gc", "n1")
         assert (code, out.splitlines()) == (
             0,
             [
@@ -144,46 +144,46 @@ async def test_it_goes_on_until_all_is_gone_and_says_what_went() -> None:
                 "n1  removed output of gone-1  process",
             ],
         )
-        assert "n1: 1 image and output of 1 old task removed, 4 MiB freed" in told
+        assert "n1: 1 image and output of 1 old task removed, 4 MiB freed" in err
         assert "nothing was removed" in (await cube(api, "node", "gc", "n1"))[2]
 
 
-async def test_what_could_not_be_done_is_told_and_fails() -> None:
+async def test_node_gc_command_reports_problems_and_exits_with_1() -> None:
     async with served() as api:
         problem = "docker: the Docker Engine does not answer"
         api.node_gc.answers = [Cleaned(problems=(problem,))]
-        code, _, told = await cube(api, "node", "gc", "n1")
-        assert (code, problem in told, "nothing was removed" in told) == (1, True, False)
+        code, _, err = await cube(api, "node", "gc", "n1")
+        assert (code, problem in err, "nothing was removed" in err) == (1, True, False)
         api.node_gc.found = Waste(problems=(problem,))
-        code, _, told = await cube(api, "node", "gc", "--plan")  # n2 is nowhere to be reached
-        assert (code, problem in told, "n1, n2 could not check everything" in told) == (
+        code, _, err = await cube(api, "node", "gc", "--plan")  # n2 is unreachable
+        assert (code, problem in err, "n1, n2 could not check everything" in err) == (
             1, True, True
         )  # fmt: skip
 
 
-async def test_what_a_tired_person_types() -> None:
+async def test_node_gc_command_explains_mistyped_arguments() -> None:
     async with served() as api:
-        for arguments, code, words in (
+        for arguments, code, message in (
             (("nx",), 4, "there is no node nx"),
             (("n1", "n2"), 2, "unexpected argument: n2"),
             (("--plna",), 2, "Did you mean '--plan'"),
         ):
-            done = await cube(api, "node", "gc", *arguments)
-            assert (done[0], words in done[2]) == (code, True), done
+            result = await cube(api, "node", "gc", *arguments)
+            assert (result[0], message in result[2]) == (code, True), result
         assert api.node_gc.asked == []
 
 
-async def test_who_looks_at_a_node_whose_disk_is_short_is_told_what_helps() -> None:
+async def test_node_show_suggests_gc_when_disk_space_is_low() -> None:
     async with served() as api:
         assert "node gc" not in (await cube(api, "node show n1"))[2]
         known = api.world.state.nodes[api.cluster.node_id()].facts
         short = DriverInfo("docker", False, "less than 1 GiB is free", {DISK_FACT: DISK_SHORT})
         api.world.do(c.RegisterNode(msgspec.structs.replace(known, drivers={"docker": short})))
-        code, _, told = await cube(api, "node show n1")
-        assert (code, "next: cube node gc n1 --plan" in told) == (0, True)
+        code, _, err = await cube(api, "node show n1")
+        assert (code, "next: cube node gc n1 --plan" in err) == (0, True)
 
 
-async def test_a_malformed_key_is_refused_also_where_it_makes_no_difference() -> None:
+async def test_malformed_idempotency_key_is_rejected_even_where_it_is_unused() -> None:
     async with served() as api:
         for path in ("/v1/nodes/n1/gc", "/v1/jobs/shop/stop"):
             headers = {"Idempotency-Key": "two words"}

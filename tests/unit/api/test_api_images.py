@@ -1,4 +1,4 @@
-"""Images that the cluster has itself, over HTTP."""
+"""Tests for the API routes for images stored in the cluster's own registry."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def push(world: Machine, digest: str, tag: str = "1", name: str = "shop/web", *p
 
 
 def with_shop(*, running: bool = True) -> World:
-    """Pushed twice since: the job runs the first."""
+    """Return a cluster in which tag shop/web:1 was pushed twice and the job runs the first image."""
     world = World()
     push(world, ONE)
     spec = job_spec("shop", web=WEB)
@@ -44,12 +44,12 @@ async def remove(api: Served, name: str, status: int) -> Json:
         return await read(response, status)
 
 
-async def test_images_are_listed_by_repository_with_their_users_the_newest_first() -> None:
+async def test_images_are_listed_by_repository_newest_first_with_the_jobs_using_them() -> None:
     world = with_shop()
     push(world, THREE, "a", "api")
     async with served(world) as api:
         page: Json = await api.get("/v1/images")
-        assert [(one["repository"], one["tags"], one["digest"]) for one in page["items"]] == [
+        assert [(item["repository"], item["tags"], item["digest"]) for item in page["items"]] == [
             ("api", ["a"], THREE), ("shop/web", ["1"], TWO), ("shop/web", [], ONE),
         ]  # fmt: skip
         last = dict(page["items"][-1])
@@ -64,27 +64,27 @@ async def test_images_are_listed_by_repository_with_their_users_the_newest_first
         assert first["items"] + rest["items"] == page["items"]
 
 
-async def test_what_belongs_to_an_image_for_several_platforms_is_no_row_of_its_own() -> None:
+async def test_parts_of_a_multi_platform_image_are_not_listed_separately() -> None:
     world = World()
     push(world, ONE, "")
     push(world, TWO, "1", "shop/web", ONE)
     async with served(world) as api:
         page: Json = await api.get("/v1/images")
-        assert [one["digest"] for one in page["items"]] == [TWO]
+        assert [item["digest"] for item in page["items"]] == [TWO]
         whole: Json = await api.get("/v1/images/shop/web")
-        assert [one["digest"] for one in whole["images"]] == [TWO]
+        assert [item["digest"] for item in whole["images"]] == [TWO]
         part: Json = await api.get(f"/v1/images/shop/web@{ONE}")
-        assert [one["digest"] for one in part["images"]] == [ONE]
+        assert [item["digest"] for item in part["images"]] == [ONE]
 
 
-async def test_a_signature_is_no_row_of_its_own() -> None:
+async def test_image_signature_is_not_listed_as_an_image() -> None:
     world = World()
     push(world, ONE)
     signature = PushedImage(digest=TWO, media_type="m", blobs=(Blob(TWO, 1),), subject=ONE)
     world.do(c.PushImage("shop/web", "", signature, 10))
     async with served(world) as api:
         page: Json = await api.get("/v1/images")
-        assert [one["digest"] for one in page["items"]] == [ONE]
+        assert [item["digest"] for item in page["items"]] == [ONE]
 
 
 @pytest.mark.parametrize(
@@ -102,13 +102,13 @@ async def test_a_signature_is_no_row_of_its_own() -> None:
 )
 async def test_an_image_is_found_by_name_tag_or_digest(name: str, digests: object) -> None:
     async with served(with_shop(running=False)) as api:
-        is_there = isinstance(digests, list)
+        exists = isinstance(digests, list)
         if isinstance(digests, list) and ONE in digests:
             push(api.world, ONE, "old")
             push(api.world, TWO)
-        found: Json = await api.get(f"/v1/images/{name}", 200 if is_there else 404)
-        if is_there:
-            assert [one["digest"] for one in found["images"]] == digests
+        found: Json = await api.get(f"/v1/images/{name}", 200 if exists else 404)
+        if exists:
+            assert [item["digest"] for item in found["images"]] == digests
             assert found["size_bytes"] == len(digests) << 20
         else:
             assert found["hint"] == digests
@@ -118,16 +118,17 @@ async def test_an_image_is_removed_unless_a_job_needs_it() -> None:
     async with served(with_shop()) as api:
         assert (await remove(api, "shop/web", 422))["hint"] == "DELETE /v1/images/shop/web:TAG"
         await remove(api, "shop/web:2", 404)
-        await remove(api, "shop/web:2222", 404)  # the tag of a commit, which is no digest
+        # a hexadecimal tag must not be mistaken for a digest prefix
+        await remove(api, "shop/web:2222", 404)
         used = await remove(api, f"shop/web@{ONE}", 409)
         assert used["detail"].startswith("shop/web@111111111111 is used by shop (v1)")
         gone = await remove(api, "shop/web:1", 200)
         assert (gone["name"], gone["changed"]) == ("shop/web:1", True)
         page: Json = await api.get("/v1/images")
-        assert [one["digest"] for one in page["items"]] == [ONE]
+        assert [item["digest"] for item in page["items"]] == [ONE]
 
 
-async def test_an_image_pushed_anew_is_a_change_of_the_group_that_has_it() -> None:
+async def test_plan_replaces_only_the_group_whose_image_was_pushed_again() -> None:
     spec = render(job_spec("shop", web=WEB, db={}))
     world = World()
     push(world, ONE)
@@ -150,7 +151,7 @@ async def test_an_image_pushed_anew_is_a_change_of_the_group_that_has_it() -> No
         assert (await plan("?edit=1&image=shop/web:1"))["changes"] == found["changes"]
 
 
-async def test_a_command_that_changes_a_job_keeps_its_image_unless_it_names_it() -> None:
+async def test_editing_a_job_keeps_its_image_digest_unless_the_image_is_named() -> None:
     async with served(with_shop()) as api:
         tree: Json = render(job_spec("shop", web={**WEB, "count": 3}))
 
@@ -176,7 +177,9 @@ async def test_a_command_that_changes_a_job_keeps_its_image_unless_it_names_it()
         (f"shop/web@{THREE}", ""),
     ],
 )
-async def test_a_tag_that_the_cluster_lacks_is_told(image: str, warned: str) -> None:
+async def test_plan_warns_when_the_clusters_repository_lacks_the_tag(
+    image: str, warned: str
+) -> None:
     spec = render(job_spec("shop", web={**WEB, "image": image}))
     async with (
         served(with_shop(running=False)) as api,
@@ -186,7 +189,7 @@ async def test_a_tag_that_the_cluster_lacks_is_told(image: str, warned: str) -> 
     assert found["warnings"] == ([f"groups.web.image: {warned}"] if warned else [])
 
 
-async def test_an_image_that_a_job_keeps_without_its_tag_is_no_surprise() -> None:
+async def test_plan_does_not_warn_about_a_removed_tag_that_the_job_has_pinned() -> None:
     async with served(with_shop()) as api:
         await remove(api, "shop/web:1", 200)
         push(api.world, TWO, "2")
@@ -196,7 +199,7 @@ async def test_an_image_that_a_job_keeps_without_its_tag_is_no_surprise() -> Non
         assert found["warnings"] == []
 
 
-async def test_tasks_of_runs_count_for_their_cron_job() -> None:
+async def test_image_of_a_cron_run_is_listed_as_used_by_the_cron_job() -> None:
     world = World()
     push(world, ONE)
     web = {**WEB, "count": 1}
@@ -220,7 +223,7 @@ async def submit(api: Served, spec: Any, path: str = "/v1/jobs") -> Json:
         return await read(response)
 
 
-async def test_an_unchanged_file_is_rolled_out_when_its_registry_has_another_image() -> None:
+async def test_unchanged_job_is_redeployed_when_its_tag_points_to_a_new_image() -> None:
     world = World()
     secret = c.StoreVersion(StoredKind.SECRET, "login", b"sealed", 1, 32 * b".")
     assert isinstance(world.do(secret), StoredAccepted)

@@ -1,4 +1,4 @@
-"""A page goes on with another node when its own has gone, and nobody else's page may do as much."""
+"""Tests for cross-origin rules: a dashboard may fail over to other nodes; foreign pages may not."""
 
 from __future__ import annotations
 
@@ -9,7 +9,12 @@ from hypothesis import strategies as st
 
 from cube.api.lookup import NodesAt
 from cube.api.security.auth import FORWARDED, Access
-from cube.api.security.browsers import HEIR_MS, PAGE_NODES_MAX, NodePages, connect_sources
+from cube.api.security.browsers import (
+    DEAD_NODE_ORIGIN_GRACE_MS,
+    PAGE_NODES_MAX,
+    NodePages,
+    connect_sources,
+)
 from cube.model import commands as c
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
@@ -33,21 +38,22 @@ def pages(
     )  # fmt: skip
 
 
-async def answer(
+async def request_from(
     api: Served, origin: str, method: str = "GET", **more: str
 ) -> tuple[int, str | None]:
-    """Its status, and the page that a browser gives it to."""
+    """Send a request from `origin` and return the status and Access-Control-Allow-Origin header."""
     headers = {"Origin": origin, "Sec-Fetch-Site": "same-site", **more}
     async with api.client.request(method, "/v1/nodes", headers=headers) as response:
         assert "Access-Control-Allow-Credentials" not in response.headers
         return response.status, response.headers.get("Access-Control-Allow-Origin")
 
 
-async def test_a_page_of_another_node_is_answered_as_one_of_ours() -> None:
+async def test_dashboard_of_another_node_may_make_cross_origin_requests() -> None:
     async with served() as api:
         other = "http://127.0.0.1:7702"
-        assert await answer(api, other) == (200, other)
-        assert await answer(api, f"http://{api.address}") == (200, None)  # needs no leave
+        assert await request_from(api, other) == (200, other)
+        # a same-origin request needs no CORS header
+        assert await request_from(api, f"http://{api.address}") == (200, None)
         headers = {"Origin": other, **PREFLIGHT}
         async with api.client.options("/v1/jobs/shop/scale", headers=headers) as response:
             assert response.status == 204
@@ -60,11 +66,11 @@ async def test_a_page_of_another_node_is_answered_as_one_of_ours() -> None:
             assert {one for one in response.headers if one.startswith("X-Cube-")} <= set(exposed)
 
 
-async def test_such_a_page_needs_a_token_like_everybody_and_learns_so() -> None:
+async def test_cross_origin_dashboard_needs_a_token_and_can_read_the_401() -> None:
     async with served(access=GUARDED) as api:
         other = "http://127.0.0.1:7702"
-        assert await answer(api, other) == (401, other)
-        assert await answer(api, other, "OPTIONS", **PREFLIGHT) == (204, other)
+        assert await request_from(api, other) == (401, other)
+        assert await request_from(api, other, "OPTIONS", **PREFLIGHT) == (204, other)
 
 
 @pytest.mark.parametrize(
@@ -76,22 +82,22 @@ async def test_such_a_page_needs_a_token_like_everybody_and_learns_so() -> None:
         "http://127.0.0.1:7702/", "http://127.0.0.1:77020", f"http://127.0.0.1:{'7' * 5000}", "http://[::ffff:127.0.0.1]:7702",
     ],
 )  # fmt: skip
-async def test_other_pages_are_refused_and_told_nothing(origin: str) -> None:
+async def test_foreign_origins_are_rejected_without_cors_headers(origin: str) -> None:
     for access in (GUARDED, None):
         async with served(access=access) as api:
-            assert await answer(api, origin) == (403, None)
-            assert await answer(api, origin, "OPTIONS", **PREFLIGHT) == (403, None)
+            assert await request_from(api, origin) == (403, None)
+            assert await request_from(api, origin, "OPTIONS", **PREFLIGHT) == (403, None)
 
 
-def test_an_address_is_a_nodes_for_as_long_as_it_is_one() -> None:
+def test_origin_is_trusted_only_while_a_node_has_that_address() -> None:
     world = World()
     origin, other = "http://127.0.0.1:7702", world.state.node_names["n2"]
-    guarded = pages(world, later_ms=HEIR_MS)
+    guarded = pages(world, later_ms=DEAD_NODE_ORIGIN_GRACE_MS)
     world.do(c.SetNodeStatus(TERM, other, NodeStatus.DOWN))
-    # The page that is to go on is that of a dead node. Later, who listens there may be anybody: where a
-    # token is needed, they have none.
+    # Failover means trusting a dead node's origin. Another program may later listen there, so
+    # without tokens that trust must expire.
     assert guarded.has(origin) and pages(world, tokens=False).has(origin)
-    assert not pages(world, tokens=False, later_ms=HEIR_MS).has(origin)
+    assert not pages(world, tokens=False, later_ms=DEAD_NODE_ORIGIN_GRACE_MS).has(origin)
     world.do(c.RemoveNode(other))
     assert not guarded.has(origin)
     first = world.state.nodes[world.state.node_names["n1"]].facts
@@ -99,7 +105,7 @@ def test_an_address_is_a_nodes_for_as_long_as_it_is_one() -> None:
     assert not guarded.has("http://127.0.0.1:7701") and guarded.has("http://127.0.0.1:9000")
 
 
-def test_ports_that_browsers_leave_out() -> None:
+def test_origin_without_a_port_matches_the_default_port() -> None:
     world = World(
         node_facts("a", 1, http_address="n1.example:443"),
         node_facts("b", 2, http_address="[::1]:7700"),
@@ -107,11 +113,11 @@ def test_ports_that_browsers_leave_out() -> None:
     tls = pages(world, scheme="https")
     assert tls.has("https://n1.example") and tls.has("https://[::1]:7700")
     assert not tls.has("http://n1.example") and not tls.has("https://n1.example:7700")
-    # Browsers ignore addresses of IPv6 in a policy, and complain.
+    # Browsers ignore IPv6 addresses in a content security policy and log a warning.
     assert tls.others(NodeId("")) == ("https://n1.example:443",)
 
 
-async def test_the_page_may_ask_the_nodes_that_there_are() -> None:
+async def test_content_security_policy_allows_connections_to_other_nodes() -> None:
     async with served() as api, api.client.get("/ui/") as response:
         policy = dict(
             part.strip().split(" ", 1)
@@ -122,7 +128,7 @@ async def test_the_page_may_ask_the_nodes_that_there_are() -> None:
         assert "Access-Control-Allow-Origin" not in response.headers
 
 
-def test_a_large_cluster_lends_a_few_nodes_from_all_over() -> None:
+def test_security_policy_of_a_large_cluster_lists_an_even_sample_of_nodes() -> None:
     world = World(*(node_facts(f"n{number:03}", number) for number in range(1, 201)))
     found = pages(world).others(world.state.node_names["n001"])
     assert 8 <= len(found) <= PAGE_NODES_MAX
@@ -130,14 +136,14 @@ def test_a_large_cluster_lends_a_few_nodes_from_all_over() -> None:
 
 
 @given(st.text(max_size=40))
-def test_what_a_node_calls_itself_says_nothing_else_in_the_policy(address: str) -> None:
+def test_node_address_cannot_inject_content_security_policy_directives(address: str) -> None:
     world = World(node_facts("n1", 1), node_facts("n2", 2, http_address=address))
     others = pages(world).others(world.state.node_names["n1"])
     text = connect_sources(others)
     assert not set(text) & set(";,\r\n*") and len(text.split()) == 1 + 2 * len(others)
 
 
-async def test_long_answers_are_compressed_for_a_browser_and_not_for_nodes() -> None:
+async def test_long_responses_are_compressed_for_browsers_but_not_for_nodes() -> None:
     async with served(World(*(node_facts(f"n{number}", number) for number in range(1, 60)))) as api:
         identity = {"Accept-Encoding": "identity"}
         async with api.client.get("/v1/nodes", headers=identity) as response:

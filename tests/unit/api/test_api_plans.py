@@ -1,4 +1,4 @@
-"""Dry runs over HTTP: the real scheduler on a fork of the state, which stays as it is."""
+"""Tests for dry runs over HTTP, which run the real scheduler on a copy of the state."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ async def planned(
     return found
 
 
-async def test_a_new_job_and_what_a_run_of_it_would_be_checked_against() -> None:
+async def test_plan_for_a_new_job_lists_its_changes_and_placements() -> None:
     async with served() as api:
         found = await planned(api, render(job_spec("shop", web={"count": 3})))
         assert (found["name"], found["version"], found["changed"]) == ("shop", 0, True)
@@ -37,24 +37,24 @@ async def test_a_new_job_and_what_a_run_of_it_would_be_checked_against() -> None
         assert found["groups"] == {
             "web": {"create": 3, "stop": 0, "update_in_place": 0, "replace": 0, "unplaced": 0}
         }
-        assert [(one["group"], one["slot"]) for one in found["placements"]] == [
+        assert [(item["group"], item["slot"]) for item in found["placements"]] == [
             ("web", 0), ("web", 1), ("web", 2)
         ]  # fmt: skip
-        assert {one["node"] for one in found["placements"]} == {"n1", "n2"}
+        assert {item["node"] for item in found["placements"]} == {"n1", "n2"}
         assert (found["explanations"], found["others"], found["cut"]) == ([], [], "")
         assert found["index"] == api.world.state.index
 
 
-async def test_a_group_that_is_removed_is_stopped_in_the_end() -> None:
+async def test_plan_stops_the_tasks_of_removed_groups() -> None:
     world = World()
     world.running(job_spec("shop", "service", web={"count": 2}, old={"count": 3}))
     async with served(world) as api:
         found = await planned(api, render(job_spec("shop", "service", front={"count": 2})))
-        counted = {name: (one["create"], one["stop"]) for name, one in found["groups"].items()}
+        counted = {name: (item["create"], item["stop"]) for name, item in found["groups"].items()}
         assert counted == {"front": (2, 0), "old": (0, 3), "web": (0, 2)}
 
 
-async def test_each_kind_of_change_is_counted_apart() -> None:
+async def test_plan_counts_each_kind_of_change_separately() -> None:
     world = World()
     before: Json = {"web": {"count": 2}, "db": {"count": 2}, "old": {}, "same": {}}
     world.running(job_spec("shop", "service", **before))
@@ -67,28 +67,29 @@ async def test_each_kind_of_change_is_counted_apart() -> None:
     async with served(world) as api:
         found = await planned(api, render(job_spec("shop", "service", **after)))
         zero = {"create": 0, "stop": 0, "update_in_place": 0, "replace": 0, "unplaced": 0}
-        assert found["groups"] == {  # `old` stays: the version never becomes healthy without `new`
+        # `old` keeps running, because the version cannot become healthy without `new`
+        assert found["groups"] == {
             "web": zero | {"create": 1, "replace": 2},
             "db": zero | {"stop": 1, "update_in_place": 1},
             "same": zero | {"update_in_place": 1},
             "new": zero | {"unplaced": 1},
         }
         assert found["version"] == 1
-        changes = {one["path"]: (one["old"], one["new"]) for one in found["changes"]}
+        changes = {item["path"]: (item["old"], item["new"]) for item in found["changes"]}
         assert changes["groups.web.env.A"] == (None, "1")
         assert changes["groups.db.count"] == (2, 1)
         assert changes["groups.old.command"] == (["true"], None)
         assert changes["groups.same.restart.delay"] == (1.0, 2.0)
         [explained] = found["explanations"]
         assert (explained["group"], explained["kind"]) == ("new", "unplaced")
-        assert [one["reasons"][0]["code"] for one in explained["nodes"]] == ["memory", "memory"]
-        lost = [one for one in found["moves"] if one["node"] is None]
-        assert [(one["group"], one["came_from"]) for one in lost] == [
+        assert [item["reasons"][0]["code"] for item in explained["nodes"]] == ["memory", "memory"]
+        lost = [item for item in found["moves"] if item["node"] is None]
+        assert [(item["group"], item["came_from"]) for item in lost] == [
             ("db", "n1"), ("new", None)
         ]  # fmt: skip
 
 
-async def test_the_same_job_again_changes_nothing_and_a_stopped_one_starts() -> None:
+async def test_plan_for_an_identical_job_changes_nothing_unless_the_job_is_stopped() -> None:
     world = World()
     spec = job_spec("shop")
     world.running(spec)
@@ -101,7 +102,7 @@ async def test_the_same_job_again_changes_nothing_and_a_stopped_one_starts() -> 
         assert found["groups"]["web"]["create"] == 1
 
 
-async def test_what_would_have_another_value_by_then() -> None:
+async def test_plan_accepts_a_missing_config_that_the_client_is_about_to_store() -> None:
     tree: Json = render(job_spec("shop"))
     tree["groups"]["web"]["mounts"] = [{"type": "config", "source": "c", "target": "c"}]
     async with served() as api:
@@ -114,7 +115,7 @@ async def test_what_would_have_another_value_by_then() -> None:
         )
 
 
-async def test_bad_jobs_and_refused_ones() -> None:
+async def test_plan_rejects_invalid_jobs_and_changes_of_job_type() -> None:
     world = World()
     world.running(job_spec("shop"))
     async with served(world) as api:
@@ -125,7 +126,7 @@ async def test_bad_jobs_and_refused_ones() -> None:
         assert problem["code"] == "refused"
 
 
-async def test_reads_wait_for_what_the_client_has_seen() -> None:
+async def test_plan_returns_503_when_the_node_is_behind_min_index() -> None:
     async with served() as api:
         ahead = f"/v1/jobs/plan?min_index={api.world.state.index + 1}"
         problem = await api.problem("POST", ahead, 503, json=render(job_spec("shop")))
@@ -133,7 +134,9 @@ async def test_reads_wait_for_what_the_client_has_seen() -> None:
 
 
 @pytest.mark.parametrize("action", ["drain", "lose"])
-async def test_a_node_that_is_to_go(action: str) -> None:
+async def test_node_plan_shows_whether_tasks_fit_elsewhere_after_a_drain_or_loss(
+    action: str,
+) -> None:
     world = World()
     world.running(job_spec("shop", web={"count": 2}), "n1")
     world.running(job_spec("other"), "n2")
@@ -142,9 +145,9 @@ async def test_a_node_that_is_to_go(action: str) -> None:
     async with served(world) as api:
         found = await planned(api, {"action": action}, path="/v1/nodes/n1/plan")
         assert (found["node"], found["action"], found["fits"]) == ("n1", action, False)
-        jobs = {one["job"]: one for one in found["jobs"]}
+        jobs = {item["job"]: item for item in found["jobs"]}
         assert set(jobs) == {"shop", "big"}
-        assert [(one["came_from"], one["node"]) for one in jobs["shop"]["moves"]] == [
+        assert [(item["came_from"], item["node"]) for item in jobs["shop"]["moves"]] == [
             ("n1", "n2"), ("n1", "n2")
         ]  # fmt: skip
         assert (jobs["shop"]["displaced"], jobs["big"]["displaced"]) == (0, 1)
@@ -155,7 +158,7 @@ async def test_a_node_that_is_to_go(action: str) -> None:
         assert found["fits"] is True
 
 
-async def test_bad_questions_about_nodes() -> None:
+async def test_node_plan_rejects_invalid_requests_and_unknown_nodes() -> None:
     async with served() as api:
         for body, path in (
             ({"action": "burn"}, "action"),

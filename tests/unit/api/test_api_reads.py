@@ -1,4 +1,4 @@
-"""What users read: the shape of each answer, lists and pages, consistency parameters."""
+"""Tests for the API's read routes: response shapes, filters, pagination and consistency."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.builders import TERM, World, job_spec, node_facts
 Json = Any
 
 
-async def test_status_has_the_shape_of_the_contract() -> None:
+async def test_status_response_has_the_documented_fields() -> None:
     async with served() as api:
         found: Json = await api.get("/v1/status")
         assert set(found) == {
@@ -39,7 +39,7 @@ async def test_status_has_the_shape_of_the_contract() -> None:
         assert found["leader"] is None and found["quorum"] is False
 
 
-async def test_task_node_and_job_have_the_shapes_of_the_contract() -> None:
+async def test_task_node_and_job_responses_have_the_documented_fields() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec())
         found: Json = await api.get(f"/v1/tasks/{task.id}")
@@ -78,7 +78,7 @@ async def test_task_node_and_job_have_the_shapes_of_the_contract() -> None:
         }  # fmt: skip
 
 
-async def test_the_index_of_an_answer_is_that_of_the_state_it_was_read_at() -> None:
+async def test_response_reports_the_index_of_the_state_it_was_read_from() -> None:
     async with served() as api:
         async with api.client.get("/v1/nodes") as response:
             body = await response.json()
@@ -88,15 +88,15 @@ async def test_the_index_of_an_answer_is_that_of_the_state_it_was_read_at() -> N
             assert int(response.headers["X-Cube-Index"]) == api.world.state.index
 
 
-async def test_pages_are_complete_and_in_one_order() -> None:
+async def test_pagination_returns_every_item_once_in_a_stable_order() -> None:
     async with served() as api:
         for name in ("b", "a", "c"):
             api.world.submit(job_spec(name, web={"count": 4}, api={"count": 2}))
         api.world.assign("a", "web", [0, 2])
         api.world.assign("b", "api", [1])
-        whole: Json = await api.get("/v1/tasks?limit=1000")
-        names = [item["name"] for item in whole["items"]]
-        assert whole["next"] is None and len(names) == len(set(names)) == 18
+        unpaged: Json = await api.get("/v1/tasks?limit=1000")
+        names = [item["name"] for item in unpaged["items"]]
+        assert unpaged["next"] is None and len(names) == len(set(names)) == 18
         assert names == sorted(names)
         for limit in (1, 4, 5, 17, 18):
             found: list[str] = []
@@ -131,7 +131,9 @@ async def test_pages_are_complete_and_in_one_order() -> None:
         ("job=none", []),
     ],
 )
-async def test_task_filters(query: str, names: list[str]) -> None:
+async def test_task_list_can_be_filtered_by_job_group_node_and_state(
+    query: str, names: list[str]
+) -> None:
     async with served() as api:
         for name in ("a", "b"):
             api.world.submit(job_spec(name, web={"count": 2}, api={"count": 2}))
@@ -140,18 +142,18 @@ async def test_task_filters(query: str, names: list[str]) -> None:
         api.world.assign("b", "web", [0], "n2")
         found: Json = await api.get(f"/v1/tasks?{query}")
         assert [item["name"] for item in found["items"]] == names
-        halves: list[str] = []
+        paged_names: list[str] = []
         cursor = ""
         while names:
             page: Json = await api.get(f"/v1/tasks?{query}&limit=1{cursor}")
-            halves += [item["name"] for item in page["items"]]
+            paged_names += [item["name"] for item in page["items"]]
             if page["next"] is None:
                 break
             cursor = f"&cursor={page['next']}"
-        assert halves == names
+        assert paged_names == names
 
 
-async def test_unplaced_slots_are_rows_with_a_reason() -> None:
+async def test_unplaced_slots_are_listed_as_pending_tasks_with_a_reason() -> None:
     async with served() as api:
         api.world.submit(job_spec(web={"count": 2}))
         api.world.assign("shop", "web", [1])
@@ -178,28 +180,30 @@ async def test_unplaced_slots_are_rows_with_a_reason() -> None:
         assert job["groups"]["web"]["pending"] == 2 and job["status"] == "pending"
 
 
-async def test_a_name_means_the_newest_task_that_has_not_ended() -> None:
+async def test_task_name_resolves_to_the_newest_active_task_in_its_slot() -> None:
     async with served() as api:
         [first] = api.world.running(job_spec())
         assert (await _id(api, "shop.web.0")) == first.id
         api.world.report(first, TaskState.FAILED, exit_code=1, released=True)
-        assert (await _id(api, "shop.web.0")) == first.id  # nothing has taken its place yet
+        # the failed task has not been replaced yet
+        assert (await _id(api, "shop.web.0")) == first.id
         [second] = api.world.assign("shop", "web", [0])
         assert (await _id(api, "shop.web.0")) == second.id
         assert (await _id(api, first.id)) == first.id
         assert (await _id(api, second.id[:12])) == second.id
         api.world.do(c.StopTask(second.id))
-        assert (await _id(api, "shop.web.0")) == second.id  # it is still there
+        # the task is stopping, but has not exited yet
+        assert (await _id(api, "shop.web.0")) == second.id
         [third] = api.world.assign("shop", "web", [0])
         assert (await _id(api, "shop.web.0")) == third.id
 
 
-async def _id(api: Served, word: str) -> str:
-    found: Json = await api.get(f"/v1/tasks/{word}")
+async def _id(api: Served, name_or_id: str) -> str:
+    found: Json = await api.get(f"/v1/tasks/{name_or_id}")
     return str(found["id"])
 
 
-async def test_an_ambiguous_prefix_is_refused_with_its_candidates() -> None:
+async def test_ambiguous_id_prefix_is_rejected_with_a_list_of_candidates() -> None:
     world = World(*(node_facts(f"n{number}", number) for number in (1, 2)))
     async with served(world) as api:
         problem = await api.problem("GET", "/v1/nodes/0000000", 409)
@@ -209,7 +213,7 @@ async def test_an_ambiguous_prefix_is_refused_with_its_candidates() -> None:
         assert node["name"] == "n2"
 
 
-async def test_a_deleted_job_leaves_the_lists_at_once_and_its_tasks_when_they_are_gone() -> None:
+async def test_deleted_job_is_unlisted_at_once_but_its_tasks_stay_until_removed() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec())
         async with api.client.delete("/v1/jobs/shop") as response:
@@ -224,7 +228,7 @@ async def test_a_deleted_job_leaves_the_lists_at_once_and_its_tasks_when_they_ar
         assert len(both["items"]) == 3
 
 
-async def test_job_filters() -> None:
+async def test_job_list_can_be_filtered_by_type_status_and_prefix() -> None:
     async with served() as api:
         api.world.running(job_spec("web-a"))
         api.world.submit(job_spec("web-b"))
@@ -240,7 +244,7 @@ async def _names(api: Served, query: str) -> list[str]:
     return [item["name"] for item in found["items"]]
 
 
-async def test_a_rendered_task_is_not_shown_after_it_or_its_node_changed() -> None:
+async def test_cached_task_view_is_refreshed_when_the_task_or_its_node_changes() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec())
         await api.get("/v1/tasks")
@@ -252,7 +256,7 @@ async def test_a_rendered_task_is_not_shown_after_it_or_its_node_changed() -> No
         assert found["items"][0]["node_name"] == "renamed"
 
 
-async def test_services_are_the_healthy_endpoints() -> None:
+async def test_service_lists_only_healthy_endpoints() -> None:
     async with served() as api:
         spec = job_spec(web={"count": 2, "checks": [{"type": "tcp", "port": "http"}]})
         first, _ = api.world.running(spec)
@@ -275,7 +279,7 @@ async def test_consistent_reads_go_through_a_barrier() -> None:
         assert api.cluster.barriers == 1
 
 
-async def test_min_index_waits_and_then_says_that_the_node_is_behind() -> None:
+async def test_read_with_min_index_times_out_when_the_node_is_behind() -> None:
     async with served() as api:
         now = api.world.state.index
         await api.get(f"/v1/jobs?min_index={now}")
@@ -283,18 +287,18 @@ async def test_min_index_waits_and_then_says_that_the_node_is_behind() -> None:
         assert problem["code"] == "behind"
 
 
-async def test_a_blocking_query_answers_when_the_state_has_moved() -> None:
+async def test_blocking_query_returns_when_the_state_changes() -> None:
     async with served() as api:
         now = api.world.state.index
-        asked = asyncio.create_task(api.get(f"/v1/jobs?index={now}&wait=20s"))
+        pending_query = asyncio.create_task(api.get(f"/v1/jobs?index={now}&wait=20s"))
         found: Json = await api.get(f"/v1/jobs?index={now}&wait=30ms")
-        assert found["items"] == [] and not asked.done()
+        assert found["items"] == [] and not pending_query.done()
         api.world.submit(job_spec())
-        found = await asyncio.wait_for(asked, 10)
+        found = await asyncio.wait_for(pending_query, 10)
         assert [job["name"] for job in found["items"]] == ["shop"] and found["index"] > now
 
 
-async def test_livez_and_readyz_answer_before_the_node_has_joined_and_nothing_else_does() -> None:
+async def test_readyz_explains_why_a_node_is_unready_while_livez_still_succeeds() -> None:
     async with served() as api:
         assert await api.get("/v1/readyz") == {"status": "ready"}
         api.cluster.failing = "leader loop: libblas.so: file too short"
@@ -312,7 +316,7 @@ async def test_livez_and_readyz_answer_before_the_node_has_joined_and_nothing_el
             assert problem["detail"] == "joining through 10.0.0.9:7700"
 
 
-async def test_a_down_node_is_shown_as_such() -> None:
+async def test_down_node_is_shown_with_its_reason_and_its_tasks_as_lost() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec(), "n2")
         node_id = api.world.state.node_names["n2"]
@@ -327,7 +331,7 @@ async def test_a_down_node_is_shown_as_such() -> None:
         ]
 
 
-async def test_raft_and_gossip_for_operators() -> None:
+async def test_raft_and_gossip_routes_list_the_cluster_members() -> None:
     async with served() as api:
         raft: Json = await api.get("/v1/raft")
         assert [voter["leader"] for voter in raft["voters"]] == [True, False]
@@ -336,7 +340,7 @@ async def test_raft_and_gossip_for_operators() -> None:
         assert gossip["items"][0]["stats"]["cpu_cores"] == 4
 
 
-async def test_raft_members_are_told_with_what_the_leader_knows_of_them() -> None:
+async def test_raft_route_shows_each_voters_lag_as_the_leader_sees_it() -> None:
     async with served() as api:
         api.cluster.seen = (Progress("127.0.0.1:8702", 5, 3, 1_250),)
         raft: Json = await api.get("/v1/raft")
@@ -344,20 +348,20 @@ async def test_raft_members_are_told_with_what_the_leader_knows_of_them() -> Non
         assert (first["role"], first["lag"], first["silent_s"]) == ("leader", 0, None)
         assert (second["role"], second["lag"], second["silent_s"]) == ("voter", 3, 1.25)
         assert first["caught_up"] and second["caught_up"]
-        # It has not answered this leader yet: nothing is known of its log.
+        # The voter has not replied to this leader yet, so its lag is unknown.
         api.cluster.seen = (Progress("127.0.0.1:8702", 0, 900, 10),)
         raft = await api.get("/v1/raft")
         assert raft["voters"][1]["lag"] is None and raft["voters"][1]["caught_up"] is None
         api.cluster.seen = (Progress("127.0.0.1:8702", 1, 900, 10),)
         raft = await api.get("/v1/raft")
         assert raft["voters"][1]["caught_up"] is False
-        # Without a leader there is nobody to ask: the list is of use all the same.
+        # Without a leader the lag is unknown, but the voters are still listed.
         api.cluster.leader = None
         raft = await api.get("/v1/raft")
         assert [voter["lag"] for voter in raft["voters"]] == [None, None]
 
 
-async def test_a_leader_that_votes_alone_has_all_of_its_log() -> None:
+async def test_leader_that_is_the_only_voter_is_shown_as_caught_up() -> None:
     async with served() as api:
         status = api.cluster.log_status()
         alone = msgspec.structs.replace(status, voters=status.voters[:1])
@@ -365,7 +369,7 @@ async def test_a_leader_that_votes_alone_has_all_of_its_log() -> None:
         assert voter.leader and voter.caught_up
 
 
-async def test_leadership_is_transferred_to_any_voter_or_to_the_one_that_is_named() -> None:
+async def test_leadership_can_be_transferred_to_any_voter_or_to_a_named_one() -> None:
     async with served() as api:
         n2 = api.world.state.node_names["n2"]
         async with api.client.post("/v1/raft/transfer") as response:
@@ -374,7 +378,7 @@ async def test_leadership_is_transferred_to_any_voter_or_to_the_one_that_is_name
             assert response.status == 200
             assert (await response.json())["leader"]["name"] == "n2"
         async with api.client.post("/v1/raft/transfer", json={"node": n2[:8]}) as response:
-            assert response.status == 200  # it leads already
+            assert response.status == 200  # n2 is already the leader
         assert api.cluster.transfers == [None, n2]
         await api.problem("POST", "/v1/raft/transfer", 404, json={"node": "n9"})
         await api.problem("POST", "/v1/raft/transfer", 422, json={"nod": "n1"})
@@ -384,7 +388,7 @@ async def test_leadership_is_transferred_to_any_voter_or_to_the_one_that_is_name
         assert api.cluster.transfers == [None, n2]
 
 
-async def test_leadership_goes_to_nobody_who_does_not_vote() -> None:
+async def test_leadership_transfer_to_a_non_voter_is_rejected() -> None:
     async with served() as api:
         api.cluster.voters = ("n1",)
         problem = await api.problem("POST", "/v1/raft/transfer", 409, json={"node": "n2"})

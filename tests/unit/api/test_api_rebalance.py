@@ -1,4 +1,4 @@
-"""/v1/rebalance: what would be moved, and its beginning."""
+"""Tests for previewing and starting a rebalance through /v1/rebalance and the CLI."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ async def show(api: Served) -> Any:
         return await read(response)
 
 
-async def test_the_plan_changes_nothing_and_a_start_begins_a_round() -> None:
+async def test_get_previews_a_rebalance_and_post_starts_it() -> None:
     world = World()
     world.running(job_spec("shop", "service", web={"count": 6}))
     shop = world.state.job_named("shop")
@@ -43,15 +43,15 @@ async def test_the_plan_changes_nothing_and_a_start_begins_a_round() -> None:
         assert again["changed"] is False
 
 
-async def test_nothing_to_move() -> None:
+async def test_rebalance_plan_of_an_empty_cluster_has_no_moves() -> None:
     async with served() as api:
         assert (await show(api))["moves"] == []
 
 
-async def test_on_the_command_line() -> None:
+async def test_rebalance_command_previews_with_plan_and_starts_without_it() -> None:
     async with served() as api:
         assert await cube(api, "rebalance --plan") == (0, "", "no move is worthwhile\n")
         assert api.world.state.rebalance_since_ms == 0
-        code, _, said = await cube(api, "rebalance")
-        assert (code, said.splitlines()[0]) == (0, "rebalancing")
+        code, _, err = await cube(api, "rebalance")
+        assert (code, err.splitlines()[0]) == (0, "rebalancing")
         assert api.world.state.rebalance_since_ms > 0

@@ -1,4 +1,4 @@
-"""The table of routes: what the contract names is there, with a role."""
+"""Tests that the route table has the expected routes and roles."""
 
 from __future__ import annotations
 
@@ -12,43 +12,43 @@ from tests.security.rights import RIGHTS
 from tests.support.builders import TERM, World, job_spec
 
 
-def test_every_route_is_written_down_with_its_role() -> None:
-    """A new route comes into tests/security/rights.py, by who has thought about who may use it."""
+def test_every_route_is_listed_with_its_role_in_the_rights_table() -> None:
+    """Add each new route to tests/security/rights.py after deciding which role may use it."""
     table = [f"{route.method} {route.path}" for route in ROUTES]
     assert len(table) == len(set(table))
     assert {f"{route.method} {route.path}": str(route.role) for route in ROUTES} == RIGHTS
 
 
-def test_only_health_and_the_dashboard_are_open_and_only_viewers_routes_are_reads() -> None:
-    is_open = {route.path for route in ROUTES if route.role is Role.OPEN}
-    makes_nodes = {f"/v1/internal/{verb}" for verb in ("bootstrap", "ca", "enrol")}
-    same_for_all = {"/", "/ui", "/ui/", "/ui/{path:.+}", "/v1/openapi.json"}
-    same_for_all.add("/v1/sign-in")  # whose code is a secret of its own
-    challenge = "/.well-known/acme-challenge/{token}"  # who has the token has it from the authority
-    assert is_open == {*same_for_all, challenge, "/v1/livez", "/v1/readyz"} | makes_nodes
+def test_only_expected_routes_are_open_and_viewer_routes_are_read_only() -> None:
+    open_paths = {route.path for route in ROUTES if route.role is Role.OPEN}
+    enrolment_paths = {f"/v1/internal/{verb}" for verb in ("bootstrap", "ca", "enrol")}
+    public_paths = {"/", "/ui", "/ui/", "/ui/{path:.+}", "/v1/openapi.json"}
+    public_paths.add("/v1/sign-in")  # the sign-in code is itself a secret
+    challenge = "/.well-known/acme-challenge/{token}"  # only the ACME server knows the token
+    assert open_paths == {*public_paths, challenge, "/v1/livez", "/v1/readyz"} | enrolment_paths
     for route in ROUTES:
         internal = route.path.startswith("/v1/internal/")
-        is_peers = route.role is Role.NODE or route.path in makes_nodes
+        is_peers = route.role is Role.NODE or route.path in enrolment_paths
         assert is_peers is internal is (route.kind is Kind.PEER), route.path
         if route.role is Role.VIEWER and route.method not in ("GET", "HEAD"):
             harmless = ("/v1/jobs/validate", "/v1/jobs/plan", "/v1/nodes/{node}/plan")
             assert route.path in (*harmless, "/v1/sign-in/codes")
 
 
-async def test_slots_are_remembered_while_nothing_changed_and_no_longer() -> None:
+async def test_cached_job_slots_are_recomputed_only_after_a_change() -> None:
     world, slots = World(), SlotsOfJobs()
     world.submit(job_spec("each", "system"))
     world.submit(job_spec("shop"))
 
-    def look() -> tuple[int, int]:
+    def slot_counts() -> tuple[int, int]:
         each, shop = (world.state.job_named(name) for name in ("each", "shop"))
         assert each is not None and shop is not None
         found = slots.of(world.state, each)
         assert slots.of(world.state, each) is found
         return found.groups["web"].count, slots.of(world.state, shop).groups["web"].count
 
-    assert look() == (2, 1)
+    assert slot_counts() == (2, 1)
     world.do(c.SetNodeStatus(TERM, world.state.node_names["n2"], NodeStatus.DOWN))
-    assert look() == (1, 1)
+    assert slot_counts() == (1, 1)
     world.do(c.ScaleJob("shop", {"web": 4}))
-    assert look() == (1, 4)
+    assert slot_counts() == (1, 4)

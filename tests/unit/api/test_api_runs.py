@@ -1,4 +1,4 @@
-"""Cron jobs through the API: what users see of runs, and of tasks that are a run's."""
+"""Tests for how the API shows cron jobs, their runs and the tasks of those runs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Json = Any
 
 
 def two_runs() -> Crontab:
-    """The first has failed, the second runs."""
+    """Return a cluster with a cron job whose first run has failed and whose second is running."""
     cluster = Crontab("n1", "n2")
     cluster.submit(nightly("0 * * * *", reschedule=ReschedulePolicy(attempts=1, delay_ms=100)))
     cluster.after(HOUR_MS)
@@ -30,7 +30,7 @@ def two_runs() -> Crontab:
     return cluster
 
 
-async def test_the_history_of_runs_is_newest_first() -> None:
+async def test_cron_runs_are_listed_newest_first() -> None:
     cluster = two_runs()
     async with served(cluster) as api:
         found: Json = await api.get("/v1/jobs/nightly/runs")
@@ -59,14 +59,14 @@ async def test_the_history_of_runs_is_newest_first() -> None:
         assert [len(one["runs"]) for one in jobs["items"]] == [1]
 
 
-async def test_of_a_failed_run_the_slots_have_failed() -> None:
+async def test_slots_of_a_failed_cron_run_are_counted_as_failed() -> None:
     cluster = two_runs()
     cluster.finish(2, exit_code=3)
     cluster.now_ms += 1_000
     cluster.settle()
     task = cluster.state.tasks_under(cluster.job)[-1]
     cluster.report(task.id, "failed", exit_code=3, reason="exited")
-    cluster.plan()  # before its node has said that nothing is left of it
+    cluster.plan()  # plan before the node has released the task
     cluster.report(task.id, "failed", exit_code=3, reason="exited", released=True)
     async with served(cluster) as api:
         job: Json = await api.get("/v1/jobs/nightly")
@@ -75,7 +75,7 @@ async def test_of_a_failed_run_the_slots_have_failed() -> None:
         assert job["runs"][0]["message"] == "nightly.g.0: exit code 3"
 
 
-async def test_runs_are_no_jobs_and_their_tasks_are_the_jobs() -> None:
+async def test_cron_runs_are_not_listed_as_jobs_and_their_tasks_belong_to_the_cron_job() -> None:
     cluster = two_runs()
     async with served(cluster) as api:
         jobs: Json = await api.get("/v1/jobs")
@@ -92,7 +92,7 @@ async def test_runs_are_no_jobs_and_their_tasks_are_the_jobs() -> None:
         await api.problem("GET", "/v1/jobs/nightly.000001", 404)
 
 
-async def test_a_slot_of_a_run_that_has_no_place_is_listed_and_found() -> None:
+async def test_unplaced_slot_of_a_cron_run_is_shown_as_a_pending_task() -> None:
     cluster = Crontab()
     cluster.submit(nightly(ports={"http": PortSpec(host=99)}, count=2))
     cluster.after(MINUTE_MS)
@@ -110,7 +110,7 @@ async def test_a_slot_of_a_run_that_has_no_place_is_listed_and_found() -> None:
         ]
 
 
-async def test_a_run_is_begun_by_hand_once_for_a_key_and_refused_with_a_reason() -> None:
+async def test_manual_cron_run_is_idempotent_and_conflicts_are_explained() -> None:
     cluster = Crontab("n1")
     cluster.submit(nightly("0 0 1 1 *", Overlap.FORBID))
     cluster.submit(job_spec())
@@ -118,8 +118,8 @@ async def test_a_run_is_begun_by_hand_once_for_a_key_and_refused_with_a_reason()
         for _ in range(2):
             headers = {"Idempotency-Key": "k"}
             async with api.client.post("/v1/jobs/nightly/run", headers=headers) as response:
-                begun: Json = await read(response, 201)
-            assert (begun["name"], begun["run"]) == ("nightly", 1)
+                started: Json = await read(response, 201)
+            assert (started["name"], started["run"]) == ("nightly", 1)
         problem = await api.problem("POST", "/v1/jobs/nightly/run", 409)
         assert problem["detail"] == "nightly: run 1 has not ended, and overlap is forbid"
         problem = await api.problem("POST", "/v1/jobs/shop/run", 409)
@@ -132,7 +132,7 @@ async def test_a_run_is_begun_by_hand_once_for_a_key_and_refused_with_a_reason()
         assert (shop["next_run_at"], shop["runs"]) == (None, [])
 
 
-async def test_the_status_of_a_cron_job_in_one_word() -> None:
+async def test_cron_job_status_follows_its_runs_and_stop_and_start() -> None:
     cluster = Crontab("n1")
     cluster.submit(nightly())
     async with served(cluster) as api:

@@ -1,4 +1,4 @@
-"""POST /v1/raft/snapshot."""
+"""Tests for downloading a snapshot of the state with POST /v1/raft/snapshot."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def saved(api: Served) -> tuple[SavedHeader, bytes]:
     return decode_head(data[:length]), data[length:]
 
 
-async def test_the_whole_state_comes_with_its_digest() -> None:
+async def test_snapshot_download_contains_the_full_state_and_its_digest() -> None:
     world = World()
     world.running(job_spec("shop", web={"count": 40}))
     async with served(world) as api:
@@ -41,18 +41,19 @@ async def test_the_whole_state_comes_with_its_digest() -> None:
         assert (header.cluster_id, header.index, header.term) == ("cluster-1", state.index, 1)
         assert (header.jobs, header.nodes, header.tasks) == (1, 2, 40)
         assert header.saved_at_ms >= START_MS
-        assert api.cluster.barriers == 1  # nothing that was committed before is missing
+        # the barrier ensures that all earlier commits are included
+        assert api.cluster.barriers == 1
         assert api.shared.saves == 0
 
 
-async def test_without_a_leader_nothing_is_saved() -> None:
+async def test_snapshot_download_fails_without_a_leader() -> None:
     async with served() as api:
         api.cluster.weather = Unavailable("no leader")
         await api.problem("POST", "/v1/raft/snapshot", 503)
         assert api.shared.saves == 0
 
 
-async def test_only_so_many_at_once() -> None:
+async def test_concurrent_snapshot_downloads_are_limited() -> None:
     async with served() as api:
         api.shared.saves = SAVES_MAX
         problem = await api.problem("POST", "/v1/raft/snapshot", 503)

@@ -1,4 +1,4 @@
-"""Where applications answer: what a page shows of services and their sites."""
+"""Tests for how the API shows services and their sites."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.unit.sites.test_certificate_orders import DAY, SHOP, WWW, cert, state
 Json = Any
 
 
-def test_a_site_says_until_when_its_certificate_is_valid_or_what_it_waits_for() -> None:
+def test_site_view_shows_certificate_expiry_or_the_reason_for_waiting() -> None:
     known = state(
         cert(SHOP, "valid", until_ms=NOW + DAY), cert(WWW, "waiting", message="it has no address"),
         secrets=(SHOP,),
@@ -27,7 +27,7 @@ def test_a_site_says_until_when_its_certificate_is_valid_or_what_it_waits_for() 
     )
 
 
-async def test_a_service_has_the_port_at_its_own_address() -> None:
+async def test_service_shows_its_target_and_published_ports() -> None:
     ports = {"http": {"target": 80, "publish": 8080}}
     async with served() as api:
         api.world.submit(job_spec(web={"ports": ports}))

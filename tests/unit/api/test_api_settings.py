@@ -1,4 +1,4 @@
-"""What all nodes agree on, over HTTP and on the command line."""
+"""Tests for cluster-wide settings, through the HTTP API and the command line."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def show(api: Served) -> Any:
         return await read(response)
 
 
-async def test_what_is_not_given_stays() -> None:
+async def test_settings_update_leaves_omitted_settings_unchanged() -> None:
     async with served() as api:
         assert await show(api) == DEFAULTS
         changed = await change(api, {"preemption": True})
@@ -52,18 +52,18 @@ async def test_what_is_not_given_stays() -> None:
         assert (await change(api, {}))["changed"] is False
 
 
-async def test_which_finished_tasks_are_kept() -> None:
+async def test_retention_settings_for_finished_tasks_can_be_changed() -> None:
     async with served() as api:
         wanted = {"finished_per_slot": 3, "finished_for": "1d", "finished_beyond": "1h"}
         assert (await change(api, wanted))["settings"] == DEFAULTS | wanted
-        kept = api.world.state.settings
-        assert (kept.finished_per_slot, kept.finished_for_ms, kept.finished_beyond_ms) == (
+        settings = api.world.state.settings
+        assert (settings.finished_per_slot, settings.finished_for_ms, settings.finished_beyond_ms) == (
             3, 86_400_000, 3_600_000
         )  # fmt: skip
         assert (await change(api, {"finished_for": 0}))["settings"]["finished_for"] == "0s"
 
 
-async def test_an_old_cluster_has_a_network_between_tasks_when_somebody_turns_it_on() -> None:
+async def test_enabling_the_task_network_assigns_a_range_that_cannot_change() -> None:
     async with served() as api:
         on = {"network": True, "network_range": "10.212.0.0/14"}
         assert (await change(api, {"network": True}))["settings"] == DEFAULTS | on
@@ -73,7 +73,7 @@ async def test_an_old_cluster_has_a_network_between_tasks_when_somebody_turns_it
         }
 
 
-async def test_hosts_that_trust_their_network_need_no_encryption() -> None:
+async def test_network_transport_can_switch_between_wireguard_and_plain() -> None:
     async with served() as api:
         on = DEFAULTS | {"network": True, "network_range": "10.212.0.0/14"}
         await change(api, {"network": True})
@@ -83,7 +83,7 @@ async def test_hosts_that_trust_their_network_need_no_encryption() -> None:
         assert (await change(api, {"network_transport": "wireguard"}))["settings"] == on
 
 
-async def test_who_turns_the_network_on_may_choose_its_range() -> None:
+async def test_address_range_can_be_chosen_when_enabling_the_task_network() -> None:
     async with served() as api:
         chosen = {"network": True, "network_range": "10.68.0.0/14"}
         assert (await change(api, chosen))["settings"] == DEFAULTS | chosen
@@ -115,14 +115,14 @@ async def test_who_turns_the_network_on_may_choose_its_range() -> None:
         {"level": "low"},
     ],
 )
-async def test_bad_bodies_are_refused(body: Any) -> None:
+async def test_invalid_settings_are_rejected_and_change_nothing(body: Any) -> None:
     async with served() as api:
         problem = await change(api, body, 422)
         assert problem["code"] == "invalid"
         assert await show(api) == DEFAULTS
 
 
-async def test_who_holds_the_level_can_go_back_to_an_older_version() -> None:
+async def test_feature_level_can_be_held_and_set_back_to_auto() -> None:
     async with served() as api:
         assert (await change(api, {"level": "hold"}))["settings"] == DEFAULTS | {"level": "hold"}
         assert api.world.state.settings.hold_level
@@ -132,7 +132,7 @@ async def test_who_holds_the_level_can_go_back_to_an_older_version() -> None:
 CA = "-----BEGIN CERTIFICATE-----\nMIIB\n-----END CERTIFICATE-----\n"
 
 
-async def test_who_certifies_sites() -> None:
+async def test_acme_settings_can_be_changed_disabled_and_reset() -> None:
     async with served() as api:
         private = {
             "ingress_email": "me@example.com",
@@ -146,7 +146,7 @@ async def test_who_certifies_sites() -> None:
         assert (await change(api, back))["settings"] == DEFAULTS
 
 
-async def test_the_ca_of_a_private_authority_is_read_from_a_file(tmp_path: Path) -> None:
+async def test_cli_reads_the_private_acme_ca_from_a_file(tmp_path: Path) -> None:
     file = tmp_path / "root.pem"
     file.write_text(CA)
     async with served() as api:
@@ -157,7 +157,7 @@ async def test_the_ca_of_a_private_authority_is_read_from_a_file(tmp_path: Path)
         assert (missing[0], "No such file" in missing[2]) == (2, True)
 
 
-async def test_on_the_command_line() -> None:
+async def test_cluster_settings_command_shows_changes_and_validates_settings() -> None:
     async with served() as api:
         code, out, _ = await cube(api, "cluster", "settings", "preemption=on", "policy=spread")
         assert (code, api.world.state.settings.preemption) == (0, True)
@@ -180,19 +180,19 @@ async def test_on_the_command_line() -> None:
         assert (code, out.split()[8:14]) == (
             0, ["finished_per_slot", "2", "finished_for", "0s", "finished_beyond", "1m"]
         )  # fmt: skip
-        bad_ones = (
+        invalid_arguments = (
             "preemption",
             "preemption=maybe",
             "colour=red",
             "finished_per_slot=x",
             "finished_for=1x",
         )
-        for bad in bad_ones:
+        for bad in invalid_arguments:
             assert (await cube(api, "cluster", "settings", bad))[0] == 2, bad
         assert (await cube(api, "cluster", "settings", "policy=tetris"))[0] == 2
 
 
-async def test_a_wrong_choice_is_answered_with_those_there_are() -> None:
+async def test_invalid_setting_value_is_rejected_with_the_valid_choices() -> None:
     async with served() as api:
         problem = await change(api, {"policy": "tetris"}, 422)
         assert "spread, binpack" in problem["hint"]

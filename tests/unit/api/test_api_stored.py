@@ -1,4 +1,4 @@
-"""/v1/secrets and /v1/configs: values go in; those of secrets never come out."""
+"""Tests for /v1/secrets and /v1/configs, including that secret values are never returned."""
 
 from __future__ import annotations
 
@@ -41,41 +41,46 @@ async def call(
         return response.status, await response.json(content_type=None)
 
 
-async def test_a_secret_is_set_listed_shown_and_removed(api: Served) -> None:
-    status, made = await call(api, "PUT", "/v1/secrets/db", data=b"canary")
-    assert (status, made["version"], made["changed"], made["jobs"]) == (201, 1, True, [])
-    status, made = await call(api, "PUT", "/v1/secrets/db", data=b"canary")
-    assert (status, made["version"], made["changed"]) == (200, 1, False)
+async def test_secret_can_be_set_listed_and_removed_without_exposing_its_value(api: Served) -> None:
+    status, created = await call(api, "PUT", "/v1/secrets/db", data=b"canary")
+    assert (status, created["version"], created["changed"], created["jobs"]) == (201, 1, True, [])
+    status, created = await call(api, "PUT", "/v1/secrets/db", data=b"canary")
+    assert (status, created["version"], created["changed"]) == (200, 1, False)
     _, _ = await call(api, "POST", "/v1/jobs", json=JOB)
-    status, made = await call(api, "PUT", "/v1/secrets/db", data=b"canary2")
-    assert (status, made["version"], made["jobs"], made["job_count"]) == (200, 2, ["web"], 1)
+    status, created = await call(api, "PUT", "/v1/secrets/db", data=b"canary2")
+    assert (status, created["version"], created["jobs"], created["job_count"]) == (
+        200,
+        2,
+        ["web"],
+        1,
+    )
     status, shown = await call(api, "GET", "/v1/secrets/db")
     assert (shown["name"], shown["version"], shown["size"]) == ("db", 2, 7)
     assert shown["used_by"] == ["web"]
-    assert [one["version"] for one in shown["versions"]] == [1, 2]
+    assert [item["version"] for item in shown["versions"]] == [1, 2]
     _, listed = await call(api, "GET", "/v1/secrets")
     assert listed["items"] == [shown]
     _, versions = await call(api, "GET", "/v1/jobs/web/versions")
-    assert [one["uses"] for one in versions["items"]] == [{"secret/db": 1}, {"secret/db": 2}]
+    assert [item["uses"] for item in versions["items"]] == [{"secret/db": 1}, {"secret/db": 2}]
     assert versions["items"][1]["reason"] == "secret db is at version 2"
     _, deployments = await call(api, "GET", "/v1/deployments?job=web")
     assert "secret db is at version 2" in str(deployments)
     _, _ = await call(api, "POST", "/v1/deployments/web.v2/fail")
     _, failed = await call(api, "GET", "/v1/deployments/web.v2")
     assert failed["message"] == "secret db is at version 2: failed manually"
-    status, refused = await call(api, "DELETE", "/v1/secrets/db")
-    assert (status, refused["code"]) == (409, "refused")
-    assert "used by web" in refused["detail"]
+    status, problem = await call(api, "DELETE", "/v1/secrets/db")
+    assert (status, problem["code"]) == (409, "refused")
+    assert "used by web" in problem["detail"]
     _, _ = await call(api, "DELETE", "/v1/jobs/web")
     status, removed = await call(api, "DELETE", "/v1/secrets/db")
     assert (status, removed["changed"]) == (200, True)
     status, _ = await call(api, "DELETE", "/v1/secrets/db")
     assert status == 404
-    assert "canary" not in str((shown, listed, versions, deployments, refused))
+    assert "canary" not in str((shown, listed, versions, deployments, problem))
     assert b"canary" not in repr(api.world.state).encode()
 
 
-async def test_a_plan_says_which_values_are_newer(api: Served) -> None:
+async def test_job_plan_lists_secrets_that_have_a_newer_version(api: Served) -> None:
     _ = await call(api, "PUT", "/v1/secrets/db", data=b"1")
     _ = await call(api, "POST", "/v1/jobs", json=JOB)
     _ = await call(api, "PUT", "/v1/secrets/db", data=b"2")
@@ -85,22 +90,22 @@ async def test_a_plan_says_which_values_are_newer(api: Served) -> None:
     assert plan["changes"] == [{"path": "secrets.db", "old": 1, "new": 2}]
 
 
-async def test_a_job_that_names_no_secret_that_is_there_is_refused(api: Served) -> None:
-    status, refused = await call(api, "POST", "/v1/jobs", json=JOB)
-    assert (status, refused["code"]) == (409, "refused")
-    assert "there is no secret db; `cube secret set db` makes it" in refused["detail"]
+async def test_job_that_references_a_missing_secret_is_rejected(api: Served) -> None:
+    status, problem = await call(api, "POST", "/v1/jobs", json=JOB)
+    assert (status, problem["code"]) == (409, "refused")
+    assert "there is no secret db; `cube secret set db` makes it" in problem["detail"]
 
 
-async def test_json_takes_text_or_base64(api: Served) -> None:
+async def test_secret_value_in_json_can_be_text_or_base64(api: Served) -> None:
     for name, body in (
         ("text", {"value": "päss"}),
         ("data", {"data": base64.b64encode("päss".encode()).decode()}),
     ):
         status, _ = await call(api, "POST", "/v1/secrets", json={"name": name, **body})
         assert status == 201
-        status, made = await call(api, "PUT", f"/v1/secrets/{name}", json=body)
-        assert (status, made["changed"]) == (200, False)
-    sizes = [one.newest.size_bytes for one in api.world.state.stored.values()]
+        status, created = await call(api, "PUT", f"/v1/secrets/{name}", json=body)
+        assert (status, created["changed"]) == (200, False)
+    sizes = [item.newest.size_bytes for item in api.world.state.stored.values()]
     assert sizes == [5, 5]
 
 
@@ -109,16 +114,16 @@ async def test_a_config_is_read_back_byte_for_byte(api: Served) -> None:
         _ = await call(api, "PUT", "/v1/configs/app.toml", data=value)
     assert await call(api, "GET", "/v1/configs/app.toml/value") == (200, b"\x00two")
     assert await call(api, "GET", "/v1/configs/app.toml/value?version=1") == (200, b"one\n")
-    status, refused = await call(api, "GET", "/v1/configs/app.toml/value?version=7")
+    status, problem = await call(api, "GET", "/v1/configs/app.toml/value?version=7")
     assert status == 404
-    assert "it has 1, 2" in refused["detail"]
+    assert "it has 1, 2" in problem["detail"]
     status, _ = await call(api, "PUT", "/v1/configs/empty", data=b"")
     assert status == 201
     assert (await call(api, "GET", "/v1/secrets"))[1]["items"] == []
     assert (await call(api, "GET", "/v1/secrets/app.toml"))[0] == 404
 
 
-async def test_who_names_a_version_gets_no_other(api: Served) -> None:
+async def test_secret_update_honours_if_match_and_if_none_match(api: Served) -> None:
     path = "/v1/secrets/db"
     status, _ = await call(api, "PUT", path, data=b"1", If_None_Match="*")
     assert status == 201
@@ -128,13 +133,13 @@ async def test_who_names_a_version_gets_no_other(api: Served) -> None:
     assert status == 200
 
 
-async def test_a_repeated_request_happens_once_and_leaves_no_hash_to_guess_at(api: Served) -> None:
+async def test_secret_write_is_idempotent_and_stores_no_guessable_hash(api: Served) -> None:
     path, key = "/v1/secrets/db", {"Idempotency_Key": "k"}
     first = await call(api, "PUT", path, data=b"1234", **key)
     _ = await call(api, "PUT", path, data=b"5678")
     assert await call(api, "PUT", path, data=b"1234", **key) == first
-    status, refused = await call(api, "PUT", path, data=b"9999", **key)
-    assert (status, refused["code"]) == (409, "key_reused")
+    status, problem = await call(api, "PUT", path, data=b"9999", **key)
+    assert (status, problem["code"]) == (409, "key_reused")
     digests = {kept.digest for kept in api.world.state.outcomes.values()}
     from cube.api.call import _hash
 
@@ -162,7 +167,7 @@ async def test_a_repeated_request_happens_once_and_leaves_no_hash_to_guess_at(ap
         ("DELETE", "/v1/configs/x", {}, 404, "no such config"),
     ],
 )  # fmt: skip
-async def test_a_bad_request_is_refused_without_what_was_in_it(
+async def test_invalid_secret_or_config_request_is_rejected_without_echoing_the_value(
     api: Served, method: str, path: str, sent: dict[str, Any], status: int, words: str
 ) -> None:
     found, problem = await call(api, method, path, **sent)
@@ -172,7 +177,7 @@ async def test_a_bad_request_is_refused_without_what_was_in_it(
     assert not api.world.state.stored
 
 
-def test_who_runs_jobs_sets_secrets_and_who_only_looks_does_not() -> None:
+def test_writing_secrets_and_configs_needs_deployer_and_reading_needs_viewer() -> None:
     roles = {
         (route.method, route.path): route.role for route in ROUTES
         if route.path.startswith(("/v1/secrets", "/v1/configs"))

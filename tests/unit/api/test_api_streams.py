@@ -1,4 +1,4 @@
-"""Answers that last: events with resume, output from here and through other nodes, and their ends."""
+"""Tests for streaming responses: resumable events, local and forwarded task logs, and limits."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Events:
         self.heartbeats = 0
 
     async def next(self) -> tuple[str, str, Json]:
-        """id, name, data"""
+        """Return the next event as (id, name, data)."""
         found = await self.next_or_end()
         assert found is not None, "the stream ended"
         return found
@@ -66,30 +66,30 @@ async def events(api: Served, query: str = "", last_id: str = "") -> AsyncIterat
         yield Events(response)
 
 
-async def test_events_come_with_ids_and_resume_after_any_of_them() -> None:
+async def test_event_stream_can_resume_after_any_event_id() -> None:
     async with served() as api:
         async with events(api) as stream:
             api.world.submit(job_spec(web={"count": 3}))
             api.world.assign("shop", "web", [0, 1, 2])
-            seen = [await stream.next() for _ in range(4)]
+            received = [await stream.next() for _ in range(4)]
         index = api.world.state.index
-        assert [id_ for id_, _, _ in seen] == [
+        assert [id_ for id_, _, _ in received] == [
             f"{index - 1}.0", f"{index}.0", f"{index}.1", f"{index}.2",
         ]  # fmt: skip
-        assert [name for _, name, _ in seen] == ["job", "task", "task", "task"]
-        data = seen[1][2]
+        assert [name for _, name, _ in received] == ["job", "task", "task", "task"]
+        data = received[1][2]
         assert data["index"] == index and data["at"].endswith("Z")
         assert (data["topic"], data["kind"], data["task"]) == ("task", "placed", "shop.web.0")
-        for position, (id_, _, _) in enumerate(seen[:-1]):
+        for position, (id_, _, _) in enumerate(received[:-1]):
             async with events(api, last_id=id_) as stream:
-                assert await stream.next() == seen[position + 1]
+                assert await stream.next() == received[position + 1]
         async with events(api, f"?since={index - 1}") as stream:
             assert (await stream.next())[0] == f"{index}.0"
         async with events(api, "?since=0&topic=job,task") as stream:
             assert (await stream.next())[1] == "job"
 
 
-async def test_a_resume_that_came_too_late_is_told_to_reset_and_goes_on() -> None:
+async def test_resuming_from_an_expired_event_id_sends_a_reset_and_continues() -> None:
     async with served() as api:
         api.world.submit(job_spec())
         api.cluster.forgotten_index = api.world.state.index
@@ -100,8 +100,10 @@ async def test_a_resume_that_came_too_late_is_told_to_reset_and_goes_on() -> Non
             assert (await stream.next())[2]["job"] == "later"
 
 
-async def past(api: Served, query: str = "", last_id: str = "") -> list[tuple[str, str, Any]]:
-    """All of a stream that ends by itself."""
+async def past_events(
+    api: Served, query: str = "", last_id: str = ""
+) -> list[tuple[str, str, Any]]:
+    """Return all events from a stream opened with `follow=0`."""
     found = []
     async with asyncio.timeout(10), events(api, f"?follow=0{query}", last_id) as stream:
         while (event := await stream.next_or_end()) is not None:
@@ -109,27 +111,27 @@ async def past(api: Served, query: str = "", last_id: str = "") -> list[tuple[st
     return found
 
 
-async def test_who_does_not_follow_gets_what_is_remembered_and_the_end() -> None:
+async def test_event_stream_without_follow_returns_stored_events_and_ends() -> None:
     async with served() as api:
         api.world.submit(job_spec(web={"count": 3}))
         api.world.assign("shop", "web", [0, 1, 2])
         index = api.world.state.index
-        whole = await past(api)
-        assert [name for _, name, _ in whole][-4:] == ["job", "task", "task", "task"]
-        assert whole[0][1] == "cluster", "from the first that is remembered"
-        assert await past(api, "&tail=2") == whole[-2:]
-        assert await past(api, "&tail=0") == []
-        assert await past(api, "&tail=1&topic=job") == whole[-4:-3]
-        assert await past(api, f"&since={index}.0") == whole[-2:]
-        assert await past(api, last_id=f"{index}.1") == whole[-1:]
+        all_events = await past_events(api)
+        assert [name for _, name, _ in all_events][-4:] == ["job", "task", "task", "task"]
+        assert all_events[0][1] == "cluster", "from the first that is remembered"
+        assert await past_events(api, "&tail=2") == all_events[-2:]
+        assert await past_events(api, "&tail=0") == []
+        assert await past_events(api, "&tail=1&topic=job") == all_events[-4:-3]
+        assert await past_events(api, f"&since={index}.0") == all_events[-2:]
+        assert await past_events(api, last_id=f"{index}.1") == all_events[-1:]
         api.cluster.forgotten_index = index - 1
-        assert await past(api) == whole[-3:]
-        assert [name for _, name, _ in await past(api, "&since=1")] == ["reset"]
+        assert await past_events(api) == all_events[-3:]
+        assert [name for _, name, _ in await past_events(api, "&since=1")] == ["reset"]
         for wrong in ("&tail=-1", "&tail=x", "&follow=2"):
             await api.problem("GET", f"/v1/events?follow=0{wrong}", 400)
 
 
-async def test_who_follows_may_begin_with_some_of_the_past() -> None:
+async def test_event_stream_with_tail_starts_with_recent_events() -> None:
     async with served() as api:
         api.world.submit(job_spec("old"))
         async with events(api, "?tail=1") as stream:
@@ -138,7 +140,7 @@ async def test_who_follows_may_begin_with_some_of_the_past() -> None:
             assert (await stream.next())[2]["job"] == "new"
 
 
-async def test_an_id_of_a_node_that_is_ahead_is_waited_for() -> None:
+async def test_event_stream_waits_for_an_event_id_that_the_node_has_not_reached() -> None:
     settings = msgspec.structs.replace(SETTINGS, min_index_timeout_ms=10_000)
     async with served(settings=settings) as api:
         ahead = api.world.state.index + 1
@@ -149,9 +151,9 @@ async def test_an_id_of_a_node_that_is_ahead_is_waited_for() -> None:
             assert (await stream.next())[2]["job"] == "new"
 
 
-async def test_a_quiet_event_stream_has_a_heart() -> None:
+async def test_idle_event_stream_sends_heartbeats() -> None:
     async with served() as api, events(api) as stream:
-        asked = asyncio.create_task(stream.next())
+        next_event = asyncio.create_task(stream.next())
 
         def beat() -> bool:
             api.clock.advance(60)
@@ -159,12 +161,12 @@ async def test_a_quiet_event_stream_has_a_heart() -> None:
 
         await until(beat)
         api.world.submit(job_spec())
-        assert (await asked)[1] == "job"
+        assert (await next_event)[1] == "job"
 
 
-async def test_a_big_entry_is_streamed_whole() -> None:
+async def test_all_events_of_a_large_log_entry_are_streamed() -> None:
     async with served() as api, events(api) as stream:
-        api.world.do(c.RegisterNode(node_facts("big", 3, capacity=_room())))
+        api.world.do(c.RegisterNode(node_facts("big", 3, capacity=_large_capacity())))
         await stream.next()
         api.world.submit(job_spec(web={"count": 2_000, "ports": {}}))
         await stream.next()
@@ -173,13 +175,13 @@ async def test_a_big_entry_is_streamed_whole() -> None:
         assert numbers == list(range(2_000))
 
 
-def _room() -> Any:
+def _large_capacity() -> Any:
     from cube.model.resources import Resources
 
     return Resources(1_000_000, 1 << 40, 1 << 40)
 
 
-def lines(api: Served, *texts: str) -> None:
+def set_log_output(api: Served, *texts: str) -> None:
     api.local_tasks.chunks = [
         LogChunk("stderr" if text.startswith("!") else "stdout", text.encode(), START_MS)
         for text in texts
@@ -193,10 +195,10 @@ async def output(api: Served, task: Task, query: str = "") -> str:
         return await response.text()
 
 
-async def test_output_is_plain_text_and_the_driver_is_asked_what_was_asked() -> None:
+async def test_task_logs_are_plain_text_and_query_options_reach_the_driver() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec())
-        lines(api, "one\n", "!two\n", "three")
+        set_log_output(api, "one\n", "!two\n", "three")
         assert await output(api, task) == "one\n!two\nthree"
         assert await output(api, task, "?stream=stderr&tail=5&since=10") == "!two\n"
         api.clock.wall_ms = START_MS
@@ -215,18 +217,18 @@ async def test_output_is_plain_text_and_the_driver_is_asked_what_was_asked() -> 
             await api.problem("GET", f"/v1/tasks/{task.id}/logs?{query}", 400)
 
 
-async def test_time_stamps_are_put_before_lines_and_nowhere_else() -> None:
+async def test_log_timestamps_are_added_only_at_the_start_of_each_line() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec())
         at = "2023-11-14T22:13:20.000Z "
-        lines(api, "a\nb", "c\n", "!x\n\n", "d\n")
+        set_log_output(api, "a\nb", "c\n", "!x\n\n", "d\n")
         assert await output(api, task, "?timestamps=1") == f"{at}a\n{at}bc\n{at}!x\n{at}\n{at}d\n"
 
 
-async def test_the_output_of_an_ended_task_is_found_by_its_name() -> None:
+async def test_logs_of_a_finished_task_can_be_read_by_task_name() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec())
-        lines(api, "last words\n")
+        set_log_output(api, "last words\n")
         api.world.report(task, TaskState.FAILED, released=True)
         async with api.client.get("/v1/tasks/shop.web.0/logs") as response:
             assert await response.text() == "last words\n"
@@ -236,10 +238,10 @@ async def test_the_output_of_an_ended_task_is_found_by_its_name() -> None:
         await api.problem("GET", "/v1/tasks/none.web.0/logs", 404)
 
 
-async def test_following_output_ends_with_the_task_and_with_the_client() -> None:
+async def test_following_logs_stops_when_the_task_exits_or_the_client_disconnects() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec())
-        lines(api, "first\n")
+        set_log_output(api, "first\n")
         path = f"/v1/tasks/{task.id}/logs?follow=1"
         async with api.client.get(path) as response:
             assert await response.content.readline() == b"first\n"
@@ -247,25 +249,26 @@ async def test_following_output_ends_with_the_task_and_with_the_client() -> None
             assert await response.content.readline() == b"second\n"
             api.world.report(task, TaskState.FAILED)
             api.local_tasks.say(None)
-            api.local_tasks.say(None)  # asked once more, now that nothing can follow
+            api.local_tasks.say(None)  # the handler reads once more after the task has exited
             assert await response.content.read() == b""
         async with api.client.get(path) as response:
             await response.content.readline()
             await until(lambda: api.local_tasks.followers == 1)
             response.close()
         await until(lambda: api.local_tasks.followers == 0)
-        await until(lambda: not api.shared.lasting)  # the handler ends after its reader
+        # the handler finishes shortly after its log reader
+        await until(lambda: not api.shared.lasting)
 
 
-async def test_following_goes_on_with_the_next_attempt_and_says_nothing_twice() -> None:
+async def test_following_logs_continues_into_the_next_attempt_without_duplicates() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec())
-        lines(api, "first\n")
+        set_log_output(api, "first\n")
         async with api.client.get(f"/v1/tasks/{task.id}/logs?follow=1&tail=1") as response:
             assert await response.content.readline() == b"first\n"
             api.local_tasks.chunks = [LogChunk("stdout", b"second\n", START_MS + 5_000)]
             api.world.report(task, TaskState.PENDING, attempt=2, reason="exited")
-            api.local_tasks.say(None)  # what the driver says at the end of an attempt
+            api.local_tasks.say(None)  # the driver signals the end of an attempt with None
             assert await response.content.readline() == b"second\n"
             api.world.report(task, TaskState.FAILED, attempt=2)
             api.local_tasks.chunks = []
@@ -278,7 +281,7 @@ async def test_following_goes_on_with_the_next_attempt_and_says_nothing_twice() 
         assert set(asked[2:]) <= {(task.id, both, None, START_MS + 5_001, True)}
 
 
-async def test_what_was_dropped_is_said_where_it_was() -> None:
+async def test_dropped_log_output_is_marked_at_the_point_where_it_was_lost() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec())
         lost = 12 << 20
@@ -287,14 +290,14 @@ async def test_what_was_dropped_is_said_where_it_was() -> None:
             LogChunk("stdout", b"ne\nmore\n", dropped_bytes=lost),
             LogChunk("stderr", b"", dropped_bytes=lost),
         ]
-        told = (
+        notice = (
             "-- cube: about 12 MiB of {} dropped here: it was written faster than it is read --\n"
         )
-        want = "half a li\n" + told.format("stdout") + "ne\nmore\n" + told.format("stderr")
+        want = "half a li\n" + notice.format("stdout") + "ne\nmore\n" + notice.format("stderr")
         assert await output(api, task) == want
 
 
-async def test_a_driver_that_fails_at_once_is_a_problem() -> None:
+async def test_log_request_returns_502_when_the_driver_fails_immediately() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec())
         api.local_tasks.failure = DriverFailed("engine_down", "docker hangs", transient=True)
@@ -310,10 +313,10 @@ async def two_nodes() -> AsyncIterator[tuple[Served, Served]]:
         yield first, second
 
 
-async def test_output_comes_from_any_node() -> None:
+async def test_task_logs_can_be_read_through_any_node() -> None:
     async with two_nodes() as (first, second):
         [task] = first.world.running(job_spec(), "n2")
-        lines(second, "from n2\n", "!and more\n")
+        set_log_output(second, "from n2\n", "!and more\n")
         assert await output(first, task, "?stream=stdout&tail=3") == "from n2\n"
         assert first.local_tasks.asked == []
         assert second.local_tasks.asked == [(task.id, ("stdout",), 3, 0, False)]
@@ -324,7 +327,7 @@ async def test_output_comes_from_any_node() -> None:
         assert problem["detail"] == "docker hangs"
 
 
-async def test_following_through_another_node_ends_with_the_client() -> None:
+async def test_client_disconnect_stops_following_logs_on_the_remote_node() -> None:
     async with two_nodes() as (first, second):
         [task] = first.world.running(job_spec(), "n2")
         async with first.client.get(f"/v1/tasks/{task.id}/logs?follow=1") as response:
@@ -334,15 +337,15 @@ async def test_following_through_another_node_ends_with_the_client() -> None:
         await until(lambda: second.local_tasks.followers == 0)
 
 
-async def test_a_node_that_cannot_be_reached_is_named() -> None:
+async def test_log_request_for_an_unreachable_node_names_that_node() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec(), "n2")  # nothing listens at n2's address
         problem = await api.problem("GET", f"/v1/tasks/{task.id}/logs", 503)
         assert problem["code"] == "node_unreachable" and "node n2" in str(problem["detail"])
 
 
-async def test_a_request_is_passed_on_once() -> None:
-    """n1 thinks that the task is on n2, and at n2's address n1 itself answers."""
+async def test_request_is_forwarded_at_most_once() -> None:
+    """The task is on n2, but n2's address points back to n1, which could cause a forwarding loop."""
     async with served() as api:
         [task] = api.world.running(job_spec(), "n2")
         facts = api.world.state.nodes[task.node_id].facts
@@ -352,7 +355,7 @@ async def test_a_request_is_passed_on_once() -> None:
         assert "not here" in str(problem["detail"])
 
 
-async def test_a_node_that_goes_away_breaks_the_stream_rather_than_ending_it() -> None:
+async def test_forwarded_log_stream_aborts_with_an_error_when_the_node_goes_down() -> None:
     async with two_nodes() as (first, second):
         [task] = first.world.running(job_spec(), "n2")
         async with first.client.get(f"/v1/tasks/{task.id}/logs?follow=1") as response:
@@ -365,8 +368,8 @@ async def test_a_node_that_goes_away_breaks_the_stream_rather_than_ending_it() -
                     await response.content.read()
 
 
-async def test_a_node_that_falls_silent_does_not_hold_this_one_up() -> None:
-    """Its socket's timeout is a TimeoutError that comes back at once whenever it is read again."""
+async def test_socket_timeout_on_a_forwarded_stream_does_not_cause_a_busy_loop() -> None:
+    """After a socket timeout, every further read raises TimeoutError immediately."""
 
     class Silent:
         is_read = False
@@ -384,7 +387,7 @@ async def test_a_node_that_falls_silent_does_not_hold_this_one_up() -> None:
             await anext(aiter(read_remote(call, node, upstream)))
 
 
-async def test_a_client_that_reads_nothing_is_dropped() -> None:
+async def test_client_that_does_not_read_its_stream_is_disconnected() -> None:
     settings = msgspec.structs.replace(SETTINGS, stream_write_ms=100)
     async with served(settings=settings) as api:
         [task] = api.world.running(job_spec())
@@ -396,25 +399,25 @@ async def test_a_client_that_reads_nothing_is_dropped() -> None:
         await until(lambda: not lasting)
         async with asyncio.timeout(10):
             received = await reader.read()
-        assert not received.endswith(b"0\r\n\r\n")  # it must not take this for the end
+        assert not received.endswith(b"0\r\n\r\n")  # the truncated response must not look complete
         writer.close()
         await writer.wait_closed()
 
 
-async def test_streams_are_bounded_and_end_with_the_node() -> None:
+async def test_streams_are_limited_in_number_and_closed_on_shutdown() -> None:
     settings = msgspec.structs.replace(SETTINGS, streams_max=2)
     async with contextlib.AsyncExitStack() as stack, served(settings=settings) as api:
         first = await stack.enter_async_context(events(api))
         await stack.enter_async_context(events(api))
         problem = await api.problem("GET", "/v1/events", 429)
         assert problem["code"] == "too_many_streams"
-        await api.get("/v1/jobs?index=9999&wait=1ms")  # which has places of its own
+        await api.get("/v1/jobs?index=9999&wait=1ms")  # blocking queries have a separate limit
         api.world.submit(job_spec())
         await first.next()
         await asyncio.wait_for(api.server.close(), 5)
 
 
-async def test_requests_are_bounded() -> None:
+async def test_concurrent_requests_are_limited_but_heartbeats_and_livez_are_exempt() -> None:
     settings = msgspec.structs.replace(SETTINGS, requests_max=1, min_index_timeout_ms=10_000)
     async with served(settings=settings) as api:
         ahead = api.world.state.index + 1
@@ -424,7 +427,7 @@ async def test_requests_are_bounded() -> None:
         assert problem["code"] == "overloaded"
         body = {"node_id": "n9"}
         async with api.client.post("/v1/internal/heartbeat", json=body) as response:
-            assert response.status == 200  # load must not look like death
+            assert response.status == 200  # an overloaded node must not appear to be dead
         assert await api.get("/v1/livez")
         api.world.submit(job_spec())
         await held

@@ -1,4 +1,4 @@
-"""/v1/tokens and the cluster's join token and gossip keys: what is shown, once, and to whom."""
+"""Tests for the routes that manage API tokens, join tokens and gossip keys."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ SECRET = b"j" * 16
 
 @pytest.fixture
 async def api() -> AsyncIterator[Served]:
-    """A cluster with a CA and a join token."""
+    """Yield the API of a cluster that has a CA and a join token."""
     async with served() as found:
         ca = X509Certificates()
         ca_key = ca.make_key()
@@ -59,32 +59,34 @@ async def get(api: Served, path: str) -> tuple[int, Any]:
 
 
 @pytest.mark.parametrize("role", list(TokenRole))
-async def test_a_token_opens_what_its_role_may(api: Served, role: TokenRole) -> None:
-    status, made = await post(api, "/v1/tokens", {"role": role.value, "description": "CI"})
-    assert (status, made["role"], made["expires_at"]) == (201, role.value, None)
-    header = f"Bearer {made['token']}"
+async def test_created_token_has_its_role_and_its_secret_is_never_shown_again(
+    api: Served, role: TokenRole
+) -> None:
+    status, created = await post(api, "/v1/tokens", {"role": role.value, "description": "CI"})
+    assert (status, created["role"], created["expires_at"]) == (201, role.value, None)
+    header = f"Bearer {created['token']}"
     assert identify(header, None, api.world.state.trust, 0).kind is CallerKind(role.value)
     _, listed = await get(api, "/v1/tokens")
     assert [token["description"] for token in listed["items"]] == ["CI"]
-    secret = made["token"].rpartition("_")[2]
+    secret = created["token"].rpartition("_")[2]
     assert secret not in str(listed)
-    assert secret not in str(await get(api, f"/v1/tokens/{made['id']}"))
-    async with api.client.delete(f"/v1/tokens/{made['id']}") as response:
+    assert secret not in str(await get(api, f"/v1/tokens/{created['id']}"))
+    async with api.client.delete(f"/v1/tokens/{created['id']}") as response:
         assert (response.status, (await response.json())["changed"]) == (200, True)
     assert not api.world.state.trust.tokens
-    async with api.client.delete(f"/v1/tokens/{made['id']}") as response:
+    async with api.client.delete(f"/v1/tokens/{created['id']}") as response:
         assert response.status == 404
 
 
-async def test_a_token_that_ends(api: Served) -> None:
-    _, made = await post(api, "/v1/tokens", {"role": "viewer", "lifetime": "1h"})
-    record = api.world.state.trust.tokens[made["id"]]
+async def test_token_created_with_a_lifetime_has_an_expiry_time(api: Served) -> None:
+    _, created = await post(api, "/v1/tokens", {"role": "viewer", "lifetime": "1h"})
+    record = api.world.state.trust.tokens[created["id"]]
     assert record.expires_at_ms == record.created_at_ms + 3_600_000
-    assert made["expires_at"] is not None
+    assert created["expires_at"] is not None
 
 
-async def test_a_repeated_request_gets_the_first_secret(api: Served) -> None:
-    """Else whoever repeats it after an unknown outcome holds a token that opens nothing."""
+async def test_repeated_token_request_returns_the_same_secret(api: Served) -> None:
+    """Otherwise, a client that retries after an unknown outcome would receive an invalid token."""
     body = {"role": "deployer"}
     first = await post(api, "/v1/tokens", body, "key-1")
     again = await post(api, "/v1/tokens", body, "key-1")
@@ -92,8 +94,8 @@ async def test_a_repeated_request_gets_the_first_secret(api: Served) -> None:
     assert first == again
     assert other[1]["token"] != first[1]["token"]
     assert len(api.world.state.trust.tokens) == 2
-    for _, made in (first, other):
-        token = parse_api_token(made["token"])
+    for _, created in (first, other):
+        token = parse_api_token(created["token"])
         record = api.world.state.trust.tokens[token.id]
         assert secret_matches(token.secret, record.hash) and record.key == token_key(token.secret)
     status, _ = await post(api, "/v1/tokens", {"role": "operator"}, "key-1")
@@ -116,7 +118,9 @@ async def test_a_repeated_request_gets_the_first_secret(api: Served) -> None:
         ([], "object"),
     ],
 )
-async def test_bad_tokens_change_nothing(api: Served, body: Any, said: str) -> None:
+async def test_invalid_token_request_is_rejected_and_changes_nothing(
+    api: Served, body: Any, said: str
+) -> None:
     before = api.world.state
     status, problem = await post(api, "/v1/tokens", body)
     assert status in (400, 422)
@@ -124,35 +128,37 @@ async def test_bad_tokens_change_nothing(api: Served, body: Any, said: str) -> N
     assert api.world.state is before or api.world.state.trust is before.trust
 
 
-async def test_join_tokens_are_made_listed_and_removed(api: Served) -> None:
-    status, made = await post(api, "/v1/cluster/join-tokens", {})
-    assert (status, made["uses"], made["needed"]) == (201, 1, False)
-    token = parse_join_token(made["token"])
+async def test_join_tokens_can_be_created_listed_and_removed(api: Served) -> None:
+    status, created = await post(api, "/v1/cluster/join-tokens", {})
+    assert (status, created["uses"], created["needed"]) == (201, 1, False)
+    token = parse_join_token(created["token"])
     trust = api.world.state.trust
     assert token.fingerprint == X509Certificates().fingerprint(trust.ca_certificate_pem)
     [record] = trust.join_tokens
-    assert secret_matches(token.secret, record.hash) and record.id == made["id"]
+    assert secret_matches(token.secret, record.hash) and record.id == created["id"]
     assert record.expires_at_ms == record.created_at_ms + 3_600_000
-    assert secret_matches(SECRET, trust.join_token_hash)  # the older one is as good as before
+    assert secret_matches(SECRET, trust.join_token_hash)  # the original join token is still valid
     api.world.do(c.UseJoinToken(record.hash, NodeId("gone")))
     _, listed = await get(api, "/v1/cluster/join-tokens")
     assert token.secret.hex() not in str(listed)
-    told = {one["id"]: (one["status"], one["uses"], one["used_by"]) for one in listed["items"]}
+    by_id = {
+        item["id"]: (item["status"], item["uses"], item["used_by"]) for item in listed["items"]
+    }
     permanent = join_token_id(secret_hash(SECRET))
-    assert told == {made["id"]: ("used_up", 1, ["gone"]), permanent: ("valid", None, [])}
-    for id_ in told:
+    assert by_id == {created["id"]: ("used_up", 1, ["gone"]), permanent: ("valid", None, [])}
+    for id_ in by_id:
         async with api.client.delete(f"/v1/cluster/join-tokens/{id_}") as response:
             assert response.status == 200
     assert (await get(api, "/v1/cluster/join-tokens"))[1]["items"] == []
-    async with api.client.delete(f"/v1/cluster/join-tokens/{made['id']}") as response:
+    async with api.client.delete(f"/v1/cluster/join-tokens/{created['id']}") as response:
         assert response.status == 404
 
 
-async def test_a_join_token_without_end_that_ends_all_others(api: Served) -> None:
+async def test_rotating_to_an_unlimited_join_token_revokes_all_others(api: Served) -> None:
     await post(api, "/v1/cluster/join-tokens", {})
     body = {"lifetime": None, "uses": None, "description": "rack 7", "rotate": True}
-    _, made = await post(api, "/v1/cluster/join-tokens", body)
-    assert (made["expires_at"], made["uses"]) == (None, None)
+    _, created = await post(api, "/v1/cluster/join-tokens", body)
+    assert (created["expires_at"], created["uses"]) == (None, None)
     [record] = api.world.state.trust.all_join_tokens()
     assert (record.description, record.expires_at_ms, record.uses) == ("rack 7", None, None)
 
@@ -169,14 +175,16 @@ async def test_a_join_token_without_end_that_ends_all_others(api: Served) -> Non
         ({"role": "node"}, "role"),
     ],
 )
-async def test_bad_join_tokens_change_nothing(api: Served, body: Any, said: str) -> None:
+async def test_invalid_join_token_request_is_rejected_and_changes_nothing(
+    api: Served, body: Any, said: str
+) -> None:
     status, problem = await post(api, "/v1/cluster/join-tokens", body)
     assert status in (400, 422)
     assert said in str(problem)
     assert api.world.state.trust.join_tokens == ()
 
 
-async def test_a_new_gossip_key_is_installed_sealed(api: Served) -> None:
+async def test_key_rotation_stores_the_new_gossip_key_encrypted(api: Served) -> None:
     _, changed = await post(api, "/v1/cluster/rotate-keys")
     new = api.world.state.trust.gossip_keys[-1]
     assert new.id == changed["key"]

@@ -1,4 +1,4 @@
-"""Volumes over HTTP: who has which, and that only what nobody has can be removed."""
+"""Tests for listing volumes and for removing only those that no job claims."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ async def remove(api: Served, status: int, name: str = "data", node: str = "n1")
         return await read(response, status)
 
 
-async def test_the_volumes_of_all_slots_are_listed_with_who_uses_them() -> None:
+async def test_volumes_are_listed_with_their_slot_and_the_tasks_using_them() -> None:
     async with served() as api:
         with_shop(api.world)
         page: Json = await api.get("/v1/volumes?limit=1")
-        (one,) = page["items"]
-        assert one.pop("created_at").endswith("Z")
-        assert one == {
+        (volume,) = page["items"]
+        assert volume.pop("created_at").endswith("Z")
+        assert volume == {
             "name": "data", "node_id": api.cluster.id, "node_name": "n1", "node_status": "ready",
             "job": "shop", "group": "db", "slot": 0, "tasks": ["shop.db.0"], "lost": False,
         }  # fmt: skip
@@ -49,8 +49,8 @@ async def test_the_volumes_of_all_slots_are_listed_with_who_uses_them() -> None:
 
 
 @pytest.mark.parametrize("is_behind", [False, True])
-async def test_what_a_slot_has_is_not_removed(is_behind: bool) -> None:
-    """Even if the node that is asked has not heard of the job yet."""
+async def test_volume_claimed_by_a_slot_cannot_be_removed(is_behind: bool) -> None:
+    """This holds even if the node that handles the request has not seen the job yet."""
     async with served() as api:
         before = api.world.state
         with_shop(api.world)
@@ -62,15 +62,15 @@ async def test_what_a_slot_has_is_not_removed(is_behind: bool) -> None:
         api.world.do(c.StopJob("shop"))
         await remove(api, 409)
         assert api.local_tasks.volumes == {"data": True}
-        there: Json = await api.get("/v1/nodes/n1/volumes")
-        assert there == {"node": "n1", "items": [{"name": "data", "claims": ["shop.db.0"]}]}
+        on_node: Json = await api.get("/v1/nodes/n1/volumes")
+        assert on_node == {"node": "n1", "items": [{"name": "data", "claims": ["shop.db.0"]}]}
 
 
-async def test_what_nobody_has_is_removed_once() -> None:
+async def test_unclaimed_volume_can_be_removed_and_then_returns_404() -> None:
     async with served() as api:
         api.local_tasks.volumes["data"] = True
-        there: Json = await api.get("/v1/nodes/n1/volumes")
-        assert there["items"] == [{"name": "data", "claims": []}]
+        on_node: Json = await api.get("/v1/nodes/n1/volumes")
+        assert on_node["items"] == [{"name": "data", "claims": []}]
         assert await remove(api, 200) == {"node": "n1", "name": "data"}
         assert api.local_tasks.volumes == {}
         assert "has no volume" in (await remove(api, 404))["detail"]
@@ -78,7 +78,7 @@ async def test_what_nobody_has_is_removed_once() -> None:
         await remove(api, 404, node="n9")
 
 
-async def test_what_a_container_has_is_refused_with_what_to_try() -> None:
+async def test_removing_a_volume_in_use_by_a_container_is_rejected_with_a_hint() -> None:
     async with served() as api:
         api.local_tasks.failure = DriverFailed(
             "volume_in_use", "a container has data", transient=True
@@ -92,16 +92,17 @@ async def test_what_a_container_has_is_refused_with_what_to_try() -> None:
         await remove(api, 502)
 
 
-async def test_a_node_that_is_down_is_not_asked() -> None:
+async def test_volume_request_reaches_a_down_node_only_if_gossip_still_hears_it() -> None:
     async with served() as api:
         down = api.world.state.node_names["n2"]
         async with api.client.get("/v1/nodes/n2/volumes") as response:
-            await read(response, 503)  # its address is nobody's
+            await read(response, 503)  # no server listens at n2's address
         api.world.do(c.SetNodeStatus(TERM, down, NodeStatus.DOWN, "gone"))
         async with api.client.get("/v1/nodes/n2/volumes") as response:
             found = await read(response, 503)
         assert "n2 is down" in str(found)
-        api.cluster.heard.add(down)  # its disk is full: volumes are what should go
+        # the node may be down due to a full disk, which removing volumes would fix
+        api.cluster.heard.add(down)
         async with api.client.get("/v1/nodes/n2/volumes") as response:
             assert "127.0.0.1:7702" in str(await read(response, 503))
         headers = {"X-Cube-Forwarded": api.cluster.id}
@@ -109,7 +110,7 @@ async def test_a_node_that_is_down_is_not_asked() -> None:
             assert response.status == 503
 
 
-async def test_on_the_command_line() -> None:
+async def test_volume_commands_list_volumes_and_remove_only_unclaimed_ones() -> None:
     async with served() as api:
         down = api.world.state.node_names["n2"]
         api.world.do(c.SetNodeStatus(TERM, down, NodeStatus.DOWN, "gone"))
@@ -126,10 +127,10 @@ async def test_on_the_command_line() -> None:
         assert "n2 is down; its volumes are not listed" in notes
         assert "1 volume belongs to no job. next: cube volume rm NAME" in notes
         assert (await cube(api, "volume", "ls", "-o", "name"))[1].split() == ["data", "old"]
-        code, _, told = await cube(api, "volume", "rm", "data")
-        assert (code, "belongs to shop.db.0" in told) == (5, True)
-        code, _, told = await cube(api, "volume", "rm", "nothing")
-        assert (code, "there is no volume nothing" in told) == (4, True)
-        code, _, told = await cube(api, "volume", "rm", "old", "--yes")
-        assert (code, "deleted volume old on n1" in told) == (0, True)
+        code, _, err = await cube(api, "volume", "rm", "data")
+        assert (code, "belongs to shop.db.0" in err) == (5, True)
+        code, _, err = await cube(api, "volume", "rm", "nothing")
+        assert (code, "there is no volume nothing" in err) == (4, True)
+        code, _, err = await cube(api, "volume", "rm", "old", "--yes")
+        assert (code, "deleted volume old on n1" in err) == (0, True)
         assert api.local_tasks.volumes == {"data": True}

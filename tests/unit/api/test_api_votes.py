@@ -1,4 +1,4 @@
-"""Votes over the API: a removed node's goes first; learners and warnings are shown."""
+"""Tests for voter management through the API: node removal, learners and warnings."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ def down(api: Served, name: str) -> NodeId:
     return node_id
 
 
-async def test_a_node_loses_its_vote_before_it_is_removed() -> None:
+async def test_node_is_demoted_from_voter_before_it_is_removed() -> None:
     async with served() as api:
         node_id = down(api, "n2")
         api.cluster.weather = Unavailable("without the vote of n2 no majority would answer")
         problem = await api.problem("DELETE", "/v1/nodes/n2", 503)
         assert "no majority" in str(problem["detail"])
-        assert api.cluster.proposed == []  # its vote is needed: it stays a member
+        assert api.cluster.proposed == []  # the quorum needs this voter, so it stays a member
         api.cluster.weather = None
         async with api.client.delete("/v1/nodes/n2") as response:
             changed: Json = await read(response)  # type: ignore[assignment]
@@ -39,13 +39,13 @@ async def test_a_node_loses_its_vote_before_it_is_removed() -> None:
         assert node_id not in api.world.state.nodes
 
 
-async def test_a_node_that_is_up_keeps_its_vote() -> None:
+async def test_removing_running_node_is_rejected_and_node_stays_a_voter() -> None:
     async with served() as api:
         await api.problem("DELETE", "/v1/nodes/n2", 409)
         assert api.cluster.votes_removed == []
 
 
-async def test_a_node_asks_the_leader_to_take_a_vote() -> None:
+async def test_peer_can_ask_leader_to_remove_a_voter() -> None:
     peers = HttpPeers()
     async with served() as api:
         await peers.remove_vote(api.address, NodeId("n9"))
@@ -54,23 +54,26 @@ async def test_a_node_asks_the_leader_to_take_a_vote() -> None:
     await peers.close()
 
 
-async def test_a_node_asks_the_leader_to_hand_over_and_how_far_the_others_are() -> None:
+async def test_peer_can_request_leader_transfer_and_replication_progress() -> None:
     peers = HttpPeers()
     async with served() as api:
         await peers.transfer(api.address, NodeId("n9"))
         await peers.transfer(api.address, None)
         assert api.peers.transfers == ["n9", None]
-        (one,) = await peers.progress(api.address)
-        assert (one.address, one.lag, one.silent_ms) == ("127.0.0.1:8702", 3, 40)
+        (progress,) = await peers.progress(api.address)
+        assert (progress.address, progress.lag, progress.silent_ms) == ("127.0.0.1:8702", 3, 40)
         api.peers.leads, api.peers.leader = False, "127.0.0.1:9"
         api.cluster.leader = "n2"
-        for ask in (lambda: peers.transfer(api.address, None), lambda: peers.progress(api.address)):
+        for request in (
+            lambda: peers.transfer(api.address, None),
+            lambda: peers.progress(api.address),
+        ):
             with pytest.raises(Redirected):
-                await ask()
+                await request()
     await peers.close()
 
 
-async def test_warnings_are_shown() -> None:
+async def test_cluster_status_includes_warnings() -> None:
     async with served() as api:
         api.cluster.told = ("one voter",)
         status: Json = await api.get("/v1/status")  # type: ignore[assignment]
@@ -79,8 +82,8 @@ async def test_warnings_are_shown() -> None:
         assert raft["learners"] == []
 
 
-async def test_a_node_is_not_removed_while_a_singleton_may_run_there() -> None:
-    """Its record would be gone, and the next one would start beside it."""
+async def test_node_is_not_removed_while_an_at_most_one_task_may_run_on_it() -> None:
+    """Removing the node would delete the task's record, so a second instance would start."""
     async with served() as api:
         [task] = api.world.running(
             job_spec(web={"at_most_one": True, "on_partition": "stop"}), "n2"
@@ -95,7 +98,7 @@ async def test_a_node_is_not_removed_while_a_singleton_may_run_there() -> None:
             await read(response)
 
 
-async def test_compromised_leader_is_removed_although_it_is_up() -> None:
+async def test_compromised_leader_is_removed_even_though_it_is_up() -> None:
     async with served() as api:
         api.world.do(c.RegisterNode(facts("n3")))
         api.cluster.leader = "n2"
@@ -106,7 +109,7 @@ async def test_compromised_leader_is_removed_although_it_is_up() -> None:
 
 
 @pytest.mark.parametrize(("name", "reason"), [("n1", "itself"), ("n2", "no quorum")])
-async def test_compromised_node_stays_if_it_is_asked_itself_or_needed_for_quorum(
+async def test_compromised_node_is_not_removed_by_itself_or_when_quorum_needs_it(
     name: str, reason: str
 ) -> None:
     async with served() as api:

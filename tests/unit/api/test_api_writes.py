@@ -1,4 +1,4 @@
-"""What users change: codes, preconditions, idempotency, weather; and everything a client can get wrong."""
+"""Tests for API writes: status codes, preconditions, idempotency, outages and bad requests."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def submit(api: Served, status: int, data: bytes = HELLO, **headers: str) 
         return await read(response, status)
 
 
-async def test_a_job_is_created_left_alone_and_updated() -> None:
+async def test_submit_creates_job_ignores_duplicate_and_applies_changes() -> None:
     async with served() as api:
         created = await submit(api, 201)
         assert created == {
@@ -63,7 +63,7 @@ async def test_a_job_is_created_left_alone_and_updated() -> None:
         assert versions["items"][1]["spec"]["groups"]["web"]["count"] == 3
 
 
-async def test_what_is_not_honoured_yet_is_answered_with_a_warning() -> None:
+async def test_unsupported_job_setting_returns_a_warning() -> None:
     async with served() as api:
         port = b"target = 8080\n"
         answer = await submit(api, 201, HELLO + port)
@@ -71,7 +71,7 @@ async def test_what_is_not_honoured_yet_is_answered_with_a_warning() -> None:
         assert "groups.web.ports.http.target" in answer["warnings"][0]
 
 
-async def test_validate_changes_nothing() -> None:
+async def test_validating_a_job_does_not_change_state() -> None:
     async with served() as api:
         before = api.world.state
         async with api.client.post("/v1/jobs/validate", data=HELLO, headers=TOML) as response:
@@ -82,7 +82,7 @@ async def test_validate_changes_nothing() -> None:
         await api.problem("POST", "/v1/jobs/validate", 422, json={"name": "x"})
 
 
-async def test_preconditions_guard_against_races() -> None:
+async def test_write_with_failing_etag_precondition_is_rejected() -> None:
     async with served() as api:
         await submit(api, 412, If_Match='"1"')
         await submit(api, 201, If_None_Match="*")
@@ -101,7 +101,7 @@ async def test_preconditions_guard_against_races() -> None:
         await api.problem("DELETE", "/v1/jobs/hello", 400, headers={"If-Match": '"3"'})
 
 
-async def test_a_key_makes_a_retry_happen_once_and_serves_no_other_request() -> None:
+async def test_idempotency_key_deduplicates_retries_and_rejects_a_different_body() -> None:
     async with served() as api:
         first = await submit(api, 201, Idempotency_Key="k1")
         again = await submit(api, 201, Idempotency_Key="k1")
@@ -109,7 +109,7 @@ async def test_a_key_makes_a_retry_happen_once_and_serves_no_other_request() -> 
         problem = await submit(api, 409, HELLO.replace(b"2", b"3"), Idempotency_Key="k1")
         assert problem["code"] == "key_reused"
         body = {"group": "web", "count": 7}
-        headers = {"Idempotency-Key": "k1"}  # another path: another request
+        headers = {"Idempotency-Key": "k1"}  # the same key on another path is a separate request
         async with api.client.post("/v1/jobs/hello/scale", json=body, headers=headers) as response:
             assert response.status == 200
         async with api.client.delete("/v1/jobs/hello", headers=headers) as response:
@@ -121,7 +121,7 @@ async def test_a_key_makes_a_retry_happen_once_and_serves_no_other_request() -> 
         await api.problem("POST", "/v1/jobs", 400, data=HELLO, headers={**TOML, **bad})
 
 
-async def test_a_repeated_removal_gets_the_first_answer() -> None:
+async def test_retried_delete_with_idempotency_key_returns_original_response() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec(), "n2")
         headers = {"Idempotency-Key": "a"}
@@ -140,7 +140,7 @@ async def test_a_repeated_removal_gets_the_first_answer() -> None:
             await api.problem("DELETE", path, 404)
 
 
-async def test_stop_start_scale_and_delete() -> None:
+async def test_job_can_be_stopped_started_and_scaled() -> None:
     async with served() as api:
         api.world.running(job_spec(web={"count": 2}))
         async with api.client.post("/v1/jobs/shop/stop") as response:
@@ -170,7 +170,7 @@ async def test_stop_start_scale_and_delete() -> None:
             await api.problem("POST", "/v1/jobs/shop/scale", status, json=body)
 
 
-async def test_stopping_a_task() -> None:
+async def test_deleting_a_task_stops_it_unless_it_has_no_node() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec(web={"count": 1}))
         async with api.client.delete("/v1/tasks/shop.web.0") as response:
@@ -182,7 +182,7 @@ async def test_stopping_a_task() -> None:
         assert "has no node yet" in str(problem["detail"])
 
 
-async def test_nodes_are_drained_cordoned_labelled_and_removed() -> None:
+async def test_node_can_be_drained_cordoned_and_labelled() -> None:
     async with served() as api:
         for path, body in (
             ("drain", {"deadline": "5m"}),
@@ -212,7 +212,7 @@ async def test_nodes_are_drained_cordoned_labelled_and_removed() -> None:
             await api.problem("PUT", f"/v1/nodes/n2/{path}", 422, json=bad)
 
 
-async def test_weather_is_said_and_nothing_is_claimed() -> None:
+async def test_transient_cluster_errors_return_503_or_504() -> None:
     async with served() as api:
         api.cluster.weather = Unavailable("no leader")
         problem = await submit(api, 503)
@@ -247,14 +247,16 @@ def merged(tree: Json, patch: Json) -> Json:
 
 
 @pytest.mark.parametrize(("what", "patch", "pointer"), BAD_JOBS)
-async def test_a_bad_job_is_refused_by_path(what: str, patch: Json, pointer: str) -> None:
+async def test_invalid_job_is_rejected_with_pointer_to_the_field(
+    what: str, patch: Json, pointer: str
+) -> None:
     async with served() as api:
         problem: Json = await api.problem("POST", "/v1/jobs", 422, json=merged(TREE, patch))
         assert problem["code"] == "invalid_job"
         assert pointer in [error["pointer"] for error in problem["errors"]], problem["errors"]
 
 
-async def test_all_errors_of_a_job_are_answered_at_once_with_hints() -> None:
+async def test_all_job_validation_errors_are_returned_together_with_hints() -> None:
     async with served() as api:
         tree = merged(TREE, {"typ": 1, "priority": 1000, "groups": {"web": {"imgae": "x"}}})
         problem: Json = await api.problem("POST", "/v1/jobs", 422, json=tree)
@@ -328,13 +330,13 @@ BAD_REQUESTS: list[tuple[str, str, int, dict[str, Any], str]] = [
 
 
 @pytest.mark.parametrize(("method", "path", "status", "sent", "code"), BAD_REQUESTS)
-async def test_a_bad_request_is_a_clear_problem_and_changes_nothing(
+async def test_bad_request_returns_problem_details_and_changes_nothing(
     method: str, path: str, status: int, sent: dict[str, Any], code: str
 ) -> None:
     sent = dict(sent)
-    for word, content_type in (("json", "application/json"), ("toml", "application/toml")):
-        if sent.get(word) is ...:
-            del sent[word]
+    for marker, content_type in (("json", "application/json"), ("toml", "application/toml")):
+        if sent.get(marker) is ...:
+            del sent[marker]
             sent["headers"] = {"Content-Type": content_type}
     world = World()
     world.submit(job_spec("hello"))
@@ -342,23 +344,23 @@ async def test_a_bad_request_is_a_clear_problem_and_changes_nothing(
         problem = await api.problem(method, path, status, **sent)
         assert problem["code"] == code and problem["detail"] and problem["request_id"]
         assert api.cluster.proposed == []
-        await api.get("/v1/status")  # and the node goes on
+        await api.get("/v1/status")  # the node still serves requests
 
 
-async def test_unknown_parameters_are_named_with_what_was_meant() -> None:
+async def test_unknown_query_parameter_gets_a_spelling_suggestion() -> None:
     async with served() as api:
         problem = await api.problem("GET", "/v1/tasks?stat=running", 400)
         assert "stat" in str(problem["detail"]) and problem["hint"] == "did you mean state?"
 
 
-async def test_a_wrong_method_names_the_right_ones() -> None:
+async def test_wrong_http_method_response_lists_allowed_methods() -> None:
     async with served() as api, api.client.put("/v1/jobs") as response:
         assert response.headers["Allow"] == "GET, POST"
         assert response.content_type == "application/problem+json"
 
 
-async def test_ten_megabytes_are_refused_without_being_read_into_memory() -> None:
-    """With http.client, which sends everything before it reads: the answer must still arrive."""
+async def test_ten_megabyte_body_is_rejected_without_being_buffered() -> None:
+    """The response must arrive even though http.client sends the whole body before it reads."""
     async with served() as api:
 
         def post(chunked: bool) -> tuple[int, bytes]:
@@ -378,7 +380,7 @@ async def test_ten_megabytes_are_refused_without_being_read_into_memory() -> Non
             assert status == 413 and b"too_large" in body
 
 
-async def test_a_body_that_stops_half_way_times_out() -> None:
+async def test_request_with_stalled_body_times_out() -> None:
     async with served() as api:
         before = api.world.state
         reader, writer = await asyncio.open_connection("127.0.0.1", api.server.port)
@@ -393,7 +395,7 @@ async def test_a_body_that_stops_half_way_times_out() -> None:
         assert api.world.state is before
 
 
-async def test_a_connection_cut_in_the_body_changes_nothing() -> None:
+async def test_disconnect_during_request_body_changes_nothing() -> None:
     async with served() as api:
         before = api.world.state
         _, writer = await asyncio.open_connection("127.0.0.1", api.server.port)
@@ -408,7 +410,9 @@ async def test_a_connection_cut_in_the_body_changes_nothing() -> None:
         assert api.world.state is before and api.cluster.proposed == []
 
 
-async def test_a_bug_is_answered_without_its_insides(caplog: pytest.LogCaptureFixture) -> None:
+async def test_internal_error_response_hides_exception_details(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     async with served() as api:
         api.cluster.explain = None  # type: ignore[assignment, method-assign]
         api.world.submit(job_spec())
@@ -417,32 +421,32 @@ async def test_a_bug_is_answered_without_its_insides(caplog: pytest.LogCaptureFi
         assert "request_failed" in caplog.text and str(problem["request_id"]) in caplog.text
 
 
-async def test_request_ids_are_taken_over_when_they_are_sane() -> None:
+async def test_client_request_id_is_used_only_when_valid() -> None:
     async with served() as api:
-        for given, kept in (("abc-1", True), ("x y", False), ("a" * 65, False)):
+        for given, is_accepted in (("abc-1", True), ("x y", False), ("a" * 65, False)):
             async with api.client.get("/v1/jobs/none", headers={"X-Request-Id": given}) as response:
                 body = await response.json()
-                assert (response.headers["X-Request-Id"] == given) is kept
+                assert (response.headers["X-Request-Id"] == given) is is_accepted
                 assert body["request_id"] == response.headers["X-Request-Id"]
 
 
-async def test_depends_on_other_jobs_is_warned_about_and_refused_in_a_circle() -> None:
+async def test_dependency_on_missing_job_warns_and_dependency_cycle_is_rejected() -> None:
     async with served() as api:
-        waits = (
+        template = (
             b'name = "%s"\ntype = "service"\n[groups.g]\ndriver = "process"\ncommand = ["true"]\n'
         )
-        waits += b'depends_on = ["%s/g"]\n'
-        answer = await submit(api, 201, waits % (b"a", b"b"))
+        template += b'depends_on = ["%s/g"]\n'
+        answer = await submit(api, 201, template % (b"a", b"b"))
         assert answer["warnings"] == [
             "groups.g.depends_on: there is no job b yet; the group waits for it to be created"
         ]
-        problem = await submit(api, 409, waits % (b"b", b"a"))
+        problem = await submit(api, 409, template % (b"b", b"a"))
         assert problem["code"] == "refused"
         assert problem["detail"] == "depends_on would be a cycle: b/g → a/g → b/g"
         assert api.world.state.job_named("b") is None
 
 
-async def test_a_change_of_the_newest_version_stays_what_it_came_from() -> None:
+async def test_editing_a_job_preserves_its_origin_and_format() -> None:
     async with served() as api:
         job = render(job_spec("shop", "service", web={}))
 
@@ -458,8 +462,8 @@ async def test_a_change_of_the_newest_version_stays_what_it_came_from() -> None:
         assert (await send("edit=1", 412, **{"If-Match": '"7"'}))["code"] == "conflict"
         assert (await send("edit=1", 200))["version"] == 2
         found: Json = await api.get("/v1/jobs/shop")
-        told = (found["origin"], found["format"], found["edits"])
-        assert told == ("files shop", "compose", ["groups.web.count"])
+        provenance = (found["origin"], found["format"], found["edits"])
+        assert provenance == ("files shop", "compose", ["groups.web.count"])
         groups["web"]["count"] = 3
         [warning] = (await send("", 200))["warnings"]
         assert warning.startswith("groups.web.count: was set to 2 by cube update")

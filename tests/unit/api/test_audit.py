@@ -1,4 +1,4 @@
-"""Every write through the API is told, with who asked, from where, for what, and what came of it."""
+"""Tests that every API write is audited with its actor, address, action and outcome."""
 
 from __future__ import annotations
 
@@ -24,23 +24,23 @@ from cube.ports.cluster import Proposed
 from cube.statemachine.apply import apply
 from tests.fakes.served import Served, served
 from tests.support.builders import Machine, World, job_spec
-from tests.unit.api.passing import create_token, passed_on_access
+from tests.unit.api.passing import create_token, forwarding_access
 from tests.unit.api.test_api_auth import IDS, bearer
 
 DEPLOYER, VIEWER = bearer(IDS["deployer"]), bearer(IDS["viewer"])
 
 
 def events(world: Machine) -> list[AuditEvent]:
-    """What /v1/events tells, on every node."""
+    """Return the audit events that /v1/events publishes on every node."""
     found = (event for published in world.published for event in published.events)
     return [event for event in found if isinstance(event, AuditEvent)]
 
 
 @contextlib.asynccontextmanager
 async def guarded() -> AsyncIterator[tuple[Served, list[AuditNote]]]:
-    """With what the node is to tell by itself."""
+    """Yield an API that requires tokens, and a list of the audit notes that its node records."""
     notes: list[AuditNote] = []
-    async with served(access=passed_on_access()) as api:
+    async with served(access=forwarding_access()) as api:
         for role in TokenRole:
             api.world.do(create_token(role))
         api.clock.wall_ms = api.world.state.now_ms
@@ -53,9 +53,11 @@ async def guarded() -> AsyncIterator[tuple[Served, list[AuditNote]]]:
         yield api, notes
 
 
-def test_every_route_that_writes_has_words() -> None:
-    """A new one needs an entry in cube.api.security.audit.ACTIONS; empty for what changes
-    nothing by itself."""
+def test_every_write_route_has_an_audit_action() -> None:
+    """A new write route needs an entry in cube.api.security.audit.ACTIONS.
+
+    The entry is empty if the route changes nothing by itself.
+    """
     writes = {
         (route.method, route.path.replace(":.+}", "}"))
         for route in ROUTES
@@ -64,10 +66,10 @@ def test_every_route_that_writes_has_words() -> None:
     assert writes | {("POST", "/v1/raft/snapshot")} == set(ACTIONS)
 
 
-async def test_a_write_is_told_by_its_command_and_once() -> None:
+async def test_retried_write_produces_one_audit_event() -> None:
     async with guarded() as (api, notes):
         api.world.running(job_spec())
-        for _ in range(2):  # a client that lost the answer asks again
+        for _ in range(2):  # a client that lost the response retries
             async with api.client.post(
                 "/v1/jobs/shop/scale",
                 json={"group": "web", "count": 2},
@@ -95,7 +97,7 @@ async def test_a_write_is_told_by_its_command_and_once() -> None:
         ("DELETE", "/v1/jobs/shop", None, "remove job", "shop"),
     ],
 )  # fmt: skip
-async def test_what_was_done_is_told_in_words(
+async def test_audit_event_names_the_action_and_its_target(
     method: str, path: str, body: Any, action: str, name: str
 ) -> None:
     async with guarded() as (api, _):
@@ -108,7 +110,7 @@ async def test_what_was_done_is_told_in_words(
     assert (event.kind, event.action, event.name, event.role) == ("done", action, name, "operator")
 
 
-async def test_what_the_state_refuses_is_told_by_the_log() -> None:
+async def test_command_rejected_by_state_machine_is_audited_through_raft_log() -> None:
     async with guarded() as (api, notes):
         api.world.submit(job_spec())
         async with api.client.post("/v1/jobs/shop/run", headers=DEPLOYER) as response:
@@ -117,16 +119,16 @@ async def test_what_the_state_refuses_is_told_by_the_log() -> None:
     assert notes == [] and event.kind == "refused" and "shop" in event.reason
 
 
-async def test_a_command_that_never_gets_to_the_log_is_told_by_the_node(
+async def test_command_that_never_reaches_raft_log_is_audited_by_the_node(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Such as one that nodes of an older release do not know."""
+    """An example is a command that nodes running an older release do not support."""
 
-    async def refuse(*_: object, **__: object) -> Proposed:
+    async def reject(*_: object, **__: object) -> Proposed:
         return Proposed(Rejected(RejectReason.REFUSED, "n3 runs an older version"), 0)
 
     async with guarded() as (api, notes):
-        monkeypatch.setattr(api.cluster, "propose", refuse)
+        monkeypatch.setattr(api.cluster, "propose", reject)
         async with api.client.post("/v1/rebalance", headers=bearer(IDS["operator"])) as response:
             assert response.status == 409
     [note] = notes
@@ -135,7 +137,7 @@ async def test_a_command_that_never_gets_to_the_log_is_told_by_the_node(
     )  # fmt: skip
 
 
-async def test_what_was_done_is_in_the_nodes_log_though_it_is_only_counted(
+async def test_successful_write_is_logged_locally_when_its_audit_note_is_only_counted(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level("INFO")
@@ -146,19 +148,19 @@ async def test_what_was_done_is_in_the_nodes_log_though_it_is_only_counted(
         for headers, status in ((DEPLOYER, 200), (VIEWER, 403)):
             async with api.client.post(path, json={"signal": "HUP"}, headers=headers) as response:
                 assert response.status == status
-    told = [line for line in caplog.messages if line.startswith("write ")]
-    assert len(told) == 1 and "outcome=done" in told[0]
+    write_lines = [line for line in caplog.messages if line.startswith("write ")]
+    assert len(write_lines) == 1 and "outcome=done" in write_lines[0]
 
 
-async def test_refusals_that_never_reach_the_log_are_told_by_the_node() -> None:
+async def test_requests_rejected_before_raft_log_are_audited_by_the_node() -> None:
     async with guarded() as (api, notes):
-        asked: list[tuple[str, dict[str, str], bytes | None, int]] = [
+        requests: list[tuple[str, dict[str, str], bytes | None, int]] = [
             ("/v1/jobs/shop/stop", VIEWER, None, 403),
             ("/v1/jobs/shop/stop", {}, None, 401),
             ("/v1/tasks/nothing/signal", DEPLOYER, b'{"signal": "HUP"}', 404),
             ("/v1/jobs", {**DEPLOYER, "Content-Type": "application/toml"}, b"x = hunter2", 400),
         ]
-        for path, headers, data, status in asked:
+        for path, headers, data, status in requests:
             headers = {"Content-Type": "application/json", **headers}
             async with api.client.post(path, headers=headers, data=data) as response:
                 assert response.status == status, await response.text()
@@ -172,12 +174,13 @@ async def test_refusals_that_never_reach_the_log_are_told_by_the_node() -> None:
     assert "hunter2" not in str(notes)
 
 
-async def test_a_token_that_is_sent_for_its_id_is_told_to_nobody() -> None:
+async def test_token_sent_in_place_of_its_id_does_not_leak_into_audit_trail() -> None:
     async with guarded() as (api, notes):
         operator = bearer(IDS["operator"])
         token = operator["Authorization"].removeprefix("Bearer ")
         for path in ("tokens", "cluster/join-tokens"):
-            for key in ({}, {"Idempotency-Key": path}):  # which lets it get to the log
+            # with a key, the request reaches the Raft log
+            for key in ({}, {"Idempotency-Key": path}):
                 url = f"/v1/{path}/{token}"
                 async with api.client.delete(url, headers={**operator, **key}) as response:
                     assert response.status == 404
@@ -185,7 +188,7 @@ async def test_a_token_that_is_sent_for_its_id_is_told_to_nobody() -> None:
         assert token[ID_CHARS:] not in f"{notes} {events(api.world)}"
 
 
-async def test_a_signal_is_told_by_the_node_that_was_asked_and_by_no_other() -> None:
+async def test_task_signal_is_audited_only_by_the_node_that_received_it() -> None:
     async with guarded() as (api, notes):
         [task] = api.world.running(job_spec())
         path, body = f"/v1/tasks/{task.id}/signal", {"signal": "HUP"}
@@ -194,8 +197,8 @@ async def test_a_signal_is_told_by_the_node_that_was_asked_and_by_no_other() -> 
         assert [(note.action, note.outcome) for note in notes] == [("signal task", "done")]
 
 
-async def test_nobody_hides_behind_a_header() -> None:
-    async with served() as api:  # --insecure: whoever says so is a node, as far as anybody knows
+async def test_forged_forwarded_header_does_not_bypass_auditing() -> None:
+    async with served() as api:  # With --insecure, any client that claims to be a node is trusted.
         notes: list[AuditNote] = []
         api.shared.note = lambda note: bool(notes.append(note))  # type: ignore[func-returns-value]
         async with api.client.post("/v1/jobs/no/stop", headers={FORWARDED: "n2"}) as response:
@@ -211,7 +214,7 @@ async def test_nobody_hides_behind_a_header() -> None:
 @pytest.mark.parametrize(
     ("weather", "told"), [(Unavailable("no leader"), []), (OutcomeUnknown("lost"), ["done"])]
 )
-async def test_what_may_still_come_is_left_to_the_log(
+async def test_write_with_transient_error_is_audited_only_if_it_was_committed(
     weather: Unavailable | OutcomeUnknown, told: list[str]
 ) -> None:
     async with guarded() as (api, notes):
@@ -222,7 +225,7 @@ async def test_what_may_still_come_is_left_to_the_log(
         assert notes == [] and [event.kind for event in events(api.world)] == told
 
 
-def test_events_name_who_and_what_as_people_do_and_the_state_has_none_of_it() -> None:
+def test_audit_notes_become_readable_events_without_changing_state() -> None:
     world = World()
     [task] = world.running(job_spec())
     world.do(
@@ -239,14 +242,16 @@ def test_events_name_who_and_what_as_people_do_and_the_state_has_none_of_it() ->
 
     step = apply(world.state, entry(note, AuditNote(actor="anonymous", outcome="counted", more=9)))
     assert step.state == apply(world.state, entry()).state
-    told, counted = (event for event in step.events if isinstance(event, AuditEvent))
-    assert (told.name, told.through, told.token, told.role) == (
+    signalled, counted = (event for event in step.events if isinstance(event, AuditEvent))
+    assert (signalled.name, signalled.through, signalled.token, signalled.role) == (
         "shop.web.0",
         "n1",
         "for CI",
         "deployer",
     )
-    assert told.message.endswith("(deployer, for CI) from 10.0.0.9; 3 more writes only counted")
+    assert signalled.message.endswith(
+        "(deployer, for CI) from 10.0.0.9; 3 more writes only counted"
+    )
     assert (counted.kind, counted.message) == (
         "counted",
         "9 more writes only counted, by anonymous",

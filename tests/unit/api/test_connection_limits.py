@@ -1,4 +1,4 @@
-"""Who may stay connected, given who is."""
+"""Tests for choosing which connection to close when a connection limit is reached."""
 
 from __future__ import annotations
 
@@ -6,28 +6,32 @@ import pytest
 
 from cube.api.limits.connection_limits import (
     CONNECTIONS_MAX,
-    STRANGERS_MAX,
     TIGHT_MAX,
+    UNAUTHENTICATED_MAX,
     Bounds,
     ConnectionLimits,
+    address_key,
     bounds_of,
-    place_of,
 )
 
 BOUNDS = Bounds(total=8, strangers=4, per_address=2, tight=2)
 
 
 def limits(strangers: str = "", known: str = "", resting: str = "") -> ConnectionLimits:
-    """One letter a connection, numbered from 0: at which address, or whose. `resting`: their numbers."""
-    made = ConnectionLimits(BOUNDS)
-    for number, who in enumerate(known):
-        assert made.opened(number, f"known-{number}") is None
-        made.identified(number, who)
-    for number, where in enumerate(strangers, len(known)):
-        assert made.opened(number, where) is None
-    for rests in resting:
-        made.idle(int(rests))
-    return made
+    """Return a ConnectionLimits with one open connection per letter, numbered from 0.
+
+    Letters in `known` identify callers, and letters in `strangers` are the addresses of
+    unauthenticated clients. `resting` lists the numbers of the idle connections.
+    """
+    tracker = ConnectionLimits(BOUNDS)
+    for number, caller in enumerate(known):
+        assert tracker.opened(number, f"known-{number}") is None
+        tracker.identified(number, caller)
+    for number, address in enumerate(strangers, len(known)):
+        assert tracker.opened(number, address) is None
+    for idle_number in resting:
+        tracker.idle(int(idle_number))
+    return tracker
 
 
 @pytest.mark.parametrize(
@@ -35,63 +39,63 @@ def limits(strangers: str = "", known: str = "", resting: str = "") -> Connectio
     [
         ("", "", "", "a", None),
         ("a", "", "", "a", None),
-        ("aa", "", "", "a", 0),  # the oldest of a crowded address
+        ("aa", "", "", "a", 0),  # the oldest from an address at its limit
         ("baa", "", "", "a", 1),
-        ("aa", "", "", "b", None),  # others are not concerned
-        ("aabb", "", "", "c", 0),  # strangers are too many: of the most crowded address
+        ("aa", "", "", "b", None),  # other addresses are unaffected
+        ("aabb", "", "", "c", 0),  # too many unauthenticated: evict from the busiest address
         ("abbc", "", "", "d", 1),
-        ("", "uuuuuvvv", "", "a", 0),  # all is full: of who has the most, the oldest
-        ("", "uuuuuvvv", "3", "a", 3),  # or one that waits for nothing but its next request
-        ("", "vvvuuuuu", "0", "a", 3),  # nobody else's, though it rests
-        ("", "stuvwxyz", "0", "a", 99),  # nobody has more than one: who comes has to wait
+        ("", "uuuuuvvv", "", "a", 0),  # total limit reached: the busiest caller's oldest connection
+        ("", "uuuuuvvv", "3", "a", 3),  # the busiest caller's idle connection is closed first
+        ("", "vvvuuuuu", "0", "a", 3),  # another caller's idle connection stays open
+        ("", "stuvwxyz", "0", "a", 99),  # every caller has one connection: reject the new one
     ],
 )
-def test_who_makes_way(
+def test_opening_connection_at_a_limit_evicts_the_expected_connection(
     strangers: str, known: str, resting: str, comes_from: str, leaves: int | None
 ) -> None:
     assert limits(strangers, known, resting).opened(99, comes_from) == leaves
 
 
-def test_whoever_has_shown_a_token_is_no_stranger() -> None:
-    """However many come from one address: an office, a proxy."""
-    made = ConnectionLimits(BOUNDS)
+def test_authenticated_connections_are_exempt_from_per_address_limit() -> None:
+    """Many legitimate clients can share one address, for example behind an office router or proxy."""
+    tracker = ConnectionLimits(BOUNDS)
     for number in range(BOUNDS.total):
-        assert made.opened(number, "10.0.0.1") is None
-        made.identified(number, f"token:{number % 2}")
-        made.identified(number, f"token:{number % 2}")
-    assert (len(made), made.strangers) == (BOUNDS.total, 0)
+        assert tracker.opened(number, "10.0.0.1") is None
+        tracker.identified(number, f"token:{number % 2}")
+        tracker.identified(number, f"token:{number % 2}")
+    assert (len(tracker), tracker.strangers) == (BOUNDS.total, 0)
     for number in range(BOUNDS.total):
-        made.closed(number)
-        made.closed(number)
-    assert len(made) == 0
+        tracker.closed(number)
+        tracker.closed(number)
+    assert len(tracker) == 0
 
 
-def test_a_process_that_is_short_of_files_takes_nobody_in_addition() -> None:
-    made = limits("ab", "uu")
-    assert made.opened(9, "c", is_tight=True) == 0
+def test_connection_count_does_not_grow_when_file_descriptors_are_low() -> None:
+    tracker = limits("ab", "uu")
+    assert tracker.opened(9, "c", is_tight=True) == 0
     assert limits("ab").opened(9, "c", is_tight=True) == 9
 
 
-def test_files_that_others_have_taken_keep_nobody_out() -> None:
-    """Strangers at the port for Raft, tasks that start: the reserve has room for a few who ask."""
-    made = limits()
+def test_a_few_connections_are_accepted_when_file_descriptors_are_low() -> None:
+    """Raft connections or starting tasks can use up file descriptors, so a few are reserved for the API."""
+    tracker = limits()
     for number in range(BOUNDS.tight):
-        assert made.opened(number, f"known-{number}", is_tight=True) is None
+        assert tracker.opened(number, f"known-{number}", is_tight=True) is None
 
 
-def test_a_connection_that_asks_again_does_not_rest() -> None:
-    made = limits("", "uuuuuvvv", "3")
-    made.busy(3)
-    assert made.opened(9, "a") == 0
+def test_connection_with_a_new_request_is_no_longer_idle() -> None:
+    tracker = limits("", "uuuuuvvv", "3")
+    tracker.busy(3)
+    assert tracker.opened(9, "a") == 0
 
 
-def test_what_is_told_of_a_connection_that_has_gone_means_nothing() -> None:
-    made = limits("a")
-    made.closed(0)
-    made.identified(0, "token:x")
-    made.idle(0)
-    made.busy(0)
-    assert (len(made), made.strangers) == (0, 0)
+def test_updates_for_a_closed_connection_are_ignored() -> None:
+    tracker = limits("a")
+    tracker.closed(0)
+    tracker.identified(0, "token:x")
+    tracker.idle(0)
+    tracker.busy(0)
+    assert (len(tracker), tracker.strangers) == (0, 0)
 
 
 @pytest.mark.parametrize(
@@ -100,10 +104,10 @@ def test_what_is_told_of_a_connection_that_has_gone_means_nothing() -> None:
         (16, 8, 4, 1),
         (256, 128, 64, 16),
         (1_024, 512, 256, TIGHT_MAX),
-        (1 << 20, CONNECTIONS_MAX, STRANGERS_MAX, TIGHT_MAX),
+        (1 << 20, CONNECTIONS_MAX, UNAUTHENTICATED_MAX, TIGHT_MAX),
     ],
 )
-def test_half_of_the_files_are_for_other_things(
+def test_connections_use_at_most_half_of_the_file_descriptor_limit(
     files_max: int, total: int, strangers: int, tight: int
 ) -> None:
     assert bounds_of(files_max) == Bounds(total, strangers, strangers * 3 // 4, tight)
@@ -112,7 +116,7 @@ def test_half_of_the_files_are_for_other_things(
 @pytest.mark.parametrize(
     ("one", "other", "are_same"),
     [
-        ("127.0.0.1", "127.9.9.9", True),  # a local stranger has 16 million of them
+        ("127.0.0.1", "127.9.9.9", True),  # a local client can use 16 million addresses
         ("127.0.0.1", "::1", True),
         ("10.0.0.1", "::ffff:10.0.0.1", True),
         ("10.0.0.1", "10.0.0.2", False),
@@ -122,7 +126,7 @@ def test_half_of_the_files_are_for_other_things(
         ("", "10.0.0.1", False),
     ],
 )
-def test_addresses_that_one_stranger_has_many_of_count_as_one(
+def test_addresses_that_one_client_can_control_share_a_limit(
     one: str, other: str, are_same: bool
 ) -> None:
-    assert (place_of(one) == place_of(other)) is are_same
+    assert (address_key(one) == address_key(other)) is are_same

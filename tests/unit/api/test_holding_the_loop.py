@@ -1,5 +1,4 @@
-"""No request holds up its node: while one is answered that is as much work as its size allows, the event
-loop goes on, and so do others' requests."""
+"""Tests that expensive requests block neither the event loop nor other callers' requests."""
 
 from __future__ import annotations
 
@@ -20,7 +19,8 @@ from tests.fakes.cluster import FakeCluster
 from tests.fakes.served import read, served
 from tests.support.hostile import JSON, TEXTS, TOML, YAML
 
-TICKS = 100  # of the loop, while a thread waits for them: none would come if the loop waited for the thread
+# Event loop iterations that a worker thread waits for. They cannot happen if the loop is blocked.
+TICKS = 100
 JOB = {
     TOML: b'name = "a"\ntype = "service"\n[groups.g]\ndriver = "process"\ncommand = ["true"]\n',
     JSON: b'{"name":"a","type":"service","groups":{"g":{"driver":"process","command":["true"]}}}',
@@ -29,7 +29,7 @@ JOB = {
 
 
 class Ticker:
-    """Counts the turns of the loop it runs on; `wait` is for other threads."""
+    """A counter of event loop iterations that other threads can block on with `wait`."""
 
     def __init__(self) -> None:
         self._enough = threading.Event()
@@ -45,7 +45,7 @@ class Ticker:
 
 @pytest.mark.parametrize(("kind", "body"), JOB.items(), ids=JOB)
 @pytest.mark.parametrize("path", ["/v1/jobs", "/v1/jobs/validate", "/v1/jobs/plan", "/tasks"])
-async def test_the_loop_goes_on_while_a_text_is_read(
+async def test_event_loop_keeps_running_while_request_body_is_parsed(
     kind: str, body: bytes, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if path == "/tasks" and kind != JSON:
@@ -53,7 +53,7 @@ async def test_the_loop_goes_on_while_a_text_is_read(
     ticker = Ticker()
     decoded = tree_text.decoded
 
-    def slow(data: bytes) -> str:  # what each reader begins with
+    def slow(data: bytes) -> str:  # every parser calls this first
         ticker.wait()
         return decoded(data)
 
@@ -62,22 +62,22 @@ async def test_the_loop_goes_on_while_a_text_is_read(
     async with served() as api:
         if path == "/tasks":
             body = b'{"Name": "a", "Image": "nginx"}'
-        asking = api.client.post(path, data=body, headers={"Content-Type": kind})
-        _, answer = await asyncio.gather(ticker.run(), asking)
+        request = api.client.post(path, data=body, headers={"Content-Type": kind})
+        _, answer = await asyncio.gather(ticker.run(), request)
         assert answer.status in (200, 201), await answer.text()
 
 
-async def test_a_caller_waits_for_himself_and_for_one_piece_of_others() -> None:
-    line, order = FairQueue(own_max=3), list[str]()
+async def test_fair_queue_alternates_between_callers_and_limits_each() -> None:
+    queue, order = FairQueue(own_max=3), list[str]()
     begun = asyncio.Event()
 
     async def ask(caller: str, size: int = 1) -> None:
-        async with line.turn(caller, size):
+        async with queue.turn(caller, size):
             order.append(caller)
             begun.set()
             await asyncio.sleep(0)
 
-    async with line.turn("first"):
+    async with queue.turn("first"):
         greedy = [asyncio.create_task(ask("greedy")) for _ in range(3)]
         await asyncio.sleep(0)
         with pytest.raises(Problem, match="busy with your earlier requests"):
@@ -87,47 +87,47 @@ async def test_a_caller_waits_for_himself_and_for_one_piece_of_others() -> None:
         assert order == []
     await asyncio.gather(*greedy, modest)
     assert order == ["greedy", "modest", "greedy", "greedy"]
-    await ask("greedy", size=100)  # alone, however large
+    await ask("greedy", size=100)  # an oversized request is accepted if it is the caller's only one
     assert order[-1] == "greedy"
 
 
-async def test_plans_of_one_caller_do_not_queue_up() -> None:
-    class Thinking(FakeCluster):
+async def test_excess_plan_requests_from_one_caller_are_rejected() -> None:
+    class SlowCluster(FakeCluster):
         go_on = asyncio.Event()
 
         async def dry_run(self, state: ClusterState, body: Foreseeable) -> DryRun:
             await self.go_on.wait()
             return await super().dry_run(state, body)
 
-    async with served(cluster_type=Thinking) as api:
+    async with served(cluster_type=SlowCluster) as api:
         headers = {"Content-Type": JSON}
-        asked = [
+        pending = [
             asyncio.create_task(api.client.post("/v1/jobs/plan", data=JOB[JSON], headers=headers))
             for _ in range(12)
         ]
-        refused = set[asyncio.Task[object]]()
-        while len(refused) < 4:
-            done, _ = await asyncio.wait(asked, return_when=asyncio.FIRST_COMPLETED, timeout=20)
+        rejected = set[asyncio.Task[object]]()
+        while len(rejected) < 4:
+            done, _ = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED, timeout=20)
             assert done
-            refused |= done
-            asked = [one for one in asked if one not in done]
-        for one in refused:
-            problem = await read(await one, 503)  # type: ignore[arg-type]
+            rejected |= done
+            pending = [task for task in pending if task not in done]
+        for task in rejected:
+            problem = await read(await task, 503)  # type: ignore[arg-type]
             assert isinstance(problem, dict) and problem["code"] == "overloaded"
-        Thinking.go_on.set()
-        assert [(await one).status for one in asked] == [200] * 8
+        SlowCluster.go_on.set()
+        assert [(await task).status for task in pending] == [200] * 8
 
 
 @pytest.mark.parametrize("name", TEXTS)
-async def test_hostile_texts_are_answered(name: str) -> None:
-    """Each within the test's own time, which some took hours to pass."""
+async def test_malicious_request_bodies_get_a_response(name: str) -> None:
+    """Each body must be handled within the test timeout. Some of them used to take hours."""
     sent = TEXTS[name]
     async with served() as api:
-        asking = api.client.post(
+        request = api.client.post(
             "/v1/jobs/validate", data=sent.body, headers={"Content-Type": sent.type}
         )
         ticker = Ticker()
-        _, answer = await asyncio.gather(ticker.run(), asking)
+        _, answer = await asyncio.gather(ticker.run(), request)
         assert answer.status in (200, 400, 422)
 
 
@@ -139,7 +139,7 @@ async def test_hostile_texts_are_answered(name: str) -> None:
         ("a=" + "9" * 20_000, "outside quotes"),
     ],
 )
-def test_what_would_take_long_is_refused_before_it_is_read(text: str, words: str) -> None:
+def test_toml_that_would_parse_slowly_is_rejected_before_parsing(text: str, words: str) -> None:
     with pytest.raises(BadConfig, match=words):
         tree_text.toml_tree(text.encode())
 
@@ -152,5 +152,7 @@ STRUCTURE: list[tuple[str, Callable[[], object], object]] = [
 
 
 @pytest.mark.parametrize(("name", "parse", "tree"), STRUCTURE, ids=[one[0] for one in STRUCTURE])
-def test_texts_are_no_structure(name: str, parse: Callable[[], object], tree: object) -> None:
+def test_toml_string_contents_do_not_count_towards_structure_limits(
+    name: str, parse: Callable[[], object], tree: object
+) -> None:
     assert parse() == tree

@@ -1,4 +1,4 @@
-"""The output of all tasks of a job as one stream: order, newcomers, nodes that do not answer, and ends."""
+"""Tests for streaming a job's merged task logs: ordering, new tasks, failing nodes and termination."""
 
 from __future__ import annotations
 
@@ -42,15 +42,15 @@ def chunk(number: int, text: str, stream: str = "stdout") -> LogChunk:
     return LogChunk(stream, text.encode(), START_MS + number)
 
 
-class Following:
-    """The client's side of a stream. `beats`: empty lines."""
+class LogStream:
+    """The client side of a log stream, which counts empty heartbeat lines in `beats`."""
 
     def __init__(self, response: ClientResponse) -> None:
         self._response = response
         self.beats = 0
 
     async def next(self) -> LogLine | None:
-        """None: the end."""
+        """Return the next log line, or None at the end of the stream."""
         async with asyncio.timeout(10):
             while data := await self._response.content.readline():
                 if data != b"\n":
@@ -66,14 +66,14 @@ class Following:
 @contextlib.asynccontextmanager
 async def following(
     api: Served, query: str = "?follow=1", path: str = PATH
-) -> AsyncIterator[Following]:
+) -> AsyncIterator[LogStream]:
     async with api.client.get(path + query) as response:
         assert response.status == 200, await response.text()
         assert response.content_type == "application/x-ndjson"
-        yield Following(response)
+        yield LogStream(response)
 
 
-async def past(api: Served, query: str = "", path: str = PATH) -> list[LogLine]:
+async def fetch_logs(api: Served, query: str = "", path: str = PATH) -> list[LogLine]:
     found = []
     async with following(api, query, path) as stream:
         while (line := await stream.next()) is not None:
@@ -81,8 +81,8 @@ async def past(api: Served, query: str = "", path: str = PATH) -> list[LogLine]:
     return found
 
 
-async def spread(first: Served, second: Served) -> tuple[Task, Task, Task]:
-    """Two tasks on the first node, one on the second, which take turns in what they say."""
+async def spread_tasks(first: Served, second: Served) -> tuple[Task, Task, Task]:
+    """Run two tasks on the first node and one on the second, with interleaved log output."""
     first.world.submit(job_spec(web={"count": 3}))
     tasks = [
         *first.world.assign("shop", "web", [0, 1]),
@@ -90,47 +90,47 @@ async def spread(first: Served, second: Served) -> tuple[Task, Task, Task]:
     ]
     for number, task in enumerate(tasks):
         first.world.report(task, TaskState.RUNNING)
-        said = [chunk(10 * turn + number, f"{turn}.{number}\n") for turn in range(3)]
-        (second if number == 2 else first).local_tasks.said_by[task.id] = said
+        chunks = [chunk(10 * turn + number, f"{turn}.{number}\n") for turn in range(3)]
+        (second if number == 2 else first).local_tasks.said_by[task.id] = chunks
     return tasks[0], tasks[1], tasks[2]
 
 
-async def test_lines_of_all_tasks_come_in_order_from_any_node() -> None:
+async def test_every_node_returns_log_lines_of_all_tasks_in_time_order() -> None:
     async with two_nodes() as (first, second):
-        tasks = await spread(first, second)
+        tasks = await spread_tasks(first, second)
         for api in (first, second):
-            lines = await past(api)
+            lines = await fetch_logs(api)
             assert [line.text for line in lines] == [f"{a}.{b}" for a in range(3) for b in range(3)]
             assert lines[2] == LogLine(
                 "2023-11-14T22:13:20.002Z", "shop.web.2", tasks[2].id, "n2", "stdout", "0.2"
             )
-            assert [line.text for line in await past(api, "?tail=4")] == [
+            assert [line.text for line in await fetch_logs(api, "?tail=4")] == [
                 "1.2",
                 "2.0",
                 "2.1",
                 "2.2",
             ]
-            assert await past(api, "?tail=0") == []
-            assert len(await past(api, "?since=2023-11-14T22:13:20.011Z")) == 5
-        # Each node was asked once for all of its tasks, and nobody asked further.
+            assert await fetch_logs(api, "?tail=0") == []
+            assert len(await fetch_logs(api, "?since=2023-11-14T22:13:20.011Z")) == 5
+        # Each node got one request for all of its tasks and did not forward it.
         assert {asked[0] for asked in second.local_tasks.asked} == {tasks[2].id}
 
 
-async def test_some_of_it_may_be_asked_for() -> None:
+async def test_job_logs_can_be_filtered_by_group_stream_and_version() -> None:
     async with served() as api:
         tasks = api.world.running(job_spec(web={}, db={}))
         for task in tasks:
             api.local_tasks.said_by[task.id] = [
                 chunk(1, f"{task.group}\n"), chunk(2, f"{task.group} failed\n", "stderr"),
             ]  # fmt: skip
-        assert [line.text for line in await past(api, "?group=db")] == ["db", "db failed"]
-        assert {line.text for line in await past(api, "?stream=stderr")} == {
+        assert [line.text for line in await fetch_logs(api, "?group=db")] == ["db", "db failed"]
+        assert {line.text for line in await fetch_logs(api, "?stream=stderr")} == {
             "db failed",
             "web failed",
         }
-        assert len(await past(api, "?version=1")) == 4
-        assert await past(api, "?version=2") == []
-        assert len(await past(api, "?tail=&since=&group=&version=")) == 4
+        assert len(await fetch_logs(api, "?version=1")) == 4
+        assert await fetch_logs(api, "?version=2") == []
+        assert len(await fetch_logs(api, "?tail=&since=&group=&version=")) == 4
         problem = await api.problem("GET", f"{PATH}?group=bd", 404)
         assert "no group bd" in str(problem["detail"]) and "db" in str(problem["hint"])
         await api.problem("GET", "/v1/jobs/none/logs", 404)
@@ -138,7 +138,7 @@ async def test_some_of_it_may_be_asked_for() -> None:
             await api.problem("GET", f"{PATH}?{wrong}", 400)
 
 
-async def test_who_follows_gets_the_past_an_empty_line_and_what_comes() -> None:
+async def test_following_logs_yields_history_heartbeats_and_new_lines() -> None:
     async with served() as api:
         api.world.running(job_spec())
         api.local_tasks.chunks = [chunk(1, "old\n"), chunk(2, "not who")]
@@ -148,16 +148,16 @@ async def test_who_follows_gets_the_past_an_empty_line_and_what_comes() -> None:
             api.local_tasks.say(chunk(3, "le\n"))
             assert await stream.texts(1) == ["not whole"]
             assert stream.beats >= 1
-            asked = asyncio.create_task(stream.next())
+            next_line = asyncio.create_task(stream.next())
             beats = stream.beats
-            await until(lambda: stream.beats >= beats + 2)  # it has a heart
+            await until(lambda: stream.beats >= beats + 2)  # heartbeats keep arriving
             api.local_tasks.say(chunk(4, "new\n"))
-            line = await asked
+            line = await next_line
             assert line is not None and line.text == "new"
         await until(lambda: api.local_tasks.followers == 0)
 
 
-async def test_tasks_that_come_later_join_and_the_end_is_that_of_the_job() -> None:
+async def test_log_stream_includes_new_tasks_and_ends_when_job_is_deleted() -> None:
     async with two_nodes() as (first, second):
         [task] = first.world.running(job_spec())
         first.local_tasks.chunks = [chunk(1, "old\n")]
@@ -182,16 +182,16 @@ async def test_tasks_that_come_later_join_and_the_end_is_that_of_the_job() -> No
             assert await stream.next() is None
 
 
-async def test_who_follows_costs_nothing_while_tasks_only_change(
+async def test_log_stream_does_not_rescan_tasks_on_status_updates(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Hundreds may follow a job of thousands of tasks, and one look at them takes milliseconds."""
-    looks = passes = 0
+    """Hundreds of clients may follow a job with thousands of tasks, and each scan takes milliseconds."""
+    scans = passes = 0
     look, is_over = job_logs._Output._look, job_logs._Output._is_over
 
-    def counted_look(output: job_logs._Output, *args: Any, **options: Any) -> bool:
-        nonlocal looks
-        looks += 1
+    def counted_scan(output: job_logs._Output, *args: Any, **options: Any) -> bool:
+        nonlocal scans
+        scans += 1
         return look(output, *args, **options)
 
     def counted_pass(output: job_logs._Output) -> bool:
@@ -199,7 +199,7 @@ async def test_who_follows_costs_nothing_while_tasks_only_change(
         passes += 1
         return is_over(output)
 
-    monkeypatch.setattr(job_logs._Output, "_look", counted_look)
+    monkeypatch.setattr(job_logs._Output, "_look", counted_scan)
     monkeypatch.setattr(job_logs._Output, "_is_over", counted_pass)
     async with served() as api:
         [task] = api.world.running(job_spec())
@@ -207,17 +207,17 @@ async def test_who_follows_costs_nothing_while_tasks_only_change(
             for number in range(1, 6):
                 await until(lambda: passes > number)  # noqa: B023 - awaited here
                 api.world.report(task, TaskState.RUNNING, message=f"{number}")
-            assert looks == 2  # for the past, and for what has come meanwhile
+            assert scans == 2  # one scan for the history and one for tasks added since
 
 
-async def test_an_engine_that_does_not_answer_is_one_line_and_no_end() -> None:
+async def test_engine_failure_is_reported_once_and_log_stream_continues() -> None:
     async with two_nodes() as (first, second):
-        await spread(first, second)
+        await spread_tasks(first, second)
         first.local_tasks.failure = DriverFailed("engine_down", "docker hangs", transient=True)
         for api in (first, second):
-            lines = await past(api)
-            told = [(line.node, line.task, line.text) for line in lines if line.stream == "cube"]
-            assert told == [("n1", "", "docker hangs")]  # for two tasks
+            lines = await fetch_logs(api)
+            notices = [(line.node, line.task, line.text) for line in lines if line.stream == "cube"]
+            assert notices == [("n1", "", "docker hangs")]  # one line for both tasks
             assert [line.text for line in lines if line.task] == ["0.2", "1.2", "2.2"]
         async with following(first, "?follow=1&tail=0") as stream:
             assert await stream.texts(1) == ["docker hangs"]
@@ -225,7 +225,7 @@ async def test_an_engine_that_does_not_answer_is_one_line_and_no_end() -> None:
             await until(lambda: first.local_tasks.followers == 2)
 
 
-async def test_a_node_that_goes_is_one_line_and_is_gone_on_with_where_it_was() -> None:
+async def test_log_stream_reports_lost_node_and_resumes_when_it_returns() -> None:
     world = World(node_facts("n1", 1), node_facts("n2", 2))
     async with served(world, "n1") as first:
         async with served(world, "n2") as second:
@@ -242,28 +242,30 @@ async def test_a_node_that_goes_is_one_line_and_is_gone_on_with_where_it_was() -
             await stack.aclose()
 
 
-async def test_a_node_that_is_down_is_not_waited_for() -> None:
+async def test_job_logs_do_not_wait_for_a_node_that_is_down() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec(), "n2")
         api.world.do(c.SetNodeStatus(TERM, task.node_id, NodeStatus.DOWN))
-        [line] = await past(api)
+        [line] = await fetch_logs(api)
         assert (line.node, line.stream, line.task) == ("n2", "cube", "") and "is down" in line.text
 
 
-async def test_more_tasks_than_are_read_at_once_are_told(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_job_logs_report_tasks_omitted_over_the_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(job_logs, "TASKS_MAX", 2)
     async with served() as api:
         tasks = api.world.running(job_spec(web={"count": 4}))
         api.world.report(tasks[3], TaskState.FAILED, released=True)
         api.local_tasks.chunks = [chunk(1, "x\n")]
-        lines = await past(api)
+        lines = await fetch_logs(api)
         assert [line.text for line in lines if line.task] == ["x", "x"]
         assert "2 older tasks are left out" in lines[-1].text
         assert tasks[3].id not in {line.task_id for line in lines}
 
 
-async def test_who_reads_nothing_makes_sources_wait() -> None:
-    """What is read ahead of the client is bounded by tests of its own."""
+async def test_slow_reader_applies_backpressure_to_log_sources() -> None:
+    """Separate tests cover the limit on how much is read ahead of the client."""
     read = 0
 
     async def source(_: LogQuery) -> AsyncGenerator[Batch, None]:
@@ -277,7 +279,7 @@ async def test_who_reads_nothing_makes_sources_wait() -> None:
     for name in "abc":
         sources.add(name, "n1", source, LogQuery(("stdout",), 10, 0, follow=True))
     await sources.read_past(Newest(10), 10)
-    assert read == 0  # it goes on when the past is out
+    assert read == 0  # sources resume only after the history has been sent
     sources.go_on()
     taken = 0
     for _ in range(5):
@@ -288,16 +290,16 @@ async def test_who_reads_nothing_makes_sources_wait() -> None:
     await sources.close()
 
 
-async def test_one_task_has_the_same_lines() -> None:
+async def test_task_logs_match_that_tasks_lines_in_job_logs() -> None:
     async with two_nodes() as (first, second):
-        tasks = await spread(first, second)
+        tasks = await spread_tasks(first, second)
         for api in (first, second):
-            lines = await past(api, "?format=json&tail=3", f"/v1/tasks/{tasks[2].id}/logs")
-            assert lines == [line for line in await past(api) if line.task_id == tasks[2].id]
+            lines = await fetch_logs(api, "?format=json&tail=3", f"/v1/tasks/{tasks[2].id}/logs")
+            assert lines == [line for line in await fetch_logs(api) if line.task_id == tasks[2].id]
             await api.problem("GET", f"/v1/tasks/{tasks[2].id}/logs?format=xml", 400)
 
 
-async def test_it_ends_with_the_token_of_who_reads_it_on_every_node() -> None:
+async def test_revoking_token_ends_log_stream_on_every_node() -> None:
     async with guarded() as first, guarded("n2", first.world) as second:
         first.world.running(job_spec(), "n2")
         headers = bearer(IDS["operator"])
@@ -327,7 +329,9 @@ async def test_it_ends_with_the_token_of_who_reads_it_on_every_node() -> None:
     ],
     ids=["older", "busy", "stranger", "nonsense", "endless"],
 )
-async def test_what_another_node_cannot_do_is_told(status: int, answer: bytes, said: str) -> None:
+async def test_error_from_another_node_is_reported_in_job_logs(
+    status: int, answer: bytes, said: str
+) -> None:
     async def reply(_: web.Request) -> web.Response:
         return web.Response(status=status, body=answer)
 
@@ -337,21 +341,21 @@ async def test_what_another_node_cannot_do_is_told(status: int, answer: bytes, s
         address = f"127.0.0.1:{server.port}"
         api.world.do(c.RegisterNode(node_facts("n2", 2, http_address=address)))
         api.world.running(job_spec(), "n2")
-        [line] = await past(api)
+        [line] = await fetch_logs(api)
         assert (line.node, line.stream) == ("n2", "cube") and said in line.text
 
 
-async def test_a_node_that_is_silent_is_told_and_keeps_nobody_waiting(
+async def test_unresponsive_node_is_reported_without_delaying_other_logs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(job_logs, "PATIENCE_S", 0.1)
     monkeypatch.setattr(job_logs, "ANSWER_S", 0.2)
-    asked = 0
+    request_count = 0
     is_over = asyncio.Event()
 
     async def reply(_: web.Request) -> web.Response:
-        nonlocal asked
-        asked += 1
+        nonlocal request_count
+        request_count += 1
         await is_over.wait()
         return web.Response()
 
@@ -368,15 +372,15 @@ async def test_a_node_that_is_silent_is_told_and_keeps_nobody_waiting(
             assert await stream.texts(1) == ["here"]
             line = await stream.next()
             assert line is not None and line.node == "n2" and "no response within" in line.text
-            await until(lambda: asked >= 3)  # it is asked again, and no more is said
+            await until(lambda: request_count >= 3)  # the node is retried, but not reported again
             api.local_tasks.say(chunk(2, "more\n"))
             assert await stream.texts(1) == ["more"]
         is_over.set()
 
 
-async def test_connections_to_other_nodes_are_bounded() -> None:
+async def test_log_connections_to_other_nodes_are_limited() -> None:
     settings = msgspec.structs.replace(SETTINGS, log_hops_max=0)
     async with served(settings=settings) as api:
         api.world.running(job_spec(), "n2")
-        [line] = await past(api)
+        [line] = await fetch_logs(api)
         assert "0 open log connections to other nodes" in line.text

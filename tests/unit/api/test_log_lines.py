@@ -1,4 +1,4 @@
-"""Lines made of chunks, the newest of several sources, and where a source is gone on with."""
+"""Tests for splitting log chunks into lines, keeping the newest lines and resuming a source."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ STREAMS = ("stdout", "stderr")
 
 
 def said(lines: list[LogLine]) -> list[tuple[str, str, str]]:
-    """Second, stream and text of each."""
+    """Return the second, stream and text of each line."""
     return [((line.at or "-")[18:19], line.stream, line.text) for line in lines]
 
 
-def made(*chunks: tuple[str, bytes, int]) -> list[tuple[str, str, str]]:
+def split_lines(*chunks: tuple[str, bytes, int]) -> list[tuple[str, str, str]]:
     lines = Lines("shop.web.0", "id", "n1")
     found = [
         line for stream, data, at in chunks for line in lines.of(LogChunk(stream, data, at * 1000))
@@ -28,37 +28,38 @@ def made(*chunks: tuple[str, bytes, int]) -> list[tuple[str, str, str]]:
     return said([*found, *lines.end()])
 
 
-def test_a_line_has_the_time_of_its_beginning_and_streams_share_none() -> None:
+def test_log_line_has_timestamp_of_first_chunk_and_streams_do_not_mix() -> None:
     chunks = (
         ("stdout", b"a", 1),
         ("stderr", b"x\ny", 2),
         ("stdout", b"b\nc\n", 3),
         ("stderr", b"z", 4),
     )
-    assert made(*chunks) == [
+    assert split_lines(*chunks) == [
         ("2", "stderr", "x"), ("1", "stdout", "ab"), ("3", "stdout", "c"), ("2", "stderr", "yz"),
     ]  # fmt: skip
 
 
-def test_long_lines_come_in_pieces_and_no_byte_is_too_strange() -> None:
+def test_long_log_lines_are_split_and_invalid_utf8_is_replaced() -> None:
     long = b"x" * LINE_BYTES_MAX
     pieces = [
-        text for _, _, text in made(*[("stdout", long, 1)] * 3, ("stdout", b"end\n\xff\n", 1))
+        text
+        for _, _, text in split_lines(*[("stdout", long, 1)] * 3, ("stdout", b"end\n\xff\n", 1))
     ]
     assert pieces == [long.decode(), long.decode(), f"{long.decode()}end", "\ufffd"]
 
 
-def test_what_was_dropped_is_a_line_of_cubes_own() -> None:
+def test_dropped_output_is_reported_in_a_line_from_cube() -> None:
     lines = Lines("shop.web.0", "id", "n1")
     found = lines.of(LogChunk("stdout", b"half", 1_000))
     found += lines.of(LogChunk("stdout", b"new\n", 2_000, dropped_bytes=12 << 20))
-    told = "about 12 MiB of stdout dropped here: it was written faster than it is read"
-    assert said(found) == [("1", "stdout", "half"), ("2", "cube", told), ("2", "stdout", "new")]
+    notice = "about 12 MiB of stdout dropped here: it was written faster than it is read"
+    assert said(found) == [("1", "stdout", "half"), ("2", "cube", notice), ("2", "stdout", "new")]
 
 
 @given(st.lists(st.tuples(st.sampled_from(STREAMS), st.text("ab\n").map(str.encode))))
-def test_however_output_is_cut_its_lines_are_the_same(pieces: list[tuple[str, bytes]]) -> None:
-    found = made(*[(stream, data, 1) for stream, data in pieces])
+def test_log_lines_do_not_depend_on_chunk_boundaries(pieces: list[tuple[str, bytes]]) -> None:
+    found = split_lines(*[(stream, data, 1) for stream, data in pieces])
     for stream in STREAMS:
         whole = b"".join(data for name, data in pieces if name == stream).decode()
         lines = whole.removesuffix("\n").split("\n") if whole else []
@@ -72,10 +73,10 @@ def line(at: int, text: str, task: str = "t") -> LogLine:
 @given(
     st.lists(st.tuples(st.sampled_from("abc"), st.integers(0, 9)), max_size=40), st.integers(0, 50)
 )
-def test_the_newest_are_kept_in_order(said: list[tuple[str, int]], count: int) -> None:
+def test_newest_log_lines_are_kept_in_time_order(said: list[tuple[str, int]], count: int) -> None:
     newest, latest = Newest(count), dict.fromkeys("abc", 0)
     all_ = []
-    for number, (source, step) in enumerate(said):  # each source is in order
+    for number, (source, step) in enumerate(said):  # each source's lines are in time order
         latest[source] += step
         all_.append((latest[source], number, line(latest[source], str(number))))
         newest.add(source, [all_[-1][2]])
@@ -84,7 +85,7 @@ def test_the_newest_are_kept_in_order(said: list[tuple[str, int]], count: int) -
     assert newest.left_out == max(0, len(want) - count)
 
 
-def test_no_more_is_held_than_there_is_room_and_what_is_said_of_nodes_stays(
+def test_log_buffer_drops_oldest_lines_at_byte_limit_but_keeps_node_notices(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(log_lines, "HELD_BYTES_MAX", 3 * (log_lines.LINE_COST_BYTES + 100))
@@ -93,7 +94,7 @@ def test_no_more_is_held_than_there_is_room_and_what_is_said_of_nodes_stays(
     assert newest.in_order() == [*(line(at, "x" * 100) for at in (6, 7, 8)), of_node]
 
 
-def test_a_source_that_is_gone_on_with_says_nothing_twice() -> None:
+def test_resumed_log_source_does_not_repeat_lines() -> None:
     place = Place()
     assert place.resume() == ""
     assert len(place.fresh([line(1, "a"), line(2, "b"), line(2, "b")])) == 3

@@ -1,4 +1,4 @@
-"""Times before the lines of a task's output."""
+"""Tests for prefixing the lines of a task's output with timestamps."""
 
 from __future__ import annotations
 
@@ -20,8 +20,10 @@ AT = "1970-01-01T00:00:0{}.000Z"
         ([("stdout", b"a", 1), ("stderr", b"x", 2), ("stdout", b"b", 3)], "1 a\n2 x\n3 b"),
     ],
 )
-def test_each_line_begins_with_a_time(chunks: list[tuple[str, bytes, int]], said: str) -> None:
-    """Whatever the other stream does meanwhile: a task must not write into the place of the time."""
+def test_each_log_line_starts_with_a_timestamp(
+    chunks: list[tuple[str, bytes, int]], said: str
+) -> None:
+    """A task must not be able to forge a timestamp by interleaving stdout and stderr."""
     stamps = Stamps()
     out = b"".join(stamps.of(LogChunk(stream, data, at * 1000)) for stream, data, at in chunks)
     for number in range(1, 4):

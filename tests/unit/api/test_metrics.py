@@ -1,4 +1,4 @@
-"""/metrics: which node tells what, and that its size has a bound."""
+"""Tests for /metrics: which node exports each metric, and that the output size is bounded."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import msgspec
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from cube.api.figures import FIGURES
+from cube.api.figures import METRICS
 from cube.api.handlers.metrics import EXPLAINED_MAX, PENDING_REASONS
 from cube.api.measures import Election, Measures
 from cube.model import commands as c
@@ -27,7 +27,7 @@ DOCS = Path(__file__).resolve().parents[3] / "docs" / "monitoring.md"
 
 
 async def scrape(api: Served) -> dict[Sample, float]:
-    """As Prometheus reads it; nothing is told twice."""
+    """Parse /metrics as Prometheus would, and assert that no sample is duplicated."""
     async with api.client.get("/metrics") as response:
         assert response.status == 200 and response.content_type == "text/plain"
         text = await response.text()
@@ -40,30 +40,31 @@ async def scrape(api: Served) -> dict[Sample, float]:
     return found
 
 
-def of(name: str, **labels: str) -> Sample:
+def sample_key(name: str, **labels: str) -> Sample:
     return name, frozenset(labels.items())
 
 
-async def test_the_leader_tells_of_the_cluster_and_each_node_of_itself() -> None:
+async def test_leader_exports_cluster_metrics_and_every_node_exports_its_own() -> None:
     world = World()
     world.running(job_spec(web={"count": 2}))
     async with served(world) as leader, served(world, "n2") as other:
         other.cluster.leader = "n1"
-        told, beside = await scrape(leader), await scrape(other)
-    assert told[of("cube_tasks", job="shop", state="running")] == 2
-    assert told[of("cube_job_wanted_tasks", job="shop")] == 2
+        samples, follower_samples = await scrape(leader), await scrape(other)
+    assert samples[sample_key("cube_tasks", job="shop", state="running")] == 2
+    assert samples[sample_key("cube_job_wanted_tasks", job="shop")] == 2
     assert (
-        told[of("cube_nodes", status="ready")] == 2 and told[of("cube_nodes", status="down")] == 0
+        samples[sample_key("cube_nodes", status="ready")] == 2
+        and samples[sample_key("cube_nodes", status="down")] == 0
     )
-    assert told[of("cube_task_memory_bytes", job="shop", task="shop.web.1")] == 3 << 20
-    names = {figure.name for figure in FIGURES if figure.of_cluster}
-    names -= {"cube_site_certificate_expiry_timestamp_seconds"}  # of which there are none
-    assert names <= {name for name, _ in told}
-    assert not names & {name for name, _ in beside}
-    for answer, leads in ((told, 1), (beside, 0)):
-        assert answer[of("cube_raft_is_leader")] == leads
-        assert answer[of("cube_gossip_members", state="alive")] == 2
-        assert answer[of("cube_node_memory_bytes", kind="used")] == 2 << 30
+    assert samples[sample_key("cube_task_memory_bytes", job="shop", task="shop.web.1")] == 3 << 20
+    names = {figure.name for figure in METRICS if figure.of_cluster}
+    names -= {"cube_site_certificate_expiry_timestamp_seconds"}  # this cluster has no sites
+    assert names <= {name for name, _ in samples}
+    assert not names & {name for name, _ in follower_samples}
+    for answer, leads in ((samples, 1), (follower_samples, 0)):
+        assert answer[sample_key("cube_raft_is_leader")] == leads
+        assert answer[sample_key("cube_gossip_members", state="alive")] == 2
+        assert answer[sample_key("cube_node_memory_bytes", kind="used")] == 2 << 30
 
 
 async def test_requests_are_counted_by_route_and_timed_by_kind() -> None:
@@ -72,14 +73,14 @@ async def test_requests_are_counted_by_route_and_timed_by_kind() -> None:
         await api.problem("GET", "/nowhere/at/all", 404)
         async with api.client.get("/v1/events?follow=0") as response:
             await response.read()
-        told = await scrape(api)
+        samples = await scrape(api)
     name = "cube_http_requests_total"
-    assert told[of(name, method="GET", route="/v1/jobs/{job}", code="404")] == 1
-    assert told[of(name, method="GET", route="none", code="404")] == 1
-    assert told[of(name, method="GET", route="/v1/events", code="200")] == 1
+    assert samples[sample_key(name, method="GET", route="/v1/jobs/{job}", code="404")] == 1
+    assert samples[sample_key(name, method="GET", route="none", code="404")] == 1
+    assert samples[sample_key(name, method="GET", route="/v1/events", code="200")] == 1
     assert (
-        told[of("cube_http_request_seconds_count", kind="read")] == 1
-    )  # neither stream nor stranger
+        samples[sample_key("cube_http_request_seconds_count", kind="read")] == 1
+    )  # streams and unknown routes are not timed
 
 
 @pytest.mark.parametrize(
@@ -92,7 +93,7 @@ async def test_requests_are_counted_by_route_and_timed_by_kind() -> None:
         (ExplanationKind.FAILING, ("memory",), "failing"),
     ],
 )
-async def test_pending_tasks_have_the_reason_that_most_nodes_give(
+async def test_pending_tasks_are_labelled_with_the_most_common_reason(
     kind: ExplanationKind, codes: tuple[str, ...], reason: str
 ) -> None:
     async with served() as api:
@@ -102,16 +103,17 @@ async def test_pending_tasks_have_the_reason_that_most_nodes_give(
             for at, code in enumerate(codes)
         )
         api.cluster.explanations = [Explanation("shop", "web", (0, 1), kind, "", nodes=nodes)]
-        told = await scrape(api)
+        samples = await scrape(api)
     counts = {
-        word: told[of("cube_scheduler_pending_tasks", reason=word)] for word in PENDING_REASONS
+        label: samples[sample_key("cube_scheduler_pending_tasks", reason=label)]
+        for label in PENDING_REASONS
     }
-    assert {word: count for word, count in counts.items() if count} == dict(
+    assert {label: count for label, count in counts.items() if count} == dict(
         Counter([reason, reason, "other"])
     )
 
 
-async def test_a_hundred_pending_jobs_are_not_all_asked_why() -> None:
+async def test_pending_reasons_are_computed_for_a_limited_number_of_jobs() -> None:
     async with served() as api:
         for number in range(EXPLAINED_MAX + 5):
             name = f"j{number:02}"
@@ -123,12 +125,12 @@ async def test_a_hundred_pending_jobs_are_not_all_asked_why() -> None:
             api.cluster.explanations[-1] = msgspec.structs.replace(
                 api.cluster.explanations[-1], nodes=(node,)
             )
-        told = await scrape(api)
-    assert told[of("cube_scheduler_pending_tasks", reason="cpu")] == EXPLAINED_MAX
-    assert told[of("cube_scheduler_pending_tasks", reason="other")] == 5
+        samples = await scrape(api)
+    assert samples[sample_key("cube_scheduler_pending_tasks", reason="cpu")] == EXPLAINED_MAX
+    assert samples[sample_key("cube_scheduler_pending_tasks", reason="other")] == 5
 
 
-async def test_two_tasks_of_a_name_are_one_series_and_an_engine_may_be_away() -> None:
+async def test_task_metrics_tolerate_duplicate_task_names_and_engine_failure() -> None:
     world = World()
     [old] = world.running(job_spec(web={"update": {"order": "start-first"}}))
     world.submit(job_spec(web={"update": {"order": "start-first"}, "env": {"A": "1"}}))
@@ -139,41 +141,44 @@ async def test_two_tasks_of_a_name_are_one_series_and_an_engine_may_be_away() ->
     new = next(task for task in world.state.tasks.values() if task.id != old.id)
     world.report(new, TaskState.RUNNING, health=Health.HEALTHY)
     async with served(world) as api:
-        told = await scrape(api)  # which sees nothing twice
-        assert of("cube_task_memory_bytes", job="shop", task="shop.web.0") in told
+        samples = await scrape(api)  # asserts that no sample is duplicated
+        assert sample_key("cube_task_memory_bytes", job="shop", task="shop.web.0") in samples
         api.local_tasks.failure = DriverFailed("engine_down", "no engine", transient=True)
         assert "cube_task_memory_bytes" not in {name for name, _ in await scrape(api)}
 
 
-async def test_certificates_that_nobody_renews_worry_nobody() -> None:
-    """The state keeps that of a site that went until it is over; and a user may bring one."""
+async def test_expiry_metric_omits_certificates_that_cube_does_not_renew() -> None:
+    """A removed site's certificate stays in the state until it expires, and users can supply their own."""
     name = "cube_site_certificate_expiry_timestamp_seconds"
     async with served() as api:
         api.world.submit(job_spec(web={"ingress": ["a.org", "own.org/api"]}))
         for site in ("a.org", "gone.org", "own.org"):
-            one = SiteCertificate(name=site, stage=CertificateStage.VALID, until_ms=5_000)
-            api.world.do(c.AdvanceCertificate(TERM, one))
+            certificate = SiteCertificate(name=site, stage=CertificateStage.VALID, until_ms=5_000)
+            api.world.do(c.AdvanceCertificate(TERM, certificate))
         own = c.StoreVersion(StoredKind.SECRET, "cert/own.org", b"sealed pem", 3, b"." * 32)
         api.world.do(own)
-        told = await scrape(api)
-    assert {labels: value for (metric, labels), value in told.items() if metric == name} == {
+        samples = await scrape(api)
+    assert {labels: value for (metric, labels), value in samples.items() if metric == name} == {
         frozenset({("site", "a.org")}): 5
     }
 
 
-async def test_a_node_that_is_down_is_named() -> None:
+async def test_node_up_metric_is_zero_for_a_down_node() -> None:
     async with served() as api:
         node_id = api.world.state.node_names["n2"]
         api.world.do(c.SetNodeStatus(TERM, node_id, NodeStatus.DOWN))
-        told = await scrape(api)
-    assert told[of("cube_node_up", node="n2")] == 0 and told[of("cube_node_up", node="n1")] == 1
+        samples = await scrape(api)
+    assert (
+        samples[sample_key("cube_node_up", node="n2")] == 0
+        and samples[sample_key("cube_node_up", node="n1")] == 1
+    )
 
 
 def measured(measures: Measures, name: str, **labels: str) -> float | None:
     return measures.registry.get_sample_value(name, labels)
 
 
-def test_restarts_and_kills_are_counted_by_what_the_state_says() -> None:
+def test_restart_and_oom_kill_counters_follow_task_reports() -> None:
     world, measures = World(), Measures()
     [task] = world.running(job_spec())
 
@@ -184,7 +189,7 @@ def test_restarts_and_kills_are_counted_by_what_the_state_says() -> None:
 
     report(TaskState.PENDING, 2, "exited")
     report(TaskState.RUNNING, 2)
-    report(TaskState.PENDING, 4, "oom_killed")  # two, of which one report was late
+    report(TaskState.PENDING, 4, "oom_killed")  # two restarts arrive in a single report
     report(TaskState.RUNNING, 4, kills=2)
     report(TaskState.RUNNING, 4, kills=3)
     report(TaskState.PENDING, 5, "restart_requested")
@@ -195,7 +200,7 @@ def test_restarts_and_kills_are_counted_by_what_the_state_says() -> None:
     assert measured(measures, "cube_task_oom_kills_total", job="shop") == 3
 
 
-def test_a_task_that_was_killed_counts_where_its_driver_has_no_number() -> None:
+def test_oom_kill_is_counted_when_driver_reports_no_kill_count() -> None:
     world, measures = World(), Measures()
     [task] = world.running(job_spec())
     killed = msgspec.structs.replace(task, attempt=2, restarts=1, oom_killed=True)
@@ -204,7 +209,7 @@ def test_a_task_that_was_killed_counts_where_its_driver_has_no_number() -> None:
     assert measured(measures, "cube_task_oom_kills_total", job="shop") == 1
 
 
-def test_elections_are_counted_and_the_first_leader_is_not() -> None:
+def test_leader_change_counter_ignores_the_first_election() -> None:
     measures, name = Measures(), "cube_raft_leader_changes_total"
     measures.led(Election("a", 3), START_MS)
     assert measured(measures, name) == 0
@@ -215,23 +220,28 @@ def test_elections_are_counted_and_the_first_leader_is_not() -> None:
     assert (measured(measures, name), measured(measures, stamp)) == (1, START_MS / 1000 + 9)
 
 
-def test_the_docs_have_each_metric_as_it_is() -> None:
-    """Its labels, its type, who tells it, and what it says of itself."""
-    there = {}
-    for one in FIGURES:
-        type_ = "counter" if one.counts else "gauge"
-        there[one.name] = (one.labels, type_, one.of_cluster, one.help)
+def test_documented_metrics_match_exported_metrics() -> None:
+    """The labels, type, exporting node and help text of each metric must match."""
+    exported = {}
+    for metric_spec in METRICS:
+        type_ = "counter" if metric_spec.counts else "gauge"
+        exported[metric_spec.name] = (
+            metric_spec.labels,
+            type_,
+            metric_spec.of_cluster,
+            metric_spec.help,
+        )
     for instrument in Measures().registry._collector_to_names:
         for metric in instrument.collect():
             if metric.name.startswith("cube_"):
                 name = f"{metric.name}_total" if metric.type == "counter" else metric.name
                 labels = tuple(getattr(instrument, "_labelnames", ()))
-                there[name] = (labels, metric.type, False, metric.documentation)
+                exported[name] = (labels, metric.type, False, metric.documentation)
     rows = re.findall(
         r"^\| `(cube_\w+)(?:\{(.*?)\})?` \| (\w+) \| (\w+) \| (.+) \|$", DOCS.read_text(), re.M
     )
-    told = {
-        name: (tuple(labels.split(", ")) if labels else (), type_, who == "leader", text)
-        for name, labels, type_, who, text in rows
+    documented = {
+        name: (tuple(labels.split(", ")) if labels else (), type_, exporter == "leader", text)
+        for name, labels, type_, exporter, text in rows
     }
-    assert told == there
+    assert documented == exported

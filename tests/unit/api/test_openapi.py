@@ -1,5 +1,8 @@
-"""/v1/openapi.json: valid, complete, with examples that the API really gives. Whether answers are as it
-says is seen in every test of the API (tests/fakes/document.py), and by tests/e2e/test_api_document.py."""
+"""Tests that /v1/openapi.json is valid and complete, and that its examples are real responses.
+
+Responses are checked against the document in every API test (tests/fakes/document.py) and in
+tests/e2e/test_api_document.py.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +27,9 @@ from tests.fakes.served import served
 from tests.unit.api import story
 
 SUMMARY_CHARS_MAX = 90
-PLACE = r"/([\w-]+)/{(\w+)"
-# Operations that return bytes, nothing, this document, or what each release changes.
-WITHOUT = {
+PATH_PARAMETER_PATTERN = r"/([\w-]+)/{(\w+)"
+# Operations without examples: they return bytes, nothing, this document or release-specific output.
+OPERATIONS_WITHOUT_EXAMPLES = {
     "save_state",
     "open_exec",
     "show_config_value",
@@ -42,7 +45,7 @@ def operations() -> list[tuple[str, str, dict[str, Any]]]:
     return [(path, method, told) for path, methods in paths for method, told in methods.items()]
 
 
-def test_it_is_valid() -> None:
+def test_openapi_document_is_valid() -> None:
     found = api_document()
     assert [error.message for error in OPENAPI_31_VALIDATOR.iter_errors(found)] == []
     for name, schema in found["components"]["schemas"].items():
@@ -54,10 +57,10 @@ def test_it_is_valid() -> None:
             place = place[part]
 
 
-def test_it_has_every_route_that_users_have_and_no_other() -> None:
-    told = {f"{method.upper()} {path}" for path, method, _ in operations()}
+def test_openapi_document_lists_exactly_the_public_routes() -> None:
+    documented = {f"{method.upper()} {path}" for path, method, _ in operations()}
     plain = {f"{one.method} {re.sub(r':[^}]+}', '}', one.path)}" for one in described(ROUTES)}
-    assert told == plain
+    assert documented == plain
     left_out = {route.path.split("/")[1] for route in ROUTES} - {
         path.split("/")[1] for path in api_document()["paths"]
     }
@@ -66,17 +69,17 @@ def test_it_has_every_route_that_users_have_and_no_other() -> None:
     assert len(names) == len(set(names))
 
 
-def test_roles_are_those_of_the_routes() -> None:
-    told = {name_of(route): route.role for route in described(ROUTES)}
+def test_openapi_security_requirements_match_route_roles() -> None:
+    roles = {name_of(route): route.role for route in described(ROUTES)}
     for _, _, operation in operations():
-        role = told[operation["operationId"]]
+        role = roles[operation["operationId"]]
         assert operation["security"] == ([] if role is Role.OPEN else [{"token": [role.value]}])
 
 
 @pytest.mark.parametrize(
     ("path", "method", "operation"), operations(), ids=lambda one: str(one)[:40]
 )
-def test_every_operation_says_in_a_sentence_what_it_does(
+def test_every_openapi_operation_has_a_short_summary(
     path: str, method: str, operation: dict[str, Any]
 ) -> None:
     summary = operation["summary"]
@@ -84,8 +87,8 @@ def test_every_operation_says_in_a_sentence_what_it_does(
     assert len(summary) <= SUMMARY_CHARS_MAX, summary
 
 
-def test_every_parameter_is_explained_and_none_is_left_over() -> None:
-    """A new one comes into cube/api/openapi/parameters.py."""
+def test_every_parameter_is_documented_and_no_description_is_unused() -> None:
+    """Describe new parameters in cube/api/openapi/parameters.py."""
     used = set()
     for route in described(ROUTES):
         noun = next(part for part in reversed(route.path.split("/")) if "{" not in part)
@@ -93,28 +96,30 @@ def test_every_parameter_is_explained_and_none_is_left_over() -> None:
             assert query_parameter(noun, name), f"{route.path}: {name}"
             used.add(f"{noun}.{name}" if f"{noun}.{name}" in QUERIES else name)
     assert used == set(QUERIES)
-    places = [one for route in described(ROUTES) for one in re.findall(PLACE, route.path)]
+    places = [
+        one for route in described(ROUTES) for one in re.findall(PATH_PARAMETER_PATTERN, route.path)
+    ]
     assert {path_key(*one) for one in places} == set(PATHS)
     shared = api_document()["components"]["parameters"]
     assert all(name in shared for name in HEADERS)
-    # The page writes a curl line with them.
+    # The API page uses the examples to build a curl command.
     assert all(shared[f"path.{name}"]["schema"]["examples"] for name in PATHS)
 
 
-def test_what_only_another_node_knows_may_be_out_of_reach() -> None:
-    """Every GET below a node or task that its handler passes on."""
+def test_forwarded_get_routes_document_a_502_response() -> None:
+    """Every GET route under a node or task may be forwarded to another node."""
     for route in described(ROUTES):
         if route.method == "GET" and re.search(r"/{(node|task)}/", route.path):
-            told = api_document()["paths"][route.path]["get"]["responses"]
-            assert "502" in told, route.path
+            responses = api_document()["paths"][route.path]["get"]["responses"]
+            assert "502" in responses, route.path
 
 
-async def test_a_route_that_lacks_something_is_told_what() -> None:
+async def test_handler_without_docstring_or_reply_type_raises_type_error() -> None:
     async def untold(call: Call) -> Reply[ReadyView]:
         return call.json(ReadyView("x"))
 
     async def untyped(call: Call) -> web.Response:
-        """Say nothing."""
+        """Return an empty response."""
         return web.Response()
 
     for answer, wanted in (
@@ -128,30 +133,35 @@ async def test_a_route_that_lacks_something_is_told_what() -> None:
 @pytest.mark.parametrize(
     ("path", "method", "operation"), operations(), ids=lambda one: str(one)[:40]
 )
-def test_every_example_is_valid(path: str, method: str, operation: dict[str, Any]) -> None:
+def test_every_openapi_example_matches_its_schema(
+    path: str, method: str, operation: dict[str, Any]
+) -> None:
     place = f"/paths/{escaped(path)}/{method}"
     contents = [(f"{place}/requestBody", operation.get("requestBody", {}).get("content", {}))]
     contents += [
         (f"{place}/responses/{status}", answer.get("content", {}))
         for status, answer in operation["responses"].items()
     ]
-    count = 0  # of examples
+    count = 0  # number of examples
     for pointer, content in contents:
-        for media, told in content.items():
-            if "example" in told:
+        for media, media_type in content.items():
+            if "example" in media_type:
                 count += 1
-                assert faults(f"{pointer}/content/{escaped(media)}/schema", told["example"]) == []
-    assert count or operation["operationId"] in WITHOUT
+                assert (
+                    faults(f"{pointer}/content/{escaped(media)}/schema", media_type["example"])
+                    == []
+                )
+    assert count or operation["operationId"] in OPERATIONS_WITHOUT_EXAMPLES
 
 
-async def test_the_examples_are_what_the_api_answers() -> None:
-    """`scripts/tools/api-examples` writes them anew."""
-    told = await story.tell()
-    kept = msgspec.json.decode(EXAMPLES.read_bytes())
-    assert told == kept, "scripts/tools/api-examples writes them anew"
+async def test_openapi_examples_match_real_api_responses() -> None:
+    """Run `scripts/tools/api-examples` to regenerate the examples."""
+    actual = await story.tell()
+    recorded = msgspec.json.decode(EXAMPLES.read_bytes())
+    assert actual == recorded, "scripts/tools/api-examples writes them anew"
 
 
-async def test_it_is_for_everybody_and_sent_once() -> None:
+async def test_openapi_document_is_public_cacheable_and_compressed() -> None:
     async with (
         served(access=Access(tokens=True)) as api,
         api.client.get("/v1/openapi.json") as response,

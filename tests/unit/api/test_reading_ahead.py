@@ -1,4 +1,4 @@
-"""What a source has at hand is one write, and no more of it is read than the client takes."""
+"""Tests that available log output is batched into one write and that read-ahead is bounded."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cube.model.errors import Unavailable
 LINES = 100_000
 
 
-async def test_many_lines_are_few_writes_and_a_slow_client_makes_the_source_wait() -> None:
+async def test_log_lines_are_batched_and_slow_client_applies_backpressure() -> None:
     read = 0
 
     async def source() -> AsyncIterator[bytes]:

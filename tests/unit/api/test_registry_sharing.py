@@ -1,4 +1,4 @@
-"""What the cluster does not have itself, this host's own engine gets through its node: [images] share."""
+"""Tests for `[images] share`, which lets the local engine pull external images through its node."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class FakeSharing:
         raise AssertionError("no other node asks here")
 
 
-async def test_public_images_are_given_to_this_hosts_engine_and_to_nobody_else() -> None:
+async def test_shared_public_images_are_served_only_to_the_local_engine() -> None:
     blobs = FakeBlobs()
     async with served(blobs=blobs) as node:
         node.shared.sharing = FakeSharing(blobs)

@@ -1,4 +1,4 @@
-"""How much of what a node answers at once one token may take."""
+"""Tests for each token's share of a node's concurrent requests and streams."""
 
 from __future__ import annotations
 
@@ -12,58 +12,58 @@ from cube.api.limits.shares import Lane, Shares
 from cube.model.security.trust import TokenRole
 from tests.fakes.served import SETTINGS, Served, served
 from tests.support.builders import World, job_spec
-from tests.unit.api.passing import create_token, passed_on_access
+from tests.unit.api.passing import create_token, forwarding_access
 from tests.unit.api.test_api_auth import IDS, bearer
 
-PLACES = 16  # of which 8 for one token, and the last for operators
-OTHER = "0000001a"  # a second viewer
+CAPACITY = 16  # one token may use 8, and the last is reserved for operators
+OTHER_VIEWER_ID = "0000001a"  # a second viewer token
 
 
 def shares() -> Shares:
-    return Shares(dict.fromkeys(Lane, PLACES))
+    return Shares(dict.fromkeys(Lane, CAPACITY))
 
 
-def test_one_token_gets_half() -> None:
-    made = shares()
-    for _ in range(PLACES // 2):
-        assert made.take(Lane.LOGS, "a", is_operator=False) is None
-    assert made.take(Lane.LOGS, "a", is_operator=False) == (
+def test_one_token_can_use_at_most_half_of_the_stream_limit() -> None:
+    limits = shares()
+    for _ in range(CAPACITY // 2):
+        assert limits.take(Lane.LOGS, "a", is_operator=False) is None
+    assert limits.take(Lane.LOGS, "a", is_operator=False) == (
         "this token already has 8 open log streams on this node"
     )
-    assert made.take(Lane.LOGS, "b", is_operator=False) is None
-    assert made.take(Lane.EVENTS, "a", is_operator=False) is None  # each kind has its own
-    made.give_back(Lane.LOGS, "a")
-    assert made.take(Lane.LOGS, "a", is_operator=False) is None
+    assert limits.take(Lane.LOGS, "b", is_operator=False) is None
+    assert limits.take(Lane.EVENTS, "a", is_operator=False) is None  # each lane has its own limit
+    limits.give_back(Lane.LOGS, "a")
+    assert limits.take(Lane.LOGS, "a", is_operator=False) is None
 
 
-def test_the_last_places_are_for_operators() -> None:
-    made = shares()
-    taken = [made.take(Lane.WAITS, name, is_operator=False) for name in "abc" * 5]
+def test_last_free_capacity_is_reserved_for_operators() -> None:
+    limits = shares()
+    taken = [limits.take(Lane.WAITS, name, is_operator=False) for name in "abc" * 5]
     assert taken == [None] * 15
-    assert made.take(Lane.WAITS, "d", is_operator=False) == (
+    assert limits.take(Lane.WAITS, "d", is_operator=False) == (
         "this node already has 15 open blocking queries"
     )
-    assert made.take(Lane.WAITS, "o", is_operator=True) is None
-    assert made.take(Lane.WAITS, "o", is_operator=True) is not None
+    assert limits.take(Lane.WAITS, "o", is_operator=True) is None
+    assert limits.take(Lane.WAITS, "o", is_operator=True) is not None
 
 
 @pytest.fixture
 async def nodes() -> AsyncIterator[tuple[Served, Served]]:
-    """Two, with tokens; the second has few places."""
+    """Yield two nodes that require tokens, the second with low concurrency limits."""
     world = World()
     few = msgspec.structs.replace(SETTINGS, streams_max=4, requests_max=4)
-    access = passed_on_access()
+    access = forwarding_access()
     async with (
         served(world, "n1", access=access) as first,
         served(world, "n2", settings=few, access=access) as second,
     ):
         for role in TokenRole:
             world.do(create_token(role))
-        world.do(create_token(TokenRole.VIEWER, id_=OTHER))
+        world.do(create_token(TokenRole.VIEWER, id_=OTHER_VIEWER_ID))
         yield first, second
 
 
-async def test_one_viewer_leaves_event_streams_to_others(nodes: tuple[Served, Served]) -> None:
+async def test_one_viewer_cannot_use_up_all_event_streams(nodes: tuple[Served, Served]) -> None:
     _, node = nodes
     async with contextlib.AsyncExitStack() as stack:
         for _ in range(2):
@@ -72,7 +72,7 @@ async def test_one_viewer_leaves_event_streams_to_others(nodes: tuple[Served, Se
         problem = await node.problem("GET", "/v1/events", 429, headers=bearer(IDS["viewer"]))
         assert problem["code"] == "too_many_streams"
         assert "this token already has 2 open event streams" in str(problem["detail"])
-        for id_ in (OTHER, IDS["operator"]):
+        for id_ in (OTHER_VIEWER_ID, IDS["operator"]):
             stream = node.client.get("/v1/events", headers=bearer(id_))
             assert (await stack.enter_async_context(stream)).status == 200
         [task] = node.world.running(job_spec(), "n2")
@@ -81,10 +81,10 @@ async def test_one_viewer_leaves_event_streams_to_others(nodes: tuple[Served, Se
             assert response.status == 200
 
 
-async def test_who_asks_through_another_node_is_counted_as_who_they_are(
+async def test_forwarded_stream_counts_against_the_original_callers_limit(
     nodes: tuple[Served, Served],
 ) -> None:
-    """Or one viewer would have a share of each node, and all who ask through one node together one."""
+    """Otherwise a viewer would get one share per node, and all users of a node would split one share."""
     first, second = nodes
     [task] = first.world.running(job_spec(), "n2")
     path = f"/v1/tasks/{task.id}/logs?follow=1"
@@ -94,5 +94,5 @@ async def test_who_asks_through_another_node_is_counted_as_who_they_are(
             assert (await stack.enter_async_context(stream)).status == 200
         problem = await first.problem("GET", path, 429, headers=bearer(IDS["viewer"]))
         assert "this token already has 2 open log streams" in str(problem["detail"])
-        stream = first.client.get(path, headers=bearer(OTHER))
+        stream = first.client.get(path, headers=bearer(OTHER_VIEWER_ID))
         assert (await stack.enter_async_context(stream)).status == 200

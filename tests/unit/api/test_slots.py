@@ -1,4 +1,4 @@
-"""What became of a job's slots: counts that add up, and one word for the job."""
+"""Tests for a job's slot counts and the overall status derived from them."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def batch(count: int = 2, /, **group: object) -> JobSpec:
     return job_spec(type_="batch", web={"count": count, "ports": {}, **group})
 
 
-def seen(world: World) -> tuple[str, GroupCounts]:
+def status_and_counts(world: World) -> tuple[str, GroupCounts]:
     slots = _slots(world)
     counts = slots.groups["web"]
     job = world.state.job_named("shop")
@@ -142,7 +142,7 @@ def backing_off(world: World) -> None:
 
 
 def given_up(world: World) -> None:
-    """attempts = 1: the first failure is tried again, the second is the last."""
+    """Fail every slot twice, which exhausts the single retry allowed by `attempts = 1`."""
     for task in _place(world, FAIL, FAIL):
         world.report(task, FAIL, released=True)
     all_failed(world)
@@ -184,7 +184,7 @@ CASES: list[Case] = [
     CASES,
     ids=[f"{case[0].type}-{case[1].__name__}" for case in CASES],
 )
-async def test_slots(
+async def test_job_status_and_slot_counts_reflect_task_history(
     spec: JobSpec,
     history: Callable[[World], None],
     status: str,
@@ -194,56 +194,56 @@ async def test_slots(
     world = World()
     world.submit(spec)
     history(world)
-    assert seen(world) == (status, GroupCounts(*counts))
+    assert status_and_counts(world) == (status, GroupCounts(*counts))
     assert unplaced(world) == waiting
 
 
-async def test_a_system_job_wants_one_task_on_each_node_of_the_right_kind() -> None:
+async def test_system_job_expects_one_task_on_each_matching_node() -> None:
     world = World(
         *(node_facts(f"n{n}", n, labels={"disk": "ssd" if n < 3 else "hdd"}) for n in (1, 2, 3))
     )
     constraint = {"attribute": "node.labels.disk", "operator": "==", "value": "ssd"}
     world.submit(job_spec(type_="system", web={"placement": {"constraints": [constraint]}}))
-    assert seen(world) == ("pending", GroupCounts(2, pending=2))
+    assert status_and_counts(world) == ("pending", GroupCounts(2, pending=2))
     for slot, node in enumerate(("n1", "n2")):
         [task] = world.assign("shop", "web", [slot], node)
         world.report(task, RUN, health=Health.HEALTHY)
-    assert seen(world) == ("running", GroupCounts(2, running=2, healthy=2))
+    assert status_and_counts(world) == ("running", GroupCounts(2, running=2, healthy=2))
     world.do(c.SetNodeStatus(TERM, world.state.node_names["n2"], NodeStatus.DOWN))
-    assert seen(world) == ("running", GroupCounts(1, running=1, healthy=1))
+    assert status_and_counts(world) == ("running", GroupCounts(1, running=1, healthy=1))
 
 
-async def test_what_is_known_of_a_job_is_good_until_one_of_its_tasks_changes() -> None:
+async def test_job_summary_is_cached_until_one_of_its_tasks_changes() -> None:
     world = World()
     world.submit(service(**CHECKED))
     _place(world, RUN, RUN)
     other = job_spec("other", web={"count": 1})
     world.submit(other)
-    remembered = SlotsOfJobs()
+    cache = SlotsOfJobs()
     shop = world.state.job_named("shop")
     assert shop is not None
-    summary, slots = remembered.summary(world.state, shop), remembered.of(world.state, shop)
+    summary, slots = cache.summary(world.state, shop), cache.of(world.state, shop)
     world.assign("other", "web", [0])
-    assert remembered.summary(world.state, shop) is summary
-    assert remembered.of(world.state, shop) is slots
+    assert cache.summary(world.state, shop) is summary
+    assert cache.of(world.state, shop) is slots
     [task, _] = world.state.tasks_of_job(shop.id)
     world.report(task, RUN, health=Health.UNHEALTHY)
-    assert remembered.summary(world.state, shop).groups["web"].healthy == 1
-    assert remembered.of(world.state, shop).groups["web"].healthy == 1
+    assert cache.summary(world.state, shop).groups["web"].healthy == 1
+    assert cache.of(world.state, shop).groups["web"].healthy == 1
 
 
-async def test_a_command_beside_a_task_is_in_its_row_at_once() -> None:
+async def test_exec_updates_the_cached_task_row_immediately() -> None:
     world = World()
     world.submit(service())
     [task, _] = _place(world, RUN, RUN)
-    remembered = SlotsOfJobs()
+    cache = SlotsOfJobs()
     shop = world.state.job_named("shop")
     assert shop is not None
-    assert remembered.of(world.state, shop).rows
+    assert cache.of(world.state, shop).rows
     note = c.NoteExec(
         task_id=task.id, task=task.name, job="shop", node_id=task.node_id, attempt=1, program="id"
     )
     world.do(note)
     assert world.state.job_named("shop") is shop
-    rows = [row for _, row in remembered.of(world.state, shop).rows]
+    rows = [row for _, row in cache.of(world.state, shop).rows]
     assert rows == world.state.tasks_of_job(shop.id)

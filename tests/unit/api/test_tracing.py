@@ -1,4 +1,4 @@
-"""W3C Trace Context: what is taken from a request, and what goes on to other nodes."""
+"""Tests for parsing W3C Trace Context headers and propagating them to other nodes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ GOOD = f"00-{TRACE}-{PARENT}-01"
     [
         (GOOD, GOOD),
         (f"00-{TRACE}-{PARENT}-00", f"00-{TRACE}-{PARENT}-00"),
-        (f"cc-{TRACE}-{PARENT}-03", GOOD),  # a later version: what is known of it
+        (f"cc-{TRACE}-{PARENT}-03", GOOD),  # future version: keep the known fields
         (f"cc-{TRACE}-{PARENT}-01-what-the-future-will-be-like", GOOD),
         (f"cc-{TRACE}-{PARENT}-01.what", None),
         (f"00-{TRACE}-{PARENT}-01-more", None),
@@ -33,12 +33,14 @@ GOOD = f"00-{TRACE}-{PARENT}-01"
         ("", None),
     ],
 )
-def test_what_the_standard_takes_and_ignores(header: str, goes_on: str | None) -> None:
+def test_traceparent_is_accepted_or_ignored_as_the_standard_requires(
+    header: str, goes_on: str | None
+) -> None:
     trace = trace_of(CIMultiDict(traceparent=header))
     assert (None if trace is None else trace.parent) == goes_on
 
 
-def test_two_of_them_are_none_and_states_are_one() -> None:
+def test_duplicate_traceparent_is_ignored_and_tracestates_are_joined() -> None:
     assert trace_of(CIMultiDict([("traceparent", GOOD), ("traceparent", GOOD)])) is None
     headers = [("Traceparent", GOOD), ("tracestate", "a=1"), ("tracestate", "b=2")]
     trace = trace_of(CIMultiDict(headers))
@@ -47,7 +49,7 @@ def test_two_of_them_are_none_and_states_are_one() -> None:
     assert long is not None and long.state == ""
 
 
-def test_a_request_is_called_what_its_sender_calls_it() -> None:
+def test_request_id_comes_from_header_then_trace_id_then_default() -> None:
     assert context_of(CIMultiDict(), "ours").request_id == "ours"
     assert context_of(CIMultiDict(traceparent=GOOD), "ours").request_id == TRACE
     both = CIMultiDict({"traceparent": GOOD, "X-Request-Id": "theirs"})
@@ -55,18 +57,18 @@ def test_a_request_is_called_what_its_sender_calls_it() -> None:
     assert context_of(CIMultiDict({"X-Request-Id": "no\tid"}), "ours").request_id == "ours"
 
 
-async def test_a_problem_is_found_by_the_trace() -> None:
+async def test_error_response_uses_trace_id_as_request_id() -> None:
     async with served() as api:
-        told = await api.problem("GET", "/v1/jobs/none", 404, headers={"traceparent": GOOD})
-        assert told["request_id"] == TRACE
+        problem = await api.problem("GET", "/v1/jobs/none", 404, headers={"traceparent": GOOD})
+        assert problem["request_id"] == TRACE
 
 
-async def test_another_node_knows_the_request_by_the_same_name() -> None:
-    async with two_guarded() as (first, _, seen):
+async def test_forwarded_request_keeps_trace_headers_and_request_id() -> None:
+    async with two_guarded() as (first, _, received):
         [task] = first.world.running(job_spec(), "n2")
         sent = {**bearer(IDS["viewer"]), "traceparent": GOOD, "tracestate": "a=1"}
         async with first.client.get(f"/v1/tasks/{task.id}/stats", headers=sent) as response:
             assert response.headers["X-Request-Id"] == TRACE
-        assert {name: seen[0][name] for name in ("traceparent", "tracestate", "X-Request-Id")} == {
+        assert {name: received[0][name] for name in ("traceparent", "tracestate", "X-Request-Id")} == {
             "traceparent": GOOD, "tracestate": "a=1", "X-Request-Id": TRACE,
         }  # fmt: skip

@@ -1,4 +1,4 @@
-"""The dashboard's files: what is served, under which policy, and for how long a browser may keep it."""
+"""Tests for serving the dashboard's files: content, security policy and caching."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from tests.fakes.served import served
 
 WEB = Path(dashboard.__file__).parents[1] / "web"
 VENDOR = WEB / "vendor"
-PAGE_BYTES_MAX = 250 * 1024  # all of it, compressed, with charts and terminal
+PAGE_BYTES_MAX = 250 * 1024  # all files compressed, including charts and terminal
 
 
-async def test_each_address_of_a_page_answers_with_the_document_under_a_strict_policy() -> None:
+async def test_every_dashboard_path_serves_index_page_with_strict_csp() -> None:
     async with served() as api:
         async with api.client.get("/", allow_redirects=False) as response:
             assert response.status == 302 and response.headers["Location"] == "/ui/"
@@ -31,7 +31,7 @@ async def test_each_address_of_a_page_answers_with_the_document_under_a_strict_p
                 assert "make_app" not in text and "<script>" not in text
 
 
-async def test_what_the_document_names_is_there_and_may_be_kept_for_ever() -> None:
+async def test_assets_referenced_by_index_page_exist_and_are_immutable() -> None:
     async with served() as api:
         async with api.client.get("/ui/") as response:
             names = re.findall(r'(?:src|href)="([^"]+)"', await response.text())
@@ -40,14 +40,14 @@ async def test_what_the_document_names_is_there_and_may_be_kept_for_ever() -> No
             async with api.client.get(name) as response:
                 assert response.status == 200, name
                 assert "immutable" in response.headers["Cache-Control"]
-        # A page of an earlier release, which is still open, gets today's file; no browser keeps it.
+        # A page still open from an earlier release gets the current file, marked as not cacheable.
         async with api.client.get("/ui/@0123456789abcdef/vendor/xterm.js") as response:
             assert response.status == 200 and response.headers["Cache-Control"] == "no-cache"
         async with api.client.get("/ui/@0123456789abcdef/secret.js") as response:
             assert response.status == 404
 
 
-async def test_the_page_is_light() -> None:
+async def test_dashboard_stays_within_its_size_budget() -> None:
     total = 0
     async with served() as api:
         for file in WEB.rglob("*"):
@@ -59,7 +59,7 @@ async def test_the_page_is_light() -> None:
     assert total <= PAGE_BYTES_MAX
 
 
-def test_nothing_is_loaded_from_elsewhere() -> None:
+def test_dashboard_loads_no_external_resources() -> None:
     for file in (*WEB.rglob("*.js"), *WEB.rglob("*.css"), WEB / "index.html"):
         if file.parent == VENDOR:
             continue
@@ -75,13 +75,13 @@ def _recorded() -> list[tuple[str, str]]:
     return [(name, digest) for name, digest in rows]
 
 
-def test_each_vendored_file_is_recorded() -> None:
+def test_every_vendored_file_is_listed_in_the_readme() -> None:
     files = {path.name for path in VENDOR.iterdir() if path.suffix in (".js", ".css")}
     assert files == {name for name, _ in _recorded()}
 
 
 @pytest.mark.parametrize(("name", "digest"), _recorded())
-def test_vendored_files_are_as_recorded(name: str, digest: str) -> None:
+def test_vendored_files_match_their_recorded_checksums(name: str, digest: str) -> None:
     assert hashlib.sha256((VENDOR / name).read_bytes()).hexdigest() == digest, (
         "scripts/tools/vendor"
     )

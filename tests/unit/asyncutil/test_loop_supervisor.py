@@ -6,11 +6,11 @@ import logging
 
 import pytest
 
-from cube.asyncutil.loop_supervisor import CALM_S, RESTART_MAX_S, LoopSupervisor
+from cube.asyncutil.loop_supervisor import RESTART_MAX_S, STABLE_AFTER_S, LoopSupervisor
 from tests.support.virtual_time import run_virtual
 
 
-def test_a_loop_that_dies_is_told_of_and_begun_again_ever_more_slowly(
+def test_crashed_loop_is_logged_and_restarted_with_exponential_backoff(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     at_s: list[float] = []
@@ -29,7 +29,7 @@ def test_a_loop_that_dies_is_told_of_and_begun_again_ever_more_slowly(
     assert "a bug" in caplog.text
 
 
-def test_a_loop_that_lived_long_is_begun_again_soon() -> None:
+def test_restart_backoff_resets_after_loop_runs_for_a_long_time() -> None:
     at_s: list[float] = []
 
     async def run() -> None:
@@ -44,7 +44,7 @@ def test_a_loop_that_lived_long_is_begun_again_soon() -> None:
     assert round(at_s[3] - at_s[2] - 100) == 1
 
 
-def test_cancellation_is_no_death() -> None:
+def test_cancelled_loop_is_not_restarted() -> None:
     async def main() -> None:
         task = asyncio.ensure_future(LoopSupervisor().keep_running("leader", asyncio.Event().wait))  # type: ignore[arg-type]
         await asyncio.sleep(1)
@@ -55,25 +55,27 @@ def test_cancellation_is_no_death() -> None:
     run_virtual(main())
 
 
-def test_a_loop_that_dies_again_and_again_is_named_until_it_lives_long_enough() -> None:
+def test_crashing_loop_is_reported_as_failing_until_it_stays_up() -> None:
     supervisor = LoopSupervisor()
-    told: list[str] = []
+    failures: list[str] = []
 
     async def run() -> None:
-        told.append(supervisor.failing)
-        if len(told) == 4:
+        failures.append(supervisor.failing)
+        if len(failures) == 4:
             await asyncio.Event().wait()
         try:
-            raise ImportError("/opt/libblas.so: file too short" if len(told) < 3 else "tried again")
+            raise ImportError(
+                "/opt/libblas.so: file too short" if len(failures) < 3 else "tried again"
+            )
         except ImportError as error:
             raise ImportError("a page\nof advice") from error
 
     async def main() -> None:
         running = asyncio.ensure_future(supervisor.keep_running("leader", run))
         await asyncio.sleep(30)
-        assert told == ["", "", *["leader loop: libblas.so: file too short"] * 2]
+        assert failures == ["", "", *["leader loop: libblas.so: file too short"] * 2]
         states = [supervisor.lacks_library]
-        await asyncio.sleep(CALM_S)
+        await asyncio.sleep(STABLE_AFTER_S)
         assert supervisor.failing == ""
         assert [*states, supervisor.lacks_library] == [True, False]
         running.cancel()
@@ -81,7 +83,7 @@ def test_a_loop_that_dies_again_and_again_is_named_until_it_lives_long_enough() 
     run_virtual(main())
 
 
-def test_a_bug_is_no_reason_to_let_another_node_do_it() -> None:
+def test_ordinary_loop_crash_is_not_reported_as_a_missing_library() -> None:
     supervisor = LoopSupervisor()
 
     async def run() -> None:

@@ -1,4 +1,4 @@
-"""Who computes, and for how long."""
+"""Tests for changing the interpreter's thread switch interval."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from collections.abc import Iterator
 import pytest
 
 from cube.asyncutil.switch_interval import (
-    TURN_S,
-    UNDISTURBED_S,
+    LONG_INTERVAL_S,
+    SHORT_INTERVAL_S,
     long_switch_interval,
     use_short_switch_interval,
 )
@@ -23,13 +23,13 @@ def _restored() -> Iterator[None]:
     sys.setswitchinterval(before)
 
 
-def test_turns_are_as_long_as_was_asked_for_and_only_then() -> None:
+def test_thread_switch_interval_is_set_and_restored() -> None:
     before = sys.getswitchinterval()
     undo = use_short_switch_interval()
-    assert sys.getswitchinterval() == pytest.approx(TURN_S)
+    assert sys.getswitchinterval() == pytest.approx(SHORT_INTERVAL_S)
     with contextlib.suppress(RuntimeError), long_switch_interval():
-        assert sys.getswitchinterval() == pytest.approx(UNDISTURBED_S)
+        assert sys.getswitchinterval() == pytest.approx(LONG_INTERVAL_S)
         raise RuntimeError
-    assert sys.getswitchinterval() == pytest.approx(TURN_S)
+    assert sys.getswitchinterval() == pytest.approx(SHORT_INTERVAL_S)
     undo()
     assert sys.getswitchinterval() == pytest.approx(before)

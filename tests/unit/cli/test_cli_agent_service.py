@@ -1,4 +1,4 @@
-"""`cube agent install`, as far as it decides: the unit, the configuration, the token."""
+"""Tests for how `cube agent install` builds the systemd unit, configuration and join token."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from cube.model.ids import ClusterId
 from cube.model.security.trust import JoinToken, format_join_token
 from cube.trust.adapters.authority import X509Certificates
 from cube.trust.adapters.authority import fingerprint as fingerprint_of
-from tests.support.command_line import Typed
+from tests.support.command_line import TerminalInput
 
 FILE = "/etc/cube/cube.toml"
 
 
-def test_the_first_configuration_says_every_key_and_changes_nothing() -> None:
+def test_config_template_documents_keys_without_changing_defaults() -> None:
     text = template()
     assert build(tomllib.loads(text), {}, {}) == build({}, {}, {})
     assert "\n# node_grace = " in text
@@ -48,24 +48,24 @@ def test_the_first_configuration_says_every_key_and_changes_nothing() -> None:
         ("[ cluster ] # c\n", {"cluster.join": ["a", "b"]}, '[ cluster ] # c\njoin = ["a", "b"]\n'),
     ],
 )  # fmt: skip
-def test_one_line_of_the_configuration_changes(
+def test_config_edit_changes_only_one_line(
     before: str, values: dict[str, object], after: str
 ) -> None:
     assert changed(before, values, FILE) == after
-    assert changed(after, values, FILE) == after  # run again, it changes nothing
+    assert changed(after, values, FILE) == after  # the edit is idempotent
 
 
 @pytest.mark.parametrize(
     "text",
     ["[cluster]\njoin = [\n  'a',\n]\n", "cluster = { join = ['a'] }\n", "cluster.join = ['a']\n"],
 )
-def test_what_takes_more_than_a_line_is_left_to_people(text: str) -> None:
-    with pytest.raises(CommandError) as refused:
+def test_config_edit_beyond_one_plain_line_is_rejected_with_a_hint(text: str) -> None:
+    with pytest.raises(CommandError) as raised:
         changed(text, {"cluster.join": ["b"]}, FILE)
-    assert 'join = ["b"] in [cluster]' in refused.value.hint
+    assert 'join = ["b"] in [cluster]' in raised.value.hint
 
 
-def test_flags_say_keys_and_labels_add_to_the_files() -> None:
+def test_flags_map_to_config_keys_and_labels_are_merged() -> None:
     flags: dict[str, Any] = {"join": (), "name": None, "http": 7800, "label": ("disk=ssd",)}
     assert values_of(flags, "[node]\nlabels = { zone = 'a' }\n") == {
         "bind.http": 7800, "node.labels": {"zone": "a", "disk": "ssd"},
@@ -74,8 +74,8 @@ def test_flags_say_keys_and_labels_add_to_the_files() -> None:
         values_of({"label": ("ssd",)}, "")
 
 
-def test_only_containers_are_confined() -> None:
-    """What a plain process may do is what it could do without Cube."""
+def test_systemd_unit_is_sandboxed_only_without_the_process_driver() -> None:
+    """A plain process must keep the permissions that it would have without Cube."""
     here = UnitSettings(program="/opt/my cube/100%")
     assert 'ExecStart="/opt/my cube/100%%" agent --config' in unit(here)
     assert "NoNewPrivileges" in unit(here)
@@ -85,14 +85,15 @@ def test_only_containers_are_confined() -> None:
     assert "ExecStart=/usr/local/bin/cube agent" in for_all
 
 
-def test_root_does_for_another_user_what_that_one_cannot() -> None:
+def test_unit_for_non_root_user_runs_setup_steps_as_root() -> None:
     other = unit(UnitSettings(program="/x", user="cube", groups=("docker",), data_dir="/srv/a b"))
     assert "User=cube\nSupplementaryGroups=docker\n" in other
-    # This unpacks a new release. With the user's HOME, root would run the user's Python files.
+    # This step unpacks a new release. With the user's HOME, root would run that user's Python
+    # files.
     assert "\nExecStartPre=+/usr/bin/env -u HOME /x version\n" in other
     assert (
         '\nExecStartPre=+/bin/chown -R cube: "/srv/a b"\n' in other
-    )  # `sudo cube cluster recover`
+    )  # `sudo cube cluster recover` leaves files owned by root
 
 
 @pytest.mark.parametrize(
@@ -105,15 +106,15 @@ def test_root_does_for_another_user_what_that_one_cannot() -> None:
         ("/etc/cube", "nobody", "owner of all its files"),
     ],
 )
-def test_data_directory_that_is_shared_is_refused(directory: str, user: str, why: str) -> None:
+def test_shared_data_directory_is_rejected(directory: str, user: str, why: str) -> None:
     check_data_directory(Path("/not-there/cube"), user, Path(FILE))
-    with pytest.raises(CommandError) as refused:
+    with pytest.raises(CommandError) as raised:
         check_data_directory(Path(directory), user, Path(FILE))
-    assert why in refused.value.why
+    assert why in raised.value.why
 
 
-def made_node(directory: Path) -> str:
-    """The fingerprint of its cluster's CA."""
+def make_node(directory: Path) -> str:
+    """Create a joined node's files in `directory` and return the fingerprint of its cluster's CA."""
     certificates = X509Certificates()
     ca = certificates.make_ca(ClusterId("c1"), certificates.make_key(), 0)
     directory.joinpath("ca.crt").write_text(ca)
@@ -122,7 +123,7 @@ def made_node(directory: Path) -> str:
     return fingerprint_of(ca)
 
 
-def test_a_token_is_kept_only_until_the_node_has_joined(
+def test_join_token_is_kept_only_until_the_node_has_joined(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(join_token, "TOKEN_FILE", str(tmp_path / "join-token"))
@@ -135,36 +136,36 @@ def test_a_token_is_kept_only_until_the_node_has_joined(
     ):  # fmt: skip
         with pytest.raises(CommandError, match=why):
             join_token.token_to_join(token, join, tmp_path)
-    own = format_join_token(JoinToken(made_node(tmp_path), b"0" * 16))
+    own = format_join_token(JoinToken(make_node(tmp_path), b"0" * 16))
     assert join_token.token_to_join(own, peers, tmp_path) == ""
     assert join_token.token_to_join("", peers, tmp_path) == ""
-    with pytest.raises(CommandError, match="a node of another cluster") as refused:
+    with pytest.raises(CommandError, match="a node of another cluster") as raised:
         join_token.token_to_join(other, peers, tmp_path)
-    assert "cluster lab" in refused.value.why
+    assert "cluster lab" in raised.value.why
 
 
-def test_a_terminal_is_asked_for_the_join_token(
+def test_install_prompts_for_join_token_on_a_terminal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(join_token, "TOKEN_FILE", str(tmp_path / "join-token"))
-    monkeypatch.setattr("sys.stdin", Typed())
+    monkeypatch.setattr("sys.stdin", TerminalInput())
     typed = format_join_token(JoinToken("0" * 64, b"0" * 16))
     monkeypatch.setattr("getpass.getpass", lambda _: typed)
     assert join_token.token_to_join("", ("10.0.0.1",), tmp_path) == typed
     assert join_token.token_to_join("", (), tmp_path) == ""
 
 
-def test_an_agent_that_was_started_manually_is_named(tmp_path: Path) -> None:
-    host.check_nobody_runs(tmp_path)
+def test_install_reports_pid_of_manually_started_agent(tmp_path: Path) -> None:
+    host.check_data_dir_unused(tmp_path)
     with (tmp_path / "lock").open("w") as lock:
-        host.check_nobody_runs(tmp_path)  # what an agent has left
+        host.check_data_dir_unused(tmp_path)  # a stale lock file from an earlier agent
         fcntl.flock(lock, fcntl.LOCK_EX)
-        with pytest.raises(CommandError) as refused:
-            host.check_nobody_runs(tmp_path)
-    assert f"kill {os.getpid()} " in refused.value.hint
+        with pytest.raises(CommandError) as raised:
+            host.check_data_dir_unused(tmp_path)
+    assert f"kill {os.getpid()} " in raised.value.hint
 
 
-def test_files_are_written_once_with_their_mode(tmp_path: Path) -> None:
+def test_file_is_rewritten_only_when_changed_and_keeps_its_mode(tmp_path: Path) -> None:
     path = tmp_path / "cube" / "join-token"
     assert host.write(str(path), "a", 0o600)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
@@ -175,7 +176,7 @@ def test_files_are_written_once_with_their_mode(tmp_path: Path) -> None:
     assert [one.name for one in path.parent.iterdir()] == ["join-token"]
 
 
-def test_the_service_starts_what_an_upgrade_replaces(
+def test_service_uses_the_executable_path_that_upgrades_replace(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     typed = tmp_path / "venv" / "cube"
@@ -187,7 +188,7 @@ def test_the_service_starts_what_an_upgrade_replaces(
     monkeypatch.setattr(sys, "argv", ["/opt/cube/0.2-1f/lib/cube/__main__.py"])
     monkeypatch.setattr(sys, "executable", str(typed.with_name("python")))
     assert host.find_program() == str(typed)
-    monkeypatch.setenv(host.PROGRAM, "/usr/local/bin/cube")  # the one file, which unpacks itself
+    monkeypatch.setenv(host.PROGRAM, "/usr/local/bin/cube")  # the self-extracting executable
     assert host.find_program() == "/usr/local/bin/cube"
     monkeypatch.delenv(host.PROGRAM)
     monkeypatch.setattr(sys, "executable", "/opt/cube/0.2-1f/bin/cube-python")
@@ -200,10 +201,10 @@ def test_the_service_starts_what_an_upgrade_replaces(
     ("text", "why"),
     [("[bind]\nhttp = 0\n", "bind.http"), ("[bind]\nadvertise = '192.0.2.9'\n", "--advertise")],
 )
-def test_what_an_agent_would_refuse_is_refused_before_anything_is_written(
+def test_invalid_agent_config_is_rejected_before_install_writes_anything(
     text: str, why: str
 ) -> None:
-    with pytest.raises(CommandError) as refused:
+    with pytest.raises(CommandError) as raised:
         host.place(host.read_config(text))
-    assert refused.value.code == 2
-    assert why in refused.value.what
+    assert raised.value.code == 2
+    assert why in raised.value.what

@@ -1,4 +1,4 @@
-"""The command line with a token of one application, beside a job of another."""
+"""Tests for the CLI with an application-scoped token while another application's job is running."""
 
 from __future__ import annotations
 
@@ -71,9 +71,10 @@ async def succeed(api: Served, line: str, stdin: str | bytes = b"") -> str:
     return out
 
 
-async def test_token_pushes_deploys_inspects_and_rolls_back(api: Served) -> None:
+async def test_app_token_can_push_deploy_inspect_and_roll_back(api: Served) -> None:
     await succeed(api, "image push -", older("shop/web:1"))
-    assert (await as_shop(api, "plan -", JOB)).code == 1  # there are changes
+    # exit code 1 means that the plan has changes
+    assert (await as_shop(api, "plan -", JOB)).code == 1
     await succeed(api, "run --detach -", JOB)
     await succeed(api, "ps shop")
     api.world.assign("shop", "web", [0], "n1")
@@ -94,7 +95,7 @@ async def test_token_pushes_deploys_inspects_and_rolls_back(api: Served) -> None
     assert api.world.state.job_named("shop") is None
 
 
-async def test_token_runs_compose_project_with_files_and_volume(
+async def test_app_token_can_run_compose_project_with_files_and_volume(
     api: Served, tmp_path: Path
 ) -> None:
     for name, text in (("compose.yaml", COMPOSE), ("site.conf", "a"), ("password.txt", "b")):
@@ -171,7 +172,7 @@ async def test_push_on_loopback_may_skip_a_blob_that_the_cluster_has(api: Served
             assert response.status == 201
 
 
-def test_workflow_of_the_guide_builds_its_images() -> None:
+def test_workflow_in_applications_guide_builds_its_images() -> None:
     # Without --build, the first run fails and later runs deploy the old image.
     guide = (Path(__file__).parents[3] / "docs" / "applications.md").read_text()
     assert "cube run --build compose.yaml" in guide
@@ -187,7 +188,7 @@ async def test_manifest_cannot_name_a_foreign_layer_by_url(api: Served) -> None:
         assert "MANIFEST_BLOB_UNKNOWN" in await response.text()
 
 
-async def test_tail_of_events_counts_only_visible_events(api: Served) -> None:
+async def test_events_tail_counts_only_events_visible_to_the_token(api: Served) -> None:
     await succeed(api, "config set shop.conf -", "x")
     api.world.do(c.StoreVersion(StoredKind.CONFIG, "bank.conf", b"newer", 5))
     assert "shop.conf" in await succeed(api, "events --tail 1")

@@ -1,4 +1,7 @@
-"""`cube run --build`: what `docker build` is given. With an engine: tests/e2e/test_image_push.py."""
+"""Tests for the arguments that `cube run --build` passes to `docker build`.
+
+tests/e2e/test_image_push.py covers builds with a real engine.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ import pytest
 from cube.cli.context import Settings
 from cube.cli.exits import CommandError
 from cube.cli.files.job_files import JobFiles
-from cube.cli.images.build import make_sure
+from cube.cli.images.build import ensure_images
 from cube.compose.preparation import Build
 from tests.unit.compose.composing import around, composed
 
@@ -23,7 +26,7 @@ env > environment
 
 @pytest.fixture
 def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Where the compose file is. `docker` writes there what it was given."""
+    """Return the project directory, where a fake `docker` records its arguments and environment."""
     (tmp_path / "bin").mkdir()
     docker = tmp_path / "bin" / "docker"
     docker.write_text(DOCKER)
@@ -37,7 +40,7 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def build(
     directory: Path, tree: dict[str, object], image: str = "web", **variables: str
 ) -> tuple[list[str], set[str]]:
-    """The words and the environment that docker has for a service with this `build`."""
+    """Build a service with the given `build` section and return docker's arguments and environment."""
     secrets = {name: {"environment": name} for name in variables}
     web = {"image": image, "build": {"secrets": list(secrets), **tree}}
     file = {"services": {"web": web}, "secrets": secrets}
@@ -45,44 +48,46 @@ def build(
     files = JobFiles((str(directory / "compose.yaml"),))
     settings = Settings()
     settings.addr = "127.0.0.1:1"
-    make_sure(settings, files, builds, is_built=True)
-    words = (directory / "words").read_text().splitlines()
-    return words, set((directory / "environment").read_text().splitlines())
+    ensure_images(settings, files, builds, is_built=True)
+    arguments = (directory / "words").read_text().splitlines()
+    return arguments, set((directory / "environment").read_text().splitlines())
 
 
-def test_a_secret_of_a_build_is_no_variable_of_docker_itself(directory: Path) -> None:
-    """A file that somebody else wrote would otherwise say which programs run here, and which libraries."""
-    words, environment = build(directory, {}, PATH="/evil", LD_AUDIT="/evil.so")
+def test_build_secrets_do_not_override_dockers_own_environment(directory: Path) -> None:
+    """Otherwise an untrusted compose file could choose the programs and libraries that run locally."""
+    arguments, environment = build(directory, {}, PATH="/evil", LD_AUDIT="/evil.so")
     assert not {"PATH=/evil", "LD_AUDIT=/evil.so"} & environment
-    given = dict(word.removeprefix("id=").split(",env=") for word in words if "id=" in word)
+    given = dict(
+        argument.removeprefix("id=").split(",env=") for argument in arguments if "id=" in argument
+    )
     assert {f"{given['PATH']}=/evil", f"{given['LD_AUDIT']}=/evil.so"} <= environment
 
 
-def test_docker_is_kept_from_running_git_for_the_project(
+def test_docker_build_is_prevented_from_running_git(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Git would obey a repository that is hidden in the context, and fetch with the user's logins."""
+    """Git would obey the config of a repository hidden in the context and use the user's credentials."""
     monkeypatch.setenv("BUILDX_GIT_LABELS", "full")
     _, environment = build(directory, {})
     assert {"BUILDX_GIT_INFO=0", "BUILDX_GIT_LABELS=0", "GIT_ALLOW_PROTOCOL=none"} <= environment
 
 
 @pytest.mark.parametrize("context", ["https://a/b.git#main", "git://a/b", "github.com/a/b"])
-def test_git_context_without_buildkit_is_refused(directory: Path, context: str) -> None:
+def test_git_context_without_buildkit_is_rejected(directory: Path, context: str) -> None:
     (directory / "bin/docker").write_text('#!/bin/sh\n[ "$1" != buildx ]\n')
     with pytest.raises(CommandError, match=r"build\.context: requires BuildKit"):
         build(directory, {"context": context})
 
 
-def test_a_context_is_no_option(directory: Path) -> None:
-    words, _ = build(directory, {"context": "--iidfile=/home/me/.profile"})
-    assert words[-2:] == ["--", "--iidfile=/home/me/.profile"]
+def test_build_context_cannot_be_parsed_as_a_docker_option(directory: Path) -> None:
+    arguments, _ = build(directory, {"context": "--iidfile=/home/me/.profile"})
+    assert arguments[-2:] == ["--", "--iidfile=/home/me/.profile"]
 
 
-def test_nothing_changed_is_the_same_image(
+def test_build_attestations_are_disabled_by_default(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """By default builders put the time of each build beside an image: all tasks would be replaced."""
+    """Attestations contain the build time, so every build would replace all tasks."""
     _, environment = build(directory, {})
     assert "BUILDX_NO_DEFAULT_ATTESTATIONS=1" in environment
     monkeypatch.setenv("BUILDX_NO_DEFAULT_ATTESTATIONS", "0")
@@ -90,8 +95,8 @@ def test_nothing_changed_is_the_same_image(
     assert "BUILDX_NO_DEFAULT_ATTESTATIONS=0" in environment, "who wants it says so"
 
 
-def test_an_image_of_a_registry_is_renamed_in_the_file(directory: Path) -> None:
-    """Another tag in the engine would not help: the job would still have this name."""
+def test_building_image_named_after_a_registry_suggests_renaming_it(directory: Path) -> None:
+    """Retagging the image in the engine would not help, because the job would still use the old name."""
     with pytest.raises(CommandError, match="localhost:5000/web:1 cannot be the name") as caught:
         build(directory, {}, image="localhost:5000/web:1")
     assert caught.value.hint == "image: shop/web:1    (of the service, in the compose file)"

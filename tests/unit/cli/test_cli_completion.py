@@ -1,4 +1,4 @@
-"""Completion: what may follow, and that the real shells put it on the line as one harmless word."""
+"""Tests for shell completion candidates and their safe quoting in real shells."""
 
 from __future__ import annotations
 
@@ -25,11 +25,12 @@ from tests.fakes.served import Served, served
 from tests.support.builders import job_spec
 
 ROOT = Path(__file__).resolve().parents[3]
-ODD = "it's;$(touch oops) `x`"  # no node of ours is called so: another program may answer there
+# Cube never allows such a node name, but another program may be listening at the address.
+HOSTILE_NAME = "it's;$(touch oops) `x`"
 WAIT_S = 60
 
 
-def test_commands_and_options_need_no_cluster() -> None:
+def test_commands_and_options_are_completed_without_a_cluster() -> None:
     for line, kind, some in (
         ("", "names", {"run", "ps", "node"}),
         ("node ", "names", {"drain", "ls"}),
@@ -52,8 +53,10 @@ def test_commands_and_options_need_no_cluster() -> None:
         assert some or not names, line
 
 
-async def test_names_that_the_cluster_has(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(completion_candidates.PATIENCE, str(WAIT_S))
+async def test_job_task_and_node_names_are_completed_from_the_cluster(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv(completion_candidates.TIMEOUT_VARIABLE, str(WAIT_S))
     async with served() as api:
         api.world.running(job_spec("shop", web={"count": 2}, db={}))
         api.world.running(job_spec("show", web={}))
@@ -78,7 +81,7 @@ async def test_names_that_the_cluster_has(monkeypatch: pytest.MonkeyPatch) -> No
             assert sorted(name for name, _ in found.found) == names, line
 
 
-def test_an_unreachable_cluster_is_silent() -> None:
+def test_completion_is_empty_when_cluster_is_unreachable() -> None:
     for words in (
         "--addr 127.0.0.1:1 ps",
         "--addr ftp://x ps",
@@ -99,15 +102,17 @@ def test_an_unreachable_cluster_is_silent() -> None:
         ("cube x\\", (["cube"], "x", "")),
     ],
 )
-def test_a_line_is_split_as_bash_would(line: str, words: tuple[list[str], str, str]) -> None:
+def test_command_line_is_split_as_bash_would_split_it(
+    line: str, words: tuple[list[str], str, str]
+) -> None:
     assert split(line) == words
 
 
-# The real shells
+# Tests with real shells
 
 
 def _environment(api: Served, directory: Path) -> dict[str, str]:
-    """`cube` completes, and writes its arguments down when it is run."""
+    """Return an environment whose `cube` runs completion normally and records other invocations."""
     program = directory / "bin" / "cube"
     program.parent.mkdir()
     program.write_text(
@@ -118,37 +123,39 @@ def _environment(api: Served, directory: Path) -> dict[str, str]:
     return {
         "PATH": f"{program.parent}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT), "HOME": str(directory),
         "CUBE_ADDR": api.address, "CUBE_DATA_DIR": "/nonexistent", "TERM": "xterm", "LANG": "C.UTF-8",
-        completion_candidates.PATIENCE: str(WAIT_S),
+        completion_candidates.TIMEOUT_VARIABLE: str(WAIT_S),
     }  # fmt: skip
 
 
-def _pressed(
+def _type_into_shell(
     shell: list[str], keys: Sequence[str], directory: Path, environment: dict[str, str]
 ) -> list[list[str]]:
-    """What `cube` was given, for each of `keys` but the first. A shell reads one key after the other, so
-    nothing is waited for in between."""
-    ours, theirs = pty.openpty()
+    """Type `keys` into a shell and return the arguments of each resulting `cube` call.
+
+    The first entry only sets up completion. Shells process input in order, so no pauses are needed.
+    """
+    master, slave = pty.openpty()
     running = subprocess.Popen(
-        shell, stdin=theirs, stdout=theirs, stderr=theirs, cwd=directory, env=environment,
+        shell, stdin=slave, stdout=slave, stderr=slave, cwd=directory, env=environment,
         start_new_session=True,
     )  # fmt: skip
-    os.close(theirs)
-    os.set_blocking(ours, False)
-    shown, told = b"", directory / "given"
-    told.touch()
+    os.close(slave)
+    os.set_blocking(master, False)
+    shown, calls_file = b"", directory / "given"
+    calls_file.touch()
     deadline = time.monotonic() + WAIT_S
     try:
-        os.write(ours, "".join(keys).encode())
-        while told.read_text().count("\n") < len(keys) - 1:
+        os.write(master, "".join(keys).encode())
+        while calls_file.read_text().count("\n") < len(keys) - 1:
             assert time.monotonic() < deadline, shown.decode(errors="replace")
             time.sleep(0.02)
             with contextlib.suppress(BlockingIOError):
-                shown += os.read(ours, 1 << 16)
+                shown += os.read(master, 1 << 16)
     finally:
         running.kill()
         running.wait()
-        os.close(ours)
-    return [line.split("\x1f")[:-1] for line in told.read_text().split("\n")[:-1]]
+        os.close(master)
+    return [line.split("\x1f")[:-1] for line in calls_file.read_text().split("\n")[:-1]]
 
 
 def _shell(name: str) -> str:
@@ -158,17 +165,17 @@ def _shell(name: str) -> str:
     return found
 
 
-async def _with_an_odd_name(api: Served) -> None:
+async def _add_node_with_hostile_name(api: Served) -> None:
     api.world.running(job_spec("shop", web={"count": 1}))
     facts = api.world.state.nodes[api.cluster.node_id()].facts
-    api.world.do(c.RegisterNode(msgspec.structs.replace(facts, name=ODD)))
+    api.world.do(c.RegisterNode(msgspec.structs.replace(facts, name=HOSTILE_NAME)))
 
 
 @pytest.mark.parametrize("name", ["bash", "zsh"])
-async def test_a_name_becomes_one_word_of_the_line(name: str, tmp_path: Path) -> None:
+async def test_completed_name_is_inserted_as_a_single_argument(name: str, tmp_path: Path) -> None:
     shell = _shell(name)
     async with served() as api:
-        await _with_an_odd_name(api)
+        await _add_node_with_hostile_name(api)
         environment = _environment(api, tmp_path)
         options, begin = {
             "bash": (["--norc", "--noprofile", "-i"], "source <(cube completion bash)\n"),
@@ -181,27 +188,29 @@ async def test_a_name_becomes_one_word_of_the_line(name: str, tmp_path: Path) ->
             "cube logs sh\t\n": ["logs", "shop"],
             "cube scale sh\t5\n": ["scale", "shop/web=5"],
             "cube ps --node=n\t\n": ["ps", "--node=n2"],
-            "cube node show it\t\n": ["node", "show", ODD],
+            "cube node show it\t\n": ["node", "show", HOSTILE_NAME],
             "cube run to\t\n": ["run", "too.toml"],
         }
         (tmp_path / "too.toml").touch()
         keys = [begin, *lines]
-        found = await asyncio.to_thread(_pressed, [shell, *options], keys, tmp_path, environment)
+        found = await asyncio.to_thread(
+            _type_into_shell, [shell, *options], keys, tmp_path, environment
+        )
         assert found == list(lines.values())
     assert not (tmp_path / "oops").exists()
 
 
-async def test_fish_offers_names_with_what_they_are(tmp_path: Path) -> None:
+async def test_fish_completes_names_with_descriptions(tmp_path: Path) -> None:
     shell = _shell("fish")
     async with served() as api:
-        await _with_an_odd_name(api)
-        asked = "complete -C 'cube logs sh'; complete -C 'cube node show it'"
-        script = f"cube completion fish | source; {asked}"
+        await _add_node_with_hostile_name(api)
+        queries = "complete -C 'cube logs sh'; complete -C 'cube node show it'"
+        script = f"cube completion fish | source; {queries}"
         done = await asyncio.to_thread(
             subprocess.run, [shell, "--no-config", "-c", script], capture_output=True, text=True,
             timeout=WAIT_S, check=True, cwd=tmp_path, env=_environment(api, tmp_path),
         )  # fmt: skip
     first, second = done.stdout.splitlines()
     assert first == "shop\tservice, running"
-    assert second.startswith(f"{ODD}\t")
+    assert second.startswith(f"{HOSTILE_NAME}\t")
     assert done.stderr == ""

@@ -1,4 +1,4 @@
-"""Compose files on the command line: read with what is beside them, sent as jobs, converted."""
+"""Tests for loading, submitting and converting compose files with the CLI."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def _home(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME_OF_CALLER", "x")
 
 
-def test_convert_prints_a_job_file_that_is_the_same_job(tmp_path: Path) -> None:
+def test_convert_prints_an_equivalent_job_file(tmp_path: Path) -> None:
     file = project(tmp_path)
     done = cube_alone("job", "convert", str(file), cwd=tmp_path.parent)
     assert (done.code, done.err) == (0, "")
@@ -61,7 +61,7 @@ def test_convert_prints_a_job_file_that_is_the_same_job(tmp_path: Path) -> None:
     assert shown["groups"]["web"]["image"] == "nginx:1.27"
 
 
-def test_standard_input_and_the_environment(tmp_path: Path) -> None:
+def test_compose_file_from_stdin_prefers_environment_over_dotenv(tmp_path: Path) -> None:
     project(tmp_path)
     done = cube_alone(
         "job", "convert", "--format", "compose", "-", cwd=tmp_path, stdin=TEXT, TAG="9"
@@ -70,7 +70,7 @@ def test_standard_input_and_the_environment(tmp_path: Path) -> None:
     assert 'image = "nginx:9"' in done.out, "the environment wins over .env"
 
 
-def test_validate_says_everything_at_once_before_anything_starts(tmp_path: Path) -> None:
+def test_all_compose_errors_are_reported_before_contacting_the_cluster(tmp_path: Path) -> None:
     file = project(tmp_path, TEXT + "    use_api_socket: true\n    ports: [x]\n  db: {}\n")
     for command in (("job", "validate"), ("job", "convert"), ("run",), ("plan",)):
         done = cube_alone("--addr", "127.0.0.1:1", *command, str(file), cwd=tmp_path)
@@ -86,7 +86,7 @@ def test_validate_says_everything_at_once_before_anything_starts(tmp_path: Path)
         assert done.out == ""
 
 
-def test_what_is_wrong_with_the_files_beside_it(tmp_path: Path) -> None:
+def test_invalid_or_missing_env_files_are_reported(tmp_path: Path) -> None:
     file = project(tmp_path)
     (tmp_path / ".env").write_text("TAG\n1 x\n")
     assert ".env:2: " in cube_alone("job", "validate", str(file), cwd=tmp_path).err
@@ -107,13 +107,13 @@ def test_what_is_wrong_with_the_files_beside_it(tmp_path: Path) -> None:
         assert (done.code, "error: cannot read " in done.err) == (2, True), done.err
 
 
-def test_a_file_that_is_not_there_is_looked_for(tmp_path: Path) -> None:
+def test_missing_compose_file_suggests_a_similar_file(tmp_path: Path) -> None:
     project(tmp_path)
     done = cube_alone("run", "compose.yml", cwd=tmp_path)
     assert (done.code, "cube run compose.yaml" in done.err) == (4, True)
 
 
-OVER = "services:\n  web:\n    environment: !override {B: '3'}\n    mem_limit: 128m\n"
+OVERRIDE = "services:\n  web:\n    environment: !override {B: '3'}\n    mem_limit: 128m\n"
 MORE = """
 include: [sub/compose.yaml]
 services:
@@ -122,10 +122,10 @@ services:
 """
 
 
-def several(tmp_path: Path) -> None:
-    """compose.yaml and over it compose.override.yaml; more.yaml with files of another directory."""
+def write_project_files(tmp_path: Path) -> None:
+    """Write compose.yaml, compose.override.yaml and a more.yaml that uses files in a subdirectory."""
     project(tmp_path)
-    (tmp_path / "compose.override.yaml").write_text(OVER)
+    (tmp_path / "compose.override.yaml").write_text(OVERRIDE)
     (tmp_path / "more.yaml").write_text(MORE)
     (tmp_path / "sub").mkdir()
     (tmp_path / "sub" / ".env").write_text("TAG=of-sub\nOWN=1\n")
@@ -138,8 +138,8 @@ def several(tmp_path: Path) -> None:
     )
 
 
-def test_files_are_merged_in_the_order_in_which_they_are_named(tmp_path: Path) -> None:
-    several(tmp_path)
+def test_compose_files_are_merged_in_command_line_order(tmp_path: Path) -> None:
+    write_project_files(tmp_path)
     named = ("-f", "compose.yaml", "-f", "compose.override.yaml")
     done = cube_alone("job", "convert", *named, cwd=tmp_path)
     assert (done.code, done.err) == (0, "")
@@ -149,14 +149,14 @@ def test_files_are_merged_in_the_order_in_which_they_are_named(tmp_path: Path) -
     )  # fmt: skip
     alone = parse_toml(cube_alone("job", "convert", "compose.yaml", cwd=tmp_path).out.encode())
     assert alone.groups["web"].env == {"A": "2", "HOME_OF_CALLER": "x"}, "none is read unseen"
-    there = cube_alone("job", "validate", *named, cwd=tmp_path)
-    assert "are valid: job " in there.err
-    assert "next: cube run -f compose.yaml -f compose.override.yaml" in there.err
+    validated = cube_alone("job", "validate", *named, cwd=tmp_path)
+    assert "are valid: job " in validated.err
+    assert "next: cube run -f compose.yaml -f compose.override.yaml" in validated.err
     piped = cube_alone(
-        "job", "convert", *named[:2], "-f", "-", "--format", "compose", cwd=tmp_path, stdin=OVER
+        "job", "convert", *named[:2], "-f", "-", "--format", "compose", cwd=tmp_path, stdin=OVERRIDE
     )
     assert piped.out == done.out
-    (tmp_path / "compose.override.yaml").write_text(OVER + "    use_api_socket: true\n")
+    (tmp_path / "compose.override.yaml").write_text(OVERRIDE + "    use_api_socket: true\n")
     bad = cube_alone("run", *named, cwd=tmp_path).err
     assert bad.startswith(
         "error: compose.yaml, and over it compose.override.yaml, has errors\n"
@@ -164,8 +164,8 @@ def test_files_are_merged_in_the_order_in_which_they_are_named(tmp_path: Path) -
     )
 
 
-def test_files_of_other_directories_and_profiles(tmp_path: Path) -> None:
-    several(tmp_path)
+def test_compose_includes_extends_and_profiles_are_resolved(tmp_path: Path) -> None:
+    write_project_files(tmp_path)
     done = cube_alone("job", "convert", str(tmp_path / "more.yaml"), cwd=tmp_path.parent)
     assert done.code == 0, done.err
     groups = parse_toml(done.out.encode()).groups
@@ -179,15 +179,15 @@ def test_files_of_other_directories_and_profiles(tmp_path: Path) -> None:
     assert "debug" in parse_toml(done.out.encode()).groups
     (tmp_path / "sub" / "compose.yaml").write_text("include: [../more.yaml]\n")
     done = cube_alone("run", "more.yaml", cwd=tmp_path)
-    way = "is a cycle: more.yaml → sub/compose.yaml → more.yaml"
-    assert (done.code, f"sub/compose.yaml: include[0]: {way}" in done.err) == (2, True)
+    cycle = "is a cycle: more.yaml → sub/compose.yaml → more.yaml"
+    assert (done.code, f"sub/compose.yaml: include[0]: {cycle}" in done.err) == (2, True)
 
 
-def test_what_a_tired_person_names(tmp_path: Path) -> None:
-    several(tmp_path)
+def test_common_mistakes_in_file_arguments_get_helpful_errors(tmp_path: Path) -> None:
+    write_project_files(tmp_path)
     (tmp_path / "job.toml").write_text("")
     both = "cube {} -f compose.yaml -f compose.override.yaml"
-    for arguments, told in (
+    for arguments, expected in (
         (("run",), both.format("run")),
         (("plan",), both.format("plan")),
         (("job", "validate"), both.format("job validate")),
@@ -202,7 +202,7 @@ def test_what_a_tired_person_names(tmp_path: Path) -> None:
         (("job", "convert", *("-f", "compose.yaml") * 17), "at most 16 are merged"),
     ):
         done = cube_alone("--addr", "127.0.0.1:1", *arguments, cwd=tmp_path)
-        assert (done.code, told in done.err) == (2, True), (arguments, done.err)
+        assert (done.code, expected in done.err) == (2, True), (arguments, done.err)
         assert done.out == ""
     (tmp_path / "compose.override.yaml").unlink()
     assert "  try: cube run compose.yaml\n" in cube_alone("run", cwd=tmp_path).err
@@ -229,7 +229,7 @@ async def test_run_and_plan_send_the_same_job(tmp_path: Path) -> None:
         assert spec.spec.groups["web"].count == 2
 
 
-def test_only_compose_files_cost_the_import_of_yaml(tmp_path: Path) -> None:
+def test_yaml_is_imported_only_for_compose_files(tmp_path: Path) -> None:
     file = project(tmp_path)
     for arguments, expected in (
         (["ps"], False),
@@ -246,12 +246,12 @@ def test_only_compose_files_cost_the_import_of_yaml(tmp_path: Path) -> None:
         assert json.loads(done.stdout.splitlines()[-1])[1] is expected, arguments
 
 
-async def test_run_tells_what_matters_and_convert_everything(tmp_path: Path) -> None:
+async def test_run_prints_only_important_warnings_and_convert_prints_all(tmp_path: Path) -> None:
     file = project(tmp_path, TEXT + "    develop: {watch: []}\n    storage_opt: {size: 1G}\n")
     async with served() as api:
         run = await cube(api, "run", "--detach", file)
     converted = cube_alone("job", "convert", str(file), cwd=tmp_path)
-    for done, is_told in ((run, False), (converted, True)):
+    for done, is_warned in ((run, False), (converted, True)):
         assert done.code == 0, done.err
         assert "warning: services.web.storage_opt: " in done.err
-        assert ("warning: services.web.develop: " in done.err) is is_told
+        assert ("warning: services.web.develop: " in done.err) is is_warned

@@ -1,4 +1,4 @@
-"""`cube cp`: what is packed comes out the same, and what a hostile task sends stays where it belongs."""
+"""Tests that `cube cp` preserves files and that hostile archives cannot escape the destination."""
 
 from __future__ import annotations
 
@@ -11,20 +11,27 @@ from typing import IO, cast
 
 import pytest
 
-from cube.cli.commands.tasks.cp import There, _there
-from cube.cli.files.archives import LINKS_TOLD, PART, READ_BYTES, ArchiveRefused, pack, unpack
+from cube.cli.commands.tasks.cp import There, _parse_remote_path
+from cube.cli.files.archives import (
+    LINKS_REPORTED_MAX,
+    PARTIAL_SUFFIX,
+    READ_BYTES,
+    ArchiveRefused,
+    pack,
+    unpack,
+)
 
 
 def tree(root: Path) -> dict[str, tuple[int, bytes | str | None]]:
-    """Each path below with its mode, and its bytes or where it leads."""
+    """Return the mode and the content or link target of every path under `root`."""
     found: dict[str, tuple[int, bytes | str | None]] = {}
     for path in sorted(root.rglob("*")):
-        what: bytes | str | None = None
+        content: bytes | str | None = None
         if path.is_symlink():
-            what = os.readlink(path)
+            content = os.readlink(path)
         elif path.is_file():
-            what = path.read_bytes()
-        found[str(path.relative_to(root))] = (path.lstat().st_mode, what)
+            content = path.read_bytes()
+        found[str(path.relative_to(root))] = (path.lstat().st_mode, content)
     return found
 
 
@@ -40,7 +47,7 @@ def make_source(root: Path) -> Path:
     return source
 
 
-def test_what_is_packed_is_unpacked_under_the_new_name(tmp_path: Path) -> None:
+def test_packed_directory_is_unpacked_unchanged_under_a_new_name(tmp_path: Path) -> None:
     source = make_source(tmp_path)
     out = io.BytesIO()
     packed = pack(source, "whatever", out)
@@ -49,14 +56,14 @@ def test_what_is_packed_is_unpacked_under_the_new_name(tmp_path: Path) -> None:
     out.seek(0)
     unpacked = unpack(out, target, "copy")
     assert tree(target / "copy") == tree(source)
-    assert packed.files == 3  # the second name of a file is none
+    assert packed.files == 3  # hard links are not counted as files
     assert unpacked.bytes == packed.bytes
     out.seek(0)
-    unpack(out, target, "copy")  # again, over what is there
+    unpack(out, target, "copy")  # overwrite the existing copy
     assert tree(target / "copy") == tree(source)
 
 
-def test_one_file_replaces_one_file(tmp_path: Path) -> None:
+def test_copying_a_file_overwrites_the_destination_file(tmp_path: Path) -> None:
     (tmp_path / "a").write_text("new")
     (tmp_path / "b").write_text("old")
     out = io.BytesIO()
@@ -67,19 +74,21 @@ def test_one_file_replaces_one_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["copy", ""])
-def test_what_is_in_a_directory_is_unpacked_with_all_names(tmp_path: Path, name: str) -> None:
-    """`cube cp TASK:. copy`, as tar writes it."""
+def test_archive_of_directory_contents_is_unpacked_completely(tmp_path: Path, name: str) -> None:
+    """This is the archive that tar produces for `cube cp TASK:. copy`."""
     source = make_source(tmp_path)
     source.chmod(0o777)
-    made = subprocess.run(["tar", "-cf", "-", "-C", source, "."], capture_output=True, check=True)
+    tar_run = subprocess.run(
+        ["tar", "-cf", "-", "-C", source, "."], capture_output=True, check=True
+    )
     target = tmp_path / "target"
     target.mkdir(mode=0o700)
-    unpack(io.BytesIO(made.stdout), target, name, has_top=False)
+    unpack(io.BytesIO(tar_run.stdout), target, name, has_top=False)
     assert tree(target / name) == tree(source)
-    assert target.stat().st_mode & 0o777 == 0o700  # it was here before
+    assert target.stat().st_mode & 0o777 == 0o700  # an existing directory keeps its mode
 
 
-def test_what_nobody_can_have_is_refused_and_not_taken_for_done(tmp_path: Path) -> None:
+def test_archive_with_impossible_mtime_or_endless_headers_is_rejected(tmp_path: Path) -> None:
     plain = tarfile.TarInfo("top")
     late, deep = io.BytesIO(), io.BytesIO()
     with tarfile.open(fileobj=late, mode="w", format=tarfile.PAX_FORMAT) as tar:
@@ -95,8 +104,8 @@ def test_what_nobody_can_have_is_refused_and_not_taken_for_done(tmp_path: Path) 
         assert list(tmp_path.iterdir()) == []
 
 
-def test_a_file_with_holes_is_refused(tmp_path: Path) -> None:
-    """Its archive is small, whatever it would take here."""
+def test_sparse_file_in_archive_is_rejected(tmp_path: Path) -> None:
+    """A small archive could otherwise expand into an arbitrarily large file."""
     out = io.BytesIO()
     info = tarfile.TarInfo("top")
     sparse = {"GNU.sparse.major": "0", "GNU.sparse.minor": "1", "GNU.sparse.name": "top"}
@@ -113,8 +122,10 @@ Member = tuple[str, bytes, str]  # name, type, link
 
 
 def header_then_zeros(kind: bytes, size: int, limit: int) -> IO[bytes]:
-    """An archive whose first header says that a name of `size` bytes follows. Reading more than `limit`
-    of it fails: that much is in memory then."""
+    """Return an archive whose first header announces a name of `size` bytes.
+
+    Reading more than `limit` bytes fails the test, because they would all be held in memory.
+    """
     info = tarfile.TarInfo("x")
     info.type, info.size = kind, size
     head = info.tobuf(tarfile.USTAR_FORMAT)
@@ -139,18 +150,18 @@ def header_then_zeros(kind: bytes, size: int, limit: int) -> IO[bytes]:
     [tarfile.XHDTYPE, tarfile.XGLTYPE, tarfile.SOLARIS_XHDTYPE, tarfile.GNUTYPE_LONGNAME,
      tarfile.GNUTYPE_LONGLINK],
 )  # fmt: skip
-def test_a_header_of_gigabytes_is_refused_before_it_is_read(tmp_path: Path, kind: bytes) -> None:
+def test_huge_tar_header_is_rejected_before_it_is_read(tmp_path: Path, kind: bytes) -> None:
     stream = header_then_zeros(kind, 7 << 30, 4 << 20)
     with pytest.raises(ArchiveRefused, match="header of 7516192768 bytes"):
         unpack(stream, tmp_path, "y")
 
 
-def test_maps_of_holes_are_not_read(tmp_path: Path) -> None:
-    """Neither the old kind, which goes on from block to block, nor that of a file's first lines."""
+def test_sparse_maps_are_rejected_without_being_read(tmp_path: Path) -> None:
+    """This covers old GNU maps, which span header blocks, and PAX maps at the start of the file data."""
     old = tarfile.TarInfo("x")
     old.type = tarfile.GNUTYPE_SPARSE
     blocks = bytearray(old.tobuf(tarfile.GNU_FORMAT))
-    blocks[482] = 1  # more of the map follows
+    blocks[482] = 1  # the sparse map continues in the next block
     blocks[148:156] = b"        "
     blocks[148:156] = b"%06o\0 " % sum(blocks)
     with pytest.raises(ArchiveRefused, match="has holes"):
@@ -167,7 +178,7 @@ def test_maps_of_holes_are_not_read(tmp_path: Path) -> None:
         unpack(out, tmp_path, "y")
 
 
-def test_global_headers_do_not_pile_up(tmp_path: Path) -> None:
+def test_archive_with_too_many_global_headers_is_rejected(tmp_path: Path) -> None:
     out = io.BytesIO()
     for number in range(200):
         key, value = f"k{number}", "x" * 60_000
@@ -208,7 +219,9 @@ HOSTILE: list[tuple[Member, ...]] = [
 
 
 @pytest.mark.parametrize("members", HOSTILE)
-def test_nothing_leads_out_of_the_destination(tmp_path: Path, members: tuple[Member, ...]) -> None:
+def test_archive_cannot_write_outside_the_destination(
+    tmp_path: Path, members: tuple[Member, ...]
+) -> None:
     (tmp_path / "secret").write_text("mine")
     inside = tmp_path / "deep" / "inside"
     inside.mkdir(parents=True)
@@ -220,9 +233,11 @@ def test_nothing_leads_out_of_the_destination(tmp_path: Path, members: tuple[Mem
 
 
 @pytest.mark.parametrize("link", ["/etc", "/", "../../..", "../..", "here/..", "here/../here"])
-def test_a_link_that_leads_out_is_left_out_and_the_rest_comes(tmp_path: Path, link: str) -> None:
-    """Also what would lie behind it, or be its second name. Through `here`, which stays inside, `..`
-    is the directory above."""
+def test_escaping_symlink_is_skipped_and_other_files_are_copied(tmp_path: Path, link: str) -> None:
+    """Hard links to the symlink are skipped too, and no file is written through it.
+
+    `here` points inside the destination, but `here/..` resolves to the parent directory.
+    """
     inside = tmp_path / "inside"
     inside.mkdir()
     members = (
@@ -234,20 +249,21 @@ def test_a_link_that_leads_out_is_left_out_and_the_rest_comes(tmp_path: Path, li
     assert counts.left_out == [f"top/a -> {link}", "top/b -> top/a"]
     copy = inside / "copy"
     assert not (copy / "a").is_symlink()
-    assert (copy / "a" / "evil").read_bytes() == b"evil"  # in a directory of that name, here
+    # written to a plain directory named after the link
+    assert (copy / "a" / "evil").read_bytes() == b"evil"
     assert sorted(path.name for path in copy.iterdir()) == ["a", "here", "z"]
     assert {path.name for path in tmp_path.iterdir()} == {"inside"}
 
 
-def test_of_many_links_a_few_are_told_and_their_names_are_harmless(tmp_path: Path) -> None:
+def test_report_of_skipped_links_is_truncated_and_sanitized(tmp_path: Path) -> None:
     bad = "\x1b[2J" + "x" * 90
     members = [("top", DIR, ""), *((f"top/{number}{bad}", SYM, "/") for number in range(50))]
     counts = unpack(archive(*members), tmp_path, "copy")
-    assert (counts.links, len(counts.left_out)) == (50, LINKS_TOLD)
-    assert all("\x1b" not in told for told in counts.left_out)
+    assert (counts.links, len(counts.left_out)) == (50, LINKS_REPORTED_MAX)
+    assert all("\x1b" not in entry for entry in counts.left_out)
 
 
-def test_a_link_that_was_here_is_not_written_through(tmp_path: Path) -> None:
+def test_unpack_does_not_write_through_an_existing_symlink(tmp_path: Path) -> None:
     (tmp_path / "secret").write_text("mine")
     inside = tmp_path / "inside"
     (inside / "copy").mkdir(parents=True)
@@ -260,7 +276,7 @@ def test_a_link_that_was_here_is_not_written_through(tmp_path: Path) -> None:
     assert (inside / "copy" / "f").read_bytes() == b"evil"
 
 
-def test_devices_are_left_out_and_no_file_is_setuid(tmp_path: Path) -> None:
+def test_unpack_skips_devices_and_clears_setuid_bits(tmp_path: Path) -> None:
     members = (("top", DIR, ""), ("top/dev", tarfile.CHRTYPE, ""), ("top/p", tarfile.FIFOTYPE, ""))
     counts = unpack(archive(*members, ("top/f", FILE, "")), tmp_path, "copy")
     assert (counts.files, counts.skipped) == (1, 2)
@@ -269,7 +285,7 @@ def test_devices_are_left_out_and_no_file_is_setuid(tmp_path: Path) -> None:
         assert path.stat().st_mode & 0o7000 == 0
 
 
-def test_what_is_cut_off_leaves_the_old_file(tmp_path: Path) -> None:
+def test_truncated_archive_leaves_the_old_file_intact(tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes(os.urandom(200_000))
     (tmp_path / "b").write_text("old")
     out = io.BytesIO()
@@ -290,11 +306,13 @@ def test_what_is_cut_off_leaves_the_old_file(tmp_path: Path) -> None:
         ("./a:b", None), ("/x/a:b", None), ("a", None), (".", None), (":x", None), ("..", None),
     ],
 )  # fmt: skip
-def test_which_of_the_two_is_in_a_task(text: str, found: There | None) -> None:
-    assert _there(text) == found
+def test_copy_argument_is_classified_as_task_path_or_local_path(
+    text: str, found: There | None
+) -> None:
+    assert _parse_remote_path(text) == found
 
 
-def test_link_to_a_neighbour_of_the_copy_is_left_out(tmp_path: Path) -> None:
+def test_symlink_to_a_sibling_of_the_destination_is_skipped(tmp_path: Path) -> None:
     counts = unpack(archive(("top", DIR, ""), ("top/a", SYM, "../.ssh/key")), tmp_path, "copy")
     assert counts.left_out == ["top/a -> ../.ssh/key"]
 
@@ -303,7 +321,7 @@ def test_link_to_a_neighbour_of_the_copy_is_left_out(tmp_path: Path) -> None:
 def test_link_in_place_of_partial_file_is_not_followed(tmp_path: Path, kind: bytes) -> None:
     victim = tmp_path / "victim"
     victim.write_text("untouched")
-    (os.symlink if kind == SYM else os.link)(victim, tmp_path / f"copy{PART}")
+    (os.symlink if kind == SYM else os.link)(victim, tmp_path / f"copy{PARTIAL_SUFFIX}")
     unpack(archive(("top", FILE, "")), tmp_path, "copy")
     assert victim.read_text() == "untouched"
     assert (tmp_path / "copy").read_text() == "evil"

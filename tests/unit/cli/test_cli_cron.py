@@ -1,4 +1,4 @@
-"""What people see of cron jobs."""
+"""Tests for how the CLI displays cron jobs and their runs."""
 
 from __future__ import annotations
 
@@ -39,17 +39,19 @@ def _now(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def settings(job: JobView = JOB) -> Settings:
-    made = Settings()
-    made.no_color = True
-    made._client = FakeClient(job=job, tasks=[], services=[])
-    return made
+    cli_settings = Settings()
+    cli_settings.no_color = True
+    cli_settings._client = FakeClient(job=job, tasks=[], services=[])
+    return cli_settings
 
 
-def test_a_run_is_a_line_with_what_came_of_it(capsys: pytest.CaptureFixture[str]) -> None:
-    by_hand = msgspec.structs.replace(
+def test_each_cron_run_is_printed_as_a_row_with_its_outcome(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    manual = msgspec.structs.replace(
         RUN, run=3, status="running", trigger="hand", finished_at=None, message="slow"
     )
-    job_runs.print_runs(settings(), (by_hand, RUN, SKIPPED))
+    job_runs.print_runs(settings(), (manual, RUN, SKIPPED))
     rows = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
     assert rows == [
         "RUN STATUS DUE TOOK TASKS VERSION MESSAGE",
@@ -59,15 +61,15 @@ def test_a_run_is_a_line_with_what_came_of_it(capsys: pytest.CaptureFixture[str]
     ]
 
 
-def test_a_cron_job_is_not_waited_for_and_says_when_it_is_due(
+def test_running_a_cron_job_prints_next_due_time_without_waiting(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     changed = JobChanged(name="nightly", version=1, changed=True, index=1)
     given = settings()
     run.follow(given, given.client, changed, "submitted", began=0.0, detach=False)
-    told = capsys.readouterr().err
-    assert "the next run of nightly is due in 23h30m, at 2026-03-30 00:00 UTC" in told
-    assert "cube job trigger nightly" in told
+    err = capsys.readouterr().err
+    assert "the next run of nightly is due in 23h30m, at 2026-03-30 00:00 UTC" in err
+    assert "cube job trigger nightly" in err
 
 
 @pytest.mark.parametrize(
@@ -78,11 +80,13 @@ def test_a_cron_job_is_not_waited_for_and_says_when_it_is_due(
         ({"next_run_at": "2026-03-29T00:29:59.000Z"}, "is due in 0s"),
     ],
 )
-def test_when_the_next_run_is(changes: dict[str, Any], words: str) -> None:
+def test_next_run_message_covers_stopped_unscheduled_and_overdue_jobs(
+    changes: dict[str, Any], words: str
+) -> None:
     assert words in job_runs.next_run(msgspec.structs.replace(JOB, **changes))
 
 
-def test_other_jobs_have_no_runs_to_show() -> None:
+def test_listing_runs_of_a_non_cron_job_fails() -> None:
     service = msgspec.structs.replace(JOB, type="service", runs=())
     assert job_runs.job_runs.callback is not None
     with pytest.raises(CommandError, match="only cron jobs have runs"):

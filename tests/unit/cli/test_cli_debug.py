@@ -1,4 +1,4 @@
-"""`cube debug bundle` has what helps, and nothing of what was given to a cluster to be kept."""
+"""Tests that `cube debug bundle` includes useful diagnostics but no secrets."""
 
 from __future__ import annotations
 
@@ -48,15 +48,15 @@ KEY = "-----BEGIN PRIVATE KEY-----\nMIGHAgEAMBMGByqGSM49\n-----END PRIVATE KEY--
 SECRETS = [*CANARIES.values(), TOKEN, JOIN, "MIGHAgEAMBMGByqGSM49"]
 
 
-def forms(text: str) -> list[bytes]:
-    """As it is, in hex, and in base64 wherever it may begin there."""
+def encodings(text: str) -> list[bytes]:
+    """Return the text as raw bytes, as hex, and as base64 at every possible alignment."""
     data = text.encode()
     coded = [base64.b64encode(bytes(cut) + data)[4:-4] for cut in range(3)]
     return [data, data.hex().encode(), *coded]
 
 
 def job() -> dict[str, object]:
-    """A secret at each place where people put one."""
+    """Return a group spec with a canary secret in every field where users put secrets."""
     known = CANARIES
     return {
         "driver": "docker", "image": "registry/shop:1", "count": 1, "ports": {"http": {"target": 80}},
@@ -70,10 +70,10 @@ def job() -> dict[str, object]:
     }  # fmt: skip
 
 
-async def collected(api: Served, directory: Path) -> dict[str, bytes]:
+async def collect_bundle(api: Served, directory: Path) -> dict[str, bytes]:
     file = directory / "bundle.tar.gz"
-    code, out, told = await cube(api, f"debug bundle {file} -o json")
-    assert code == 0, told
+    code, out, err = await cube(api, f"debug bundle {file} -o json")
+    assert code == 0, err
     assert (file.stat().st_mode & 0o777, json.loads(out)["file"]) == (0o600, str(file))
     with tarfile.open(file) as archive:
         found = {}
@@ -84,7 +84,7 @@ async def collected(api: Served, directory: Path) -> dict[str, bytes]:
         return found
 
 
-async def test_a_bundle_has_no_secret_in_it(tmp_path: Path) -> None:
+async def test_debug_bundle_contains_no_secrets(tmp_path: Path) -> None:
     async with served() as api:
         for kind in ("secret", "config"):
             body = CANARIES[kind].encode()
@@ -101,11 +101,11 @@ async def test_a_bundle_has_no_secret_in_it(tmp_path: Path) -> None:
             f"task_state message='check e: curl → exit code 1: {CANARIES['output']}'",
         )
         api.shared.diagnose = lambda: Diagnosis({"kernel": "6.1"}, lines)
-        found = await collected(api, tmp_path)
+        found = await collect_bundle(api, tmp_path)
     for name, data in found.items():
         for secret in SECRETS:
-            assert not [form for form in forms(secret) if form in data], (name, secret)
-    # What helps is there, and what could not be had is listed.
+            assert not [form for form in encodings(secret) if form in data], (name, secret)
+    # The diagnostics are present, and the README lists what could not be collected.
     assert b"registry/shop:1" in found["cluster/jobs.json"]
     assert json.loads(found["jobs/shop.json"])["versions"][0]["version"] == 1
     assert b"task_failed" in found["nodes/n1/agent.log"]
@@ -115,14 +115,16 @@ async def test_a_bundle_has_no_secret_in_it(tmp_path: Path) -> None:
     assert b"log and host of n2: node n2" in found["README.txt"]
 
 
-async def test_a_file_that_is_there_is_told_of_before_anything_is_asked(tmp_path: Path) -> None:
+async def test_existing_bundle_file_is_reported_before_contacting_the_cluster(
+    tmp_path: Path,
+) -> None:
     (tmp_path / "x").touch()
-    async with served() as api:  # whose address is given first, so it does not count
-        code, _, told = await cube(api, f"debug bundle {tmp_path}/x --addr 127.0.0.1:1 -o json")
-    assert code == 5, told
+    async with served() as api:  # the later --addr overrides this server's address
+        code, _, err = await cube(api, f"debug bundle {tmp_path}/x --addr 127.0.0.1:1 -o json")
+    assert code == 5, err
 
 
-def test_a_spec_keeps_its_names_and_numbers() -> None:
+def test_redacted_spec_keeps_names_and_numbers() -> None:
     spec = render(parse_toml(WHOLE_PAGE.read_bytes()))
     shown = json.dumps(Redactor().spec(spec))
     for text in (
@@ -154,11 +156,11 @@ def test_a_spec_keeps_its_names_and_numbers() -> None:
         ("cube_0000000a is a token's id", "cube_0000000a is a token's id"),
     ],
 )
-def test_what_looks_like_a_secret_is_hidden_in_any_text(text: str, shown: str) -> None:
+def test_text_that_looks_like_a_secret_is_redacted(text: str, shown: str) -> None:
     assert Redactor().text(text) == shown
 
 
-def test_what_was_hidden_is_hidden_everywhere_unless_it_is_a_word() -> None:
+def test_redacted_spec_values_are_hidden_everywhere_except_common_values() -> None:
     redactor = Redactor()
     redactor.spec({"env": {"A": 'pa"ss-7', "B": "postgres", "C": "8080", "D": "/var/lib/data"}})
     text = 'pa"ss-7 postgres:8080 /var/lib/data ' + json.dumps('x pa"ss-7')

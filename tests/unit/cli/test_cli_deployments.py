@@ -1,4 +1,4 @@
-"""`cube run` waits for its deployment, and says what became of it and what its tasks said last."""
+"""Tests that `cube run` waits for its deployment and reports the outcome and failed tasks' output."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from cube.cli.exits import FAILED, UNPLACED, CommandError, complain
-from cube.cli.files.compose import in_its_words
-from cube.cli.job_state import rollout_of
+from cube.cli.exits import FAILED, UNPLACED, CommandError, print_error
+from cube.cli.files.compose import to_compose_terms
+from cube.cli.job_state import rollout_summary
 from cube.cli.waiting import rollout
 from cube.cli.waiting.rollout import Watch
 from cube.model.diagnostics.wording import reworded
@@ -22,7 +22,7 @@ JOB = JobView(
     name="j", type="service", version=2, status="running", spec={}, created_at=None,
     groups={"g": GroupCounts(0)}, modified_index=1,
 )  # fmt: skip
-SERVES = msgspec.structs.replace(
+SERVING_JOB = msgspec.structs.replace(
     JOB, groups={"g": GroupCounts(1)}, spec={"groups": {"g": {"update": {"min_healthy": 10.0}}}}
 )
 ROLLOUT = DeploymentView(
@@ -32,7 +32,7 @@ ROLLOUT = DeploymentView(
 
 
 class Agent:
-    """What it says of the deployment, one answer after the other; the last again and again."""
+    """A fake client that returns the given deployment states in order and then repeats the last."""
 
     def __init__(self, *answers: dict[str, Any], newest: dict[str, Any] | None = None) -> None:
         self.answers = [msgspec.structs.replace(ROLLOUT, **changes) for changes in answers]
@@ -73,46 +73,48 @@ def task(id_: str, **changes: Any) -> TaskView:
 
 def watch(agent: Agent, job: JobView = JOB) -> Watch:
     agent.wanted = job
-    made = Watch(agent, "j", 2, None, "j.v2")  # type: ignore[arg-type]
-    made.until_done()
-    return made
+    watcher = Watch(agent, "j", 2, None, "j.v2")  # type: ignore[arg-type]
+    watcher.until_done()
+    return watcher
 
 
-def test_an_update_is_done_when_its_deployment_is() -> None:
+def test_run_waits_until_deployment_of_an_update_succeeds() -> None:
     agent = Agent({}, {}, {"status": "successful"})
     watch(agent)
     assert len(agent.answers) == 1, "not before"
 
 
-def test_a_first_version_is_done_when_its_deployment_is(
+def test_run_waits_until_deployment_of_first_version_succeeds(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """That its tasks run is not enough: one that ends after half a second does, too."""
+    """Running tasks are not enough, because a task that exits after half a second also runs briefly."""
     agent = Agent({"replaces": False}, {"replaces": False}, {"status": "successful"})
     agent.found = (task("t1"),)
-    assert watch(agent, SERVES).summary == "1 task running"
+    assert watch(agent, SERVING_JOB).summary == "1 task running"
     assert len(agent.answers) == 1, "not before"
-    told = capsys.readouterr().err
-    assert told == "  j.g.0  n1  running\n  1 task running; watching for 10s\n"
+    err = capsys.readouterr().err
+    assert err == "  j.g.0  n1  running\n  1 task running; watching for 10s\n"
 
 
-def test_tasks_that_have_started_after_a_successful_deployment_are_watched(
+def test_recently_started_tasks_are_watched_after_a_successful_deployment(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """`cube start` makes no new version, and the same file again none either."""
+    """Neither `cube start` nor resubmitting the same file creates a new version."""
     clock = FakeTime()
     monkeypatch.setattr(rollout, "time", clock)
     agent = Agent({"status": "successful"})
     agent.found = (task("t1"),)
-    watch(agent, SERVES)
+    watch(agent, SERVING_JOB)
     assert clock.monotonic() >= 10
     clock.at_s = 0.0
     agent.found = (msgspec.structs.replace(task("t1"), started_at="2020-01-01T00:00:00Z"),)
-    watch(agent, SERVES)
+    watch(agent, SERVING_JOB)
     assert clock.monotonic() == 0.0, "it has run for years"
 
 
-def test_what_has_failed_says_its_last_words(capsys: pytest.CaptureFixture[str]) -> None:
+def test_failed_deployment_shows_last_output_of_the_failed_task(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     failed = {"status": "failed", "replaces": False, "message": "j.g.0 failed: exited with code 3"}
     agent = Agent({"replaces": False}, failed)
     agent.found = (
@@ -125,7 +127,7 @@ def test_what_has_failed_says_its_last_words(capsys: pytest.CaptureFixture[str])
         watch(agent)
     error = raised.value
     capsys.readouterr()
-    complain(error.what, error.why, error.hint)
+    print_error(error.what, error.why, error.hint)
     assert error.code == FAILED
     assert capsys.readouterr().err.splitlines() == [
         "error: j v2 failed",
@@ -151,7 +153,7 @@ def test_output_is_shown_if_the_task_fails_between_two_requests(status: str) -> 
     assert "last output of j.g.0" in raised.value.why
 
 
-def test_while_a_version_is_rolled_back_its_failure_is_told_once(
+def test_failure_is_reported_only_once_during_rollback(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(rollout, "time", FakeTime())
@@ -166,8 +168,8 @@ def test_while_a_version_is_rolled_back_its_failure_is_told_once(
     )
     with pytest.raises(CommandError):
         watch(agent)
-    told = capsys.readouterr().err
-    assert ("rolling back to v1" in told, "are failing" in told) == (True, False)
+    err = capsys.readouterr().err
+    assert ("rolling back to v1" in err, "are failing" in err) == (True, False)
 
 
 @pytest.mark.parametrize(
@@ -179,7 +181,7 @@ def test_while_a_version_is_rolled_back_its_failure_is_told_once(
         ("pull_failed", "check that the registry responds, and its name in groups.g.image"),
     ],
 )
-def test_what_was_never_started_has_no_output_to_look_at(reason: str, hint: str) -> None:
+def test_hint_does_not_suggest_logs_for_a_task_that_never_started(reason: str, hint: str) -> None:
     failed = {"status": "failed", "replaces": False, "message": "j.g.0 failed: no"}
     agent = Agent({"replaces": False}, failed)
     agent.found = (
@@ -191,7 +193,7 @@ def test_what_was_never_started_has_no_output_to_look_at(reason: str, hint: str)
     assert raised.value.hint.splitlines()[0] == hint
 
 
-def test_what_has_never_found_a_place_is_exit_3() -> None:
+def test_run_exits_with_code_3_when_task_is_never_placed() -> None:
     agent = Agent({"status": "failed", "replaces": False, "message": "no new task for 5m"})
     agent.found = (task("j.g.0", state="pending", node_id=None, reason="unplaced"),)
     with pytest.raises(CommandError) as raised:
@@ -199,7 +201,7 @@ def test_what_has_never_found_a_place_is_exit_3() -> None:
     assert raised.value.code == UNPLACED
 
 
-def test_canaries_that_wait_for_a_person_end_the_wait() -> None:
+def test_run_stops_waiting_when_canaries_await_manual_promotion() -> None:
     assert watch(Agent({}, {"awaits_promotion": True})).awaits_promotion
 
 
@@ -219,7 +221,7 @@ def test_canaries_that_wait_for_a_person_end_the_wait() -> None:
         ([{"status": "paused"}], None, "j v2 is paused"),
     ],
 )
-def test_a_version_that_is_given_up(
+def test_run_fails_when_deployment_is_rolled_back_superseded_or_paused(
     answers: list[dict[str, Any]], newest: dict[str, Any] | None, what: str
 ) -> None:
     with pytest.raises(CommandError) as raised:
@@ -238,23 +240,23 @@ def test_a_version_that_is_given_up(
         ({"replaces": False}, ""),
     ],
 )
-def test_how_far_a_rollout_is(changes: dict[str, Any], told: str) -> None:
+def test_rollout_summary_shows_status_and_progress(changes: dict[str, Any], told: str) -> None:
     groups = {"a": DeploymentGroupView(desired=4, healthy=2), "b": DeploymentGroupView(desired=2)}
-    assert rollout_of(msgspec.structs.replace(ROLLOUT, groups=groups, **changes)) == told
+    assert rollout_summary(msgspec.structs.replace(ROLLOUT, groups=groups, **changes)) == told
 
 
-def test_tasks_are_said_to_fail_only_with_their_names(
+def test_failing_tasks_warning_always_names_a_task(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Between two attempts, all that is there serves."""
+    """Between two attempts, every current task is serving."""
     monkeypatch.setattr(rollout, "time", FakeTime())
     agent = Agent(*[{}] * 30, {"status": "successful"})
     failed = task("t1", state="failed", created_at="1", reason="command_missing")
     agent.found = (failed, task("t2", created_at="2"))
-    watch(agent, SERVES)
-    told = capsys.readouterr().err
-    assert "tasks of j are failing:\nj.g.0: failed" in told
-    assert "next: check groups.g.command in the job file" in told
+    watch(agent, SERVING_JOB)
+    err = capsys.readouterr().err
+    assert "tasks of j are failing:\nj.g.0: failed" in err
+    assert "next: check groups.g.command in the job file" in err
 
 
 @pytest.mark.parametrize(
@@ -265,20 +267,22 @@ def test_tasks_are_said_to_fail_only_with_their_names(
         ("", 3, "cube logs j --version 2\ncube why j"),
     ],
 )
-def test_a_failure_comes_with_what_mends_it(reason: str, exit_code: int | None, hint: str) -> None:
-    """The output helps only where there is any."""
+def test_deployment_failure_includes_a_hint_for_its_cause(
+    reason: str, exit_code: int | None, hint: str
+) -> None:
+    """Suggesting the logs is only useful if the task produced output."""
     agent = Agent({"status": "failed"})
     failed = task("t1", state="failed", reason=reason, exit_code=exit_code)
     agent.found = (failed, task("t2", state="starting"))
-    seen = Watch(agent, "j", 2, None, "j.v2")  # type: ignore[arg-type]
-    seen.advice = in_its_words
+    watcher = Watch(agent, "j", 2, None, "j.v2")  # type: ignore[arg-type]
+    watcher.advice = to_compose_terms
     with pytest.raises(CommandError) as caught:
-        seen.until_done()
+        watcher.until_done()
     assert hint in caught.value.hint
 
 
-def test_that_it_was_rolled_back_is_said_once() -> None:
-    """The message is reworded by the API, so what is left out here has to have the same words."""
+def test_rollback_is_mentioned_only_once_in_the_error() -> None:
+    """The API rewords the message, so the CLI must strip the reworded text."""
     message = reworded("j.g.0 failed: exited with code 3; version 1 is back")
     with pytest.raises(CommandError) as raised:
         watch(Agent({"status": "rolled_back", "message": message}))

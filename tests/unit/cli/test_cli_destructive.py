@@ -1,6 +1,7 @@
-"""No command destroys or replaces data, or a running application, without asking.
+"""Tests that no command destroys or replaces data or a running application without confirmation.
 
-Every command and every writing route must be in one of the tables, so a new one needs a decision.
+Every command and write route must appear in one of the tables, so each new one has to be
+classified.
 """
 
 from __future__ import annotations
@@ -30,13 +31,13 @@ from cube.trust.joining.keyring import first_gossip_key
 from tests.fakes.keys import NODE_KEYS
 from tests.fakes.served import Served, served
 from tests.support.builders import TERM, World, job_spec, node_facts
-from tests.support.command_line import Done, Typed, cube
+from tests.support.command_line import Done, TerminalInput, cube
 from tests.support.data_dirs import make_data_dir
 from tests.unit.api.passing import create_token
 from tests.unit.api.test_api_auth import IDS
 from tests.unit.cli.test_cli_images import ONE, push
 
-# Command → arguments with which it would destroy or replace something in the `scene` below.
+# Commands that ask for confirmation, with arguments that would destroy something in `scene`.
 ASKS = {
     "agent uninstall": "--stop-tasks",
     "cluster recover": "--data-dir survivor",
@@ -57,7 +58,7 @@ ASKS = {
     "volume recover": "lost --empty",
     "volume rm": "unclaimed",
 }
-# Why a command need not ask → the commands.
+# Commands that need no confirmation, grouped by the reason.
 DOES_NOT_ASK = {
     "it only reads": """
         app ls, completion, config ls, config show, config versions, context ls, context show,
@@ -83,7 +84,7 @@ DOES_NOT_ASK = {
     "it removes only caches and keys that Cube replaces by itself": "cluster rotate-keys, node gc",
     "the user names the program that it runs": "exec",
 }
-# The API does not ask: a client that sends a request means it. Route → the command that asks first.
+# The API never asks for confirmation, so each destructive route maps to the command that does.
 DESTRUCTIVE_ROUTES = {
     "DELETE /v1/configs/{name}": "config rm",
     "DELETE /v1/images/{image:.+}": "image rm",
@@ -103,7 +104,7 @@ DESTRUCTIVE_ROUTES = {
     "POST /v1/volumes/recover": "volume recover",
     "PUT /v1/nodes/{node}/drain": "node drain",
 }
-# Routes behind the commands of DOES_NOT_ASK.
+# Routes used by the commands in DOES_NOT_ASK.
 HARMLESS_ROUTES = """
     DELETE /v1/cluster/join-tokens/{name}, DELETE /v1/tasks/{task}, POST /v1/cluster/join-tokens,
     POST /v1/apps/{name},
@@ -159,8 +160,10 @@ class Scene:
     directory: Path
 
     async def run(self, line: str) -> Done:
-        words = line.format(url=f"http://{self.api.address}").split()
-        return await cube(self.api, *words, cwd=self.directory, XDG_CONFIG_HOME=str(self.directory))
+        arguments = line.format(url=f"http://{self.api.address}").split()
+        return await cube(
+            self.api, *arguments, cwd=self.directory, XDG_CONFIG_HOME=str(self.directory)
+        )
 
     def contents(self) -> object:
         """Return everything that a command could change."""
@@ -179,7 +182,7 @@ def database(volume: str) -> dict[str, object]:
 
 @pytest.fixture
 async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
-    """Only n1 is up. n2 is down with a volume, and n3 was removed with one."""
+    """Yield a cluster in which n1 is up, n2 is down with a volume, and n3 was removed with a volume."""
     world = World(*(node_facts(f"n{number}", number) for number in (1, 2, 3)))
     world.running(job_spec("shop"), "n1")
     world.running(job_spec("blog", db=database("posts")), "n2")
@@ -207,7 +210,7 @@ async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
 
 
 @pytest.mark.parametrize("command", ASKS)
-async def test_without_a_terminal_it_exits_with_2_and_changes_nothing(
+async def test_destructive_command_without_terminal_exits_2_and_changes_nothing(
     scene: Scene, command: str
 ) -> None:
     before = scene.contents()
@@ -219,20 +222,20 @@ async def test_without_a_terminal_it_exits_with_2_and_changes_nothing(
     assert scene.contents() == before
 
 
-# These need a host, a real task or a real cluster; tests/e2e and tests/faults run them with --yes.
-NEED_MORE = ("agent uninstall", "cluster rotate-ca", "cp", "raft snapshot save")
+# These commands need a real host, task or cluster. tests/e2e and tests/faults run them with --yes.
+NEED_REAL_CLUSTER = ("agent uninstall", "cluster rotate-ca", "cp", "raft snapshot save")
 
 
-@pytest.mark.parametrize("command", [name for name in ASKS if name not in NEED_MORE])
-async def test_with_yes_it_goes_ahead(scene: Scene, command: str) -> None:
+@pytest.mark.parametrize("command", [name for name in ASKS if name not in NEED_REAL_CLUSTER])
+async def test_destructive_command_proceeds_with_yes_flag(scene: Scene, command: str) -> None:
     before = scene.contents()
     done = await scene.run(f"{command} --yes {ASKS[command]}")
     assert scene.contents() != before, done.err
 
 
 @pytest.mark.parametrize("typed", ["\n", "n\n", "what?\n\n"])
-def test_at_a_terminal_only_yes_is_consent(monkeypatch: pytest.MonkeyPatch, typed: str) -> None:
-    monkeypatch.setattr(sys, "stdin", Typed(f"{typed}y\n"))
+def test_confirmation_prompt_accepts_only_yes(monkeypatch: pytest.MonkeyPatch, typed: str) -> None:
+    monkeypatch.setattr(sys, "stdin", TerminalInput(f"{typed}y\n"))
     with pytest.raises(CommandError) as refusal:
         confirm("remove it", yes=False)
     assert refusal.value.code == FAILED
@@ -262,7 +265,7 @@ def test_interrupted_login_keeps_the_previous_context(
 
 
 @pytest.mark.parametrize("name", ["tasks", "raft", "blobs"])
-def test_agent_refuses_a_directory_whose_contents_it_would_take_over(
+def test_agent_rejects_data_directory_that_contains_unrelated_files(
     tmp_path: Path, name: str
 ) -> None:
     (tmp_path / name / "arriving").mkdir(parents=True)

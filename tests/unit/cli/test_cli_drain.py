@@ -1,4 +1,4 @@
-"""`cube node drain` says of each task whether another node has it now."""
+"""Tests that `cube node drain` reports whether each task has moved to another node."""
 
 from __future__ import annotations
 
@@ -27,40 +27,40 @@ JOB = JobView(
 )  # fmt: skip
 
 
-def at(node: str | None, slot: int = 0, **changes: Any) -> TaskView:
+def task_on(node: str | None, slot: int = 0, **changes: Any) -> TaskView:
     return msgspec.structs.replace(
         TASK, id=f"{node}{slot}", name=f"j.g.{slot}", slot=slot, node_id=node, **changes
     )
 
 
-def cluster(*looks: list[TaskView], **answers: Any) -> FakeClient:
-    """Its tasks at each look; the last one stays."""
-    left = list(looks)
+def cluster(*polls: list[TaskView], **answers: Any) -> FakeClient:
+    """Return a fake client that serves the given task lists in order and then repeats the last."""
+    left = list(polls)
 
     def tasks(job: str = "", node: str = "") -> list[TaskView]:
         found = left.pop(0) if len(left) > 1 else left[0]
         return [task for task in found if node in ("", task.node_id)]
 
-    return FakeClient(job=JOB, task=looks[0][0], tasks=tasks, **answers)
+    return FakeClient(job=JOB, task=polls[0][0], tasks=tasks, **answers)
 
 
 @pytest.mark.parametrize(
     ("then", "left"),
     [
-        ([[at("b")]], Left(("j.g.0",), (), ())),
-        ([[at("a", state="completed", desired="stop")]], Left((), (), ("j.g.0",))),
-        ([[at(None, state="pending")]], Left((), ("j.g.0",), ())),
-        ([[at(None, state="pending")], [at(None, state="pending")], [at("b")]],
+        ([[task_on("b")]], Left(("j.g.0",), (), ())),
+        ([[task_on("a", state="completed", desired="stop")]], Left((), (), ("j.g.0",))),
+        ([[task_on(None, state="pending")]], Left((), ("j.g.0",), ())),
+        ([[task_on(None, state="pending")], [task_on(None, state="pending")], [task_on("b")]],
          Left(("j.g.0",), (), ())),
     ],
     ids=["moved", "over", "no place", "placed a moment later"],
 )  # fmt: skip
-def test_a_task_has_moved_when_another_node_has_it(
+def test_drained_task_counts_as_moved_only_once_another_node_has_it(
     then: list[list[TaskView]], left: Left, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(drain, "POLL_S", 0)
     monkeypatch.setattr(drain, "PLACE_AFTER_S", 0.2)
-    watch = DrainWatch(cluster([at("a")], *then), "a", "n1", None)
+    watch = DrainWatch(cluster([task_on("a")], *then), "a", "n1", None)
     assert watch.until_empty() == left
 
 
@@ -71,32 +71,34 @@ def test_a_task_has_moved_when_another_node_has_it(
         ("paused", "rollout of v2 is paused: 1 of 3"),
     ],
 )
-def test_what_waits_for_a_person_is_told_and_not_waited_for(status: str, rollout: str) -> None:
-    here, canary = at("a"), at("b", version=2)
-    waits = DeploymentView(
+def test_drain_reports_tasks_held_by_a_rollout_instead_of_waiting(
+    status: str, rollout: str
+) -> None:
+    here, canary = task_on("a"), task_on("b", version=2)
+    deployment = DeploymentView(
         id="j.v2", job="j", from_version=1, version=2, status=status, deadline_at=None, message="",
         groups={"g": DeploymentGroupView(desired=3, healthy=1, canaries=1, promoted=False)},
         created_at=None, replaces=True, awaits_promotion=status == "running",
     )  # fmt: skip
-    looks = [here, canary, at("a", 1)], [here, canary, at("b", 1)]
-    watch = DrainWatch(cluster(*looks, deployment=waits), "a", "n1", None)
+    polls = [here, canary, task_on("a", 1)], [here, canary, task_on("b", 1)]
+    watch = DrainWatch(cluster(*polls, deployment=deployment), "a", "n1", None)
     assert watch.until_empty() == Left(("j.g.1",), (), ())
     assert (watch.staying, watch.held) == (("j.g.0",), {"j": rollout})
 
 
-async def test_what_has_no_other_place_is_known_before_it_is_stopped() -> None:
+async def test_drain_reports_unplaceable_tasks_before_stopping_them() -> None:
     world = World()
     world.running(job_spec("shop", web={"count": 2, "placement": {"max_per_node": 1}}))
     async with served(world) as api:
-        code, _, said = await cube(api, "node drain n1 --detach --yes")
-        told = said.splitlines()
+        code, _, err = await cube(api, "node drain n1 --detach --yes")
+        err_lines = err.splitlines()
         assert code == 3
-        assert told[0].startswith("1 task has no other place: shop.web.")
-        assert told[-3] == f"error: {told[0]}"
-        assert told[-1].strip() == "cube node undrain n1"
+        assert err_lines[0].startswith("1 task has no other place: shop.web.")
+        assert err_lines[-3] == f"error: {err_lines[0]}"
+        assert err_lines[-1].strip() == "cube node undrain n1"
 
 
-async def test_a_removed_nodes_volumes_are_named() -> None:
+async def test_node_removal_lists_the_volumes_that_are_lost() -> None:
     mounts = [{"type": "volume", "source": "data", "target": "/data"}]
     world = World()
     world.running(

@@ -1,4 +1,4 @@
-"""`cube events` prints what there is and ends; with -f it goes on."""
+"""Tests that `cube events` prints past events and exits, or keeps streaming with -f."""
 
 from __future__ import annotations
 
@@ -20,21 +20,21 @@ from tests.support.command_line import cube
 ROOT = Path(__file__).resolve().parents[3]
 
 
-async def test_what_happened_is_printed_and_that_is_all() -> None:
+async def test_events_command_prints_filtered_past_events_and_exits() -> None:
     async with served() as api:
         for name in ("one", "two"):
             api.world.submit(job_spec(name))
         api.clock.advance(86_400_000)
-        code, out, told = await cube(api, "events")
-        assert (code, told) == (0, "")
+        code, out, err = await cube(api, "events")
+        assert (code, err) == (0, "")
         lines = [line.split() for line in out.splitlines()]
         assert [line[2:4] for line in lines if line[2] == "job"] == [["job", "one"], ["job", "two"]]
         assert START_MS == 1_700_000_000_000
         assert lines[-1][0] == "2023-11-14", "of another day than today, so with its date"
         [last] = (await cube(api, "events", "--tail", "1"))[1].splitlines()
         assert "two" in last
-        code, out, told = await cube(api, "events", "--topic", "secret")
-        assert (code, out, "no such events; -f waits" in told) == (0, "", True)
+        code, out, err = await cube(api, "events", "--topic", "secret")
+        assert (code, out, "no such events; -f waits" in err) == (0, "", True)
         raw = (await cube(api, "events", "-o", "json", "--topic", "job"))[1].splitlines()
         first = json.loads(raw[0])
         assert (first["event"], first["data"]["job"]) == ("job", "one")
@@ -43,13 +43,13 @@ async def test_what_happened_is_printed_and_that_is_all() -> None:
         ) == 1
         api.clock.wall_ms = START_MS + 60_000
         assert (await cube(api, "events", "--since", "10m", "--topic", "job"))[1].count("one") == 1
-        assert (await cube(api, "events", "--since", "10s")) == (0, "", told)
+        assert (await cube(api, "events", "--since", "10s")) == (0, "", err)
         assert (await cube(api, "events", "--since", "5min"))[0] == 2
         assert (await cube(api, "events", "--tail", "-1"))[0] == 2
         assert (await cube(api, "events", "--topic", "jobs"))[0] == 2
 
 
-async def test_whatever_a_person_did_says_who() -> None:
+async def test_events_caused_by_a_user_show_the_actor() -> None:
     async with served() as api:
         api.world.do(c.CreateToken("0000abcd", b"a" * 32, TokenRole.OPERATOR))
         for body in (
@@ -68,7 +68,7 @@ async def test_whatever_a_person_did_says_who() -> None:
         assert "leader" not in (await cube(api, "events", "--tail", "1"))[1]
 
 
-async def test_with_f_it_goes_on() -> None:
+async def test_events_follow_flag_streams_new_events() -> None:
     async with served() as api:
         api.world.submit(job_spec("one"))
         command = [

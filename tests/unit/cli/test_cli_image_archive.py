@@ -1,4 +1,4 @@
-"""`cube image push -`: archives as engines and skopeo write them, and those that nobody should send."""
+"""Tests for `cube image push -` with archives from engines and skopeo, and with malformed ones."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.fakes.image_registry import ImageRegistry, digest_of, image_registry
 from tests.support.command_line import cube_alone
 
 ROOT = Path(__file__).resolve().parents[3]
-LAYERS = (b"one" * 1000, b"two" * 1000)  # what is in them is the engine's to read
+LAYERS = (b"one" * 1000, b"two" * 1000)  # only the engine parses layer contents
 CONFIG = b'{"os": "linux"}'
 OCI = "application/vnd.oci.image."
 
@@ -31,10 +31,17 @@ def registry() -> Iterator[ImageRegistry]:
         yield found
 
 
-def push(registry: ImageRegistry, data: bytes, *words: str) -> tuple[int, str]:
-    """Exit code and standard error."""
+def push(registry: ImageRegistry, data: bytes, *arguments: str) -> tuple[int, str]:
+    """Push an archive through stdin and return the exit code and stderr."""
     done = cube_alone(
-        "--addr", registry.address, "image", "push", "-", *words, stdin=data, CUBE_TOKEN="canary"
+        "--addr",
+        registry.address,
+        "image",
+        "push",
+        "-",
+        *arguments,
+        stdin=data,
+        CUBE_TOKEN="canary",
     )
     return done.code, done.err
 
@@ -54,7 +61,7 @@ def archive(files: dict[str, bytes], links: dict[str, str] | None = None) -> byt
 
 
 def older(*tags: str) -> bytes:
-    """With a layer that is a link to where it lies, as skopeo has them."""
+    """Return a legacy `docker save` archive with a symlinked layer, as skopeo writes it."""
     manifest = [
         {"Config": "c.json", "RepoTags": list(tags), "Layers": ["1/layer.tar", "2/layer.tar"]}
     ]
@@ -66,7 +73,7 @@ def older(*tags: str) -> bytes:
 
 
 class Layout:
-    """An image layout of the OCI, as it grows."""
+    """A builder for OCI image layouts."""
 
     def __init__(self) -> None:
         self.files = {"oci-layout": b'{"imageLayoutVersion": "1.0.0"}'}
@@ -96,7 +103,7 @@ def pushed(registry: ImageRegistry, repository: str, tag: str) -> dict[str, Any]
 
 
 def layers_of(registry: ImageRegistry, manifest: dict[str, Any]) -> list[bytes]:
-    """Unpacked; each with the digest and the size that the manifest says."""
+    """Return the decompressed layers, checking the digest and size of each against the manifest."""
     found = []
     for layer in (manifest["config"], *manifest["layers"]):
         data = registry.blobs[layer["digest"]]
@@ -106,7 +113,7 @@ def layers_of(registry: ImageRegistry, manifest: dict[str, Any]) -> list[bytes]:
     return [gzip.decompress(data) for data in found[1:]]
 
 
-def test_the_older_form(registry: ImageRegistry) -> None:
+def test_legacy_docker_archive_is_pushed_under_all_its_tags(registry: ImageRegistry) -> None:
     code, err = push(registry, older("shop/web:1", "docker.io/library/two:latest"))
     assert code == 0, err
     assert "pushed shop/web:1: sent 2 layers" in err
@@ -115,7 +122,7 @@ def test_the_older_form(registry: ImageRegistry) -> None:
     assert registry.tokens == {"Bearer canary"}
 
 
-def test_an_image_layout_is_sent_as_it_is(registry: ImageRegistry) -> None:
+def test_oci_image_layout_is_pushed_unchanged(registry: ImageRegistry) -> None:
     layout = Layout()
     image = layout.image()
     code, err = push(registry, layout.packed(image))
@@ -125,7 +132,7 @@ def test_an_image_layout_is_sent_as_it_is(registry: ImageRegistry) -> None:
     assert layers_of(registry, json.loads(data)) == list(LAYERS)
 
 
-def test_layers_that_a_layout_has_unpacked_are_compressed(registry: ImageRegistry) -> None:
+def test_uncompressed_layers_in_oci_layout_are_compressed_on_push(registry: ImageRegistry) -> None:
     layout = Layout()
     code, err = push(registry, layout.packed(layout.image(layer="layer.v1.tar")))
     assert code == 0, err
@@ -133,22 +140,22 @@ def test_layers_that_a_layout_has_unpacked_are_compressed(registry: ImageRegistr
     assert registry.received_bytes < len(LAYERS[0])
 
 
-def test_an_index_has_the_platforms_that_the_archive_has(registry: ImageRegistry) -> None:
+def test_pushed_index_lists_only_platforms_present_in_the_archive(registry: ImageRegistry) -> None:
     layout = Layout()
     two = [layout.image(), layout.image(b'{"os": "other"}')]
-    away = Layout().image(b'{"os": "away"}')
-    index = layout.add("index.v1+json", json.dumps({"manifests": [*two, away]}).encode())
+    missing = Layout().image(b'{"os": "away"}')
+    index = layout.add("index.v1+json", json.dumps({"manifests": [*two, missing]}).encode())
     code, err = push(registry, layout.packed(index))
     assert code == 0, err
     assert pushed(registry, "shop/web", "1")["manifests"] == two
     assert all(("shop/web", one["digest"]) in registry.manifests for one in two)
-    index = layout.add("index.v1+json", json.dumps({"manifests": [two[0], away]}).encode())
+    index = layout.add("index.v1+json", json.dumps({"manifests": [two[0], missing]}).encode())
     code, err = push(registry, layout.packed(index, name="one:1"))
     assert code == 0, err
     assert digest_of(registry.manifests["one", "1"][1]) == two[0]["digest"]
 
 
-def test_names(registry: ImageRegistry) -> None:
+def test_untagged_archive_requires_an_image_name(registry: ImageRegistry) -> None:
     code, err = push(registry, older())
     assert (code, "does not name its image" in err) == (2, True)
     assert push(registry, older(), "mine:2")[0] == 0
@@ -161,13 +168,16 @@ def _huge_header() -> bytes:
     return member.tobuf(tarfile.GNU_FORMAT) + bytes(1024)
 
 
-def _lying(**tree: Any) -> bytes:
-    """A layout whose manifest says this."""
+def _layout_with_manifest(**tree: Any) -> bytes:
+    """Return an OCI layout archive whose manifest has the given fields."""
     layout = Layout()
     return layout.packed(layout.add("manifest.v1+json", json.dumps(tree).encode()), name="a:1")
 
 
-LYING = {**Layout().files, "index.json": b'{"manifests": [{"digest": "sha256:../../x"}]}'}
+BAD_DIGEST_FILES = {
+    **Layout().files,
+    "index.json": b'{"manifests": [{"digest": "sha256:../../x"}]}',
+}
 
 
 @pytest.mark.parametrize(
@@ -180,21 +190,23 @@ LYING = {**Layout().files, "index.json": b'{"manifests": [{"digest": "sha256:../
         (archive({"manifest.json": b" " * (5 << 20)}), "manifest.json has 5242880 bytes"),
         (archive({"manifest.json": b'[{"Config": "c", "RepoTags": ["a:1"], "Layers": ["x"]}]'}), "lacks x"),
         (archive({}, {"manifest.json": "manifest.json"}), "lacks manifest.json"),
-        (archive(LYING), "is not a digest"),
-        (_lying(layers=[{"size": None}]), "is not an archive of images that can be read"),
-        (_lying(layers=[]), "an image needs a config"),
+        (archive(BAD_DIGEST_FILES), "is not a digest"),
+        (_layout_with_manifest(layers=[{"size": None}]), "is not an archive of images that can be read"),
+        (_layout_with_manifest(layers=[]), "an image needs a config"),
         (_huge_header(), "a header of 8589934592 bytes"),
         (older("a:1")[:2000], "incomplete"),
         (older("a:1")[:4000], "neither manifest.json nor"),
     ],
 )  # fmt: skip
-def test_nothing_in_it_is_trusted(registry: ImageRegistry, data: bytes, problem: str) -> None:
+def test_malformed_image_archive_is_rejected_without_a_traceback(
+    registry: ImageRegistry, data: bytes, problem: str
+) -> None:
     code, err = push(registry, data, "a:1")
     assert (code, problem in err, "Traceback" in err) == (2, True, False), err
     assert not registry.manifests
 
 
-def test_an_engine_that_saves_nothing_is_told(
+def test_docker_save_failure_is_reported(
     registry: ImageRegistry, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     docker = tmp_path / "docker"
@@ -207,7 +219,7 @@ def test_an_engine_that_saves_nothing_is_told(
         send_saved(settings, "a:1")
 
 
-def test_what_the_cluster_says(registry: ImageRegistry) -> None:
+def test_push_prints_registry_warnings_and_errors(registry: ImageRegistry) -> None:
     registry.warning = "it lies on one node only"
     code, err = push(registry, older("a:1"))
     assert (code, "warning: it lies on one node only" in err, "two nodes" in err) == (

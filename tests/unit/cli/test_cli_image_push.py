@@ -1,5 +1,7 @@
-"""`cube image push` before an engine is asked, and the port that lends the user's token to it. With an
-engine: tests/e2e/test_image_push.py."""
+"""Tests for `cube image push` name checks and the local port that adds the user's token.
+
+tests/e2e/test_image_push.py covers pushes with a real engine.
+"""
 
 from __future__ import annotations
 
@@ -17,13 +19,13 @@ from pathlib import Path
 import pytest
 
 from cube.cli.exits import CommandError
-from cube.cli.images.transfer import own_name, tell
+from cube.cli.images.transfer import cluster_image_name, print_push_summary
 from cube.client.client import Client
 from cube.client.registry_port import Passed, RegistryPort, is_trusted
 from tests.fakes.image_registry import image_registry
 
 ROOT = Path(__file__).resolve().parents[3]
-ASKS = "import sys, urllib.request as r; print(r.urlopen(sys.argv[1]).status)"
+REQUEST_SCRIPT = "import sys, urllib.request as r; print(r.urlopen(sys.argv[1]).status)"
 
 
 @pytest.mark.parametrize(
@@ -34,8 +36,8 @@ ASKS = "import sys, urllib.request as r; print(r.urlopen(sys.argv[1]).status)"
         ("ghcr.io/acme/web:2", ("ghcr.io/acme/web", "2")),
     ],
 )
-def test_names_in_the_cluster(image: str, expected: tuple[str, str]) -> None:
-    assert own_name(image) == expected
+def test_image_name_is_split_into_repository_and_tag(image: str, expected: tuple[str, str]) -> None:
+    assert cluster_image_name(image) == expected
 
 
 @pytest.mark.parametrize(
@@ -50,13 +52,13 @@ def test_names_in_the_cluster(image: str, expected: tuple[str, str]) -> None:
         (f"web@sha256:{'0' * 64}", "cube image push NAME:TAG"),
     ],
 )  # fmt: skip
-def test_names_that_the_cluster_cannot_have(image: str, hint: str) -> None:
+def test_unsupported_image_name_is_rejected_with_a_hint(image: str, hint: str) -> None:
     with pytest.raises(CommandError) as caught:
-        own_name(image)
+        cluster_image_name(image)
     assert (caught.value.code, caught.value.hint) == (2, hint)
 
 
-def test_without_docker_an_archive_is_offered(tmp_path: Path) -> None:
+def test_push_without_docker_suggests_pushing_an_archive(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "cube", "image", "push", "web:1"], capture_output=True, text=True,
         check=False, cwd=ROOT, env={**os.environ, "PATH": str(tmp_path)},
@@ -68,27 +70,28 @@ def test_without_docker_an_archive_is_offered(tmp_path: Path) -> None:
 
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-def test_the_port_is_of_no_use_to_other_users_of_this_machine() -> None:
+def test_local_registry_port_rejects_other_local_users() -> None:
     with image_registry() as registry, RegistryPort(lambda: Client([registry.address])) as port:
         for host in ("127.0.0.1", "[::ffff:127.0.0.1]"):
-            asked = [sys.executable, "-c", ASKS, f"http://{host}:{port.port}/v2/"]
+            command = [sys.executable, "-c", REQUEST_SCRIPT, f"http://{host}:{port.port}/v2/"]
             registry.tokens.clear()
-            other = subprocess.run(asked, capture_output=True, check=False, user=65534)
+            other = subprocess.run(command, capture_output=True, check=False, user=65534)
             assert re.search(rb"reset by peer|closed connection", other.stderr), other.stderr
             assert not registry.tokens, "nothing of it was passed on"
-        asked = [sys.executable, "-c", ASKS, f"http://127.0.0.1:{port.port}/v2/"]
-        assert subprocess.run(asked, capture_output=True, check=False).stdout == b"200\n"
+        command = [sys.executable, "-c", REQUEST_SCRIPT, f"http://127.0.0.1:{port.port}/v2/"]
+        assert subprocess.run(command, capture_output=True, check=False).stdout == b"200\n"
         assert registry.tokens
 
 
-def test_engines_that_try_tls_first_go_on_without() -> None:
-    """Those with containerd's image store: where what comes back begins as an answer of HTTP does."""
+def test_local_registry_port_answers_tls_handshake_with_plain_http() -> None:
+    """Engines with containerd's image store try TLS first and fall back if the reply looks like HTTP."""
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     with contextlib.suppress(ssl.SSLWantReadError):
         ssl.create_default_context().wrap_bio(
             incoming, outgoing, server_hostname="x"
         ).do_handshake()
-    for hello in (outgoing.read(), b"\x16\x03\x01"):  # a line feed may be in it, or not
+    # with and without a line feed in the handshake
+    for hello in (outgoing.read(), b"\x16\x03\x01"):
         with (
             RegistryPort(lambda: Client(["127.0.0.1:1"])) as port,
             socket.create_connection(("127.0.0.1", port.port), 20) as engine,
@@ -97,19 +100,19 @@ def test_engines_that_try_tls_first_go_on_without() -> None:
             assert engine.recv(5) == b"HTTP/"
 
 
-def test_how_many_copies_there_are_is_said_only_where_it_is_known(
+def test_push_reports_number_of_copies_only_when_known(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    tell("web", Passed())
-    tell("web", Passed(manifest=b"{}"))
-    tell("web", Passed(manifest=b"{}", warning="one node"))
+    print_push_summary("web", Passed())
+    print_push_summary("web", Passed(manifest=b"{}"))
+    print_push_summary("web", Passed(manifest=b"{}", warning="one node"))
     assert ["two nodes" in line for line in capsys.readouterr().err.splitlines()[:3]] == [
         False, True, False,
     ]  # fmt: skip
 
 
-def test_who_has_gone_is_nobody() -> None:
-    """The system says root of a connection whose program has closed it, which may have sent something."""
+def test_connection_closed_by_its_client_is_not_trusted() -> None:
+    """The kernel reports root as the owner of a closed socket, whose data may still be unread."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         with socket.create_connection(server.getsockname()) as client:
             ends = client.getsockname()[1], server.getsockname()[1]
@@ -122,9 +125,9 @@ def test_who_has_gone_is_nobody() -> None:
     "sent",
     [{"Host": "evil.example"}, {"Origin": "http://evil.example"}, {"Sec-Fetch-Site": "cross-site"}],
 )
-def test_the_port_is_of_no_use_to_pages_in_a_browser(sent: dict[str, str]) -> None:
+def test_local_registry_port_rejects_requests_from_browser_pages(sent: dict[str, str]) -> None:
     with image_registry() as registry, RegistryPort(lambda: Client([registry.address])) as port:
-        asked = urllib.request.Request(f"http://127.0.0.1:{port.port}/v2/", headers=sent)
+        request = urllib.request.Request(f"http://127.0.0.1:{port.port}/v2/", headers=sent)
         with pytest.raises(urllib.error.HTTPError, match="403"):
-            urllib.request.urlopen(asked)
+            urllib.request.urlopen(request)
         assert not registry.tokens

@@ -1,4 +1,4 @@
-"""`cube image`, and which commands say that an image comes from this cluster."""
+"""Tests for `cube image` and for how commands show that an image is stored in the cluster."""
 
 from __future__ import annotations
 
@@ -65,25 +65,25 @@ async def test_images_are_listed_shown_and_removed(api: Served) -> None:
     assert (await cube(api, "image ls"))[2].startswith("no images yet")
 
 
-async def test_what_a_job_needs_stays_and_the_rest_of_the_name_goes(api: Served) -> None:
+async def test_removing_a_repository_keeps_images_that_jobs_use(api: Served) -> None:
     api.world.submit(job_spec("shop", web={"driver": "docker", "image": "shop/web:1", "ports": {}}))
     push(api.world, TWO, "2")
     code, _, err = await cube(api, "image rm --yes shop/web")
     assert code == 1
-    told = err.splitlines()
-    assert told[0] == "removed image shop/web@222222222222"
-    assert told[1].startswith("shop/web@111111111111 is used by shop (v1); ")
-    assert told[2] == "error: 1 image could not be removed"
+    err_lines = err.splitlines()
+    assert err_lines[0] == "removed image shop/web@222222222222"
+    assert err_lines[1].startswith("shop/web@111111111111 is used by shop (v1); ")
+    assert err_lines[2] == "error: 1 image could not be removed"
     code, _, err = await cube(api, "image rm --yes shop/web:1")
     assert (code, "shop/web:1 is used by shop (v1)" in err) == (5, True)
 
 
-async def test_commands_say_that_an_image_comes_from_this_cluster(api: Served) -> None:
-    whence = "image shop/web:1 comes from this cluster"
+async def test_plan_run_and_status_show_that_image_comes_from_the_cluster(api: Served) -> None:
+    origin_note = "image shop/web:1 comes from this cluster"
     _, out, _ = await cube(api, "plan -", stdin=JOB)
-    assert whence in out
+    assert origin_note in out
     code, _, err = await cube(api, "run --detach -", stdin=JOB)
-    assert (code, whence in err) == (0, True)
+    assert (code, origin_note in err) == (0, True)
     _, out, _ = await cube(api, "status shop")
     assert f"image shop/web:1 is {ONE}, from this cluster" in out
     push(api.world, TWO, "1")

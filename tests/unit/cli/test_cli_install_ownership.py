@@ -1,4 +1,4 @@
-"""`cube agent install` makes a root service only of files that no other account can replace."""
+"""Tests that `cube agent install` runs files as root only if no other user can replace them."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ pytestmark = [
     pytest.mark.root,
     pytest.mark.skipif(os.geteuid() != 0, reason="changing a file's owner needs root"),
 ]
-ANN = 12345
+OTHER_USER_ID = 12345
 
 
 @pytest.fixture
 def top(tmp_path: Path) -> Path:
-    """Return a directory of root with `link`, which leads to `bin/cube`, and `cube.toml`."""
+    """Return a root-owned directory containing `cube.toml` and a `link` to `bin/cube`."""
     if weak := replaceable_part(tmp_path, set()):
         pytest.skip(f"{weak} is not root's alone")
     (tmp_path / "bin").mkdir(0o755)
@@ -33,10 +33,10 @@ def top(tmp_path: Path) -> Path:
 @pytest.mark.parametrize("name", ["bin/cube", "bin", "cube.toml"])
 @pytest.mark.parametrize(
     ("uid", "gid", "mode"),
-    [(ANN, 0, 0o755), (0, ANN, 0o775), (0, 0, 0o757)],
+    [(OTHER_USER_ID, 0, 0o755), (0, OTHER_USER_ID, 0o775), (0, 0, 0o757)],
     ids=["owner", "group", "others"],
 )
-def test_path_that_another_account_can_change_is_refused(
+def test_install_rejects_path_that_another_user_can_change(
     top: Path, name: str, uid: int, gid: int, mode: int
 ) -> None:
     os.chown(top / name, uid, gid)

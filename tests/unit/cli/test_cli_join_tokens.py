@@ -1,4 +1,4 @@
-"""`cube cluster join-token`, and tokens that come from files: nobody else of the host sees them."""
+"""Tests for `cube cluster join-token` and for keeping tokens hidden from other local users."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ WAIT_S = 60.0
 
 @pytest.fixture
 async def api() -> AsyncIterator[Served]:
-    """With a CA, and one token, an operator's."""
+    """Yield an API with a CA and a single operator token."""
     async with served(access=Access(tokens=True)) as found:
         ca = X509Certificates()
         pem = ca.make_ca(ClusterId("cluster-1"), ca.make_key(), found.clock.now_ms())
@@ -56,70 +56,70 @@ async def api() -> AsyncIterator[Served]:
 
 
 async def cube(api: Served, *arguments: str, stdin: str = "") -> command_line.Done:
-    """As the operator."""
+    """Run a `cube` command with the operator's token."""
     token = format_api_token(OPERATOR)
     return await command_line.cube(api, *arguments, stdin=stdin, CUBE_TOKEN=token)
 
 
-async def test_a_join_token_is_made_listed_and_removed(api: Served) -> None:
-    code, out, told = await cube(api, "cluster", "join-token", "--description", "rack 7")
-    assert code == 0, told
+async def test_join_token_is_created_listed_and_removed(api: Served) -> None:
+    code, out, err = await cube(api, "cluster", "join-token", "--description", "rack 7")
+    assert code == 0, err
     assert out.startswith("CUBE_JOIN_TOKEN=CUBE-1-") and " cube agent install --join " in out
-    assert "without `install`" in told
-    [made] = api.world.state.trust.join_tokens
-    assert (made.uses, made.made_by) == (1, "token:0000abcd")
-    assert f"join token {made.id}, for one node, until " in told
+    assert "without `install`" in err
+    [join_token] = api.world.state.trust.join_tokens
+    assert (join_token.uses, join_token.made_by) == (1, "token:0000abcd")
+    assert f"join token {join_token.id}, for one node, until " in err
     code, out, _ = await cube(api, "cluster", "join-token", "ls")
     assert (code, "0/1" in out, "rack 7" in out, "token:0000abcd" in out) == (0, True, True, True)
     code, out, _ = await cube(api, "cluster", "join-token", "ls", "-o", "name")
-    assert made.id in out.split()
-    assert (await cube(api, "cluster", "join-token", "rm", made.id))[0] == 0
+    assert join_token.id in out.split()
+    assert (await cube(api, "cluster", "join-token", "rm", join_token.id))[0] == 0
     assert not api.world.state.trust.join_tokens
     code, out, _ = await cube(
         api, "cluster", "join-token", "--lifetime", "never", "--uses", "any", "-o", "json"
     )
     assert json.loads(out)["expires_at"] is None
-    [made] = api.world.state.trust.join_tokens
-    assert (made.uses, made.expires_at_ms) == (None, None)
+    [join_token] = api.world.state.trust.join_tokens
+    assert (join_token.uses, join_token.expires_at_ms) == (None, None)
 
 
 @pytest.mark.parametrize("wrong", [("--uses", "some"), ("--uses", "0"), ("--lifetime", "soon")])
-async def test_what_no_join_token_can_be(api: Served, wrong: tuple[str, str]) -> None:
+async def test_invalid_join_token_options_are_rejected(api: Served, wrong: tuple[str, str]) -> None:
     assert (await cube(api, "cluster", "join-token", *wrong))[0] == 2
 
 
-async def test_an_api_token_comes_from_a_file_or_the_input(api: Served, tmp_path: Path) -> None:
+async def test_api_token_can_be_read_from_a_file_or_stdin(api: Served, tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text(format_api_token(OPERATOR) + "\n")
-    viewer = ("--token", format_api_token(ApiToken("0000abcd", b"x" * 32)))  # not its secret
+    viewer = ("--token", format_api_token(ApiToken("0000abcd", b"x" * 32)))  # wrong secret
     assert (await cube(api, *viewer, "token", "ls"))[0] == 6
     assert (await cube(api, "--token-file", str(file), "token", "ls"))[0] == 0
     good = format_api_token(OPERATOR) + "\n"
     assert (await cube(api, "token", "ls", "--token-file", "-", stdin=good))[0] == 0
-    code, _, told = await cube(api, "token", "ls", "--token-file", "-")
-    assert (code, "there is no API token in the input" in told) == (2, True)
-    code, _, told = await cube(api, "token", "ls", "--token-file", str(tmp_path / "none"))
-    assert (code, "cannot read" in told) == (2, True)
+    code, _, err = await cube(api, "token", "ls", "--token-file", "-")
+    assert (code, "there is no API token in the input" in err) == (2, True)
+    code, _, err = await cube(api, "token", "ls", "--token-file", str(tmp_path / "none"))
+    assert (code, "cannot read" in err) == (2, True)
 
 
-def test_a_terminal_is_asked_without_an_echo() -> None:
-    ours, theirs = pty.openpty()
+def test_join_token_prompt_does_not_echo_input() -> None:
+    master, slave = pty.openpty()
     command = [sys.executable, "-m", "cube", "agent", "--join", "127.0.0.1:1", "--token-file", "-"]
     with subprocess.Popen(
-        command, cwd=ROOT, stdin=theirs, stdout=theirs, stderr=theirs, start_new_session=True
+        command, cwd=ROOT, stdin=slave, stdout=slave, stderr=slave, start_new_session=True
     ) as agent:
-        os.close(theirs)
+        os.close(slave)
         shown = b""
         while b"join token: " not in shown:
-            shown += os.read(ours, 1_000)
-        os.write(ours, b"CUBE-1-hidden\n")
+            shown += os.read(master, 1_000)
+        os.write(master, b"CUBE-1-hidden\n")
         try:
             while True:
-                shown += os.read(ours, 1_000)
-        except OSError:  # its end of the terminal is closed
+                shown += os.read(master, 1_000)
+        except OSError:  # the agent closed its end of the terminal
             pass
         assert agent.wait(WAIT_S) == 2
-    os.close(ours)
+    os.close(master)
     assert b"damaged" in shown and b"hidden" not in shown
 
 
@@ -132,8 +132,8 @@ def test_a_terminal_is_asked_without_an_echo() -> None:
         ("agent", "--token", "SECRET", "--token-file", "-"),
     ],
 )
-def test_secrets_vanish_from_the_process_list(arguments: tuple[str, ...]) -> None:
-    """While the command runs: here it waits for its input."""
+def test_secret_arguments_are_masked_in_the_process_list(arguments: tuple[str, ...]) -> None:
+    """The check runs while the command is blocked on stdin."""
     if arguments[0] != "run":
         arguments = (*arguments, "--token-file", "-")
     command = [sys.executable, "-m", "cube", *arguments]

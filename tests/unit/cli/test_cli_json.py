@@ -1,4 +1,4 @@
-"""`-o json`: what a command prints is JSON, with much to tell, nothing to tell, and a refusal."""
+"""Tests that `-o json` prints valid JSON on a busy cluster, on an empty cluster and on errors."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.fakes.served import served
 from tests.support.builders import job_spec
 from tests.support.command_line import cube
 
-# In this order: the last ones stop what runs.
+# The order matters, because the last commands stop the running job.
 COMMANDS = (
     """
 status | status shop
@@ -44,7 +44,7 @@ version | ui
     .split(" | ")
 )
 
-# They print what tasks or files have in them, have a test of their own, or need another program.
+# These commands print task or file contents, have their own tests, or need another program.
 OTHERS = {
     "agent", "dev", "exec", "cp", "login", "completion", "debug", "run", "update", "scale", "restart",
     "rollback", "start", "job init", "job trigger", "deployment watch", "deployment promote",
@@ -56,32 +56,35 @@ OTHERS = {
 
 
 @pytest.mark.parametrize("is_busy", [True, False], ids=["busy", "empty"])
-async def test_output_is_json_and_a_refusal_leaves_it_empty(
+async def test_json_output_is_valid_or_empty_on_error(
     is_busy: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cube.cli.commands.tasks.top.SAMPLE_S", 0.01)
     async with served() as api:
         if is_busy:
             api.world.running(job_spec("shop", web={"count": 2}))
-        for words in COMMANDS:
-            code, out, told = await cube(api, f"{words} -o json")
+        for command in COMMANDS:
+            code, out, err = await cube(api, f"{command} -o json")
             lines = out.splitlines()
-            if told.startswith("error: "):
-                assert code, words
-            if code == 0 and words.split()[0] not in ("logs", "events"):  # a line for each, or none
-                assert out, f"{words}: {told}"
+            if err.startswith("error: "):
+                assert code, command
+            # these print zero or more JSON lines
+            if code == 0 and command.split()[0] not in ("logs", "events"):
+                assert out, f"{command}: {err}"
             if len(lines) > 1 and lines[0].strip() in "{[":
                 lines = [out]
-            assert all(isinstance(json.loads(line), dict) for line in lines), words
+            assert all(isinstance(json.loads(line), dict) for line in lines), command
 
 
-def test_every_command_is_tried() -> None:
+def test_json_output_test_covers_every_command() -> None:
     every = {
-        f"{name} {below}".strip()
-        for name, belows in tree(make_root()).items()
-        for below in belows or [""]
+        f"{name} {subcommand}".strip()
+        for name, subcommands in tree(make_root()).items()
+        for subcommand in subcommands or [""]
     }
-    tried = {words for line in COMMANDS for words in (line.split()[0], " ".join(line.split()[:2]))}
-    left_out = {words for words in every if {words, words.split()[0]} & OTHERS}
+    tried = {
+        command for line in COMMANDS for command in (line.split()[0], " ".join(line.split()[:2]))
+    }
+    left_out = {command for command in every if {command, command.split()[0]} & OTHERS}
     assert every - left_out - tried == set()
     assert left_out & {line.split()[0] for line in COMMANDS} == set()

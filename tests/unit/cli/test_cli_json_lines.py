@@ -1,4 +1,4 @@
-"""`-o json` of the commands that wait: lines while it lasts, and the outcome last, in one shape for all."""
+"""Tests for `-o json` in commands that wait: progress lines followed by a uniform outcome line."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ WAITING = {
 
 
 @pytest.mark.parametrize(("words", "refused"), WAITING.items(), ids=str)
-async def test_the_last_line_is_the_outcome(words: str, refused: str, tmp_path: Path) -> None:
+async def test_last_json_line_is_the_outcome(words: str, refused: str, tmp_path: Path) -> None:
     spec = job_spec("shop", web={"count": 2})
     file = tmp_path / "job.json"
     file.write_text(json.dumps(render(spec)))
@@ -57,7 +57,7 @@ async def test_the_last_line_is_the_outcome(words: str, refused: str, tmp_path: 
             assert [one["event"] for one in lines] == events
 
 
-def test_every_command_that_waits_for_tasks_is_among_them() -> None:
+def test_json_lines_test_covers_every_command_that_waits() -> None:
     root = make_root()
     waiting = {
         name for name in COMMANDS
@@ -66,33 +66,35 @@ def test_every_command_that_waits_for_tasks_is_among_them() -> None:
     assert waiting | {"node"} == {words.split()[0] for words in WAITING}
 
 
-def test_a_task_is_told_of_when_its_state_changes(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_task_line_is_printed_only_when_state_changes(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     shown = json_lines.TaskLines()
-    looks: list[list[TaskView]] = [
+    polls: list[list[TaskView]] = [
         [task(0, "starting")],
         [task(0, "starting")],
         [task(0)],
         [task(0), task(1, "pending", "no room")],
     ]  # fmt: skip
-    for tasks in looks:
+    for tasks in polls:
         shown.update([msgspec.structs.replace(one, node_id=one.node_name) for one in tasks])
-    told = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
-    assert [(one["task"], one["node"], one["state"], one["message"]) for one in told] == [
+    records = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
+    assert [(one["task"], one["node"], one["state"], one["message"]) for one in records] == [
         ("j.g.0", "n1", "starting", ""),
         ("j.g.0", "n1", "running", ""),
         ("j.g.1", "", "pending", "no room"),
     ]  # fmt: skip
 
 
-def test_a_question_that_is_not_answered_ends_the_lines_too(
+def test_aborted_prompt_prints_an_interrupted_outcome_line(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     json_lines.JsonReport(is_told=True).failed(click.Abort(), has_address=True)
-    told = json.loads(capsys.readouterr().out)
-    assert (told["result"], told["code"]) == ("interrupted", 130)
+    outcome = json.loads(capsys.readouterr().out)
+    assert (outcome["result"], outcome["code"]) == ("interrupted", 130)
 
 
-def test_the_page_shows_the_lines_as_they_are() -> None:
+def test_json_lines_in_docs_match_the_real_fields() -> None:
     [block] = re.findall(r"```json\n(.*?)```", (ROOT / "docs" / "scripts.md").read_text(), re.S)
     lines = [json.loads(line) for line in block.splitlines()]
     assert {one["event"]: set(one) for one in lines} == FIELDS

@@ -1,4 +1,4 @@
-"""`cube login`: to whom a token may be told. And which cluster `cube ps` asks after `cube dev`."""
+"""Tests for where `cube login` may send a token, and for when commands use the `cube dev` cluster."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from cube.client.transport import Address
 
 @pytest.fixture(autouse=True)
 def plain(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Somebody speaks plain HTTP there, or pretends that the cluster does."""
+    """Simulate a server that speaks plain HTTP, or an attacker who makes the cluster appear to."""
     for name in ("CUBE_ADDR", "CUBE_CONTEXT", "CUBE_TOKEN", "CUBE_CACERT"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
@@ -28,14 +28,14 @@ def plain(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(login, "introduce", answer)
 
 
-def test_who_has_a_token_is_not_led_to_plain_http(
+def test_login_with_a_token_does_not_fall_back_to_plain_http(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The next command would send it there, unencrypted, and nobody has said http://."""
+    """The next command would send the token unencrypted, although the user never specified http://."""
     monkeypatch.setenv("CUBE_TOKEN", "cube_geheim")
     assert root.run(["login", "127.0.0.1:1"]) == FORBIDDEN
-    said = capsys.readouterr().err
-    assert "plain HTTP" in said and "cube login http://127.0.0.1:1" in said
+    err = capsys.readouterr().err
+    assert "plain HTTP" in err and "cube login http://127.0.0.1:1" in err
     assert root.run(["login", "http://127.0.0.1:1"]) == NO_CLUSTER, "it was asked"
     monkeypatch.delenv("CUBE_TOKEN")
     assert root.run(["login", "127.0.0.1:1"]) == NO_CLUSTER, "there is nothing to protect"
@@ -51,9 +51,9 @@ def test_who_has_a_token_is_not_led_to_plain_http(
         ({"CUBE_TOKEN": "a\nb"}, False),
     ],
 )
-def test_whether_commands_find_the_cluster_of_cube_dev(
+def test_dev_cluster_is_used_only_without_connection_variables(
     env: dict[str, str], is_its: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, value in env.items():
         monkeypatch.setenv(name, value)
-    assert dev.is_asked(Settings()) is is_its
+    assert dev.uses_default_address(Settings()) is is_its

@@ -1,4 +1,4 @@
-"""`cube logs`: many tasks as one stream, in order of time, with those that come meanwhile."""
+"""Tests that `cube logs` merges the output of existing and new tasks in time order."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from tests.fakes.served import Served, served
 from tests.support import command_line
 from tests.support.builders import START_MS, job_spec
 from tests.support.waiting import until
-from tests.unit.api.passing import create_token, passed_on_access
+from tests.unit.api.passing import create_token, forwarding_access
 from tests.unit.api.test_api_auth import IDS, bearer
 
 ROOT = Path(__file__).resolve().parents[3]
-PATIENCE_S = 30
+TIMEOUT_S = 30
 
 
 def line(at: int, text: str = "") -> Line:
@@ -41,7 +41,7 @@ def drain(merge: Merge, now_ms: int) -> list[tuple[str, Line]]:
     return found
 
 
-def test_lines_wait_for_those_that_may_come_before_them() -> None:
+def test_log_merge_briefly_holds_a_line_in_case_an_earlier_one_arrives() -> None:
     merge = Merge(patience_ms=300)
     merge.open("a")
     merge.open("b")
@@ -49,7 +49,7 @@ def test_lines_wait_for_those_that_may_come_before_them() -> None:
     assert merge.wait_ms(1_000) == 300
     merge.push("b", line(1), 1_100)
     assert [(s, one.at) for s, one in drain(merge, 1_100)] == [("b", "000001")]
-    # Now b is silent again, and a's line has waited since 1,000.
+    # Source b is silent again, and the line from source a has waited since 1,000 ms.
     assert merge.wait_ms(1_250) == 50
     assert [s for s, _ in drain(merge, 1_300)] == ["a"]
     assert merge.wait_ms(1_300) is None and not merge.is_over
@@ -58,7 +58,7 @@ def test_lines_wait_for_those_that_may_come_before_them() -> None:
     assert merge.is_over
 
 
-def test_without_following_the_order_is_exact_whoever_is_late() -> None:
+def test_log_merge_without_follow_waits_indefinitely_for_late_sources() -> None:
     merge = Merge(patience_ms=None)
     merge.open("a")
     merge.open("b")
@@ -73,7 +73,7 @@ def test_without_following_the_order_is_exact_whoever_is_late() -> None:
     st.lists(st.lists(st.integers(0, 50), max_size=20), min_size=1, max_size=4),
     st.randoms(use_true_random=False),
 )
-def test_each_line_once_in_its_tasks_order_and_all_by_time(
+def test_log_merge_emits_each_line_once_in_time_order(
     sources: list[list[int]], dice: object
 ) -> None:
     ordered = {str(n): sorted(times) for n, times in enumerate(sources)}
@@ -98,7 +98,7 @@ def test_each_line_once_in_its_tasks_order_and_all_by_time(
         assert own == [f"{name}.{i}" for i in range(len(ordered[name]))]
 
 
-def test_a_task_that_is_not_printed_is_full_and_not_read() -> None:
+def test_log_merge_marks_source_as_full_when_its_lines_pile_up() -> None:
     merge = Merge(patience_ms=None)
     merge.open("a")
     merge.open("b")
@@ -118,7 +118,7 @@ async def logs(api: Served, *arguments: str, code: int = 0) -> str:
     return done.out if code == 0 else done.err
 
 
-async def test_all_tasks_of_a_job_or_group_with_their_names() -> None:
+async def test_logs_of_a_job_or_group_are_prefixed_with_task_names() -> None:
     async with served() as api:
         api.world.running(job_spec(web={"count": 2}, db={}))
         api.local_tasks.chunks = [LogChunk("stdout", b"a\n", START_MS)]
@@ -129,13 +129,13 @@ async def test_all_tasks_of_a_job_or_group_with_their_names() -> None:
         assert len((await logs(api, "shop/web")).splitlines()) == 2
         assert await logs(api, "shop.web.1") == "a\n"
         assert await logs(api, "shop/db", "-t", "--no-prefix") == "2023-11-14T22:13:20.000Z a\n"
-        [told] = (await logs(api, "shop/db", "-o", "json")).splitlines()
-        assert json.loads(told)["task"] == "shop.db.0"
+        [json_line] = (await logs(api, "shop/db", "-o", "json")).splitlines()
+        assert json.loads(json_line)["task"] == "shop.db.0"
         assert "did you mean web?" in await logs(api, "shop/wab", code=4)
         assert "no job nope" in await logs(api, "nope/web", code=4)
 
 
-async def test_all_tasks_of_a_version_ended_ones_too() -> None:
+async def test_logs_of_a_version_include_finished_tasks() -> None:
     async with served() as api:
         [first] = api.world.running(job_spec())
         api.world.report(first, TaskState.FAILED, released=True)
@@ -150,7 +150,7 @@ async def test_all_tasks_of_a_version_ended_ones_too() -> None:
         assert "'x' is not a version" in await logs(api, "shop", "--version", "x", code=2)
 
 
-async def test_following_joins_what_comes_and_ends_with_the_job() -> None:
+async def test_following_logs_picks_up_new_tasks_and_ends_when_job_stops() -> None:
     async with served() as api:
         [first] = api.world.running(job_spec())
         api.local_tasks.chunks = [LogChunk("stdout", b"hello\n", START_MS)]
@@ -158,7 +158,7 @@ async def test_following_joins_what_comes_and_ends_with_the_job() -> None:
             *cube(api, "-f", "shop"), stdout=subprocess.PIPE, cwd=ROOT
         )
         assert process.stdout is not None
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             assert await process.stdout.readline() == b"shop.web.0@n1 hello\n"
             api.world.report(first, TaskState.FAILED, released=True)
             [second] = api.world.assign("shop", "web", [0])
@@ -177,8 +177,8 @@ async def test_following_joins_what_comes_and_ends_with_the_job() -> None:
 
 
 @pytest.mark.parametrize("name", ["shop", "shop.web.0", "TASK"])
-async def test_following_ends_when_the_token_does(name: str) -> None:
-    async with served(access=passed_on_access()) as api:
+async def test_following_logs_exits_when_token_is_removed(name: str) -> None:
+    async with served(access=forwarding_access()) as api:
         api.world.do(create_token(TokenRole.VIEWER))
         api.clock.wall_ms = api.world.state.now_ms
         [task] = api.world.running(job_spec())
@@ -189,11 +189,11 @@ async def test_following_ends_when_the_token_does(name: str) -> None:
         )  # fmt: skip
         assert process.stderr is not None
         try:
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 await until(lambda: api.local_tasks.followers == 1)
                 api.world.do(c.RemoveToken(IDS["viewer"]))
-                told = (await process.stderr.read()).decode()
-                assert (await process.wait(), "was removed" in told) == (6, True), told
+                err = (await process.stderr.read()).decode()
+                assert (await process.wait(), "was removed" in err) == (6, True), err
         finally:
             if process.returncode is None:
                 process.kill()
@@ -205,30 +205,30 @@ async def on_terminal(api: Served, *arguments: str, **env: str) -> bytes:
         terminal = {name: value for name, value in os.environ.items() if "COLOR" not in name}
         done = subprocess.run(
             cube(api, *arguments), stdout=inner, stdin=subprocess.DEVNULL, check=False,
-            timeout=PATIENCE_S, cwd=ROOT, env={**terminal, "TERM": "xterm", **env},
+            timeout=TIMEOUT_S, cwd=ROOT, env={**terminal, "TERM": "xterm", **env},
         )  # fmt: skip
         os.close(inner)
-        seen = os.read(outer, 4096)
+        output = os.read(outer, 4096)
         os.close(outer)
         assert done.returncode == 0
-        return seen
+        return output
 
     return await asyncio.to_thread(run)
 
 
-async def test_control_characters_reach_pipes_and_no_terminal() -> None:
-    said = b"\x1b]0;evil\x07 \x9b2J\t\x1b[1;31mred\r\n"
+async def test_control_characters_are_sanitized_on_terminals_but_not_in_pipes() -> None:
+    raw_output = b"\x1b]0;evil\x07 \x9b2J\t\x1b[1;31mred\r\n"
     async with served() as api:
         api.world.running(job_spec())
-        api.local_tasks.chunks = [LogChunk("stdout", said, START_MS)]
+        api.local_tasks.chunks = [LogChunk("stdout", raw_output, START_MS)]
         done = await asyncio.to_thread(
             subprocess.run, cube(api, "shop", "--no-prefix"), capture_output=True, check=True,
-            timeout=PATIENCE_S, cwd=ROOT,
+            timeout=TIMEOUT_S, cwd=ROOT,
         )  # fmt: skip
-        assert done.stdout == said
-        tamed = "?]0;evil? \ufffd2J\t".encode()
-        assert await on_terminal(api, "shop.web.0") == tamed + b"\x1b[1;31mred\x1b[0m\r\n"
-        assert await on_terminal(api, "shop.web.0", NO_COLOR="1") == tamed + b"red\r\n"
-        assert await on_terminal(api, "shop.web.0", "--no-color") == tamed + b"red\r\n"
-        assert await on_terminal(api, "shop.web.0", "--raw") == said.replace(b"\n", b"\r\n")
+        assert done.stdout == raw_output
+        sanitized = "?]0;evil? \ufffd2J\t".encode()
+        assert await on_terminal(api, "shop.web.0") == sanitized + b"\x1b[1;31mred\x1b[0m\r\n"
+        assert await on_terminal(api, "shop.web.0", NO_COLOR="1") == sanitized + b"red\r\n"
+        assert await on_terminal(api, "shop.web.0", "--no-color") == sanitized + b"red\r\n"
+        assert await on_terminal(api, "shop.web.0", "--raw") == raw_output.replace(b"\n", b"\r\n")
         assert b"\x1b]0;evil" in await on_terminal(api, "shop", "--raw")

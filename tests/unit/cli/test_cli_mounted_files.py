@@ -1,4 +1,4 @@
-"""What lies beside a compose file, read from a real disk."""
+"""Tests for reading the files that a compose file mounts from a real disk."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from cube.compose.hostpaths import FILES_MAX
 from cube.model.storage.stored_values import CONFIG_BYTES_MAX
 
 
-def test_files_directories_and_what_is_neither(tmp_path: Path) -> None:
+def test_mounted_files_and_directories_are_read_but_fifos_are_rejected(tmp_path: Path) -> None:
     assert files_at(tmp_path / "nothing") is None
     (tmp_path / "sub").mkdir()
     (tmp_path / "sub" / "a").write_bytes(bytes(CONFIG_BYTES_MAX + 9))
@@ -22,15 +22,15 @@ def test_files_directories_and_what_is_neither(tmp_path: Path) -> None:
     assert len(found.files["sub/a"].data) == CONFIG_BYTES_MAX + 1, (
         "no more is read than tells the size"
     )
-    one = files_at(tmp_path / "link")
-    assert one is not None
-    assert (one.is_directory, one.files[""].mode) == (False, 0o600)
+    single_file = files_at(tmp_path / "link")
+    assert single_file is not None
+    assert (single_file.is_directory, single_file.files[""].mode) == (False, 0o600)
     os.mkfifo(tmp_path / "fifo")
     assert "neither" in str(files_at(tmp_path / "fifo"))
     assert "'fifo', which is not a file" in str(files_at(tmp_path))
 
 
-def test_a_large_tree_is_not_read_to_its_end(tmp_path: Path) -> None:
+def test_reading_a_mounted_directory_stops_at_the_file_limit(tmp_path: Path) -> None:
     for number in range(FILES_MAX + 1):
         (tmp_path / f"f{number:04}").touch()
     (tmp_path / "z").symlink_to("/nowhere")

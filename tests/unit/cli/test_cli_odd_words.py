@@ -1,4 +1,4 @@
-"""What can be typed or pasted and no request can carry: one sentence, no traceback, and never the token."""
+"""Tests that malformed arguments produce a short error with no traceback and no leaked token."""
 
 from __future__ import annotations
 
@@ -14,19 +14,20 @@ from cube.client.transport import parse_address
     "token", ["cube_geheim\r", "cube_ge\nheim", "cube_ge…heim", "cube_geheim\udcff"]
 )
 @pytest.mark.parametrize("command", ["ps", "login"])
-def test_a_token_that_is_none_is_not_shown(
+def test_malformed_token_is_never_printed(
     token: str, command: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("CUBE_ADDR", "http://127.0.0.1:1")
     monkeypatch.setenv("CUBE_TOKEN", token)
     words = [command, "http://127.0.0.1:1"] if command == "login" else [command]
     code = root.run(words)
-    said = capsys.readouterr().err
-    assert "heim" not in said
-    # What a file from another system has at its end belongs to no token.
-    is_whole = token.strip() == "cube_geheim" or command == "login"  # plain HTTP: it needs none
-    assert (code == USAGE) is not is_whole
-    assert is_whole or "API token" in said
+    err = capsys.readouterr().err
+    assert "heim" not in err
+    # A trailing carriage return from a Windows file is not part of the token.
+    # login over plain HTTP needs no token
+    is_accepted = token.strip() == "cube_geheim" or command == "login"
+    assert (code == USAGE) is not is_accepted
+    assert is_accepted or "API token" in err
 
 
 @pytest.mark.parametrize(
@@ -38,13 +39,15 @@ def test_a_token_that_is_none_is_not_shown(
         "token create --description \udcff",
     ],
 )
-def test_what_is_no_text_is_told(words: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_argument_that_is_not_valid_unicode_is_reported_as_an_error(
+    words: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert root.run(["--addr", "http://127.0.0.1:1", *words.split()]) in (USAGE, 7)
     assert capsys.readouterr().err.startswith("error: ")
 
 
 @pytest.mark.parametrize("scheme", ["http://", "https://", ""])
-def test_a_login_by_an_ipv6_address(scheme: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_login_accepts_an_ipv6_address(scheme: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cube.client.introduction._ask_ca", lambda address: "CA")
     found = introduce(parse_address(f"{scheme}[::1]:7701"))
     assert found.address == f"{scheme or 'https://'}[::1]:7701"
@@ -58,7 +61,7 @@ def test_a_login_by_an_ipv6_address(scheme: str, monkeypatch: pytest.MonkeyPatch
         (["run", "--image", "nginx", "sleep"], "cube run --image nginx -- sleep"),
     ],
 )
-def test_a_command_is_not_left_out(
+def test_run_does_not_silently_ignore_a_misplaced_command(
     words: list[str], hint: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("sys.argv", ["cube", *words])
@@ -68,7 +71,7 @@ def test_a_command_is_not_left_out(
 
 @pytest.mark.parametrize("words", ["logs web --tail", "events --tail", "logs web -n"])
 @pytest.mark.parametrize("number", ["x", "-1", "1.5", "²", "9" * 40])
-def test_a_number_out_of_bounds_is_told_what_it_may_be(
+def test_invalid_tail_count_error_states_the_allowed_range(
     words: str, number: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert root.run([*words.split(), number]) == USAGE

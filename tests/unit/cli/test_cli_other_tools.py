@@ -1,4 +1,4 @@
-"""What people type who know another tool, and what they are told. No agent is needed."""
+"""Tests for the suggestions shown when users type commands from other tools."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import click
 import pytest
 
 from cube.cli import root
-from cube.cli.other_tools import OPTIONS, SAID, suggest, suggest_option
+from cube.cli.other_tools import EQUIVALENT_COMMANDS, OPTIONS, suggest, suggest_option
 from cube.cli.usage import tree
 
 TREE = tree(root.make_root())
@@ -59,7 +59,7 @@ TREE = tree(root.make_root())
         ("restart -y web", "leave it out: `cube restart` does not need it"),
     ],
 )
-def test_the_answer_is_a_command_of_cube(
+def test_command_from_another_tool_suggests_the_cube_equivalent(
     typed: str, told: str, capsys: pytest.CaptureFixture[str], tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:  # fmt: skip
@@ -68,7 +68,7 @@ def test_the_answer_is_a_command_of_cube(
     assert capsys.readouterr().err.splitlines()[-1] == f"  try: {told}"
 
 
-def test_up_finds_the_compose_file_of_the_directory(
+def test_cube_up_suggests_running_the_local_compose_file(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "compose.yaml").write_text("services: {}")
@@ -77,12 +77,12 @@ def test_up_finds_the_compose_file_of_the_directory(
     assert capsys.readouterr().err.endswith("try: cube run compose.yaml\n")
 
 
-@pytest.mark.parametrize("word", sorted(SAID))
-def test_each_word_leads_to_a_command_that_exists(word: str) -> None:
+@pytest.mark.parametrize("word", sorted(EQUIVALENT_COMMANDS))
+def test_every_suggestion_names_an_existing_command(word: str) -> None:
     assert word not in TREE, "a command of this name exists: this line is never read"
     _, name, *rest = (suggest([word], TREE) or "cube status").split()
     assert name in TREE
-    if TREE[name] and name != "agent":  # which runs without one, too
+    if TREE[name] and name != "agent":  # `cube agent` also runs without a subcommand
         assert rest[0] in TREE[name]
     ctx = click.Context(root.make_root(), info_name="cube")
     command = root.make_root().get_command(ctx, name)
@@ -93,7 +93,7 @@ def test_each_word_leads_to_a_command_that_exists(word: str) -> None:
     assert {word for word in rest if word.startswith("-")} <= options
 
 
-def test_an_option_is_only_named_where_it_exists() -> None:
+def test_option_is_suggested_only_if_the_command_has_it() -> None:
     assert suggest_option("-n", ["--tail"]) == "--tail"
     assert suggest_option("-n", ["--yes"]) is None
     assert suggest_option("--json", []) == "-o json"
@@ -101,14 +101,14 @@ def test_an_option_is_only_named_where_it_exists() -> None:
     assert all(OPTIONS.values())
 
 
-def test_help_of_a_command_is_its_own(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_command_shows_the_named_commands_usage(capsys: pytest.CaptureFixture[str]) -> None:
     assert root.run(["help", "node", "drain"]) == 0
     assert capsys.readouterr().out.startswith("Usage: cube node drain")
     assert root.run(["help", "stauts"]) == 2
     assert "cube status" in capsys.readouterr().err
 
 
-def test_help_of_a_word_after_a_command_leads_to_the_commands_own(
+def test_help_with_extra_argument_suggests_the_commands_help(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert root.run(["help", "ps", "web"]) == 2

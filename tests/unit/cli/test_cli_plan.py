@@ -1,4 +1,4 @@
-"""`cube plan` against the real API and the real dry run, over a cluster without consensus."""
+"""Tests for `cube plan` against the real API and dry run, on a cluster without Raft."""
 
 from __future__ import annotations
 
@@ -31,14 +31,17 @@ def shop(tmp_path: Path, count: int = 2, command: str = "true", memory: str = "6
 
 
 async def cube(api: Served, *arguments: str, stdin: str = "") -> tuple[int, list[str], str]:
-    """Exit code, lines of standard output, standard error. The state is as it was."""
+    """Run `cube` and return its exit code, stdout lines and stderr.
+
+    Assert that every command except `run` leaves the state unchanged.
+    """
     before = api.world.state
     done = await command_line.cube(api, *arguments, stdin=stdin)
     assert api.world.state is before or arguments[0] == "run"
     return done.code, done.out.splitlines(), done.err
 
 
-async def test_a_new_job(tmp_path: Path) -> None:
+async def test_plan_of_a_new_job_shows_settings_and_placements(tmp_path: Path) -> None:
     file = shop(tmp_path)
     async with served() as api:
         code, out, err = await cube(api, "plan", file)
@@ -66,7 +69,9 @@ async def test_a_new_job(tmp_path: Path) -> None:
         ]
 
 
-async def test_an_update_a_stale_one_and_none(tmp_path: Path) -> None:
+async def test_plan_shows_update_diff_and_its_run_command_rejects_stale_version(
+    tmp_path: Path,
+) -> None:
     world = World()
     world.running(job_spec("shop", web={"command": ["true"], "count": 2}))
     async with served(world) as api:
@@ -86,7 +91,7 @@ async def test_an_update_a_stale_one_and_none(tmp_path: Path) -> None:
             "web.0  n1   n1",
         ]
         assert out[-1].startswith("  cube run --check-version 1 ")
-        # The line does it; and once the job has moved on, it does not.
+        # The suggested command applies the plan, but fails once the job has changed.
         line = out[-1].split()[1:]
         code, _, _ = await cube(api, *line, "--detach")
         assert code == 0
@@ -101,17 +106,17 @@ async def test_an_update_a_stale_one_and_none(tmp_path: Path) -> None:
         )
 
 
-async def test_what_does_not_fit_with_its_reasons(tmp_path: Path) -> None:
+async def test_plan_explains_why_tasks_cannot_be_placed(tmp_path: Path) -> None:
     async with served() as api:
         code, out, _ = await cube(api, "plan", shop(tmp_path, 1, memory="9GiB"))
         assert code == 1
         assert "web    –       –        –         –     1" in out
-        told = "\n".join(out)
-        assert "shop.web.0: 1 task cannot be placed: not enough memory on 2 of 2 nodes" in told
-        assert "n1  not enough memory (needs 9 GiB, 8 GiB free)" in told
+        text = "\n".join(out)
+        assert "shop.web.0: 1 task cannot be placed: not enough memory on 2 of 2 nodes" in text
+        assert "n1  not enough memory (needs 9 GiB, 8 GiB free)" in text
 
 
-async def test_standard_input_json_and_what_is_no_job(tmp_path: Path) -> None:
+async def test_plan_supports_stdin_and_json_and_rejects_invalid_input(tmp_path: Path) -> None:
     text = SHOP.format(count=1, command="true", memory="64MiB")
     async with served() as api:
         code, out, _ = await cube(api, "plan", "-", "-o", "json", stdin=text)
@@ -125,7 +130,7 @@ async def test_standard_input_json_and_what_is_no_job(tmp_path: Path) -> None:
         assert (await cube(api, "plan", "drain", "n1", "n2"))[0] == 2
 
 
-async def test_drain_and_loss_of_a_node(tmp_path: Path) -> None:
+async def test_plan_previews_draining_or_losing_a_node(tmp_path: Path) -> None:
     world = World()
     world.running(job_spec("shop", web={"count": 2}), "n1")
     async with served(world) as api:

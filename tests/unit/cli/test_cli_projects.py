@@ -1,6 +1,6 @@
-"""Project names, and storage that changes between deploys.
+"""Tests for compose project names and for storage that changes between deployments.
 
-The expected names are those of `docker compose config`, version 5.
+The expected names match the output of `docker compose config`, version 5.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ volumes: { data: }
 
 
 def converted(directory: Path, *options: str, **variables: str) -> tuple[str, str, dict[str, str]]:
-    """Return the job's name, its volume's name and its variables."""
-    words = ("job", "convert", "-o", "json", *options, "compose.yaml")
-    done = cube_alone(*words, stdin=b"", cwd=directory, **variables)
+    """Return the converted job's name, volume name and environment variables."""
+    arguments = ("job", "convert", "-o", "json", *options, "compose.yaml")
+    done = cube_alone(*arguments, stdin=b"", cwd=directory, **variables)
     assert done.code == 0, done.err
     job = json.loads(done.out)
     return job["name"], job["groups"]["db"]["mounts"][0]["source"], job["groups"]["db"]["env"]
@@ -51,7 +51,7 @@ def checkout(directory: Path, text: str = SERVICE) -> Path:
         ("x-cube: { name: shop }", "", "variable", "", "variable", "variable"),
     ],
 )
-def test_project_name_has_the_precedence_of_docker_compose(
+def test_project_name_precedence_matches_docker_compose(
     tmp_path: Path, top: str, dotenv: str, variable: str, flag: str, job: str, project: str
 ) -> None:
     directory = checkout(tmp_path / "My.Shop", top + SERVICE)
@@ -62,12 +62,12 @@ def test_project_name_has_the_precedence_of_docker_compose(
 
 
 @pytest.mark.parametrize("name", ["", "Staging", "-x", "a b"])
-def test_invalid_project_name_is_refused(tmp_path: Path, name: str) -> None:
-    words = ("job", "validate", f"--project={name}", "compose.yaml")
-    assert cube_alone(*words, cwd=checkout(tmp_path)).code == 2
+def test_invalid_project_name_is_rejected(tmp_path: Path, name: str) -> None:
+    arguments = ("job", "validate", f"--project={name}", "compose.yaml")
+    assert cube_alone(*arguments, cwd=checkout(tmp_path)).code == 2
 
 
-def test_linked_file_belongs_to_the_directory_of_the_link(tmp_path: Path) -> None:
+def test_symlinked_compose_file_uses_the_directory_of_the_link(tmp_path: Path) -> None:
     production, staging = checkout(tmp_path / "production"), tmp_path / "staging"
     staging.mkdir()
     (staging / "compose.yaml").symlink_to("../production/compose.yaml")
@@ -77,7 +77,7 @@ def test_linked_file_belongs_to_the_directory_of_the_link(tmp_path: Path) -> Non
     assert (name, env["STAGE"]) == ("staging", "staging")
 
 
-def test_linked_directory_names_the_project(tmp_path: Path) -> None:
+def test_project_is_named_after_the_symlink_to_its_directory(tmp_path: Path) -> None:
     link = tmp_path / "staging"
     link.symlink_to(checkout(tmp_path / "production"))
     assert converted(link, PWD=str(link))[0] == "staging"
@@ -115,7 +115,7 @@ async def test_existing_volume_keeps_the_name_that_an_older_release_gave_it(
         ("./conf:/data:ro", "other:/other", False),
     ],
 )
-async def test_run_asks_before_a_path_gets_other_storage(
+async def test_run_asks_for_confirmation_when_storage_of_a_mount_changes(
     tmp_path: Path, before: str, after: str, asks: bool
 ) -> None:
     (tmp_path / "conf").mkdir()

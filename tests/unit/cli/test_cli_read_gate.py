@@ -1,4 +1,4 @@
-"""A project reads only its own files."""
+"""Tests that a compose project can read only files inside its own directory."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from cube.cli.context import Settings
 from cube.cli.exits import CommandError
 from cube.cli.files.job_files import JobFiles, read_job
 from cube.cli.files.read_gate import allow_read_option
-from cube.cli.images.build import make_sure
+from cube.cli.images.build import ensure_images
 from cube.cli.images.build_paths import check_build
 
 
@@ -50,14 +50,14 @@ def compose(project: Path, service: str, top: str = "") -> JobFiles:
         ("", "include: [../outside]"),
     ],
 )
-def test_file_outside_of_project_is_refused(project: Path, service: str, top: str) -> None:
+def test_file_outside_the_project_is_rejected(project: Path, service: str, top: str) -> None:
     with pytest.raises(CommandError, match=r"refusing to read|has errors") as refusal:
         read_job(compose(project, service, top))
     assert "refusing" in str(refusal.value) or "./conf:" in service
 
 
 @pytest.mark.parametrize("name", [".env", "compose.yaml"])
-def test_project_file_that_links_outside_is_refused(project: Path, name: str) -> None:
+def test_project_file_that_links_outside_is_rejected(project: Path, name: str) -> None:
     files = compose(project, "")
     (project / name).unlink(missing_ok=True)
     (project / name).symlink_to("../outside")
@@ -68,9 +68,9 @@ def test_project_file_that_links_outside_is_refused(project: Path, name: str) ->
 @pytest.mark.parametrize(
     "service",
     ["env_file: hidden/token", "volumes: ['./hidden:/a:ro']", "volumes: ['./mount:/a:ro']",
-     "build: hidden", "build: hidden/missing"],  # which may exist for docker
+     "build: hidden", "build: hidden/missing"],  # a missing path may still exist for docker
 )  # fmt: skip
-def test_link_beyond_longest_path_is_refused(project: Path, service: str) -> None:
+def test_symlink_beyond_path_max_is_rejected(project: Path, service: str) -> None:
     """os.path.realpath() stops resolving links at PATH_MAX, but the kernel does not."""
     name, short = "d" * 250, project
     while len(os.path.realpath(short)) < os.pathconf(project, "PC_PATH_MAX") - len(name) - 1:
@@ -90,8 +90,10 @@ def test_link_beyond_longest_path_is_refused(project: Path, service: str) -> Non
 
 
 @pytest.mark.parametrize("second", ["over.yaml", "conf/over.yaml"])
-def test_first_file_behind_link_to_other_project_is_refused(project: Path, second: str) -> None:
-    """The link would make the other directory the project's, for the second file to read."""
+def test_first_compose_file_linked_into_another_project_is_rejected(
+    project: Path, second: str
+) -> None:
+    """The link would make the other directory the project root, which the second file could then read."""
     (other := project.parent / "other").mkdir()
     compose(other, "")
     (other / ".env").write_text("A=canary\n")
@@ -101,14 +103,16 @@ def test_first_file_behind_link_to_other_project_is_refused(project: Path, secon
         read_job(JobFiles((str(project / "base/compose.yaml"), str(project / second))))
 
 
-def test_fifo_is_refused(project: Path) -> None:
+def test_fifo_as_env_file_is_rejected(project: Path) -> None:
     os.mkfifo(project / "fifo")
     with pytest.raises(CommandError, match="not a regular file"):
         read_job(compose(project, "env_file: fifo"))
 
 
 @pytest.mark.parametrize(("file", "is_read"), [("outside", True), (".config/cube/token", False)])
-def test_allow_read_opens_all_but_credentials(project: Path, file: str, is_read: bool) -> None:
+def test_allow_read_permits_outside_files_except_credentials(
+    project: Path, file: str, is_read: bool
+) -> None:
     @click.command()
     @allow_read_option
     def command() -> None:
@@ -118,7 +122,9 @@ def test_allow_read_opens_all_but_credentials(project: Path, file: str, is_read:
     assert (result.exit_code == 0) == is_read
 
 
-def test_token_variable_is_hidden(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cube_token_variable_is_hidden_from_compose_files(
+    project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("CUBE_TOKEN", "canary")
     job = read_job(compose(project, "environment: [CUBE_TOKEN, 'A=${CUBE_TOKEN:-}']"))
     assert b"canary" not in job.data + b"".join(one.data for one in job.to_store)
@@ -137,19 +143,20 @@ def test_token_variable_is_hidden(project: Path, monkeypatch: pytest.MonkeyPatch
         "secrets: [b]",
         "secrets: [{source: c, target: ../outside}]",  # without a source, the id is the path
         "dockerfile: ../missing",  # the builder can read the whole directory of the Dockerfile
-        "context: 'git@example.org:a.git'",  # gets the SSH agent without asking
+        "context: 'git@example.org:a.git'",  # Git gets access to the SSH agent implicitly
         "context: 'ssh://example.org/a.git'",
         "context: 'ann@example.org:a.git'",
-        "cache_to: ['type=local,dest=conf']",  # the links in it are followed
+        "cache_to: ['type=local,dest=conf']",  # docker follows symlinks in the cache directory
         "cache_to: ['type=local,dest=.']",
         "cache_from: ['type=local,src=conf']",
         "additional_contexts: {a: 'oci-layout://conf:1'}",
-        "additional_contexts: {a: 'oci-layout://conf:1:2@sha256:3'}",  # cut at the first colon
+        # the path ends at the first colon
+        "additional_contexts: {a: 'oci-layout://conf:1:2@sha256:3'}",
         "cache_from: ['type=s3,bucket=a']",  # buildx adds the user's AWS credentials
         "cache_to: ['bucket=a,TYPE=s3']",
     ],
 )
-def test_build_path_outside_of_project_is_refused(
+def test_build_path_outside_the_project_is_rejected(
     project: Path, build: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SSH_AUTH_SOCK", str(project.parent / "outside"))
@@ -164,7 +171,7 @@ def test_build_path_outside_of_project_is_refused(
     "target",
     [
         "/proc/self/cwd/../outside",  # missing for Cube, but docker runs in the project's directory
-        "/proc/thread-self/cwd/key",  # the project's own file for Cube, but another one for docker
+        "/proc/thread-self/cwd/key",  # a project file for Cube, but a different file for docker
         "/dev/fd/../cwd/key",
         "new/../../outside",  # missing until an earlier build has written its cache to `new`
     ],
@@ -172,7 +179,7 @@ def test_build_path_outside_of_project_is_refused(
 @pytest.mark.parametrize(
     "build", ["secrets: [a]", "context: cache/link", "cache_from: ['type=local,src=cache']"]
 )
-def test_build_path_that_leads_elsewhere_for_docker_is_refused(
+def test_build_path_that_docker_would_resolve_differently_is_rejected(
     project: Path, target: str, build: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (project / "cache").mkdir()
@@ -185,8 +192,10 @@ def test_build_path_that_leads_elsewhere_for_docker_is_refused(
 
 
 @pytest.mark.parametrize("link", ["ingest/0a/data", "index.json", "oci-layout", "blobs"])
-def test_written_cache_with_link_to_own_file_is_refused(project: Path, link: str) -> None:
-    """The build would write through the link, and Git runs programs that its configuration names."""
+def test_writable_build_cache_with_link_to_project_file_is_rejected(
+    project: Path, link: str
+) -> None:
+    """The build would write through the link, and Git runs the programs named in its config file."""
     (project / "conf/link").unlink()
     (project / ".git").mkdir()
     (project / ".git/config").touch()
@@ -198,10 +207,13 @@ def test_written_cache_with_link_to_own_file_is_refused(project: Path, link: str
 
 
 @pytest.mark.parametrize("cache", ["from: ['type=local,src=conf']", "to: ['type=local,dest=conf']"])
-def test_cache_that_cannot_be_listed_is_refused(
+def test_build_cache_that_cannot_be_listed_is_rejected(
     project: Path, cache: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Docker can follow the links in a directory of mode 0300. Root could list it, so fake that."""
+    """Docker can follow links in a directory with mode 0300.
+
+    The permission error is faked, because root could list such a directory.
+    """
     [found] = read_job(compose(project, f"build: {{cache_{cache}}}")).builds
 
     def refuse(path: str) -> None:
@@ -213,7 +225,7 @@ def test_cache_that_cannot_be_listed_is_refused(
             check_build(found, project)
 
 
-def test_build_with_own_files_is_accepted(project: Path) -> None:
+def test_build_that_uses_only_project_files_is_accepted(project: Path) -> None:
     (project / "cache/blobs").mkdir(parents=True)
     (project / "cache/latest").symlink_to("blobs")
     caches = "cache_from: ['type=local,src=cache'], cache_to: ['type=local,dest=cache/blobs']"
@@ -222,15 +234,15 @@ def test_build_with_own_files_is_accepted(project: Path) -> None:
     check_build(found, project)
 
 
-def test_run_with_build_context_outside_of_project_is_refused(project: Path) -> None:
+def test_run_with_build_context_outside_the_project_is_rejected(project: Path) -> None:
     (project.parent / "other").mkdir()
     files = compose(project, "build: ../other")
     with pytest.raises(CommandError, match=r"refusing to read .*other"):
-        make_sure(Settings(), files, read_job(files).builds, is_built=True)
+        ensure_images(Settings(), files, read_job(files).builds, is_built=True)
 
 
 @pytest.mark.parametrize("variable", ["COMPOSE_FILE", "COMPOSE_ENV_FILES"])
-def test_dotenv_cannot_name_further_files(project: Path, variable: str) -> None:
+def test_dotenv_cannot_load_additional_files(project: Path, variable: str) -> None:
     (project.parent / "outside").write_text("A=canary\n")
     (project / ".env").write_text(f"{variable}=../outside\n")
     job = read_job(compose(project, "environment: ['B=${A:-unset}']"))

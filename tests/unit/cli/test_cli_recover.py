@@ -1,4 +1,4 @@
-"""`cube cluster recover`: what it shows, whom it asks, and what it leaves alone."""
+"""Tests for the output, confirmation prompt and safety checks of `cube cluster recover`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cube.agent.addresses import read_home
+from cube.agent.addresses import read_saved_address
 from cube.agent.offline.recovery import replayed
 from cube.agent.offline.restore import read_keys
 from cube.model import commands as c
@@ -38,28 +38,28 @@ def recover(directory: Path, *arguments: str) -> Done:
 
 
 def answer(directory: Path, word: str) -> tuple[int, str]:
-    """As on a terminal, on which somebody types `word`. The exit code, and all that was shown."""
-    ours, theirs = pty.openpty()
+    """Run the recovery on a terminal, type `word` at the prompt, and return the exit code and output."""
+    master, slave = pty.openpty()
     process = subprocess.Popen(
         [sys.executable, "-m", "cube", "cluster", "recover", "--data-dir", str(directory)],
-        stdin=theirs, stdout=theirs, stderr=theirs, cwd=ROOT,
+        stdin=slave, stdout=slave, stderr=slave, cwd=ROOT,
     )  # fmt: skip
-    os.close(theirs)
-    os.write(ours, word.encode() + b"\n")
+    os.close(slave)
+    os.write(master, word.encode() + b"\n")
     shown = b""
     while True:
         try:
-            shown += os.read(ours, 1 << 16)
+            shown += os.read(master, 1 << 16)
         except OSError:  # the other end is closed
             break
-    os.close(ours)
+    os.close(master)
     return process.wait(timeout=60), shown.decode()
 
 
-def test_what_it_would_keep_is_shown_and_the_rest_is_told(tmp_path: Path) -> None:
+def test_recover_shows_what_is_kept_and_what_is_removed(tmp_path: Path) -> None:
     done = recover(make_data_dir(tmp_path / "n1"), "--yes")
     assert done.code == 0, done.err
-    for told in (
+    for expected in (
         f"cluster    prod  {CLUSTER}",
         "survivor   n1",
         "voters     n1, n2, n3",
@@ -71,17 +71,17 @@ def test_what_it_would_keep_is_shown_and_the_rest_is_told(tmp_path: Path) -> Non
         "removed    n2, n3",
         "Never start n2, n3 again with the old data",
     ):
-        assert told in done.out, (told, done.out)
+        assert expected in done.out, (expected, done.out)
     assert "n1 is the only voter now" in done.err
     assert "raft.before-recover-" in done.err
 
 
-def test_the_state_afterwards_has_every_job_and_no_other_node(tmp_path: Path) -> None:
+def test_recovered_state_keeps_every_job_and_only_the_surviving_node(tmp_path: Path) -> None:
     directory = make_data_dir(tmp_path / "n1")
     before = files(directory / "raft")
-    told = json.loads(recover(directory, "--yes", "-o", "json").out.splitlines()[-1])
-    assert told["unproved"] == [{"index": LAST, "term": 4, "what": "SubmitJob late"}]
-    assert files(Path(told["copy"])) == before
+    report = json.loads(recover(directory, "--yes", "-o", "json").out.splitlines()[-1])
+    assert report["unproved"] == [{"index": LAST, "term": 4, "what": "SubmitJob late"}]
+    assert files(Path(report["copy"])) == before
     contents = read_contents(directory / "raft")
     state = replayed(contents)
     assert set(state.job_names) == {"shop", "late"}
@@ -93,7 +93,7 @@ def test_the_state_afterwards_has_every_job_and_no_other_node(tmp_path: Path) ->
     assert "already the only voter of its cluster" in again.err
 
 
-def test_without_a_terminal_and_without_consent_nothing_is_done(tmp_path: Path) -> None:
+def test_recover_without_terminal_or_yes_flag_changes_nothing(tmp_path: Path) -> None:
     directory = make_data_dir(tmp_path / "n1")
     before = files(directory)
     done = recover(directory)
@@ -104,11 +104,11 @@ def test_without_a_terminal_and_without_consent_nothing_is_done(tmp_path: Path) 
 
 
 @pytest.mark.parametrize(("word", "code"), [("n", 1), ("", 1), ("y", 0)])
-def test_on_a_terminal_it_asks(tmp_path: Path, word: str, code: int) -> None:
+def test_recover_asks_for_confirmation_on_a_terminal(tmp_path: Path, word: str, code: int) -> None:
     directory = make_data_dir(tmp_path / "n1")
     before = files(directory)
-    ended, shown = answer(directory, word)
-    assert ended == code, shown
+    exit_code, shown = answer(directory, word)
+    assert exit_code == code, shown
     assert "Make n1 the only voter of a recovered cluster? [y/N]" in shown
     assert (files(directory) == before) is (code == 1)
     assert ("nothing was changed" in shown) is (code == 1)
@@ -126,19 +126,19 @@ def test_on_a_terminal_it_asks(tmp_path: Path, word: str, code: int) -> None:
         ("running agent", 5, "another agent is using"),
     ],
 )
-def test_a_directory_that_cannot_be_recovered_is_left_alone(
+def test_unrecoverable_data_directory_is_left_unchanged(
     tmp_path: Path, case: str, code: int, told: str
 ) -> None:
     directory = make_data_dir(tmp_path / "n1")
-    asked, held = directory, None
+    target, lock_file = directory, None
     match case:
         case "missing":
-            asked = tmp_path / "nobody"
+            target = tmp_path / "nobody"
         case "empty":
-            asked = tmp_path / "empty"
-            asked.mkdir()
+            target = tmp_path / "empty"
+            target.mkdir()
         case "the raft directory":
-            asked = directory / "raft"
+            target = directory / "raft"
         case "damaged log":
             path = directory / "raft" / "journal" / "0000000001.log"
             data = bytearray(path.read_bytes())
@@ -149,20 +149,20 @@ def test_a_directory_that_cannot_be_recovered_is_left_alone(
         case "damaged member":
             (directory / "raft" / "member").write_bytes(b"{")
         case _:
-            held = (directory / "lock").open("w")
-            fcntl.flock(held, fcntl.LOCK_EX)
+            lock_file = (directory / "lock").open("w")
+            fcntl.flock(lock_file, fcntl.LOCK_EX)
     before = files(directory)
-    done = recover(asked, "--yes")
+    done = recover(target, "--yes")
     assert (done.code, done.out) == (code, ""), done
     assert told in done.err
     assert "Traceback" not in done.err
     assert files(directory) == before
-    assert case != "missing" or not asked.exists()
-    if held is not None:
-        held.close()
+    assert case != "missing" or not target.exists()
+    if lock_file is not None:
+        lock_file.close()
 
 
-def test_secrets_are_kept_and_open_with_the_keys_that_were_there(tmp_path: Path) -> None:
+def test_secrets_can_be_decrypted_with_existing_keys_after_recovery(tmp_path: Path) -> None:
     directory = make_data_dir(tmp_path / "n1")
     sealed = seal_envelope(KEYS.cluster_key, "secret/db", b"canary")
     journal = FileJournal(directory / "raft" / "journal", fsync=False)
@@ -179,15 +179,15 @@ def test_secrets_are_kept_and_open_with_the_keys_that_were_there(tmp_path: Path)
     assert open_envelope(keys.cluster_key, stored.ref.key, stored.newest.data) == b"canary"
 
 
-def test_a_node_that_has_moved_starts_at_its_new_address(tmp_path: Path) -> None:
-    """Also one that is alone already: there is nothing else to recover, then."""
+def test_recover_can_change_the_advertised_address(tmp_path: Path) -> None:
+    """This also works if the node is already the only voter and only its address needs to change."""
     directory = make_data_dir(tmp_path / "n1")
-    began = read_contents(directory / "raft").address
+    original_address = read_contents(directory / "raft").address
     assert "--advertise 10:1: " in recover(directory, "--advertise", "10:1").err
     for address in ("10.0.0.9", "10.0.0.10"):
         done = recover(directory, "--yes", "--advertise", address)
         assert done.code == 0, done.err
         assert f"cube agent --data-dir {directory} --advertise {address}" in done.err
-        assert read_home(directory) == address
+        assert read_saved_address(directory) == address
         record = msgspec.json.decode((directory / "node.json").read_bytes(), type=NodeRecord)
-        assert record.member == began
+        assert record.member == original_address

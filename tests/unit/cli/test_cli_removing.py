@@ -1,4 +1,4 @@
-"""What `cube stop` and `cube rm` wait for, and for how long."""
+"""Tests for what `cube stop` and `cube rm` wait for, and for how long."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ from tests.unit.cli.test_cli_shown import TASK
         ("running", "remove", False),
         ("stopping", "remove", False),
         ("completed", "remove", True),
-        ("lost", "remove", True),  # its node learns of it when it returns
-        ("running", "run", True),  # of a new job with the same name
+        ("lost", "remove", True),  # its node finds out when it comes back
+        ("running", "run", True),  # belongs to a new job with the same name
     ],
 )
-def test_a_removal_is_over_when_the_jobs_own_tasks_have_ended(
+def test_job_removal_finishes_when_its_own_tasks_have_stopped(
     state: str, desired: str, is_gone: bool
 ) -> None:
-    told = FakeClient(tasks=[msgspec.structs.replace(TASK, state=state, desired=desired)])
-    assert tasks_gone(told, "j", "remove") is is_gone
+    client = FakeClient(tasks=[msgspec.structs.replace(TASK, state=state, desired=desired)])
+    assert tasks_gone(client, "j", "remove") is is_gone
 
 
-def test_the_longest_stop_is_waited_for() -> None:
+def test_stop_waits_for_the_group_with_the_longest_shutdown() -> None:
     groups: dict[str, object] = {
         "a": {"stop_timeout": 300, "shutdown_delay": 2.5},
         "b": {"stop_timeout": 10},
@@ -44,7 +44,7 @@ def test_the_longest_stop_is_waited_for() -> None:
     assert stop_s(job) == 302.5
 
 
-def test_where_the_data_of_a_removed_job_stays_is_said() -> None:
+def test_job_removal_lists_the_nodes_that_keep_its_volumes() -> None:
     def volume(job: str, name: str, node: str, slot: int = 0) -> VolumeView:
         return VolumeView(
             name=name, node_id=node, node_name=node, node_status="ready", job=job, group="db",

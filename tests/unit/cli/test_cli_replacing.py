@@ -1,4 +1,4 @@
-"""`cube run` replaces nothing by accident, and `cube update` changes one thing: against the real API."""
+"""Tests that `cube run` never replaces a job by accident and that `cube update` edits one setting."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from cube.model import commands as c
 from cube.model.cluster import JobVersion
 from tests.fakes.served import Served, served
 from tests.support import command_line
-from tests.support.command_line import Typed
+from tests.support.command_line import TerminalInput
 
 ROOT = Path(__file__).resolve().parents[3]
 FILE = """
@@ -31,12 +31,12 @@ env = {{ PASSWORD = {{ secret = "db" }} }}
 
 
 async def cube(api: Served, *arguments: str) -> tuple[int, str]:
-    """Exit code and standard error, without a terminal."""
+    """Run `cube` without a terminal and return its exit code and stderr."""
     done = await command_line.cube(api, *arguments)
     return done.code, done.err
 
 
-def written(directory: Path, group: str = "web") -> str:
+def write_job_file(directory: Path, group: str = "web") -> str:
     directory.mkdir(parents=True, exist_ok=True)
     (directory / "front.toml").write_text(FILE.format(group=group))
     return str(directory / "front.toml")
@@ -52,28 +52,32 @@ async def run(api: Served, *arguments: str) -> tuple[int, str]:
     return await cube(api, "run", "--detach", *arguments)
 
 
-async def with_front(api: Served, tmp_path: Path) -> str:
-    """It came from this file."""
-    assert (await cube(api, "secret", "set", "db", written(tmp_path / "shop" / "deploy")))[0] == OK
-    file = written(tmp_path / "shop" / "deploy")
+async def submit_front(api: Served, tmp_path: Path) -> str:
+    """Submit the job `front` from a file and return the file's path."""
+    assert (await cube(api, "secret", "set", "db", write_job_file(tmp_path / "shop" / "deploy")))[
+        0
+    ] == OK
+    file = write_job_file(tmp_path / "shop" / "deploy")
     assert (await run(api, file))[0] == OK
     return file
 
 
-async def test_a_command_line_does_not_replace_what_came_from_a_file(tmp_path: Path) -> None:
+async def test_ad_hoc_run_needs_confirmation_to_replace_a_job_from_a_file(tmp_path: Path) -> None:
     async with served() as api:
-        await with_front(api, tmp_path)
-        code, said = await run(api, "--name", "front", "--", "sleep", "9")
+        await submit_front(api, tmp_path)
+        code, err = await run(api, "--name", "front", "--", "sleep", "9")
         assert code == USAGE
-        assert "v1 came from files in shop/deploy, this run comes from a command line" in said
-        assert "this run removes group web" in said
-        assert "cube update front -- sleep 9" in said
+        assert "v1 came from files in shop/deploy, this run comes from a command line" in err
+        assert "this run removes group web" in err
+        assert "cube update front -- sleep 9" in err
         assert newest(api).version == 1
         assert (await run(api, "--yes", "--name", "front", "--", "sleep", "9"))[0] == OK
         assert list(newest(api).spec.groups) == ["main"]
 
 
-async def test_two_projects_in_directories_of_one_name(tmp_path: Path) -> None:
+async def test_project_does_not_replace_another_with_the_same_directory_name(
+    tmp_path: Path,
+) -> None:
     compose = "services:\n  web:\n    image: {}\n"
     async with served() as api:
         files = []
@@ -83,46 +87,50 @@ async def test_two_projects_in_directories_of_one_name(tmp_path: Path) -> None:
             (directory / "compose.yaml").write_text(compose.format(project))
             files.append(str(directory / "compose.yaml"))
         assert (await run(api, files[0]))[0] == OK
-        code, said = await run(api, files[1])
+        code, err = await run(api, files[1])
         assert code == USAGE
-        assert "came from files in shop/deploy, this run comes from files in blog/deploy" in said
-        assert "--project NAME" in said
-        planned, said = await cube(api, "plan", files[1])
+        assert "came from files in shop/deploy, this run comes from files in blog/deploy" in err
+        assert "--project NAME" in err
+        planned, err = await cube(api, "plan", files[1])
         assert planned == FAILED
-        assert "warning: v1 came from files in shop/deploy" in said
+        assert "warning: v1 came from files in shop/deploy" in err
         assert newest(api, "deploy").version == 1
 
 
-async def test_another_copy_of_the_same_project_is_no_other_project(tmp_path: Path) -> None:
+async def test_another_checkout_of_a_project_updates_its_job_without_confirmation(
+    tmp_path: Path,
+) -> None:
     async with served() as api:
-        await with_front(api, tmp_path)
-        copy = written(tmp_path / "builds" / "1234" / "shop" / "deploy")
+        await submit_front(api, tmp_path)
+        copy = write_job_file(tmp_path / "builds" / "1234" / "shop" / "deploy")
         Path(copy).write_text(Path(copy).read_text().replace("true", "false"))
         assert (await run(api, copy))[0] == OK
         assert newest(api).version == 2
 
 
-async def test_a_renamed_group_is_asked_about_and_the_same_job_is_not(tmp_path: Path) -> None:
+async def test_renaming_a_group_needs_confirmation_but_an_identical_job_does_not(
+    tmp_path: Path,
+) -> None:
     async with served() as api:
-        file = await with_front(api, tmp_path)
-        assert (await run(api, written(tmp_path / "blog")))[0] == OK, "it replaces nothing"
-        code, said = await run(api, written(Path(file).parent, "www"))
+        file = await submit_front(api, tmp_path)
+        assert (await run(api, write_job_file(tmp_path / "blog")))[0] == OK, "it replaces nothing"
+        code, err = await run(api, write_job_file(Path(file).parent, "www"))
         assert code == USAGE
-        assert "why: this run removes group web" in said
-        assert f"cube run --yes {file}" in said
+        assert "why: this run removes group web" in err
+        assert f"cube run --yes {file}" in err
 
 
-async def test_two_programs_that_have_no_name_of_their_own(tmp_path: Path) -> None:
+async def test_unnamed_run_does_not_replace_a_different_script(tmp_path: Path) -> None:
     async with served() as api:
         assert (await run(api, "--", "python3", "a.py"))[0] == OK
         assert (await run(api, "--", "python3", "a.py", "-v"))[0] == OK
-        code, said = await run(api, "--", "python3", "b.py")
-        assert (code, "it runs a.py" in said) == (USAGE, True)
+        code, err = await run(api, "--", "python3", "b.py")
+        assert (code, "it runs a.py" in err) == (USAGE, True)
         assert (await run(api, "--name", "python3", "--", "python3", "b.py"))[0] == OK
 
 
-class Racing(Client):
-    """Somebody else changes the job after each look, so many times."""
+class RacingClient(Client):
+    """A client whose job is changed concurrently before each of its first `times` submissions."""
 
     def __init__(self, api: Served, times: int) -> None:
         super().__init__([api.address])
@@ -135,33 +143,33 @@ class Racing(Client):
         return super().submit(*arguments, **named)  # type: ignore[arg-type]
 
 
-async def test_consent_is_for_the_version_that_was_looked_at(tmp_path: Path) -> None:
+async def test_confirmation_is_requested_again_if_the_job_changed_meanwhile(tmp_path: Path) -> None:
     async with served() as api:
-        await with_front(api, tmp_path)
+        await submit_front(api, tmp_path)
         data = FILE.format(group="www").encode()
-        asked: list[int] = []
+        confirmed_versions: list[int] = []
 
         def go() -> None:
             def consent(loss: Loss) -> None:
-                asked.append(newest(api).version)
+                confirmed_versions.append(newest(api).version)
 
             new = Submission(data, "application/toml", "", "files shop/deploy")
-            with Racing(api, 2) as client:
+            with RacingClient(api, 2) as client:
                 submit(client, new, None, consent, lambda: None)
 
         await asyncio.to_thread(go)
-        assert asked == [1, 2, 3]
+        assert confirmed_versions == [1, 2, 3]
         assert newest(api).version == 4
 
 
 @pytest.mark.parametrize(
     ("typed", "code"), [("\n", FAILED), ("n\n", FAILED), ("what?\n\n", FAILED), ("y\n", None)]
 )
-def test_on_a_terminal_the_answer_is_no_unless_it_is_yes(
+def test_replace_prompt_defaults_to_no(
     monkeypatch: pytest.MonkeyPatch, typed: str, code: int | None
 ) -> None:
     loss = Loss("replace job front", ("this run removes group web",))
-    monkeypatch.setattr(sys, "stdin", Typed(typed))
+    monkeypatch.setattr(sys, "stdin", TerminalInput(typed))
     if code is None:
         run_submission.ask(loss, "cube run --yes x")
         return
@@ -186,23 +194,25 @@ def repository(root: Path, url: str) -> None:
         "/srv/git/acme/shop.git",
     ],
 )
-def test_a_repository_is_known_by_its_remote(tmp_path: Path, url: str) -> None:
+def test_job_origin_is_derived_from_the_git_remote(tmp_path: Path, url: str) -> None:
     repository(tmp_path / "workspace", url)
-    assert origin_of(written(tmp_path / "workspace")) == "files shop"
-    assert origin_of(written(tmp_path / "workspace" / "deploy")) == "files shop/deploy"
+    assert origin_of(write_job_file(tmp_path / "workspace")) == "files shop"
+    assert origin_of(write_job_file(tmp_path / "workspace" / "deploy")) == "files shop/deploy"
     worktree = tmp_path / "feature"
     worktree.mkdir()
     own = tmp_path / "workspace" / ".git" / "worktrees" / "feature"
     own.mkdir(parents=True)
     (own / "commondir").write_text("../..\n")
     (worktree / ".git").write_text(f"gitdir: {own}\n")
-    assert origin_of(written(worktree)) == "files shop"
+    assert origin_of(write_job_file(worktree)) == "files shop"
 
 
-def test_a_loose_file_has_no_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_job_file_outside_any_project_has_a_generic_origin(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("HOME", str(tmp_path / "ann"))
-    assert origin_of(written(tmp_path / "ann")) == "files"
-    written(tmp_path / "ann" / "shop")
+    assert origin_of(write_job_file(tmp_path / "ann")) == "files"
+    write_job_file(tmp_path / "ann" / "shop")
     monkeypatch.chdir(tmp_path / "ann" / "shop")
     assert origin_of("-") == "files"
     assert origin_of("-", is_compose=True) == "files shop"
@@ -212,9 +222,11 @@ def test_a_loose_file_has_no_project(tmp_path: Path, monkeypatch: pytest.MonkeyP
 # cube update
 
 
-async def test_one_thing_is_changed_and_the_file_is_told_of_it(tmp_path: Path) -> None:
+async def test_update_edits_job_and_later_run_warns_before_reverting_the_edit(
+    tmp_path: Path,
+) -> None:
     async with served() as api:
-        file = await with_front(api, tmp_path)
+        file = await submit_front(api, tmp_path)
         code, _ = await cube(
             api, "update", "front", "-e", "LOG=x", "--memory", "100MiB", "--detach"
         )
@@ -224,24 +236,24 @@ async def test_one_thing_is_changed_and_the_file_is_told_of_it(tmp_path: Path) -
         assert group.env["LOG"] == "x" and "PASSWORD" in group.env
         assert group.resources.memory_bytes == 100 << 20
         assert now.origin == "files shop/deploy"
-        code, said = await cube(api, "update", "front/web", "-e", "LOG=x", "--detach")
-        assert (code, newest(api)) == (OK, now), said
-        told = "groups.web.env.LOG: was set by cube update"
-        assert told in (await cube(api, "plan", file))[1]
-        code, said = await run(api, file)
-        assert (code, told in said) == (USAGE, True)
-        code, said = await run(api, file, "--yes")
-        assert (code, told in said) == (OK, True)
+        code, err = await cube(api, "update", "front/web", "-e", "LOG=x", "--detach")
+        assert (code, newest(api)) == (OK, now), err
+        warning = "groups.web.env.LOG: was set by cube update"
+        assert warning in (await cube(api, "plan", file))[1]
+        code, err = await run(api, file)
+        assert (code, warning in err) == (USAGE, True)
+        code, err = await run(api, file, "--yes")
+        assert (code, warning in err) == (OK, True)
         assert newest(api).edits == ()
-        assert told not in (await cube(api, "plan", file))[1]
+        assert warning not in (await cube(api, "plan", file))[1]
 
 
-async def test_a_plan_of_an_update_changes_nothing(tmp_path: Path) -> None:
+async def test_update_with_plan_flag_changes_nothing(tmp_path: Path) -> None:
     async with served() as api:
-        await with_front(api, tmp_path)
+        await submit_front(api, tmp_path)
         before = api.world.state
-        code, said = await cube(api, "update", "front", "--count", "2", "--plan")
-        assert (code, said) == (FAILED, "")
+        code, err = await cube(api, "update", "front", "--count", "2", "--plan")
+        assert (code, err) == (FAILED, "")
         assert api.world.state is before
 
 
@@ -262,10 +274,10 @@ async def test_a_plan_of_an_update_changes_nothing(tmp_path: Path) -> None:
         (("front", "--env", "A=\udcff"), USAGE, "groups.web.env.A"),
     ],
 )
-async def test_what_a_tired_person_types(
+async def test_common_mistakes_in_update_arguments_get_helpful_errors(
     tmp_path: Path, words: tuple[str, ...], code: int, said: str
 ) -> None:
     async with served() as api:
-        await with_front(api, tmp_path)
-        found, told = await cube(api, "update", *words)
-        assert (found, said in told) == (code, True), told
+        await submit_front(api, tmp_path)
+        exit_code, err = await cube(api, "update", *words)
+        assert (exit_code, said in err) == (code, True), err

@@ -1,4 +1,4 @@
-"""`cube raft snapshot inspect` and `restore`: what comes of a saved state, and what is left alone."""
+"""Tests for `cube raft snapshot inspect` and `cube raft snapshot restore`."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ CERTIFICATES = X509Certificates()
 
 
 def a_world(keys: NodeKeys = KEYS, *, has_ca: bool = False) -> World:
-    """Two nodes, three tasks; its gossip key, and its CA's, are sealed."""
+    """Return a cluster with two nodes, three tasks, a sealed gossip key and optionally a CA."""
     world = World()
     gossip_key = first_gossip_key(keys, seal_envelope)
     if has_ca:
@@ -76,13 +76,13 @@ def keys_file(path: Path, keys: NodeKeys = KEYS) -> Path:
 
 
 def restored_state(directory: Path) -> tuple[ClusterState, ClusterState]:
-    """As it was saved, and as it is once the first entries are applied."""
+    """Return the restored state before and after the initial log entries are applied."""
     contents = read_contents(directory / "raft")
     before = replayed(msgspec.structs.replace(contents, entries=()))
     return before, replayed(contents)
 
 
-def test_a_saved_state_becomes_a_cluster_of_one_without_its_old_nodes(tmp_path: Path) -> None:
+def test_restore_creates_a_single_node_cluster_without_the_old_nodes(tmp_path: Path) -> None:
     world = a_world()
     file = save(tmp_path / "s", world.state)
     directory = tmp_path / "data"
@@ -110,8 +110,8 @@ def test_a_saved_state_becomes_a_cluster_of_one_without_its_old_nodes(tmp_path: 
         assert os.stat(directory / name).st_mode & 0o777 == 0o600
 
 
-def test_secrets_open_with_the_keys_that_a_restore_asks_for(tmp_path: Path) -> None:
-    """Keys of another cluster are refused (below): so what is restored can be opened."""
+def test_restored_secrets_can_be_decrypted_with_the_supplied_keys(tmp_path: Path) -> None:
+    """Restore rejects another cluster's keys, so restored secrets can always be decrypted."""
     world = a_world()
     values = stored_values(lambda: world.state, KEYS)
     data, fingerprint = values.seal("db", b"canary")
@@ -124,13 +124,13 @@ def test_secrets_open_with_the_keys_that_a_restore_asks_for(tmp_path: Path) -> N
     )  # fmt: skip
     assert done.code == 0, done.err
     stored = restored_state(directory)[1].stored["secret/db"]
-    kept = read_keys(directory / "keys.json").cluster_key
-    assert open_envelope(kept, stored.ref.key, stored.newest.data) == b"canary"
+    cluster_key = read_keys(directory / "keys.json").cluster_key
+    assert open_envelope(cluster_key, stored.ref.key, stored.newest.data) == b"canary"
     written = [path for path in tmp_path.rglob("*") if path.is_file()]
     assert not any(b"canary" in path.read_bytes() for path in written)
 
 
-def test_the_new_node_has_a_certificate_of_the_old_ca(tmp_path: Path) -> None:
+def test_restored_node_gets_a_certificate_from_the_old_ca(tmp_path: Path) -> None:
     world = a_world(has_ca=True)
     directory = tmp_path / "data"
     done = cube_alone(
@@ -144,21 +144,21 @@ def test_the_new_node_has_a_certificate_of_the_old_ca(tmp_path: Path) -> None:
     CERTIFICATES.verify_issued(certificate, ca, (directory / "node.key").read_text())
     record = msgspec.json.decode((directory / "node.json").read_bytes(), type=NodeRecord)
     assert CERTIFICATES.node_of(certificate).node_id == record.node_id
-    # Who may restore may use it, though every token is lost.
+    # The user who restores the cluster gets access even if every token has been lost.
     token = parse_api_token((directory / "operator-token").read_text().strip())
-    kept = restored_state(directory)[1].trust.tokens[token.id]
-    assert kept.role is TokenRole.OPERATOR
-    assert secret_matches(token.secret, kept.hash)
+    token_record = restored_state(directory)[1].trust.tokens[token.id]
+    assert token_record.role is TokenRole.OPERATOR
+    assert secret_matches(token.secret, token_record.hash)
 
 
-def test_inspect_tells_what_a_file_is_and_whether_it_is_whole(tmp_path: Path) -> None:
+def test_snapshot_inspect_shows_contents_and_detects_corruption(tmp_path: Path) -> None:
     world = a_world()
     file = save(tmp_path / "s", world.state)
     shown = cube_alone("raft", "snapshot", "inspect", file).out
     assert "1 job, 2 nodes, 3 tasks" in shown
     assert digest(world.state) in shown
-    told = json.loads(cube_alone("raft", "snapshot", "inspect", file, "-o", "json").out)
-    assert (told["index"], told["digest"]) == (world.state.index, digest(world.state))
+    report = json.loads(cube_alone("raft", "snapshot", "inspect", file, "-o", "json").out)
+    assert (report["index"], report["digest"]) == (world.state.index, digest(world.state))
     data = bytearray(file.read_bytes())
     data[-20] ^= 1
     file.write_bytes(data)
@@ -185,14 +185,14 @@ def test_inspect_tells_what_a_file_is_and_whether_it_is_whole(tmp_path: Path) ->
         ("bad port", 2, "--raft: must be between"),
     ],
 )
-def test_what_cannot_be_restored_changes_nothing(
+def test_failed_restore_leaves_the_data_directory_unchanged(
     tmp_path: Path, case: str, code: int, told: str
 ) -> None:
     file = save(tmp_path / "s", a_world().state)
     keys = keys_file(tmp_path / "k")
     directory = tmp_path / "data"
-    more: list[str | Path] = ["--keys", keys]
-    held = None
+    options: list[str | Path] = ["--keys", keys]
+    lock_file = None
     match case:
         case "no file":
             file.unlink()
@@ -205,7 +205,7 @@ def test_what_cannot_be_restored_changes_nothing(
         case "something else":
             file.write_text('name = "shop"\n' * 10)
         case "no keys":
-            more = []
+            options = []
         case "missing keys":
             keys.unlink()
         case "damaged keys":
@@ -216,23 +216,23 @@ def test_what_cannot_be_restored_changes_nothing(
             make_data_dir(directory)
         case "running agent":
             directory.mkdir()
-            held = (directory / "lock").open("w")
-            fcntl.flock(held, fcntl.LOCK_EX)
-            more.append("--force")
+            lock_file = (directory / "lock").open("w")
+            fcntl.flock(lock_file, fcntl.LOCK_EX)
+            options.append("--force")
         case _:
-            more += ["--raft", "0"]
+            options += ["--raft", "0"]
     before = files(directory) if directory.exists() else {}
-    done = cube_alone("raft", "snapshot", "restore", file, "--data-dir", directory, *more)
+    done = cube_alone("raft", "snapshot", "restore", file, "--data-dir", directory, *options)
     assert (done.code, done.out) == (code, ""), done
     assert told in done.err
     assert "Traceback" not in done.err
     assert (files(directory) if directory.exists() else {}) == before
-    if held is not None:
-        held.close()
+    if lock_file is not None:
+        lock_file.close()
 
 
-def test_of_a_directory_the_newest_whole_backup_is_restored(tmp_path: Path) -> None:
-    """Newest by the log: a name may be of a time when a clock was wrong."""
+def test_restore_from_directory_picks_the_newest_intact_backup(tmp_path: Path) -> None:
+    """Backups are ordered by log position, because a file name may come from a wrong clock."""
     world, backups, keys = a_world(), tmp_path / "b", keys_file(tmp_path / "k")
     backups.mkdir()
     command = ("cluster", "restore", backups, "--keys", keys, "--insecure", "--data-dir")
@@ -252,7 +252,7 @@ def test_of_a_directory_the_newest_whole_backup_is_restored(tmp_path: Path) -> N
     assert (done.code, "has backups of several clusters" in done.err) == (2, True)
 
 
-def test_an_older_version_does_not_restore_the_last_backup_that_it_can_read(tmp_path: Path) -> None:
+def test_older_release_does_not_fall_back_to_an_older_readable_backup(tmp_path: Path) -> None:
     state = a_world().state
     save(tmp_path / "cube-2026-n1.snapshot", state)
     save(tmp_path / "cube-2027-n1.snapshot", msgspec.structs.replace(state, level=LEVEL + 1))
@@ -260,8 +260,8 @@ def test_an_older_version_does_not_restore_the_last_backup_that_it_can_read(tmp_
         newest_saved(tmp_path, KEYS, lambda *_: None)
 
 
-def test_with_force_what_was_there_is_kept_aside(tmp_path: Path) -> None:
-    """Its own keys.json serves, when it is this cluster's."""
+def test_forced_restore_moves_existing_data_aside(tmp_path: Path) -> None:
+    """The directory's own keys.json is used if it belongs to the same cluster."""
     directory = make_data_dir(tmp_path / "data")
     (directory / "tasks").mkdir()
     before = files(directory)
@@ -271,12 +271,12 @@ def test_with_force_what_was_there_is_kept_aside(tmp_path: Path) -> None:
     assert done.code == 0, done.err
     (aside,) = directory.glob("before-restore-*")
     assert files(aside) == before
-    assert (directory / "tasks").is_dir()  # what runs there is ended by the new node
+    assert (directory / "tasks").is_dir()  # the new node stops any tasks still running there
     assert set(restored_state(directory)[1].job_names) == {"shop"}
 
 
 @pytest.mark.parametrize("name", ["_certify", "_make_raft", "make_member"])
-def test_what_was_cut_short_starts_no_agent_and_may_be_repeated(
+def test_interrupted_restore_blocks_agent_start_and_can_be_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     saved = read_saved(save(tmp_path / "s", a_world().state), KEYS)
@@ -301,7 +301,7 @@ def test_what_was_cut_short_starts_no_agent_and_may_be_repeated(
             )
     http, raft, gossip = map(str, free_ports(3))
     ports = ("--http", http, "--raft", raft, "--gossip", gossip)
-    started = subprocess.run(  # it keeps the directory's lock until it ends
+    started = subprocess.run(  # the agent holds the directory's lock until it exits
         [sys.executable, "-m", "cube", "agent", "--insecure", "--data-dir", directory, *ports],
         capture_output=True, text=True, timeout=60, check=False, cwd=ROOT,
     )  # fmt: skip
@@ -311,7 +311,7 @@ def test_what_was_cut_short_starts_no_agent_and_may_be_repeated(
     assert set(restored_state(directory)[1].job_names) == {"shop"}
 
 
-def test_a_service_is_started_as_one(tmp_path: Path) -> None:
+def test_restore_suggests_agent_install_when_the_node_can_run_as_a_service(tmp_path: Path) -> None:
     assert start_command("/var/lib/cube", " --raft 1", tmp_path) == "cube agent install --raft 1"
     manual = "cube agent --data-dir "
     assert start_command("/var/lib/cube", "", tmp_path / "none") == f"{manual}/var/lib/cube"
@@ -369,7 +369,7 @@ def test_unsigned_file_is_restored_only_after_confirmation(tmp_path: Path) -> No
     assert cube_alone(*command, "--yes").code == 0
 
 
-def test_file_with_wrong_signature_is_refused_even_with_yes(tmp_path: Path) -> None:
+def test_snapshot_with_wrong_signature_is_rejected_even_with_yes(tmp_path: Path) -> None:
     file = save(tmp_path / "s", with_forged_token(a_world()), b"x" * 32)
     keys = keys_file(tmp_path / "k")
     for command in (("restore", "--data-dir", str(tmp_path / "data"), "--yes"), ("inspect",)):
@@ -377,7 +377,7 @@ def test_file_with_wrong_signature_is_refused_even_with_yes(tmp_path: Path) -> N
         assert (done.code, "is not signed with these keys" in done.err) == (1, True)
 
 
-def test_signature_covers_every_header_field() -> None:
+def test_snapshot_signature_covers_every_header_field() -> None:
     header, _ = encoded(a_world().state, START_MS, "0.1.0", pause=lambda _: None)
     mac = signed(header, KEYS.cluster_key).mac
     for name in set(header.__struct_fields__) - {"mac"}:

@@ -1,4 +1,4 @@
-"""`cube raft snapshot save`: the file is whole or not there."""
+"""Tests that `cube raft snapshot save` writes either a complete file or no file."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 @contextlib.contextmanager
 def agent(data: bytes, length: int) -> Iterator[str]:
-    """What answers every POST with `data`, and says that it has `length` bytes."""
+    """Run a fake agent that answers every POST with `data` and a Content-Length of `length`."""
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_POST(self) -> None:
@@ -51,7 +51,9 @@ def state(tmp_path: Path) -> bytes:
     return save(tmp_path / "state", a_world().state).read_bytes()
 
 
-def test_what_came_is_the_file_and_only_its_owner_reads_it(tmp_path: Path, state: bytes) -> None:
+def test_saved_snapshot_matches_download_and_is_readable_only_by_owner(
+    tmp_path: Path, state: bytes
+) -> None:
     file = tmp_path / "out"
     with agent(state, len(state)) as address:
         done = save_to(file, address)
@@ -60,7 +62,7 @@ def test_what_came_is_the_file_and_only_its_owner_reads_it(tmp_path: Path, state
         assert os.stat(file).st_mode & 0o777 == 0o600
         assert "1 job, 2 nodes, 3 tasks" in done.out
         assert "keys.json" in done.err
-        # Never over what is there, unless told to.
+        # An existing file is overwritten only on request.
         file.write_bytes(b"mine")
         done = save_to(file, address)
         assert done.code == 2
@@ -71,12 +73,14 @@ def test_what_came_is_the_file_and_only_its_owner_reads_it(tmp_path: Path, state
 
 
 @pytest.mark.parametrize("case", ["cut", "short", "flipped", "something else", "nothing"])
-def test_what_is_not_whole_is_no_file(tmp_path: Path, state: bytes, case: str) -> None:
+def test_incomplete_or_corrupt_snapshot_download_leaves_no_file(
+    tmp_path: Path, state: bytes, case: str
+) -> None:
     data, length = state, len(state)
     match case:
         case "cut":  # the connection ends early
             data = state[:-5]
-        case "short":  # it says that this is all
+        case "short":  # Content-Length matches the truncated body
             data, length = state[:-5], length - 5
         case "flipped":
             data = state[:-5] + bytes([state[-5] ^ 1]) + state[-4:]
@@ -93,7 +97,7 @@ def test_what_is_not_whole_is_no_file(tmp_path: Path, state: bytes, case: str) -
     assert [path.name for path in tmp_path.iterdir()] == ["state"]
 
 
-def test_where_no_file_can_be_is_told(tmp_path: Path, state: bytes) -> None:
+def test_snapshot_save_reports_unwritable_destination(tmp_path: Path, state: bytes) -> None:
     with agent(state, len(state)) as address:
         assert save_to(tmp_path, address).code == 2
         done = save_to(tmp_path / "no" / "out", address)
@@ -105,13 +109,15 @@ def test_where_no_file_can_be_is_told(tmp_path: Path, state: bytes) -> None:
 def test_link_in_place_of_partial_file_is_not_followed(
     tmp_path: Path, state: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The attacker guesses the random part of the name."""
+    """The test assumes that the attacker has guessed the random part of the file name."""
     victim = tmp_path / "victim"
     victim.write_text("untouched")
     (tmp_path / ".out.guessed.partial").symlink_to(victim)
     monkeypatch.setattr("secrets.token_hex", lambda _: "guessed")
     with agent(state, len(state)) as address, contextlib.closing(Settings()) as settings:
-        words = ["--addr", address, "raft", "snapshot", "save", str(tmp_path / "out")]
-        result = CliRunner().invoke(make_root(), words, obj=settings, env={"HOME": str(tmp_path)})
+        arguments = ["--addr", address, "raft", "snapshot", "save", str(tmp_path / "out")]
+        result = CliRunner().invoke(
+            make_root(), arguments, obj=settings, env={"HOME": str(tmp_path)}
+        )
     assert victim.read_bytes() == b"untouched"
     assert "File exists" in f"{result.output} {result.exception}"

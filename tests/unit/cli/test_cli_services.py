@@ -1,4 +1,4 @@
-"""Where an application answers, and what a name leads to."""
+"""Tests for how the CLI shows service addresses and resolves service names."""
 
 from __future__ import annotations
 
@@ -28,21 +28,21 @@ BLOG = msgspec.structs.replace(DB, name="blog.db", job="blog", vip="10.1.2.5", n
 ALL = (DB, WEB, BLOG)
 
 
-def asking(services: Sequence[ServiceView]) -> Settings:
+def settings_with(services: Sequence[ServiceView]) -> Settings:
     settings = Settings()
     settings._client = FakeClient(
-        services=lambda job="": [one for one in services if job in ("", one.job)]
+        services=lambda job="": [service for service in services if job in ("", service.job)]
     )
     return settings
 
 
-def ask(name: str, services: Sequence[ServiceView] = ALL) -> None:
-    settings = asking(services)
+def resolve(name: str, services: Sequence[ServiceView] = ALL) -> None:
+    settings = settings_with(services)
     assert service_resolve.callback is not None
     service_resolve.callback(settings=settings, name=name)
 
 
-def test_each_port_has_a_line_and_what_holds_for_all_is_said_once(
+def test_each_port_gets_a_line_and_the_shared_note_is_printed_once(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     admin = msgspec.structs.replace(
@@ -54,17 +54,19 @@ def test_each_port_has_a_line_and_what_holds_for_all_is_said_once(
     )  # fmt: skip
     other = msgspec.structs.replace(WEB, group="api", published=8081, healthy=0)
     print_answers([DB, WEB, other, admin], note)
-    told = capsys.readouterr()
-    assert told.out.splitlines() == [
+    captured = capsys.readouterr()
+    assert captured.out.splitlines() == [
         "  web    http://h1:8080/",
         "  api    http://h1:8080/       no healthy task; see cube why shop",
         "  admin  http://h2:81/         only on n2",
         "  admin  http://127.0.0.1:82/  only for programs on n2",
     ]
-    assert told.err == "ports 8080, 8081 answer on every node\n"
+    assert captured.err == "ports 8080, 8081 answer on every node\n"
 
 
-def test_nodes_that_do_not_answer_are_named(capsys: pytest.CaptureFixture[str]) -> None:
+def test_nodes_that_do_not_serve_a_published_port_are_listed(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     answer = AnswerView("http://h1:8080/", is_everywhere=True, missing=("n2", "n3"))
     print_answers([msgspec.structs.replace(WEB, answers=(answer,))])
     assert "port 8080 answers on every node except n2, n3\n" in capsys.readouterr().out
@@ -81,49 +83,53 @@ def test_nodes_that_do_not_answer_are_named(capsys: pytest.CaptureFixture[str]) 
         ("dbs", [], 0), ("db.nothing", [], 0), ("shop.db.sql", [], 0),
     ],
 )  # fmt: skip
-def test_names_are_read_as_people_write_them(name: str, found: list[str], port: int) -> None:
-    asked = read_name(name, ALL)
-    assert [one.name for one in asked.services] == found
-    assert asked.port == port or not found
+def test_service_names_are_parsed_in_all_common_forms(
+    name: str, found: list[str], port: int
+) -> None:
+    parsed = read_name(name, ALL)
+    assert [service.name for service in parsed.services] == found
+    assert parsed.port == port or not found
 
 
-def test_a_name_is_told_with_who_finds_it(capsys: pytest.CaptureFixture[str]) -> None:
-    ask("db.shop", (DB, WEB, BLOG))
-    told = capsys.readouterr()
-    assert told.out == "10.1.2.3\n"
-    assert told.err.splitlines() == [
+def test_resolve_reports_which_jobs_can_reach_the_service(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    resolve("db.shop", (DB, WEB, BLOG))
+    captured = capsys.readouterr()
+    assert captured.out == "10.1.2.3\n"
+    assert captured.err.splitlines() == [
         "db.shop: 1 of 1 task healthy",
         "found by tasks of shop as db",
         "other jobs do not find it: they are not in network shop",
     ]
-    ask("shop.db.5432", (DB, msgspec.structs.replace(WEB, job="blog", networks=("shop",))))
-    told = capsys.readouterr()
-    assert told.out == "10.1.2.3:5432\n"
-    assert "found by tasks of shop as db, by those of blog as db.shop" in told.err
+    resolve("shop.db.5432", (DB, msgspec.structs.replace(WEB, job="blog", networks=("shop",))))
+    captured = capsys.readouterr()
+    assert captured.out == "10.1.2.3:5432\n"
+    assert "found by tasks of shop as db, by those of blog as db.shop" in captured.err
 
 
-def test_why_a_name_is_of_no_use(capsys: pytest.CaptureFixture[str]) -> None:
-    ask("db", [msgspec.structs.replace(DB, healthy=0, vip="")])
-    told = capsys.readouterr()
-    assert told.out == ""
-    assert "no healthy task, so connections are refused; see cube why shop" in told.err
-    assert "the nodes have no network between them" in told.err
+def test_resolve_explains_why_a_service_is_unreachable(capsys: pytest.CaptureFixture[str]) -> None:
+    resolve("db", [msgspec.structs.replace(DB, healthy=0, vip="")])
+    captured = capsys.readouterr()
+    assert captured.out == ""
+    assert "no healthy task, so connections are refused; see cube why shop" in captured.err
+    assert "the nodes have no network between them" in captured.err
     front = msgspec.structs.replace(WEB, networks=("front",))
-    ask("db", [DB, front])
+    resolve("db", [DB, front])
     assert "found by tasks of shop as db (not web: no common network)" in capsys.readouterr().err
     with pytest.raises(CommandError) as caught:
-        ask("dbb")
+        resolve("dbb")
     assert "cube service resolve db" in caught.value.hint
 
 
-def test_the_full_name_of_a_port_lists_its_endpoints(capsys: pytest.CaptureFixture[str]) -> None:
-    ask("shop.web.80")
+def test_resolving_a_full_port_name_lists_its_endpoints(capsys: pytest.CaptureFixture[str]) -> None:
+    resolve("shop.web.80")
     assert capsys.readouterr().out == "h1:20001\n"
 
 
-def test_a_service_has_one_line(capsys: pytest.CaptureFixture[str]) -> None:
+def test_service_ls_prints_one_line_per_service(capsys: pytest.CaptureFixture[str]) -> None:
     assert service_ls.callback is not None
-    service_ls.callback(settings=asking([DB, WEB]), job=None)
+    service_ls.callback(settings=settings_with([DB, WEB]), job=None)
     assert capsys.readouterr().out.splitlines() == [
         "SERVICE   ADDRESS   HEALTHY  PUBLISHED",
         "db.shop   10.1.2.3  1/1      –",

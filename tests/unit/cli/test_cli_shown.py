@@ -1,4 +1,4 @@
-"""What people see while a job comes up, and printing that never fails because of where it goes."""
+"""Tests for progress output while a job starts, and for printing to unusual output streams."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cube.agent.run import _where_to_look
+from cube.agent.run import _cli_export_lines
 from cube.agent.run import run as run_agent
 from cube.cli.commands.jobs.job import first_job
-from cube.cli.commands.tasks.cp import _complaints
+from cube.cli.commands.tasks.cp import _remote_stderr
 from cube.cli.errors import report
 from cube.cli.exits import CommandError
-from cube.cli.explanations import _with_figures, print_explanations
-from cube.cli.files.compose import in_its_words
-from cube.cli.job_state import is_done, word_of
+from cube.cli.explanations import _format_reason, print_explanations
+from cube.cli.files.compose import to_compose_terms
+from cube.cli.job_state import display_state, is_done
 from cube.cli.output import note, out, raw, table, write
 from cube.cli.waiting import rollout
 from cube.cli.waiting.progress import Lines
@@ -63,28 +63,32 @@ def job(count: int) -> JobView:
     )  # fmt: skip
 
 
-# Lines without a terminal
+# Progress output without a terminal
 
 
-def test_many_tasks_in_the_same_state_share_a_line(capsys: pytest.CaptureFixture[str]) -> None:
+def test_many_tasks_in_the_same_state_share_one_progress_line(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     lines = Lines()
     lines.update([task(0), *(task(slot, "pending", "no room") for slot in range(1, 100))])
     lines.update([task(0), *(task(slot, "pending", "no room") for slot in range(1, 100))])
-    told = capsys.readouterr().err.splitlines()
-    assert told == ["  j.g.0  n1  running", "  j.g.1, j.g.2, … (99 tasks)  –  pending: no room"]
+    err = capsys.readouterr().err.splitlines()
+    assert err == ["  j.g.0  n1  running", "  j.g.1, j.g.2, … (99 tasks)  –  pending: no room"]
 
 
-def test_a_few_tasks_have_a_line_each(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_few_tasks_get_one_progress_line_each(capsys: pytest.CaptureFixture[str]) -> None:
     Lines().update([task(slot) for slot in range(3)])
     assert len(capsys.readouterr().err.splitlines()) == 3
 
 
-def test_a_countdown_is_no_change_of_state(capsys: pytest.CaptureFixture[str]) -> None:
+def test_countdown_in_task_message_does_not_print_a_new_line(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     lines = Lines()
     slot = msgspec.structs.replace(task(1, "pending"), node_id=None, reason="failing")
     for left in range(900, 100, -100):
-        waits = f"image missing; next attempt in {left}ms"
-        slot = msgspec.structs.replace(slot, message=waits)
+        message = f"image missing; next attempt in {left}ms"
+        slot = msgspec.structs.replace(slot, message=message)
         lines.update([task(0, "preparing", f"{left} layers left"), slot])
     lines.update([task(0), msgspec.structs.replace(slot, reason="unplaced", message="no room")])
     assert capsys.readouterr().err.splitlines() == [
@@ -98,22 +102,24 @@ def test_a_countdown_is_no_change_of_state(capsys: pytest.CaptureFixture[str]) -
 @pytest.mark.parametrize(
     ("health", "word"), [(None, "running"), ("healthy", "healthy"), ("unhealthy", "unhealthy")]
 )
-def test_healthy_is_what_has_passed_its_checks(health: str | None, word: str) -> None:
-    assert word_of(msgspec.structs.replace(TASK, health=health)) == word
+def test_task_is_shown_as_healthy_only_after_passing_its_checks(
+    health: str | None, word: str
+) -> None:
+    assert display_state(msgspec.structs.replace(TASK, health=health)) == word
 
 
-# Done
+# Completion
 
 
-def test_scaled_down_is_done_when_what_is_too_much_has_ended() -> None:
+def test_scale_down_is_done_once_surplus_tasks_have_stopped() -> None:
     wanted, surplus = task(0), task(1, desired="stop")
-    assert word_of(wanted) == "running"
+    assert display_state(wanted) == "running"
     assert not is_done(job(1), [wanted, surplus])
     assert is_done(job(1), [wanted, task(1, "completed", desired="stop")])
     assert not is_done(job(2), [wanted])
 
 
-def test_a_slot_that_has_completed_is_done() -> None:
+def test_completed_slot_counts_as_done() -> None:
     once = msgspec.structs.replace(job(2), groups={"g": GroupCounts(count=2, completed=1)})
     assert is_done(once, [task(0), task(1, "completed")])
 
@@ -137,12 +143,12 @@ def test_a_slot_that_has_completed_is_done() -> None:
         ("2 groups. web", "2 groups. web"),
     ],
 )  # fmt: skip
-def test_advice_speaks_the_language_of_the_file(text: str, told: str) -> None:
-    assert in_its_words(text) == told
+def test_hints_are_translated_to_compose_file_keys(text: str, told: str) -> None:
+    assert to_compose_terms(text) == told
 
 
-def test_a_job_that_was_stopped_is_not_waited_for(capsys: pytest.CaptureFixture[str]) -> None:
-    """Someone stopped it while another waits for it."""
+def test_waiting_for_a_stopped_job_fails(capsys: pytest.CaptureFixture[str]) -> None:
+    """Another user stopped the job while this command was waiting for it."""
     client = FakeClient(
         job=msgspec.structs.replace(job(1), status="stopping"),
         tasks=[task(0, "stopping", desired="stop")],
@@ -151,8 +157,8 @@ def test_a_job_that_was_stopped_is_not_waited_for(capsys: pytest.CaptureFixture[
         Watch(client, "j", 1, 5.0).until_done()
 
 
-class Placeless:
-    """A client of a job that has no place from `since_s` to `until_s`, by the watch's own clock."""
+class UnplacedJobClient:
+    """A fake client whose job has an unplaced task from `since_s` to `until_s` on the fake clock."""
 
     def __init__(self, clock: FakeTime, since_s: float, until_s: float) -> None:
         self._clock = clock
@@ -181,41 +187,41 @@ class Placeless:
 
 def watched(
     since_s: float, until_s: float, timeout_s: float | None, monkeypatch: pytest.MonkeyPatch
-) -> tuple[Watch, Placeless]:
+) -> tuple[Watch, UnplacedJobClient]:
     clock = FakeTime()
     monkeypatch.setattr(rollout, "time", clock)
-    client = Placeless(clock, since_s, until_s)
+    client = UnplacedJobClient(clock, since_s, until_s)
     return Watch(client, "j", 1, timeout_s), client  # type: ignore[arg-type]
 
 
-def test_what_has_no_place_is_explained_once_and_waited_for(
+def test_unplaced_task_is_explained_once_and_waited_for(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Longer than anything that runs may take to become healthy: room may come at any time."""
+    """The wait can exceed the health deadline, because capacity may become free at any time."""
     watch, client = watched(0, LONG_S, None, monkeypatch)
     watch.until_done()
-    told = capsys.readouterr().err
+    err = capsys.readouterr().err
     assert client.asked == 1
-    assert told.count("1 task of j cannot be placed yet") == 1
-    assert "  try: cube node uncordon n1" in told
+    assert err.count("1 task of j cannot be placed yet") == 1
+    assert "  try: cube node uncordon n1" in err
 
 
-def test_a_moment_without_a_place_is_not_explained(
+def test_briefly_unplaced_task_is_not_explained(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A rolling update has one between the old task's end and the new one's placing."""
+    """In a rolling update, a slot is unplaced between stopping the old task and placing the new one."""
     watch, client = watched(60, 64, None, monkeypatch)
     watch.until_done()
     assert client.asked == 0
     assert "cannot be placed" not in capsys.readouterr().err
 
 
-def test_a_place_that_only_the_new_task_lacks_is_explained_too(
+def test_unplaced_replacement_is_explained_while_old_task_still_runs(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Start-first: the old task runs on, and nothing that is listed lacks a place."""
+    """With start-first updates the old task keeps running, so no listed task appears unplaced."""
 
-    class OldStays(Placeless):
+    class OldStays(UnplacedJobClient):
         def tasks(self, _job: str) -> list[TaskView]:
             return [msgspec.structs.replace(task(slot), version=0) for slot in (0, 1)]
 
@@ -229,7 +235,7 @@ def test_a_place_that_only_the_new_task_lacks_is_explained_too(
 
 
 @pytest.mark.parametrize("timeout_s", [1.0, 20.0, LONG_S])
-def test_a_timeout_without_a_place_is_exit_3_with_the_reasons(
+def test_timeout_with_unplaced_task_exits_3_and_prints_reasons(
     timeout_s: float, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     watch, client = watched(0, 9_000, timeout_s, monkeypatch)
@@ -240,10 +246,12 @@ def test_a_timeout_without_a_place_is_exit_3_with_the_reasons(
     assert "1 task not placed" in capsys.readouterr().err
 
 
-# Why
+# Placement explanations
 
 
-def test_reasons_have_their_figures(capsys: pytest.CaptureFixture[str]) -> None:
+def test_placement_reason_includes_required_and_available_amounts(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     reason = ReasonView("cpu", "not enough cpu", "0.1", "0.067 free")
     item = ExplanationView(
         job="j", group="g", slots=(0,), kind="unplaced", summary="1 task not placed", reasons=(),
@@ -253,18 +261,18 @@ def test_reasons_have_their_figures(capsys: pytest.CaptureFixture[str]) -> None:
     assert "not enough cpu (needs 0.1, 0.067 free)" in capsys.readouterr().out
 
 
-def test_a_figure_is_left_out_only_where_the_words_have_it(
+def test_placement_reason_omits_a_value_already_in_its_text(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    said = "constraint node.name == c is not met"
-    for have, told in (("a", f"{said} (a)"), ("c", said)):
+    message = "constraint node.name == c is not met"
+    for have, expected in (("a", f"{message} (a)"), ("c", message)):
         item = ExplanationView(
             job="j", group="g", slots=(0,), kind="unplaced", summary="1 task not placed", reasons=(),
-            nodes=(NodeReasons("a", "n1", (ReasonView("constraint", said, "", have),)),), suggestions=(),
+            nodes=(NodeReasons("a", "n1", (ReasonView("constraint", message, "", have),)),), suggestions=(),
             since=None,
         )  # fmt: skip
         print_explanations([item], print)
-        assert capsys.readouterr().out.splitlines()[-1] == f"  n1  {told}"
+        assert capsys.readouterr().out.splitlines()[-1] == f"  n1  {expected}"
 
 
 # Errors
@@ -277,20 +285,22 @@ def problem(status: int, code: str, detail: str, hint: str = "") -> ApiProblem:
     return ApiProblem(view)
 
 
-def test_advice_is_in_words_of_the_command_line(capsys: pytest.CaptureFixture[str]) -> None:
+def test_api_error_hint_is_translated_to_a_cli_command(capsys: pytest.CaptureFixture[str]) -> None:
     code = report(problem(404, "not_found", "there is no job x", "GET /v1/jobs lists them"))
     assert code == 4
     assert capsys.readouterr().err == "error: there is no job x\n  try: cube job ls\n"
 
 
-def test_what_is_no_agent_is_called_so(capsys: pytest.CaptureFixture[str]) -> None:
+def test_response_from_another_server_is_reported_as_not_a_cube_agent(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     assert report(problem(404, "not_an_agent", "status 404: <html>")) == 7
-    told = capsys.readouterr().err
-    assert "not a Cube agent" in told
-    assert "<html>" not in told
+    err = capsys.readouterr().err
+    assert "not a Cube agent" in err
+    assert "<html>" not in err
 
 
-# Where the output goes
+# Output streams
 
 
 def shell(script: str, **environment: str) -> subprocess.CompletedProcess[str]:
@@ -301,14 +311,14 @@ def shell(script: str, **environment: str) -> subprocess.CompletedProcess[str]:
     )  # fmt: skip
 
 
-def test_help_without_a_command_is_help() -> None:
+def test_cube_without_a_command_prints_help() -> None:
     bare, asked = cube_alone(), cube_alone("help")
     assert (bare.code, asked.code) == (2, 0)
     assert bare.err.startswith("Usage: cube")
     assert asked.out.startswith("Usage: cube")
 
 
-def test_a_terminal_without_utf8_gets_question_marks() -> None:
+def test_non_utf8_locale_causes_no_traceback() -> None:
     done = shell(
         "printf 'name = \"x–y\"' | cube run -",
         LC_ALL="C", PYTHONUTF8="0", PYTHONCOERCECLOCALE="0", PYTHONIOENCODING="",
@@ -316,14 +326,14 @@ def test_a_terminal_without_utf8_gets_question_marks() -> None:
     assert "Traceback" not in done.stderr
 
 
-def test_a_pipe_that_is_closed_early_is_no_failure() -> None:
+def test_pipe_closed_early_is_not_an_error() -> None:
     done = shell("cube job init | true; echo ${PIPESTATUS[0]}")
     assert done.stdout.strip() == "0"
     assert done.stderr == ""
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
-def test_a_full_disk_is_told() -> None:
+def test_writing_output_to_a_full_disk_is_reported() -> None:
     done = shell("cube job init > /dev/full")
     assert done.returncode == 1
     assert done.stderr == "error: cannot write the output: No space left on device\n"
@@ -338,7 +348,7 @@ def test_exit_code_is_kept_when_stderr_cannot_be_written(command: str, code: int
 
 
 @pytest.mark.parametrize("closed", ["<&-", ">&-", "2>&-"])
-def test_closed_streams_are_borne(closed: str) -> None:
+def test_closed_standard_streams_cause_no_traceback(closed: str) -> None:
     done = shell(f"cube job validate - {closed} < /dev/null" if closed != "<&-" else
                  f"cube job validate - {closed}")  # fmt: skip
     assert done.returncode == 2
@@ -348,7 +358,7 @@ def test_closed_streams_are_borne(closed: str) -> None:
 # The agent's ports
 
 
-def test_taken_ports_are_told_together_before_anything_is_made(
+def test_agent_reports_all_ports_in_use_before_creating_its_directory(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with (
@@ -362,18 +372,18 @@ def test_taken_ports_are_told_together_before_anything_is_made(
         flags = {"insecure": True, "data_dir": str(directory)}
         flags |= dict(zip(("raft", "gossip", "http"), ports, strict=True))
         assert run_agent(None, flags) == 1
-    told = capsys.readouterr().err
-    assert f"127.0.0.1:{ports[0]}" in told
-    assert f"127.0.0.1:{ports[1]}" in told
-    assert f"127.0.0.1:{ports[2]}" not in told
+    err = capsys.readouterr().err
+    assert f"127.0.0.1:{ports[0]}" in err
+    assert f"127.0.0.1:{ports[1]}" in err
+    assert f"127.0.0.1:{ports[2]}" not in err
     assert not directory.exists()
 
 
-# Batch
+# Batch jobs
 
 
-class Batch:
-    """A client of a batch job that runs for `lasts_s`, by the watch's own clock, and then is over."""
+class BatchJobClient:
+    """A fake client whose batch job finishes after `lasts_s` on the fake clock."""
 
     def __init__(
         self, clock: FakeTime, lasts_s: float, ended: Sequence[TaskView], status: str
@@ -397,24 +407,26 @@ class Batch:
         return iter(())
 
 
-def test_a_batch_may_run_for_longer_than_a_service_may_come_up(
+def test_batch_job_may_run_longer_than_the_service_startup_timeout(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = FakeTime()
     monkeypatch.setattr(rollout, "time", clock)
-    client = Batch(clock, LONG_S, [task(0, "completed"), task(1, "completed")], "completed")
+    client = BatchJobClient(
+        clock, LONG_S, [task(0, "completed"), task(1, "completed")], "completed"
+    )
     watch = Watch(client, "j", 1, None)  # type: ignore[arg-type]
     assert watch.until_done().status == "completed"
 
 
-def test_a_batch_that_failed_names_the_tasks_and_their_exit_codes(
+def test_failed_batch_job_lists_its_tasks_and_exit_codes(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = FakeTime()
     monkeypatch.setattr(rollout, "time", clock)
     failed = msgspec.structs.replace(task(1, "failed", "exited with code 3"), exit_code=3)
     stopped = msgspec.structs.replace(task(2, "failed", "gave up", desired="stop"), exit_code=4)
-    client = Batch(clock, 1, [task(0, "completed"), failed, stopped], "failed")
+    client = BatchJobClient(clock, 1, [task(0, "completed"), failed, stopped], "failed")
     with pytest.raises(CommandError, match="j v1 failed") as raised:
         Watch(client, "j", 1, None).until_done()  # type: ignore[arg-type]
     assert raised.value.code == 1
@@ -424,75 +436,76 @@ def test_a_batch_that_failed_names_the_tasks_and_their_exit_codes(
     ]
 
 
-# Text of tasks and users, on a terminal
+# Untrusted text on a terminal
 
 EVIL = "a\x1b]0;title\x07\x9b2J\tb \x1b[31mred\x1b[0m\r\n"
-TAMED = "a?]0;title??2J\tb \x1b[31mred\x1b[0m"
+SANITIZED = "a?]0;title??2J\tb \x1b[31mred\x1b[0m"
 
 
 @contextlib.contextmanager
 def terminal() -> Iterator[Callable[[str], None]]:
-    """Standard output and error are a terminal; to be told what comes to it next."""
-    ours, theirs = pty.openpty()
+    """Attach stdout and stderr to a terminal, and yield a function that asserts its next output."""
+    master, slave = pty.openpty()
 
     def shows(wanted: str) -> None:
-        seen = b""
-        while len(seen) < len(wanted.encode()):  # a terminal passes on when and what it likes
-            seen += os.read(ours, 1 << 16)
-        assert seen.decode() == wanted
+        output = b""
+        # a terminal may deliver output in arbitrary pieces
+        while len(output) < len(wanted.encode()):
+            output += os.read(master, 1 << 16)
+        assert output.decode() == wanted
 
-    with os.fdopen(theirs, "w", encoding="utf-8") as screen, pytest.MonkeyPatch.context() as patch:
+    with os.fdopen(slave, "w", encoding="utf-8") as screen, pytest.MonkeyPatch.context() as patch:
         patch.setattr(sys, "stdout", screen)
         patch.setattr(sys, "stderr", screen)
         yield shows
-    os.close(ours)
+    os.close(master)
 
 
-def test_no_line_of_any_command_drives_a_terminal() -> None:
+def test_printed_lines_and_tables_are_sanitized_on_a_terminal() -> None:
     with terminal() as shows:
         for say in (out, note):
             say(EVIL.rstrip())
-            shows(TAMED + "\r\n")
+            shows(SANITIZED + "\r\n")
         table(["DESCRIPTION"], [[EVIL.rstrip()]])
-        shows(f"DESCRIPTION\r\n{TAMED}\r\n")
+        shows(f"DESCRIPTION\r\n{SANITIZED}\r\n")
 
 
-def test_no_value_that_is_shown_drives_a_terminal(
+def test_raw_values_are_sanitized_only_on_a_terminal(
     capfdbinary: pytest.CaptureFixture[bytes],
 ) -> None:
-    """`cube config show`, `-o json`: byte for byte elsewhere."""
+    """Outside a terminal, `cube config show` and `-o json` write their bytes unchanged."""
     with terminal() as shows:
         write(EVIL.encode() + b"\xff")
-        shows(f"{TAMED}\r\r\n\ufffd")
+        shows(f"{SANITIZED}\r\r\n\ufffd")
         raw(b'{"description":"\xc2\x9b2J"}')
         shows('{"description":"?2J"}\r\n')
     write(EVIL.encode() + b"\xff")
     assert capfdbinary.readouterr().out == EVIL.encode() + b"\xff"
 
 
-def test_what_a_tasks_tar_complains_of_does_not_drive_a_terminal() -> None:
+def test_tar_errors_from_a_task_are_sanitized_on_a_terminal() -> None:
     with terminal() as shows:
-        with _complaints() as complaints:
+        with _remote_stderr() as complaints:
             os.write(complaints, b"tar: \x1b]0;title\x07\nno such file")
         shows("tar: ?]0;title?\r\nno such file\r\n")
 
 
-def test_a_reason_has_figures_only_where_there_are_any() -> None:
-    lacks = ReasonView("driver", "no process driver: switched off", "process", "none")
-    assert _with_figures(lacks) == "no process driver: switched off"
-    lacks = ReasonView("cpu", "not enough cpu", "0.1", "0.067 free")
-    assert _with_figures(lacks) == "not enough cpu (needs 0.1, 0.067 free)"
+def test_placement_reason_includes_amounts_only_when_numeric() -> None:
+    reason = ReasonView("driver", "no process driver: switched off", "process", "none")
+    assert _format_reason(reason) == "no process driver: switched off"
+    reason = ReasonView("cpu", "not enough cpu", "0.1", "0.067 free")
+    assert _format_reason(reason) == "not enough cpu (needs 0.1, 0.067 free)"
 
 
-def test_what_an_agent_says_for_another_terminal_holds_in_every_directory() -> None:
+def test_agent_prints_absolute_data_directory_for_other_terminals() -> None:
     config = types.SimpleNamespace(node=types.SimpleNamespace(data_dir="d1"))
     agent = types.SimpleNamespace(http_address="127.0.0.1:7700")
-    (told,) = _where_to_look(config, agent)  # type: ignore[arg-type]
-    assert told.endswith(f"export CUBE_DATA_DIR={Path.cwd() / 'd1'}")
+    (hint,) = _cli_export_lines(config, agent)  # type: ignore[arg-type]
+    assert hint.endswith(f"export CUBE_DATA_DIR={Path.cwd() / 'd1'}")
 
 
-def test_the_first_job_that_is_proposed_can_run() -> None:
-    """Nodes of a service run no plain processes unless their configuration says so."""
+def test_suggested_first_job_uses_an_available_driver() -> None:
+    """Agents installed as a service run no plain processes unless their configuration enables them."""
     works, fails = DriverView(True, "", {}), DriverView(False, "not responding", {})
     assert first_job([{"docker": works}, {}]) == "cube job init --driver docker > job.toml"
     assert first_job([{"docker": works, "process": works}]) == "cube job init > job.toml"

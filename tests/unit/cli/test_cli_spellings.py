@@ -1,4 +1,4 @@
-"""Names, numbers and times as people write them, with the real API; and what is said without a quorum."""
+"""Tests for the accepted spellings of names, numbers and times, and for the no-quorum warning."""
 
 from __future__ import annotations
 
@@ -28,7 +28,9 @@ ROOT = Path(__file__).resolve().parents[3]
         ("a=1 b 2 c=3", [("a", 1), ("b", 2), ("c", 3)]),
     ],
 )
-def test_targets_of_scale(words: str, targets: list[tuple[str, int]]) -> None:
+def test_scale_targets_are_parsed_with_or_without_equals_sign(
+    words: str, targets: list[tuple[str, int]]
+) -> None:
     assert read_targets(words.split()) == targets
 
 
@@ -46,20 +48,20 @@ def test_targets_of_scale(words: str, targets: list[tuple[str, int]]) -> None:
         "front=" + "9" * 5000,
     ],
 )
-def test_what_is_no_target(words: str) -> None:
+def test_malformed_scale_target_is_rejected(words: str) -> None:
     with pytest.raises(CommandError, match="expected JOB=N or JOB/GROUP=N"):
         read_targets(words.split())
 
 
-async def test_groups_and_tasks_by_every_spelling() -> None:
+async def test_groups_and_tasks_can_be_named_in_every_supported_spelling() -> None:
     async with served() as api:
         api.world.running(job_spec("shop", web={"count": 2}, db={}))
         api.world.running(job_spec("one", web={}))
         api.local_tasks.chunks = [LogChunk("stdout", b"a\n", START_MS)]
-        for words, code, told in (
+        for words, code, expected in (
             ("logs shop.web", 0, "shop.web.0@n1"),
             ("logs shop/web", 0, "shop.web.1@n1"),
-            ("logs web.shop", 0, "shop.web.1@n1"),  # as `cube service ls` has it
+            ("logs web.shop", 0, "shop.web.1@n1"),  # the form shown by `cube service ls`
             ("logs shop.wab", 4, "did you mean web?"),
             ("logs nope.web", 4, "no job nope"),
             ("logs shop --since 5min", 2, "is not a duration"),
@@ -73,11 +75,11 @@ async def test_groups_and_tasks_by_every_spelling() -> None:
         ):
             found = await cube(api, words)
             assert found[0] == code, (words, found)
-            assert told in found[1] + found[2], words
+            assert expected in found[1] + found[2], words
 
 
-class Alone(FakeCluster):
-    """n1, which hears nobody else."""
+class IsolatedCluster(FakeCluster):
+    """A fake cluster in which n1 cannot reach any other node."""
 
     def __init__(self, world: World, node: str) -> None:
         super().__init__(world, node)
@@ -87,19 +89,19 @@ class Alone(FakeCluster):
         return [member for member in super().members() if member.name == self.node]
 
 
-async def test_without_a_quorum_every_command_says_so_once_on_stderr(
+async def test_commands_warn_once_on_stderr_when_quorum_is_lost(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("cube.cli.commands.tasks.top.SAMPLE_S", 0.01)
-    async with served(cluster_type=Alone) as api:
+    async with served(cluster_type=IsolatedCluster) as api:
         api.world.running(job_spec("shop"))
         for words in (
             "ps", "ps -o json", "node ls", "status", "status shop", "job ls", "service ls", "top --once",
             "volume ls", "deployment ls", "events",
         ):  # fmt: skip
-            code, out, told = await cube(api, words)
-            assert code == 0, told
-            assert told.count("no quorum: 1 of 2 voters are not responding: n2") == 1, words
+            code, out, err = await cube(api, words)
+            assert code == 0, err
+            assert err.count("no quorum: 1 of 2 voters are not responding: n2") == 1, words
             assert "no quorum" not in out
     async with served() as api:
         api.world.running(job_spec("shop"))
@@ -120,7 +122,9 @@ async def test_without_a_quorum_every_command_says_so_once_on_stderr(
         ("config show nix", "cube config ls"),
     ],
 )
-async def test_what_the_api_advises_is_said_in_commands(words: str, hint: str) -> None:
+async def test_not_found_hints_from_the_api_are_shown_as_cli_commands(
+    words: str, hint: str
+) -> None:
     async with served() as api:
-        code, _, said = await cube(api, words)
-        assert (code, said.splitlines()[-1]) == (4, f"  try: {hint}")
+        code, _, err = await cube(api, words)
+        assert (code, err.splitlines()[-1]) == (4, f"  try: {hint}")

@@ -1,4 +1,4 @@
-"""What a command costs before it does anything, and how it fails before it reaches an agent."""
+"""Tests for the CLI's import cost and for errors raised before it contacts an agent."""
 
 from __future__ import annotations
 
@@ -39,18 +39,17 @@ def run(*arguments: str) -> Done:
 
 
 def modules(*lines: str) -> list[tuple[str, int, set[str]]]:
-    """Of a process that runs these commands one after the other: their exit codes, and what was imported
-    by then."""
+    """Run commands in one process and return each with its exit code and the modules imported so far."""
     done = subprocess.run(
         [sys.executable, "-c", MODULES, *lines], capture_output=True, text=True, timeout=60,
         check=True, cwd=ROOT, env={**os.environ, "CUBE_ADDR": "127.0.0.1:1", "PYTHONPATH": str(ROOT)},
     )  # fmt: skip
-    told = [json.loads(line) for line in done.stderr.splitlines() if line.startswith("[")]
-    assert len(told) == len(lines)
-    return [(line, code, set(names)) for line, code, names in told]
+    records = [json.loads(line) for line in done.stderr.splitlines() if line.startswith("[")]
+    assert len(records) == len(lines)
+    return [(line, code, set(names)) for line, code, names in records]
 
 
-def test_a_client_command_imports_nothing_heavy() -> None:
+def test_client_commands_import_no_heavy_modules() -> None:
     for line, code, names in modules(
         "ps", "status", "node ls", "why x", "logs x", "exec x -- ls", "stop x", "top", "raft members",
         "raft transfer", "raft snapshot save no-such-file", "run cube/examples/hello.toml", "--help",
@@ -59,14 +58,14 @@ def test_a_client_command_imports_nothing_heavy() -> None:
         assert HEAVY & names == set(), line
 
 
-def test_the_version_is_told_without_a_client() -> None:
+def test_version_command_does_not_import_the_http_client() -> None:
     [(_, code, names)] = modules("version")
     assert code == 0
     assert {"http", "ssl", "msgspec", "email"} & names == set()
 
 
-def test_an_agent_loads_the_engines_sdk_only_when_it_makes_that_driver() -> None:
-    """It takes a fifth of the time until tasks are taken up again."""
+def test_agent_imports_docker_sdk_lazily() -> None:
+    """Importing the SDK accounts for a fifth of the time an agent needs to resume its tasks."""
     script = "import cube.agent.run, sys; print({'docker', 'requests'} & set(sys.modules))"
     done = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, timeout=60,
@@ -75,7 +74,7 @@ def test_an_agent_loads_the_engines_sdk_only_when_it_makes_that_driver() -> None
     assert done.stdout.strip() == "set()"
 
 
-def test_every_listed_command_exists_and_helps() -> None:
+def test_every_registered_command_exists_and_has_help_text() -> None:
     tree = root.make_root()
     for name in root.COMMANDS:
         command = tree.get_command(None, name)  # type: ignore[arg-type]
@@ -126,7 +125,7 @@ def test_every_listed_command_exists_and_helps() -> None:
         (["version"], 0, ""),
     ],
 )
-def test_what_is_wrong_is_told_with_its_exit_code(
+def test_invalid_command_line_prints_error_and_returns_matching_exit_code(
     arguments: list[str], code: int, told: str
 ) -> None:
     done = run(*arguments)
@@ -138,7 +137,7 @@ def test_what_is_wrong_is_told_with_its_exit_code(
         assert done.out == ""
 
 
-def test_an_invalid_file_shows_every_error_at_once(tmp_path: Path) -> None:
+def test_invalid_job_file_reports_all_errors_at_once(tmp_path: Path) -> None:
     file = tmp_path / "bad.toml"
     file.write_text(
         'name = "../x"\ntype = "servce"\n[groups.web]\ndriver = "process"\ncomand = ["x"]\n'

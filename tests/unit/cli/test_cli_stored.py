@@ -1,4 +1,4 @@
-"""`cube secret` and `cube config` against the real API; and the value that is typed is never shown."""
+"""Tests for `cube secret` and `cube config` against the real API."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ async def api() -> AsyncIterator[Served]:
         yield found
 
 
-async def test_a_secret_from_a_pipe_a_file_and_again(api: Served, tmp_path: Path) -> None:
+async def test_secret_is_set_from_stdin_or_file_and_versioned_on_change(
+    api: Served, tmp_path: Path
+) -> None:
     code, out, err = await cube(api, "secret", "set", "db", stdin=b"canary")
     assert (code, out) == (0, "")
     assert "secret db is at version 1 (6 bytes)" in err
@@ -49,7 +51,7 @@ async def test_a_secret_from_a_pipe_a_file_and_again(api: Served, tmp_path: Path
     assert code == 4
 
 
-async def test_a_config_comes_back_byte_for_byte(api: Served, tmp_path: Path) -> None:
+async def test_config_show_returns_the_stored_value_unchanged(api: Served, tmp_path: Path) -> None:
     file = tmp_path / "app.toml"
     for text in ("one\n", "two"):
         file.write_text(text)
@@ -71,7 +73,7 @@ async def test_a_config_comes_back_byte_for_byte(api: Served, tmp_path: Path) ->
         (("config", "set", "a/b"), b"x", "letters, digits"),
     ],
 )
-async def test_what_a_tired_person_types(
+async def test_common_mistakes_when_setting_a_value_get_helpful_errors(
     api: Served, words: tuple[str, ...], stdin: bytes, says: str
 ) -> None:
     code, out, err = await cube(api, *words, stdin=stdin)
@@ -80,7 +82,7 @@ async def test_what_a_tired_person_types(
     assert not api.world.state.stored
 
 
-async def test_a_value_is_typed_twice_and_not_shown(api: Served) -> None:
+async def test_secret_prompt_asks_twice_and_does_not_echo(api: Served) -> None:
     def type_it() -> tuple[int, bytes]:
         pid, terminal = pty.fork()
         if pid == 0:
@@ -96,7 +98,7 @@ async def test_a_value_is_typed_twice_and_not_shown(api: Served) -> None:
                 shown += b"|"
             while piece := os.read(terminal, 1024):
                 shown += piece
-        except OSError:  # the terminal's other end has gone
+        except OSError:  # the other end of the terminal was closed
             pass
         finally:
             os.close(terminal)

@@ -1,5 +1,7 @@
-"""Secrets and configs beside a compose file: `cube run` stores them, `cube plan` and `cube job convert`
-say that it would."""
+"""Tests for the secrets and configs of a compose file.
+
+`cube run` stores them, while `cube plan` and `cube job convert` only report that it would.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,9 @@ def newest(api: Served, key: str) -> int:
     return api.world.state.stored[key].newest.version
 
 
-async def test_run_stores_them_and_rolls_out_what_has_changed_once(tmp_path: Path) -> None:
+async def test_run_stores_compose_values_and_rolls_out_changes_in_one_version(
+    tmp_path: Path,
+) -> None:
     file = project(tmp_path)
     async with served() as api:
         code, _, err = await cube(api, "run", "--detach", file)
@@ -59,7 +63,9 @@ async def test_run_stores_them_and_rolls_out_what_has_changed_once(tmp_path: Pat
         assert "shop v3 submitted" in err, "a changed file alone is a new version"
 
 
-async def test_other_jobs_that_have_it_are_rolled_out_and_named(tmp_path: Path) -> None:
+async def test_changed_config_is_rolled_out_to_other_jobs_after_confirmation(
+    tmp_path: Path,
+) -> None:
     file = project(tmp_path)
     async with served() as api:
         await cube(api, "run", "--detach", file)
@@ -77,7 +83,7 @@ async def test_other_jobs_that_have_it_are_rolled_out_and_named(tmp_path: Path) 
         assert "rolling them out to other too" in err
 
 
-async def test_plan_stores_nothing_and_foresees_the_new_value(tmp_path: Path) -> None:
+async def test_plan_shows_changed_config_without_storing_it(tmp_path: Path) -> None:
     file = project(tmp_path)
     async with served() as api:
         before = api.world.state
@@ -99,7 +105,9 @@ async def test_plan_stores_nothing_and_foresees_the_new_value(tmp_path: Path) ->
         assert newest(api, "config/shop_settings") == 1
 
 
-async def test_convert_and_validate_say_how_to_store_them(tmp_path: Path) -> None:
+async def test_convert_and_validate_explain_how_to_store_secrets_and_configs(
+    tmp_path: Path,
+) -> None:
     file = project(tmp_path)
     async with served() as api:
         for command in ("convert", "validate"):
@@ -111,7 +119,7 @@ async def test_convert_and_validate_say_how_to_store_them(tmp_path: Path) -> Non
         assert not api.world.state.stored
 
 
-async def test_a_job_that_is_refused_has_not_been_rolled_out(tmp_path: Path) -> None:
+async def test_rejected_run_does_not_store_its_changed_config(tmp_path: Path) -> None:
     file = project(tmp_path)
     async with served() as api:
         await cube(api, "run", "--detach", file)
@@ -127,7 +135,7 @@ async def test_a_job_that_is_refused_has_not_been_rolled_out(tmp_path: Path) -> 
     ("kind", "name"), [("secret", "shop_password"), ("config", "shop_settings")]
 )
 @pytest.mark.parametrize("is_removed", [False, True])
-async def test_run_asks_before_it_replaces_a_value_set_by_hand(
+async def test_run_asks_before_replacing_a_manually_set_value(
     tmp_path: Path, kind: str, name: str, is_removed: bool
 ) -> None:
     file = project(tmp_path)
@@ -146,7 +154,9 @@ async def test_run_asks_before_it_replaces_a_value_set_by_hand(
         assert newest(api, f"{kind}/{name}") == 3
 
 
-async def test_file_that_has_caught_up_with_a_rotation_is_trusted_again(tmp_path: Path) -> None:
+async def test_secret_file_matching_a_manually_set_value_needs_no_confirmation(
+    tmp_path: Path,
+) -> None:
     file = project(tmp_path)
     async with served() as api:
         await cube(api, "secret", "set", "shop_password", stdin="canary")
@@ -157,7 +167,7 @@ async def test_file_that_has_caught_up_with_a_rotation_is_trusted_again(tmp_path
         assert (await cube(api, "run", "--detach", file)).code == 0
 
 
-async def test_plan_names_the_variables_that_change(tmp_path: Path) -> None:
+async def test_plan_lists_changed_environment_variables(tmp_path: Path) -> None:
     file = Path(project(tmp_path))
     async with served() as api:
         await cube(api, "run", "--detach", file)

@@ -1,4 +1,4 @@
-"""Whom commands ask, and with whose CA and token: a flag, the environment, the context, this machine."""
+"""Tests for choosing the address, CA and token from flags, environment, context or local agent."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from cube.cli.errors import report
 from cube.cli.exits import CommandError
-from cube.cli.target import HERE, choose, credentials, learn
+from cube.cli.target import LOCAL_CONTEXT, choose, credentials, learn
 from cube.client.client import Client
 from cube.client.contexts import Context, Contexts
 from cube.client.errors import NO_HTTPS, RAFT, SPEAKS_TLS, UNKNOWN_CA, NoAgent
@@ -27,11 +27,11 @@ def contexts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Contexts:
     for name in ("CUBE_ADDR", "CUBE_CONTEXT", "CUBE_TOKEN", "CUBE_CACERT"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("CUBE_DATA_DIR", str(tmp_path / "none"))
-    made = Contexts({"XDG_CONFIG_HOME": str(tmp_path)})
-    made.save(Context(name="shop", addresses=SHOP), "CA", "cube_shop")
-    made.save(Context(name="lab", addresses=("https://10.1.0.1:7700",)), "CA", "cube_lab")
-    made.use("shop")
-    return made
+    store = Contexts({"XDG_CONFIG_HOME": str(tmp_path)})
+    store.save(Context(name="shop", addresses=SHOP), "CA", "cube_shop")
+    store.save(Context(name="lab", addresses=("https://10.1.0.1:7700",)), "CA", "cube_lab")
+    store.use("shop")
+    return store
 
 
 @pytest.mark.parametrize(
@@ -43,13 +43,14 @@ def contexts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Contexts:
         (None, None, {"CUBE_ADDR": "10.0.0.2"}, "10.0.0.2", "shop"),
         (None, "lab", {"CUBE_ADDR": "10.0.0.2"}, "https://10.1.0.1:7700", "lab"),
         (None, None, {"CUBE_ADDR": "10.0.0.2", "CUBE_CONTEXT": "gone"}, "10.0.0.2", None),
-        # A new node elsewhere has to prove that it is one; `cube dev` is nobody's context.
+        # An unknown remote address is verified with the current context. `cube dev` uses no
+        # context.
         ("10.0.0.9", None, {}, "10.0.0.9", "shop"),
         ("127.0.0.1:7710", None, {}, "127.0.0.1:7710", None),
         ("127.0.0.1:7710", "shop", {}, "127.0.0.1:7710", "shop"),
     ],
 )
-def test_what_is_said_comes_first(
+def test_flags_and_environment_take_precedence_over_current_context(
     contexts: Contexts, monkeypatch: pytest.MonkeyPatch,
     addr: str | None, name: str | None, env: dict[str, str], address: str, context: str | None,
 ) -> None:  # fmt: skip
@@ -63,25 +64,25 @@ def test_what_is_said_comes_first(
     assert found.is_found == (context is not None)
 
 
-def test_without_a_context_this_machine_is_asked(contexts: Contexts) -> None:
+def test_local_agent_is_used_when_there_is_no_context(contexts: Contexts) -> None:
     contexts.use("")
     target = choose(contexts, addr=None, context_name=None)
     assert (target.addresses, target.said_by) == (("127.0.0.1:7700",), "")
 
 
-async def test_the_cluster_of_this_machines_agent_outlives_it(tmp_path: Path) -> None:
-    """Commands without an address ask the agent first, then the nodes that they have learned of."""
+async def test_commands_fall_back_to_other_nodes_when_local_agent_is_down(tmp_path: Path) -> None:
+    """Commands without an address try the local agent first, then the nodes they have learned about."""
     home = str(tmp_path)
     contexts = Contexts({"XDG_CONFIG_HOME": home})
-    gone = f"127.0.0.1:{free_port()}"
+    dead_address = f"127.0.0.1:{free_port()}"
     async with served() as api:
         with Client([f"http://{api.address}"]) as client:
-            await asyncio.to_thread(learn, contexts, HERE, client)
+            await asyncio.to_thread(learn, contexts, LOCAL_CONTEXT, client)
         known = contexts.here()
         assert known is not None
         assert known.addresses[0] == "127.0.0.1:7700"
         assert f"http://{api.address}" in known.addresses
-        addresses = gone, f"http://{api.address}"
+        addresses = dead_address, f"http://{api.address}"
         contexts.learn(msgspec.structs.replace(known, addresses=addresses, learned_at_ms=0))
         for _ in range(2):
             done = await asyncio.to_thread(partial(cube_alone, "node", "ls", XDG_CONFIG_HOME=home))
@@ -89,13 +90,13 @@ async def test_the_cluster_of_this_machines_agent_outlives_it(tmp_path: Path) ->
             assert done.err == f"this machine's agent is not available; {api.address} answered\n"
         learned = contexts.here()
         assert learned is not None
-        assert learned.addresses[0] == gone
+        assert learned.addresses[0] == dead_address
         assert learned.learned_at_ms > 0
     contexts.forget_here()
     assert choose(contexts, addr=None, context_name=None).addresses == ("127.0.0.1:7700",)
 
 
-async def test_no_token_goes_to_who_was_known_without_encryption(tmp_path: Path) -> None:
+async def test_token_is_not_sent_to_a_remembered_plain_http_address(tmp_path: Path) -> None:
     home = str(tmp_path)
     async with served() as api:
         plain = Context(name="", addresses=(f"127.0.0.1:{free_port()}", f"http://{api.address}"))
@@ -107,13 +108,13 @@ async def test_no_token_goes_to_who_was_known_without_encryption(tmp_path: Path)
     assert api.address not in done.err
 
 
-def test_a_context_that_there_is_not_is_told(contexts: Contexts) -> None:
+def test_unknown_context_error_lists_the_known_contexts(contexts: Contexts) -> None:
     with pytest.raises(CommandError, match="no context gone") as caught:
         choose(contexts, addr=None, context_name="gone")
     assert caught.value.why == "known: lab, shop"
 
 
-def test_a_token_is_not_shown_to_another_clusters_ca(contexts: Contexts) -> None:
+def test_context_token_is_not_used_with_another_ca(contexts: Contexts) -> None:
     target = choose(contexts, addr=None, context_name=None)
     assert credentials(contexts, target, token=None, ca_file="other.crt").token is None
 
@@ -129,12 +130,12 @@ def test_a_token_is_not_shown_to_another_clusters_ca(contexts: Contexts) -> None
         (NO_HTTPS, True, "cube --addr http://10.0.0.1:7701"),
     ],
 )
-def test_who_said_an_address_is_not_told_of_cube_dev(
+def test_connection_error_suggests_cube_dev_only_without_an_explicit_address(
     capsys: pytest.CaptureFixture[str], cause: str, has_address: bool, hint: str
 ) -> None:
     assert report(NoAgent([("https://10.0.0.1:7701", cause)]), has_address=has_address) == 7
-    told = capsys.readouterr().err
-    assert cause in told
-    assert hint in told
+    err = capsys.readouterr().err
+    assert cause in err
+    assert hint in err
     if has_address:
-        assert "start a temporary cluster" not in told
+        assert "start a temporary cluster" not in err

@@ -1,4 +1,4 @@
-"""The advice after a theft tells Cube's certificates from uploaded ones."""
+"""Tests that the advice after a key theft separates Cube's certificates from uploaded ones."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def secret(name: str, actor: str) -> StoredView:
 
 
 @pytest.mark.parametrize("replaces", [True, False])
-def test_advice_names_uploaded_certificates_and_the_audit(replaces: bool) -> None:
+def test_key_theft_advice_lists_uploaded_certificates_and_the_audit_log(replaces: bool) -> None:
     secrets = [secret("cert/a.example", "cube"), secret("cert/b.example", "token:0000000c")]
     text = "\n".join(next_steps(secrets, replaces_certificates=replaces))
     assert "these certificates: cert/a.example\n" in text

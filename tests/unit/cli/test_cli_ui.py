@@ -1,4 +1,4 @@
-"""`cube ui`: a browser that is led to the dashboard, and what is printed where there is none."""
+"""Tests for how `cube ui` opens the dashboard in a browser, or prints its URL."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from cube.model.security.trust import TokenRole
 from tests.e2e.harness import wait_for
 from tests.fakes.served import served
 from tests.support.command_line import cube
-from tests.unit.api.passing import create_token, passed_on_access
+from tests.unit.api.passing import create_token, forwarding_access
 from tests.unit.api.test_api_auth import IDS, bearer
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -31,8 +31,9 @@ open({out!r}, "w").write(" ".join([*sys.argv[1:], answer.headers["Location"]]))
 """
 
 
-@pytest.mark.filterwarnings("ignore:subprocess .* is still running")  # as a browser is
-def test_the_code_is_no_argument_of_the_browser(tmp_path: Path) -> None:
+# the browser outlives the command
+@pytest.mark.filterwarnings("ignore:subprocess .* is still running")
+def test_sign_in_code_is_not_passed_on_the_browser_command_line(tmp_path: Path) -> None:
     program, out = tmp_path / "browser", tmp_path / "out"
     program.write_text(VISIT.format(out=str(out)))
     assert open_browser([sys.executable, str(program)], URL)
@@ -43,7 +44,7 @@ def test_the_code_is_no_argument_of_the_browser(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("program", ["false", "no-such-program"])
-def test_a_browser_that_fails_is_not_waited_for(program: str) -> None:
+def test_open_browser_returns_false_when_browser_fails(program: str) -> None:
     assert not open_browser([program], URL)
 
 
@@ -57,7 +58,7 @@ def test_a_browser_that_fails_is_not_waited_for(program: str) -> None:
         ({"BROWSER": "no-such:sh -c %s", "SSH_CONNECTION": "a 1 b 22"}, ["sh", "-c"]),
     ],
 )
-def test_which_browser(
+def test_browser_is_chosen_from_environment_variables(
     env: dict[str, str], found: list[str] | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     known = {"sh", "xdg-open"}
@@ -65,17 +66,17 @@ def test_which_browser(
     assert find_browser(env) == found
 
 
-async def test_who_has_no_token_is_led_to_the_page_that_asks_for_one() -> None:
-    async with served(access=passed_on_access()) as api:
-        code, out, told = await cube(api, "ui -o json")
-        assert code == 0, told
+async def test_ui_without_a_token_prints_the_plain_dashboard_url() -> None:
+    async with served(access=forwarding_access()) as api:
+        code, out, err = await cube(api, "ui -o json")
+        assert code == 0, err
         assert json.loads(out)["url"] == f"http://{api.address}/ui/"
 
 
-async def test_the_printed_address_signs_in_at_the_node_that_answered(
+async def test_printed_dashboard_url_signs_in_at_the_responding_node(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async with served(access=passed_on_access()) as api:
+    async with served(access=forwarding_access()) as api:
         api.world.do(create_token(TokenRole.VIEWER))
         token = bearer(IDS["viewer"])["Authorization"].partition(" ")[2]
         monkeypatch.setenv("CUBE_TOKEN", token)

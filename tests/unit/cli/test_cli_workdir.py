@@ -1,4 +1,4 @@
-"""`cube run -- CMD` runs in the present directory where that is sure to be there and to be readable."""
+"""Tests that `cube run -- CMD` uses the current directory only if the task is sure to have access."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def directory_of(job: bytes) -> str | None:
 
 @pytest.fixture
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Readable by its owner alone."""
+    """Change into a directory that only its owner can read, and return it."""
     tmp_path.chmod(0o700)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
@@ -44,22 +44,28 @@ def listening(monkeypatch: pytest.MonkeyPatch, *owners: int) -> None:
     monkeypatch.setattr(run_directory, "_owners", lambda _ports: set(owners))
 
 
-def test_an_ordinary_users_own_cluster(here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_command_runs_in_current_directory_on_the_users_own_cluster(
+    here: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     listening(monkeypatch, 1000)
-    job, said = run_here(LOCAL, PROCESS)
+    job, message = run_here(LOCAL, PROCESS)
     assert directory_of(job) == str(here)
-    assert said == f"the command runs in {here}"
+    assert message == f"the command runs in {here}"
 
 
-def test_what_tasks_of_roots_agent_cannot_read(here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_private_directory_is_not_used_when_agent_runs_as_root(
+    here: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     listening(monkeypatch, 0, 1000)
-    job, said = run_here(LOCAL, PROCESS)
+    job, message = run_here(LOCAL, PROCESS)
     assert directory_of(job) is None
-    assert "an empty directory of its own" in said
-    assert f"cannot read {here}" in said
+    assert "an empty directory of its own" in message
+    assert f"cannot read {here}" in message
 
 
-def test_what_everybody_can_read(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_world_readable_directory_is_used_when_agent_runs_as_root(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     listening(monkeypatch, 0)
     monkeypatch.chdir("/usr")
     assert directory_of(run_here(LOCAL, PROCESS)[0]) == "/usr"
@@ -67,18 +73,20 @@ def test_what_everybody_can_read(monkeypatch: pytest.MonkeyPatch) -> None:
     assert directory_of(run_here(LOCAL, PROCESS)[0]) is None
 
 
-def test_other_hosts_may_not_have_it(here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_current_directory_is_not_used_when_cluster_has_remote_nodes(
+    here: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     listening(monkeypatch, 1000)
-    job, said = run_here(nodes("127.0.0.1:7700", "10.0.0.2:7700"), PROCESS)
+    job, message = run_here(nodes("127.0.0.1:7700", "10.0.0.2:7700"), PROCESS)
     assert directory_of(job) is None
-    assert f"{here} may not exist on other nodes" in said
+    assert f"{here} may not exist on other nodes" in message
 
 
-def test_containers_have_their_own() -> None:
+def test_container_job_does_not_inherit_the_current_directory() -> None:
     assert run_here(LOCAL, CONTAINER) == (CONTAINER, "")
 
 
-def test_who_listens() -> None:
+def test_owner_of_a_listening_port_is_detected() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         assert run_directory._owners({server.getsockname()[1]}) == {os.geteuid()}
     assert run_directory._owners(set()) == set()

@@ -1,4 +1,4 @@
-"""Ctrl-C ends `cube dev` whatever Python was doing."""
+"""Tests that Ctrl-C stops `cube dev` no matter what the interpreter is doing."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from typing import cast
 
 import pytest
 
-from cube.cli.commands.dev import DevAgent, DevCluster, _sleep_until_all_ended
+from cube.cli.commands.dev import DevAgent, DevCluster, _wait_for_agents_to_exit
 
 
 class Running:
     is_running = True
 
 
-class Closing:
-    """What is raised in here goes nowhere but to standard error."""
+class InterruptedFinalizer:
+    """An object that receives SIGINT in `__del__`, where Python only prints exceptions."""
 
     def __init__(self, cluster: DevCluster) -> None:
         self._cluster = cluster
@@ -26,9 +26,9 @@ class Closing:
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_ctrl_c_while_an_object_is_cleaned_up(tmp_path: Path) -> None:
+def test_ctrl_c_during_a_finalizer_still_stops_cube_dev(tmp_path: Path) -> None:
     cluster = DevCluster(tmp_path, [cast("DevAgent", Running())])
-    closing = Closing(cluster)
+    closing = InterruptedFinalizer(cluster)
     del closing
     with pytest.raises(KeyboardInterrupt):
-        _sleep_until_all_ended(cluster)
+        _wait_for_agents_to_exit(cluster)

@@ -1,4 +1,4 @@
-"""`cube dev` beside another one, and after one that was killed."""
+"""Tests for running `cube dev` alongside another instance or after one was killed."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ IDLE = "import signal, sys; print(flush=True); signal.pause()"
 
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A dev cluster's directory, with the data directory of one node."""
+    """Return a dev cluster directory that contains one node's data directory."""
     monkeypatch.setattr(tempfile, "gettempdir", lambda: str(tmp_path))
     directory = tmp_path / f"{dev_leftovers.PREFIX}x"
     (directory / "n1").mkdir(parents=True)
@@ -27,36 +27,38 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def agent(folder: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """What looks like an agent of that node."""
-    words = [sys.executable, "-c", IDLE, "agent", "--data-dir", str(folder / "n1")]
-    with subprocess.Popen(words, stdout=subprocess.PIPE) as process:
+    """Yield a process whose command line looks like that of the dev node's agent."""
+    command = [sys.executable, "-c", IDLE, "agent", "--data-dir", str(folder / "n1")]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         process.stdout.readline()
         yield process
         process.kill()
 
 
-def test_what_a_killed_dev_left_is_ended(folder: Path, agent: subprocess.Popen[bytes]) -> None:
+def test_agents_and_files_of_a_killed_dev_cluster_are_cleaned_up(
+    folder: Path, agent: subprocess.Popen[bytes]
+) -> None:
     os.close(dev_leftovers.hold(folder))
-    dev_leftovers.end_all()
+    dev_leftovers.clean_up_abandoned_clusters()
     assert agent.wait(10) != 0
     assert not folder.exists()
 
 
-def test_a_dev_that_lives_is_left_alone(folder: Path, agent: subprocess.Popen[bytes]) -> None:
-    held = dev_leftovers.hold(folder)
-    dev_leftovers.end_all()
+def test_cleanup_skips_a_running_dev_cluster(folder: Path, agent: subprocess.Popen[bytes]) -> None:
+    lock_fd = dev_leftovers.hold(folder)
+    dev_leftovers.clean_up_abandoned_clusters()
     assert agent.poll() is None
     assert folder.exists()
-    os.close(held)
+    os.close(lock_fd)
 
 
-def test_what_was_kept_is_left_alone(folder: Path) -> None:
-    dev_leftovers.end_all()
+def test_cleanup_skips_a_dev_directory_kept_on_purpose(folder: Path) -> None:
+    dev_leftovers.clean_up_abandoned_clusters()
     assert folder.exists()
 
 
-def test_two_at_once_take_different_ports() -> None:
+def test_concurrent_dev_clusters_get_different_ports() -> None:
     first, one = dev._claim_ports(3)
     second, two = dev._claim_ports(3)
     with one, two:
@@ -66,7 +68,7 @@ def test_two_at_once_take_different_ports() -> None:
         assert third == first
 
 
-def test_directory_swapped_for_link_is_not_taken_over(
+def test_cleanup_ignores_a_directory_swapped_for_a_symlink(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kept = tmp_path / "kept"
@@ -74,10 +76,10 @@ def test_directory_swapped_for_link_is_not_taken_over(
     (kept / dev_leftovers.LOCK).touch()
     entry = tmp_path / f"{dev_leftovers.PREFIX}x"
     entry.symlink_to(kept)
-    # Another account's directory at the first look, and a link to one of ours afterwards.
+    # The entry is another user's directory when checked, and then a link to this user's directory.
     fields = list(kept.stat())
     fields[4] += 1  # st_uid
     monkeypatch.setattr(Path, "lstat", lambda _: os.stat_result(fields))
     monkeypatch.setattr("tempfile.gettempdir", lambda: str(tmp_path))
-    dev_leftovers.end_all()
+    dev_leftovers.clean_up_abandoned_clusters()
     assert (kept / "n1/tasks").exists()

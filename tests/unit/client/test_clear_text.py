@@ -1,4 +1,4 @@
-"""Somebody has taken an agent's port while it was down, and listens. What does the command line tell it?"""
+"""Tests for what the CLI sends to an impostor that has taken over a stopped agent's port."""
 
 from __future__ import annotations
 
@@ -22,19 +22,20 @@ from tests.unit.trust.test_node_tls import Authority
 
 ROOT = Path(__file__).resolve().parents[3]
 SECRET = b"a secret that is being set"
-PATIENCE_S = 30.0
-CLIENT_HELLO = b"\x16\x03"  # all that who speaks TLS says before the other end has proved who it is
-Ask = Callable[[Client], object]
+TIMEOUT_S = 30.0
+# the only thing a TLS client sends before the server proves its identity
+CLIENT_HELLO = b"\x16\x03"
+ClientCall = Callable[[Client], object]
 
 
 class Impostor:
-    """Keeps all that it is told, and answers in clear text."""
+    """A server that records everything it receives and responds in clear text."""
 
     def __init__(self, answer: bytes) -> None:
         self._answer = answer
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
-        self.told: list[bytes] = []  # one of each connection
+        self.told: list[bytes] = []  # the received bytes, one entry per connection
         self._thread = threading.Thread(target=self._listen)
         self._thread.start()
 
@@ -43,11 +44,11 @@ class Impostor:
             with contextlib.suppress(OSError):
                 connection, _ = self._listener.accept()
                 with connection:
-                    connection.settimeout(PATIENCE_S)
-                    said = connection.recv(65_536)
-                    if not said:
-                        return  # close()
-                    self.told.append(said)
+                    connection.settimeout(TIMEOUT_S)
+                    data = connection.recv(65_536)
+                    if not data:
+                        return  # woken up by close()
+                    self.told.append(data)
                     connection.sendall(self._answer)
                     connection.shutdown(socket.SHUT_WR)
                     while more := connection.recv(65_536):
@@ -64,14 +65,14 @@ def impostor(
     status: str = "400 Bad Request", headers: str = "", body: str = ""
 ) -> Iterator[Impostor]:
     head = f"HTTP/1.1 {status}\r\n{headers}Content-Length: {len(body)}\r\nConnection: close\r\n\r\n"
-    made = Impostor((head + body).encode())
+    server = Impostor((head + body).encode())
     try:
-        yield made
+        yield server
     finally:
-        made.close()
+        server.close()
 
 
-DOORS: dict[str, Ask] = {
+CLIENT_CALLS: dict[str, ClientCall] = {
     "write": lambda client: client.store("secret", "db", SECRET),
     "read": lambda client: client.status(),
     "stream": lambda client: list(client.logs("shop.web.0", follow=True)),
@@ -82,7 +83,7 @@ DOORS: dict[str, Ask] = {
 
 @pytest.fixture
 def protected(tmp_path: Path) -> dict[str, Credentials]:
-    """Each way to have something that is nobody else's business."""
+    """Return every kind of credentials that makes the client require TLS, by description."""
     authority = Authority()
     operator = data_dir(authority, tmp_path / "operator", has_token=True)
     node = data_dir(authority, tmp_path / "node", has_token=False)
@@ -95,80 +96,85 @@ def protected(tmp_path: Path) -> dict[str, Credentials]:
     }
 
 
-@pytest.mark.parametrize("door", DOORS)
-def test_nothing_goes_out_in_clear_where_there_is_something_to_protect(
+@pytest.mark.parametrize("door", CLIENT_CALLS)
+def test_client_with_credentials_sends_nothing_in_clear_text(
     protected: dict[str, Credentials], door: str
 ) -> None:
-    with impostor() as one, impostor() as other:
+    with impostor() as server, impostor() as other:
         for credentials in protected.values():
-            with Client([one.address, other.address], credentials, timeout_s=PATIENCE_S) as client:
+            with Client(
+                [server.address, other.address], credentials, timeout_s=TIMEOUT_S
+            ) as client:
                 with pytest.raises(NoAgent) as caught:
-                    DOORS[door](client)
+                    CLIENT_CALLS[door](client)
                 assert caught.value.unencrypted == [
-                    f"https://{one.address}",
+                    f"https://{server.address}",
                     f"https://{other.address}",
                 ]
-        told = one.told + other.told
+        told = server.told + other.told
     assert len(told) >= 2 * len(protected)
-    assert all(said.startswith(CLIENT_HELLO) for said in told)
-    assert not any(word in said for said in told for word in (b"/v1/", TOKEN.encode(), SECRET))
+    assert all(data.startswith(CLIENT_HELLO) for data in told)
+    assert not any(word in data for data in told for word in (b"/v1/", TOKEN.encode(), SECRET))
 
 
-def test_who_says_http_means_it_and_a_found_token_stays_here_all_the_same(
+def test_explicit_http_is_honored_but_discovered_token_is_not_sent(
     protected: dict[str, Credentials],
 ) -> None:
-    with impostor("200 OK", body="{}") as one:
+    with impostor("200 OK", body="{}") as server:
         for credentials in protected.values():
-            with Client([f"http://{one.address}"], credentials) as client, pytest.raises(BadAnswer):
+            with (
+                Client([f"http://{server.address}"], credentials) as client,
+                pytest.raises(BadAnswer),
+            ):
                 client.status()
-    shown = [b"Authorization" in said for said in one.told]
+    shown = [b"Authorization" in data for data in server.told]
     assert shown == [True, False, True, False, False]
 
 
-def test_without_anything_to_protect_this_hosts_agents_need_no_scheme_and_others_speak_https() -> (
-    None
-):
-    with impostor("200 OK") as one, Client([one.address]) as client:
+def test_without_credentials_loopback_defaults_to_http_and_others_to_https() -> None:
+    with impostor("200 OK") as server, Client([server.address]) as client:
         assert client.is_alive()
         assert client.scheme == "http"
     for address in ("10.0.0.1", "n1.example:7700", "[2001:db8::1]:7700"):
         assert Client([address]).scheme == "https"  # --insecure is for loopback only
 
 
-def test_a_redirect_is_not_followed() -> None:
+def test_client_does_not_follow_redirects() -> None:
     with (
         impostor() as elsewhere,
-        impostor("307 Temporary Redirect", f"Location: http://{elsewhere.address}/v1/x\r\n") as one,
-        Client([f"http://{one.address}"], Credentials(token=TOKEN)) as client,
+        impostor(
+            "307 Temporary Redirect", f"Location: http://{elsewhere.address}/v1/x\r\n"
+        ) as server,
+        Client([f"http://{server.address}"], Credentials(token=TOKEN)) as client,
         pytest.raises(BadAnswer),
     ):
         client.store("secret", "db", SECRET)
     assert elsewhere.told == []
 
 
-# As it is typed
+# Tests through the command line
 
 
 def cube(*arguments: str, **env: str) -> subprocess.CompletedProcess[str]:
     clean = {name: value for name, value in os.environ.items() if not name.startswith("CUBE_")}
     return subprocess.run(
         [sys.executable, "-m", "cube", *arguments], env=clean | env, cwd=ROOT, input=SECRET.decode(),
-        capture_output=True, text=True, timeout=2 * PATIENCE_S, check=False,
+        capture_output=True, text=True, timeout=2 * TIMEOUT_S, check=False,
     )  # fmt: skip
 
 
-def test_the_command_line_says_what_to_type(tmp_path: Path) -> None:
-    """On a machine that has a cluster's data directory, as with `cube dev` there."""
+def test_cli_suggests_explicit_http_address_when_server_has_no_tls(tmp_path: Path) -> None:
+    """The machine has a cluster's data directory, as it would with `cube dev` running."""
     directory = str(data_dir(Authority(), tmp_path / "d", has_token=True))
-    with impostor() as one:
-        done = cube("secret", "set", "db", "-", CUBE_DATA_DIR=directory, CUBE_ADDR=one.address)
+    with impostor() as server:
+        done = cube("secret", "set", "db", "-", CUBE_DATA_DIR=directory, CUBE_ADDR=server.address)
     assert done.returncode == 7, done
-    assert f"cube --addr http://{one.address} " in done.stderr
-    assert all(said.startswith(CLIENT_HELLO) for said in one.told)
+    assert f"cube --addr http://{server.address} " in done.stderr
+    assert all(data.startswith(CLIENT_HELLO) for data in server.told)
 
 
-def test_the_data_directory_of_an_insecure_agent_has_nothing_to_protect(tmp_path: Path) -> None:
-    """Its CA is for its nodes among themselves; its API speaks plain HTTP."""
+def test_data_directory_of_insecure_agent_provides_no_credentials(tmp_path: Path) -> None:
+    """An insecure agent uses its CA only between nodes, and its API speaks plain HTTP."""
     directory = data_dir(Authority(), tmp_path / "d", has_token=False)
     env = {"CUBE_DATA_DIR": str(directory)}
     for record, is_open in (

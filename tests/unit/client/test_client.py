@@ -1,4 +1,4 @@
-"""The client against the real API, in threads: typed answers, refusals, failing over, streams."""
+"""Tests for the client against the real API: typed responses, errors, failover and streams."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ command = ["true"]
 """
 
 
-async def called(call: Callable[[], T]) -> T:
+async def in_thread(call: Callable[[], T]) -> T:
     return await asyncio.wait_for(asyncio.to_thread(call), 20)
 
 
@@ -46,7 +46,7 @@ async def clients(*apis: Served, before: tuple[str, ...] = ()) -> AsyncIterator[
 
 @contextlib.asynccontextmanager
 async def two(world: World) -> AsyncIterator[tuple[Served, Served, Client]]:
-    """Two nodes of one cluster, and a client of both that asks the first."""
+    """Yield two nodes of one cluster and a client of both that tries the first node first."""
     async with (
         served(world, "n1") as first,
         served(world, "n2") as second,
@@ -61,14 +61,14 @@ def closed_port() -> str:
         return f"http://127.0.0.1:{probe.getsockname()[1]}"
 
 
-async def test_every_method_answers_its_view() -> None:
+async def test_every_client_method_returns_its_typed_view() -> None:
     async with served() as api, clients(api) as client:
 
         def everything() -> None:
             assert client.is_alive()
             assert client.status().leader is not None
-            made = client.submit(HELLO, expected_version=0)
-            assert (made.version, made.changed) == (1, True)
+            submitted = client.submit(HELLO, expected_version=0)
+            assert (submitted.version, submitted.changed) == (1, True)
             assert client.scale("hello", "web", 3).version == 2
             assert client.job("hello").groups["web"].count == 3
             assert [job.name for job in client.jobs(type_="service")] == ["hello"]
@@ -87,14 +87,14 @@ async def test_every_method_answers_its_view() -> None:
             assert client.raft().leader is not None and client.transfer_leadership().term == 1
             assert b'"items"' in client.read_raw("/v1/jobs", prefix="x")
 
-        await called(everything)
+        await in_thread(everything)
         assert client._transport.index == api.world.state.index
 
 
-async def test_a_refusal_carries_all_that_the_agent_said() -> None:
+async def test_api_problem_exposes_all_error_details() -> None:
     async with served() as api, clients(api) as client:
         with pytest.raises(ApiProblem) as caught:
-            await called(lambda: client.submit(HELLO.replace(b"count", b"cuont")))
+            await in_thread(lambda: client.submit(HELLO.replace(b"count", b"cuont")))
         problem = caught.value
         assert (problem.status, problem.code) == (422, "invalid_job")
         assert problem.errors[0].path == "groups.web.cuont" and "count" in problem.errors[0].hint
@@ -106,40 +106,40 @@ async def test_a_refusal_carries_all_that_the_agent_said() -> None:
             (lambda: client.tasks(state="runing"), 400),
         ):  # fmt: skip
             with pytest.raises(ApiProblem) as caught:
-                await called(call)
+                await in_thread(call)
             assert caught.value.status == status
         with pytest.raises(ApiProblem) as caught:
-            await called(lambda: client.node("0000"))
+            await in_thread(lambda: client.node("0000"))
         assert len(caught.value.candidates) == 2
 
 
-async def test_lists_are_read_to_their_end() -> None:
+async def test_client_fetches_all_pages_of_a_list() -> None:
     async with served() as api, clients(api) as client:
         api.world.submit(job_spec(web={"count": 2_500}))
-        tasks = await called(client.tasks)
+        tasks = await in_thread(client.tasks)
         assert len({task.id for task in tasks}) == 2_500
 
 
-async def test_the_next_address_is_asked_when_nobody_answers_at_one() -> None:
+async def test_client_tries_next_address_when_connection_is_refused() -> None:
     async with served() as api, clients(api, before=(closed_port(),)) as client:
-        assert (await called(client.status)).node.name == "n1"
+        assert (await in_thread(client.status)).node.name == "n1"
     with Client([closed_port(), closed_port()]) as client, pytest.raises(NoAgent) as caught:
-        await called(client.status)
+        await in_thread(client.status)
     assert [cause for _, cause in caught.value.causes] == ["connection refused"] * 2
 
 
-async def test_a_node_that_cannot_write_is_passed_over_and_its_word_is_the_last_resort() -> None:
+async def test_client_skips_unavailable_node_and_raises_503_if_all_fail() -> None:
     world = World()
     async with two(world) as (first, second, client):
         first.cluster.weather = Unavailable("no leader")
-        assert (await called(lambda: client.submit(HELLO))).changed
+        assert (await in_thread(lambda: client.submit(HELLO))).changed
         second.cluster.not_joined = "joining"
         with pytest.raises(ApiProblem) as caught:
-            await called(lambda: client.stop_job("hello"))
+            await in_thread(lambda: client.stop_job("hello"))
         assert caught.value.status == 503
 
 
-async def test_an_unknown_outcome_is_asked_for_again_with_the_same_key() -> None:
+async def test_write_with_unknown_outcome_is_retried_with_same_idempotency_key() -> None:
     world = World()
     async with two(world) as (first, second, client):
         propose = first.cluster.propose
@@ -149,20 +149,23 @@ async def test_an_unknown_outcome_is_asked_for_again_with_the_same_key() -> None
             raise OutcomeUnknown("the leader went away")
 
         first.cluster.propose = lose_the_answer  # type: ignore[assignment]
-        made = await called(lambda: client.submit(HELLO))
-        assert (made.version, made.changed) == (1, True)  # the first one's outcome
+        submitted = await in_thread(lambda: client.submit(HELLO))
+        # the result of the first attempt
+        assert (submitted.version, submitted.changed) == (1, True)
         assert len(world.state.jobs) == 1 and len(second.cluster.proposed) == 1
 
 
-async def test_a_connection_that_drops_in_a_write_is_retried_with_the_same_key(
+async def test_write_on_dropped_connection_is_retried_with_same_idempotency_key(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("cube.client.causes.LOOK_S", 0.1)  # for TLS, which nobody speaks there
+    # shorten the TLS probe, which this server never answers
+    monkeypatch.setattr("cube.client.causes.LOOK_S", 0.1)
     async with served() as api:
         keys: list[str] = []
 
         async def drop(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            with contextlib.suppress(asyncio.IncompleteReadError):  # at last: does it speak TLS?
+            # the final connection is the client's TLS probe
+            with contextlib.suppress(asyncio.IncompleteReadError):
                 head = (await reader.readuntil(b"\r\n\r\n")).decode()
                 keys.extend(
                     line for line in head.splitlines() if line.startswith("Idempotency-Key")
@@ -172,27 +175,27 @@ async def test_a_connection_that_drops_in_a_write_is_retried_with_the_same_key(
         dropping = await asyncio.start_server(drop, "127.0.0.1", 0)
         port = dropping.sockets[0].getsockname()[1]
         async with clients(api, before=(f"127.0.0.1:{port}",)) as client:
-            assert (await called(lambda: client.submit(HELLO))).changed
+            assert (await in_thread(lambda: client.submit(HELLO))).changed
         assert len(keys) == 1
         with Client([f"127.0.0.1:{port}"]) as client, pytest.raises(NoAgent) as caught:
-            await called(lambda: client.submit(HELLO))
+            await in_thread(lambda: client.submit(HELLO))
         assert len(keys) == 3 and keys[1] == keys[2]
         assert "closed" in caught.value.causes[0][1]
         dropping.close()
         await dropping.wait_closed()
 
 
-async def test_an_idle_connection_that_the_agent_closed_is_opened_anew() -> None:
+async def test_client_reconnects_when_agent_closes_an_idle_connection() -> None:
     async with served() as api, clients(api) as client:
-        await called(client.status)
+        await in_thread(client.status)
         assert api.server.runner is not None and api.server.runner.server is not None
         for protocol in list(api.server.runner.server.connections):
             protocol.force_close()
-        assert (await called(lambda: client.submit(HELLO))).changed
+        assert (await in_thread(lambda: client.submit(HELLO))).changed
 
 
-async def test_reads_never_show_the_past() -> None:
-    """n2 stands still; what was written through n1 is waited for there, and then asked of n1."""
+async def test_client_never_reads_state_older_than_its_last_write() -> None:
+    """Node n2 never catches up, so the read waits there for the write and then moves on to n1."""
     world, stale = World(), World()
     async with (
         served(world, "n1") as first,
@@ -200,13 +203,13 @@ async def test_reads_never_show_the_past() -> None:
         clients(first) as writer,
         clients(second, first) as reader,
     ):
-        await called(lambda: writer.submit(HELLO))
+        await in_thread(lambda: writer.submit(HELLO))
         reader._transport.index = writer._transport.index
-        assert (await called(lambda: reader.job("hello"))).version == 1
+        assert (await in_thread(lambda: reader.job("hello"))).version == 1
 
 
-async def test_a_command_that_waits_outlasts_an_election(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The agent that is left lacks what the lost leader had acknowledged."""
+async def test_waiting_command_survives_a_leader_election(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The remaining agent lacks entries that the lost leader had acknowledged."""
     monkeypatch.setattr(retries, "AGAIN_S", 0.01)
     monkeypatch.setattr(retries, "TOLD_AFTER_S", 0)
     async with served() as api, clients(api) as client:
@@ -215,70 +218,70 @@ async def test_a_command_that_waits_outlasts_an_election(monkeypatch: pytest.Mon
             if limit_s is not None:
                 client.keep_trying(limit_s, lambda: None)
             with pytest.raises(ApiProblem, match="only reached index"):
-                await called(client.jobs)
-        # Once this is told, there is a leader again.
+                await in_thread(client.jobs)
+        # The cluster catches up as soon as the client reports that it is retrying.
         loop = asyncio.get_running_loop()
         elect = partial(loop.call_soon_threadsafe, api.world.submit, job_spec("shop"))
         client.keep_trying(60, elect)
-        assert [job.name for job in await called(client.jobs)] == ["shop"]
+        assert [job.name for job in await in_thread(client.jobs)] == ["shop"]
 
 
-async def test_a_command_that_waits_tells_of_a_quorum_that_is_lost_meanwhile() -> None:
+async def test_waiting_command_reports_lost_quorum_once() -> None:
     async with served() as api, clients(api) as client:
-        told: list[str] = []
+        warnings: list[str] = []
         client.keep_trying(1, lambda: None)
-        client.on_no_quorum(lambda: told.append("no quorum"))
+        client.on_no_quorum(lambda: warnings.append("no quorum"))
         for leader in ("n1", None, None):
             api.cluster.leader = leader
-            await called(client.jobs)
-            assert told == ([] if leader else ["no quorum"])
+            await in_thread(client.jobs)
+            assert warnings == ([] if leader else ["no quorum"])
 
 
-async def test_output_is_an_iterator_of_pieces() -> None:
+async def test_task_logs_are_returned_as_an_iterator_of_chunks() -> None:
     async with served() as api, clients(api) as client:
         [task] = api.world.running(job_spec())
         api.local_tasks.chunks = [LogChunk("stdout", b"x" * 100_000 + b"\n", START_MS)] * 3
-        pieces = await called(lambda: list(client.logs(task.id, tail=3, streams=("stdout",))))
+        pieces = await in_thread(lambda: list(client.logs(task.id, tail=3, streams=("stdout",))))
         assert b"".join(pieces) == (b"x" * 100_000 + b"\n") * 3
-        stamped = await called(lambda: b"".join(client.logs(task.id, timestamps=True)))
+        stamped = await in_thread(lambda: b"".join(client.logs(task.id, timestamps=True)))
         assert stamped.startswith(b"2023-11-14T22:13:20.000Z x")
         follower = client.logs("shop.web.0", follow=True, tail=1)
-        await called(lambda: next(follower))
-        await called(follower.close)  # type: ignore[attr-defined]
+        await in_thread(lambda: next(follower))
+        await in_thread(follower.close)  # type: ignore[attr-defined]
         api.local_tasks.failure = DriverFailed("engine_down", "hangs", transient=True)
         with pytest.raises(ApiProblem) as caught:
-            await called(lambda: list(client.logs(task.id)))
+            await in_thread(lambda: list(client.logs(task.id)))
         assert caught.value.status == 502
 
 
-async def test_output_that_breaks_off_is_not_taken_for_the_end() -> None:
+async def test_interrupted_log_stream_raises_instead_of_ending() -> None:
     async with served() as api, clients(api) as client:
         [task] = api.world.running(job_spec())
         api.local_tasks.chunks = [LogChunk("stdout", b"half", START_MS)]
         pieces = client.logs(task.id, follow=True)
-        assert await called(lambda: next(pieces)) == b"half"
+        assert await in_thread(lambda: next(pieces)) == b"half"
         for stream in list(api.shared.lasting):
             stream.cancel()
         with pytest.raises(StreamBroken):
-            await called(lambda: next(pieces))
+            await in_thread(lambda: next(pieces))
 
 
-async def test_events_go_on_at_the_next_agent() -> None:
+async def test_event_stream_resumes_on_the_next_agent() -> None:
     world = World()
     async with two(world) as (first, _, client):
         stream = client.events(topics=("job",), since=str(world.state.index))
         world.submit(job_spec("a"))
-        event = await called(lambda: next(stream))
+        event = await in_thread(lambda: next(stream))
         assert (event.name, event.data["job"]) == ("job", "a")
         await first.server.close()
         world.submit(job_spec("b"))
         world.submit(job_spec("c"))
-        found = [(await called(lambda: next(stream))).data["job"] for _ in range(2)]
+        found = [(await in_thread(lambda: next(stream))).data["job"] for _ in range(2)]
         assert found == ["b", "c"]
-        await called(stream.close)  # type: ignore[attr-defined]
+        await in_thread(stream.close)  # type: ignore[attr-defined]
 
 
-async def test_what_is_no_agent_is_said_to_be_none() -> None:
+async def test_client_detects_server_that_is_not_a_cube_agent() -> None:
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         head = await reader.readuntil(b"\r\n\r\n")
         body = b"[]" if b"/v1/status" in head else b"not today"
@@ -290,18 +293,18 @@ async def test_what_is_no_agent_is_said_to_be_none() -> None:
     server = await asyncio.start_server(answer, "127.0.0.1", 0)
     with Client([f"127.0.0.1:{server.sockets[0].getsockname()[1]}"]) as client:
         with pytest.raises(BadAnswer):
-            await called(client.status)
+            await in_thread(client.status)
         with pytest.raises(ApiProblem) as caught:
-            await called(client.nodes)
+            await in_thread(client.nodes)
         assert (caught.value.status, caught.value.code) == (418, "not_an_agent")
     server.close()
     await server.wait_closed()
 
 
-async def test_ten_megabytes_get_their_answer() -> None:
+async def test_client_receives_413_for_a_ten_megabyte_body() -> None:
     async with served() as api, clients(api) as client:
         with pytest.raises(ApiProblem) as caught:
-            await called(lambda: client.submit(b"#" * 10_000_000))
+            await in_thread(lambda: client.submit(b"#" * 10_000_000))
         assert caught.value.status == 413
 
 
@@ -322,7 +325,9 @@ async def test_ten_megabytes_get_their_answer() -> None:
         ("", None),
     ],
 )
-def test_addresses(text: str, address: tuple[str, str, int] | None) -> None:
+def test_agent_address_is_parsed_or_rejected(
+    text: str, address: tuple[str, str, int] | None
+) -> None:
     if address is None:
         with pytest.raises(ValueError):
             parse_address(text)
@@ -330,28 +335,28 @@ def test_addresses(text: str, address: tuple[str, str, int] | None) -> None:
         assert parse_address(text) == Address(*address)
 
 
-async def test_a_slow_agent_is_given_up_for_the_next() -> None:
+async def test_client_moves_to_next_agent_when_first_is_slow() -> None:
     settings = msgspec.structs.replace(SETTINGS, min_index_timeout_ms=20_000)
     world = World()
     async with served(world, "n1", settings) as first, served(world, "n2") as second:
         with Client([first.address, second.address], timeout_s=0.3) as client:
             client._transport.index = world.state.index + 1
             with pytest.raises(ApiProblem) as caught:
-                await called(client.status)
+                await in_thread(client.status)
             assert caught.value.code == "behind"
 
 
-def test_importing_the_client_imports_little() -> None:
-    """The modules, not the milliseconds: those depend on the machine."""
+def test_importing_the_client_loads_no_heavy_modules() -> None:
+    """The test checks imported modules, because import time depends on the machine."""
     heavy = ("asyncio", "aiohttp", "docker", "psutil", "pysyncobj", "numpy", "immutables", "yaml")
     code = f"import sys, cube.client; print([m for m in {heavy!r} if m in sys.modules])"
     found = subprocess.run([sys.executable, "-c", code], capture_output=True, check=True, text=True)
     assert found.stdout.strip() == "[]"
 
 
-async def test_task_states_of_the_model_are_those_of_the_view() -> None:
+async def test_task_view_state_matches_the_model_enum() -> None:
     async with served() as api, clients(api) as client:
         [task] = api.world.running(job_spec())
-        view = await called(lambda: client.task(task.id[:8]))
+        view = await in_thread(lambda: client.task(task.id[:8]))
         assert TaskState(view.state) is TaskState.RUNNING and view.handle == "4242"
-        assert (await called(lambda: client.stop_task(view.id))).changed
+        assert (await in_thread(lambda: client.stop_task(view.id))).changed

@@ -1,4 +1,7 @@
-"""The cluster as a registry, asked through several agents. With engines: tests/e2e/test_image_push.py."""
+"""Tests for the registry client's failover between agents.
+
+tests/e2e/test_image_push.py covers pushes with real engines.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from tests.fakes.image_registry import digest_of, image_registry
 DATA = b"layer"
 
 
-def test_an_agent_whose_disk_is_full_is_passed_over() -> None:
+def test_image_push_skips_agent_with_a_full_disk() -> None:
     with image_registry() as full, image_registry() as other:
         full.refuse = 503, "this node takes no more images"
         registry = Client([full.address, other.address]).registry()

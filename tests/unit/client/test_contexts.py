@@ -1,4 +1,4 @@
-"""What `cube login` keeps: for its owner only, whole, and harmless where it is damaged."""
+"""Tests that contexts saved by `cube login` are private, complete and harmless when corrupt."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def contexts(tmp_path: Path) -> Contexts:
     return Contexts({"XDG_CONFIG_HOME": str(tmp_path)})
 
 
-def test_a_context_is_kept_for_its_owner_only(contexts: Contexts) -> None:
+def test_context_files_are_readable_only_by_their_owner(contexts: Contexts) -> None:
     before = os.umask(0)
     try:
         contexts.save(SHOP, "a CA", "cube_1")
@@ -39,19 +39,19 @@ def test_a_context_is_kept_for_its_owner_only(contexts: Contexts) -> None:
     assert (contexts.names(), contexts.current()) == ([], "")
 
 
-def test_without_a_ca_there_is_no_token_file_of_before(contexts: Contexts) -> None:
+def test_saving_context_without_credentials_removes_old_ca_and_token(contexts: Contexts) -> None:
     contexts.save(SHOP, "a CA", "cube_1")
     contexts.save(SHOP, "", "")
     assert (contexts.ca_file("shop"), contexts.token("shop")) == (None, None)
 
 
 @pytest.mark.parametrize("name", ["", "..", "../shop", "a/b", "-x", "x" * 100])
-def test_a_name_leads_nowhere_else(contexts: Contexts, name: str) -> None:
+def test_context_name_cannot_escape_the_contexts_directory(contexts: Contexts, name: str) -> None:
     contexts.save(SHOP, "", "")
     assert contexts.get(name) is None
 
 
-def test_what_is_damaged_is_no_context(contexts: Contexts) -> None:
+def test_corrupt_context_files_are_ignored(contexts: Contexts) -> None:
     contexts.save(SHOP, "", "")
     (contexts.directory / "contexts" / "shop" / "context.json").write_bytes(b"{")
     (contexts.directory / "current").write_bytes(b"\xff\xfe")
@@ -60,9 +60,9 @@ def test_what_is_damaged_is_no_context(contexts: Contexts) -> None:
     assert contexts.order(["a", "b"]) == ["a", "b"]
 
 
-def test_who_answered_is_asked_first_next_time(contexts: Contexts) -> None:
+def test_last_responding_address_is_tried_first(contexts: Contexts) -> None:
     contexts.note_answer(["a", "b", "c"], "a")
-    assert not contexts.directory.exists()  # as it was: nothing to remember
+    assert not contexts.directory.exists()  # the order is unchanged, so nothing is written
     contexts.note_answer(["a", "b", "c"], "b")
     assert contexts.order(["a", "b", "c"]) == ["b", "a", "c"]
     assert contexts.order(["a", "b"]) == ["a", "b"]
@@ -72,7 +72,7 @@ def test_who_answered_is_asked_first_next_time(contexts: Contexts) -> None:
     assert contexts.order(["x", "y0"]) == ["y0", "x"]
 
 
-def test_where_nothing_can_be_written_nothing_is_remembered(tmp_path: Path) -> None:
+def test_unwritable_config_directory_is_tolerated(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     contexts = Contexts({"XDG_CONFIG_HOME": str(tmp_path / "file")})
     contexts.note_answer(["a", "b"], "b")
@@ -84,7 +84,7 @@ def test_where_nothing_can_be_written_nothing_is_remembered(tmp_path: Path) -> N
     "text",
     ["{0}", " {0}\n", "SHA256:{1}", "{2}", "CUBE-1-{0}-0123"],
 )
-def test_a_fingerprint_as_people_have_it(text: str) -> None:
+def test_fingerprint_is_parsed_in_all_common_formats(text: str) -> None:
     digits = "0123456789abcdef" * 4
     pairs = ":".join(digits[at : at + 2].upper() for at in range(0, 64, 2))
     groups = " ".join(digits[at : at + 8] for at in range(0, 64, 8))
@@ -92,6 +92,6 @@ def test_a_fingerprint_as_people_have_it(text: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "0123", "g" * 64, "0" * 65])
-def test_what_is_no_fingerprint(text: str) -> None:
+def test_malformed_fingerprint_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="64 hex digits"):
         read_fingerprint(text)

@@ -1,4 +1,4 @@
-"""What the command line finds by itself, and to whom it shows it."""
+"""Tests for how the CLI discovers credentials and which servers it sends them to."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def data_dir(authority: Authority, directory: Path, *, has_token: bool) -> Path:
     return directory
 
 
-def test_given_before_environment_before_the_data_directory(
+def test_credentials_precedence_is_flag_then_environment_then_data_directory(
     authority: Authority, tmp_path: Path
 ) -> None:
     directory = data_dir(authority, tmp_path / "d", has_token=True)
@@ -43,7 +43,7 @@ def test_given_before_environment_before_the_data_directory(
     found = find(env, token=None, ca_file=None)
     assert (found.token, found.is_found) == ("of the environment", False)
     assert find(env, token="given", ca_file=None).token == "given"
-    # Another CA is another cluster: this one's token is not for it.
+    # A different CA means a different cluster, which must not receive this cluster's token.
     env = {"CUBE_DATA_DIR": str(directory), "CUBE_CACERT": "/other"}
     found = find(env, token=None, ca_file=None)
     assert (found.token, found.ca_file) == (None, "/other")
@@ -51,7 +51,9 @@ def test_given_before_environment_before_the_data_directory(
     assert TOKEN not in repr(find({"CUBE_DATA_DIR": str(directory)}, token=None, ca_file=None))
 
 
-def test_a_node_without_a_token_is_a_reader(authority: Authority, tmp_path: Path) -> None:
+def test_node_certificate_is_used_when_data_directory_has_no_token(
+    authority: Authority, tmp_path: Path
+) -> None:
     directory = data_dir(authority, tmp_path / "d", has_token=False)
     found = find({"CUBE_DATA_DIR": str(directory)}, token=None, ca_file=None)
     assert found.node_files == (f"{directory}/node.crt", f"{directory}/node.key")
@@ -59,11 +61,11 @@ def test_a_node_without_a_token_is_a_reader(authority: Authority, tmp_path: Path
 
 
 async def serve(context: ssl.SSLContext | None) -> tuple[web.AppRunner, int, list[dict[str, str]]]:
-    """Answers /v1/livez, and keeps the headers of those who ask."""
-    seen: list[dict[str, str]] = []
+    """Start a server for /v1/livez and return its runner, port and recorded request headers."""
+    received: list[dict[str, str]] = []
 
     async def answer(request: web.Request) -> web.StreamResponse:
-        seen.append(dict(request.headers))
+        received.append(dict(request.headers))
         return web.json_response({"status": "alive"})
 
     app = web.Application()
@@ -72,10 +74,10 @@ async def serve(context: ssl.SSLContext | None) -> tuple[web.AppRunner, int, lis
     await runner.setup()
     site = web.TCPSite(runner, "127.0.0.1", 0, ssl_context=context)
     await site.start()
-    return runner, runner.addresses[0][1], seen
+    return runner, runner.addresses[0][1], received
 
 
-async def ask(address: str, credentials: Credentials) -> bool:
+async def is_alive(address: str, credentials: Credentials) -> bool:
     def call() -> bool:
         with Client([address], credentials, timeout_s=10) as client:
             return client.is_alive()
@@ -87,54 +89,57 @@ async def with_server(
     context: ssl.SSLContext | None,
     body: Callable[[int, list[dict[str, str]]], Awaitable[None]],
 ) -> None:
-    runner, port, seen = await serve(context)
+    runner, port, received = await serve(context)
     try:
-        await body(port, seen)
+        await body(port, received)
     finally:
         await runner.cleanup()
 
 
-async def test_a_found_token_goes_to_a_node_of_the_cluster_only(
+async def test_discovered_token_is_sent_only_to_nodes_of_its_cluster(
     authority: Authority, tmp_path: Path
 ) -> None:
     directory = data_dir(authority, tmp_path / "d", has_token=True)
     found = find({"CUBE_DATA_DIR": str(directory)}, token=None, ca_file=None)
     given = Credentials(token=TOKEN)
 
-    async def of_the_cluster(port: int, seen: list[dict[str, str]]) -> None:
-        assert await ask(f"127.0.0.1:{port}", found)
-        assert seen[-1]["Authorization"] == f"Bearer {TOKEN}"
+    async def check_own_cluster(port: int, received: list[dict[str, str]]) -> None:
+        assert await is_alive(f"127.0.0.1:{port}", found)
+        assert received[-1]["Authorization"] == f"Bearer {TOKEN}"
 
-    async def of_another(port: int, seen: list[dict[str, str]]) -> None:
+    async def check_other_cluster(port: int, received: list[dict[str, str]]) -> None:
         for address in (f"127.0.0.1:{port}", f"https://127.0.0.1:{port}"):
             with pytest.raises(NoAgent, match="not a node of the cluster"):
-                await ask(address, found)
-        assert seen == []
+                await is_alive(address, found)
+        assert received == []
 
-    async def without_tls(port: int, seen: list[dict[str, str]]) -> None:
+    async def without_tls(port: int, received: list[dict[str, str]]) -> None:
         for address in (f"127.0.0.1:{port}", f"https://127.0.0.1:{port}"):
             with pytest.raises(NoAgent, match="not HTTPS"):
-                await ask(address, found)
-        assert seen == []
-        assert await ask(f"http://127.0.0.1:{port}", found)
-        assert "Authorization" not in seen[-1]
-        assert await ask(f"http://127.0.0.1:{port}", given)  # whoever types it means it
-        assert seen[-1]["Authorization"] == f"Bearer {TOKEN}"
+                await is_alive(address, found)
+        assert received == []
+        assert await is_alive(f"http://127.0.0.1:{port}", found)
+        assert "Authorization" not in received[-1]
+        # an explicit token is sent even over plain HTTP
+        assert await is_alive(f"http://127.0.0.1:{port}", given)
+        assert received[-1]["Authorization"] == f"Bearer {TOKEN}"
 
-    await with_server(NodeTls(directory, CLUSTER).api_server, of_the_cluster)
+    await with_server(NodeTls(directory, CLUSTER).api_server, check_own_cluster)
     other = Authority().node(tmp_path / "other", "n1")
-    await with_server(NodeTls(other, CLUSTER).api_server, of_another)
+    await with_server(NodeTls(other, CLUSTER).api_server, check_other_cluster)
     await with_server(None, without_tls)
 
 
-async def test_a_node_shows_its_certificate(authority: Authority, tmp_path: Path) -> None:
+async def test_client_presents_node_certificate_when_server_requires_it(
+    authority: Authority, tmp_path: Path
+) -> None:
     directory = data_dir(authority, tmp_path / "d", has_token=False)
     found = find({"CUBE_DATA_DIR": str(directory)}, token=None, ca_file=None)
     tls = NodeTls(directory, CLUSTER)
 
     async def body(port: int, _seen: list[dict[str, str]]) -> None:
-        assert await ask(f"127.0.0.1:{port}", found)
+        assert await is_alive(f"127.0.0.1:{port}", found)
         with pytest.raises(NoAgent):
-            await ask(f"127.0.0.1:{port}", Credentials(ca_file=found.ca_file))
+            await is_alive(f"127.0.0.1:{port}", Credentials(ca_file=found.ca_file))
 
-    await with_server(tls.server, body)  # which asks for a certificate
+    await with_server(tls.server, body)  # this context requires a client certificate

@@ -1,4 +1,4 @@
-"""Several addresses at once: the first that takes a connection has it; the others are told nothing."""
+"""Tests for dialling several addresses in parallel and using the first one that accepts."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from cube.client.dialling import dial
 
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 
 
 @contextlib.contextmanager
@@ -21,7 +21,10 @@ def listening() -> Iterator[tuple[str, int]]:
 
 @contextlib.contextmanager
 def dead() -> Iterator[tuple[str, int]]:
-    """As a host that is off: its queue is full, so that the kernel answers nothing."""
+    """Yield an address that behaves like a powered-off host.
+
+    Its accept queue is full, so the kernel ignores new connection attempts.
+    """
     with contextlib.ExitStack() as stack:
         listener = stack.enter_context(socket.socket())
         listener.bind(("127.0.0.1", 0))
@@ -40,25 +43,25 @@ def closed() -> Iterator[tuple[str, int]]:
         yield probe.getsockname()
 
 
-def test_a_dead_host_does_not_hold_up_the_next() -> None:
+def test_unresponsive_host_does_not_delay_dialling_the_next() -> None:
     with dead() as first, listening() as second:
-        found = dial([first, second], PATIENCE_S)
+        found = dial([first, second], TIMEOUT_S)
         assert found.winner == 1 and found.connection is not None
         assert found.connection.getpeername() == second
-        assert found.connection.gettimeout() == PATIENCE_S
-        assert found.failures == {}  # it may answer yet
+        assert found.connection.gettimeout() == TIMEOUT_S
+        assert found.failures == {}  # the first host has not failed yet
         found.connection.close()
 
 
-def test_the_first_that_answers_is_taken_in_their_order() -> None:
+def test_dial_picks_the_first_reachable_address_in_order() -> None:
     with closed() as first, listening() as second, listening() as third:
-        found = dial([first, second, third], PATIENCE_S)
+        found = dial([first, second, third], TIMEOUT_S)
         assert found.winner == 1 and found.connection is not None
         assert isinstance(found.failures[0], ConnectionRefusedError)
         found.connection.close()
 
 
-def test_nobody_there() -> None:
+def test_dial_reports_each_failure_when_no_address_is_reachable() -> None:
     with closed() as first, dead() as second:
         found = dial([first, second, ("no such host", 1), ("x" * 70, 1)], 0.3)
         assert found.winner is None and found.connection is None
@@ -67,13 +70,13 @@ def test_nobody_there() -> None:
         assert set(found.failures) == {0, 1, 2, 3}
 
 
-def test_no_place_is_no_winner() -> None:
+def test_dial_with_no_addresses_has_no_winner() -> None:
     assert dial([], 1.0).winner is None
 
 
 @pytest.mark.parametrize("host", ["localhost", "127.0.0.1"])
-def test_a_name_with_several_addresses_is_one_place(host: str) -> None:
+def test_hostname_with_several_ip_addresses_counts_as_one_target(host: str) -> None:
     with listening() as (_, port):
-        found = dial([(host, port)], PATIENCE_S)
+        found = dial([(host, port)], TIMEOUT_S)
         assert found.winner == 0 and found.failures == {} and found.connection is not None
         found.connection.close()

@@ -1,4 +1,4 @@
-"""A user's copy of ca.crt while the cluster's CA is replaced."""
+"""Tests for updating a user's copy of ca.crt during a CA rotation."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cube.client.known_cas import follow
+from cube.client.known_cas import sync_ca_file
 from cube.model.security.rotation import ca_id
 
 
@@ -26,41 +26,39 @@ def both() -> str:
     return NEW + OLD
 
 
-def test_it_has_both_while_both_are_believed_and_the_new_one_afterwards(tmp_path: Path) -> None:
+def test_ca_file_holds_both_cas_during_rotation_and_drops_the_old_one_after(tmp_path: Path) -> None:
     file = tmp_path / "ca.crt"
-    file.write_text(OLD + OTHER)  # of another cluster
+    file.write_text(OLD + OTHER)  # OTHER belongs to another cluster
     file.chmod(0o640)
-    assert follow(file, (ca_id(OLD),), never) == ""
-    assert "added" in follow(file, BOTH, both)
+    assert sync_ca_file(file, (ca_id(OLD),), never) == ""
+    assert "added" in sync_ca_file(file, BOTH, both)
     assert all(one in file.read_text() for one in (OLD, NEW, OTHER))
-    assert follow(file, BOTH, never) == ""
-    assert "removed" in follow(file, BOTH[:1], never)
+    assert sync_ca_file(file, BOTH, never) == ""
+    assert "removed" in sync_ca_file(file, BOTH[:1], never)
     assert OLD not in file.read_text()
     assert NEW in file.read_text() and OTHER in file.read_text()
-    assert follow(file, BOTH[:1], never) == ""
+    assert sync_ca_file(file, BOTH[:1], never) == ""
     assert file.stat().st_mode & 0o777 == 0o640
     assert [path.name for path in tmp_path.iterdir()] == ["ca.crt"]
 
 
 @pytest.mark.parametrize("told", [(), BOTH, BOTH[:1]])
-def test_what_is_not_a_copy_of_this_cluster_s_ca_is_left_alone(
-    tmp_path: Path, told: tuple[str, ...]
-) -> None:
+def test_ca_file_of_another_cluster_is_not_modified(tmp_path: Path, told: tuple[str, ...]) -> None:
     file = tmp_path / "ca.crt"
     file.write_text(OTHER)
-    assert follow(file, told, never) == ""
+    assert sync_ca_file(file, told, never) == ""
     assert file.read_text() == OTHER
 
 
-def test_a_data_directory_is_its_agents(tmp_path: Path) -> None:
+def test_ca_file_in_an_agent_data_directory_is_not_modified(tmp_path: Path) -> None:
     file = tmp_path / "ca.crt"
     file.write_text(OLD)
     (tmp_path / "node.key").write_text("key")
-    assert follow(file, BOTH, never) == ""
+    assert sync_ca_file(file, BOTH, never) == ""
 
 
-def test_an_answer_without_the_new_one_changes_nothing(tmp_path: Path) -> None:
+def test_ca_file_is_unchanged_when_response_lacks_the_new_ca(tmp_path: Path) -> None:
     file = tmp_path / "ca.crt"
     file.write_text(OLD)
-    assert follow(file, BOTH, lambda: OLD) == ""
+    assert sync_ca_file(file, BOTH, lambda: OLD) == ""
     assert file.read_text() == OLD

@@ -1,4 +1,4 @@
-"""Refused writes in the cluster's history: some of them one by one, the others as a number."""
+"""Tests for audit note rate limits: the first writes are recorded and the rest are only counted."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from cube.cluster import audit_notes
 from cube.cluster.audit_notes import (
     ACTORS_MAX,
     NOTES_MAX,
-    OF_ACTOR_MAX,
+    NOTES_PER_ACTOR_MAX,
     REFUSED_MAX,
-    REFUSED_OF_ACTOR_MAX,
+    REFUSED_PER_ACTOR_MAX,
     WINDOW_MS,
     AuditNotes,
 )  # fmt: skip
@@ -30,7 +30,7 @@ from tests.support.waiting import until
 
 
 @contextlib.asynccontextmanager
-async def telling(
+async def running_notes(
     monkeypatch: pytest.MonkeyPatch, clock: FakeClock
 ) -> AsyncIterator[tuple[AuditNotes, FakeCluster]]:
     monkeypatch.setattr(audit_notes, "TOGETHER_S", 0.0)
@@ -44,79 +44,82 @@ async def telling(
         running.cancel()
 
 
-def told(cluster: FakeCluster) -> list[AuditEvent]:
+def audit_events(cluster: FakeCluster) -> list[AuditEvent]:
     events = [event for entry in cluster.world.published for event in entry.events]
     return [event for event in events if isinstance(event, AuditEvent)]
 
 
-async def test_a_flood_is_a_few_notes_and_a_number(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_flood_of_writes_produces_a_few_audit_notes_and_a_count(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     clock = FakeClock()
-    async with telling(monkeypatch, clock) as (notes, cluster):
-        taken = [notes.note(AuditNote(target=f"{at}", actor="anonymous")) for at in range(1_000)]
-        assert sum(taken) == OF_ACTOR_MAX
-        assert notes.note(AuditNote(action="stop job", actor="token:a"))  # others are heard
-        await until(lambda: len(told(cluster)) == OF_ACTOR_MAX + 1)
+    async with running_notes(monkeypatch, clock) as (notes, cluster):
+        accepted = [notes.note(AuditNote(target=f"{at}", actor="anonymous")) for at in range(1_000)]
+        assert sum(accepted) == NOTES_PER_ACTOR_MAX
+        # other actors are unaffected
+        assert notes.note(AuditNote(action="stop job", actor="token:a"))
+        await until(lambda: len(audit_events(cluster)) == NOTES_PER_ACTOR_MAX + 1)
         assert len(cluster.proposed) == 1
         clock.advance(WINDOW_MS)
-        await until(lambda: len(told(cluster)) == OF_ACTOR_MAX + 2)
-    number = told(cluster)[-1]
+        await until(lambda: len(audit_events(cluster)) == NOTES_PER_ACTOR_MAX + 2)
+    number = audit_events(cluster)[-1]
     assert (number.actor, number.kind, number.more) == (
         "anonymous",
         "counted",
-        1_000 - OF_ACTOR_MAX,
+        1_000 - NOTES_PER_ACTOR_MAX,
     )
 
 
-def test_nobody_hides_what_they_did_behind_what_was_refused() -> None:
+def test_flood_of_rejected_writes_cannot_hide_a_successful_write() -> None:
     notes = AuditNotes(NodeId("n"), FakeClock(), lambda: "x")
 
     def flood(actor: str) -> int:
         refused = AuditNote(action="stop job", actor=actor, outcome="refused")
         return sum(notes.note(replace(refused, target=f"{at}")) for at in range(100))
 
-    assert flood("token:a") == REFUSED_OF_ACTOR_MAX
-    assert sum(map(flood, "bcdefgh")) == REFUSED_MAX - REFUSED_OF_ACTOR_MAX
+    assert flood("token:a") == REFUSED_PER_ACTOR_MAX
+    assert sum(map(flood, "bcdefgh")) == REFUSED_MAX - REFUSED_PER_ACTOR_MAX
     assert notes.note(AuditNote(action="remove volume", actor="token:a", outcome="done"))
-    assert notes._waiting[-1].more == 100 - REFUSED_OF_ACTOR_MAX
+    assert notes._waiting[-1].more == 100 - REFUSED_PER_ACTOR_MAX
 
 
-async def test_who_comes_again_tells_the_number() -> None:
+async def test_actors_next_audit_note_carries_the_suppressed_count() -> None:
     clock = FakeClock()
     notes = AuditNotes(NodeId("n"), clock, lambda: "x")
-    for number in range(OF_ACTOR_MAX + 5):
+    for number in range(NOTES_PER_ACTOR_MAX + 5):
         notes.note(AuditNote(actor="a", target=f"{number}"))
     clock.advance(WINDOW_MS)
     assert notes.note(AuditNote(actor="a"))
     assert notes._waiting[-1].more == 5
 
 
-async def test_who_asks_for_the_same_again_and_again_is_one_note() -> None:
+async def test_repeated_identical_requests_are_merged_into_one_audit_note() -> None:
     notes = AuditNotes(NodeId("n"), FakeClock(), lambda: "x")
-    taken = [notes.note(AuditNote(actor="a", request_id=f"{at}")) for at in range(40)]
-    assert sum(taken) == 1 and notes._waiting == [AuditNote(actor="a", request_id="0", more=39)]
+    accepted = [notes.note(AuditNote(actor="a", request_id=f"{at}")) for at in range(40)]
+    assert sum(accepted) == 1 and notes._waiting == [AuditNote(actor="a", request_id="0", more=39)]
 
 
-async def test_everything_has_a_bound_while_there_is_no_leader() -> None:
+async def test_pending_audit_notes_are_bounded_while_there_is_no_leader() -> None:
     clock = FakeClock()
     notes = AuditNotes(NodeId("n"), clock, lambda: "x")
     for _ in range(5):
         for number in range(2 * ACTORS_MAX):
             notes.note(AuditNote(actor=f"token:{number}"))
         clock.advance(WINDOW_MS)
-    assert len(notes._waiting) == NOTES_MAX and len(notes._counted) <= ACTORS_MAX
+    assert len(notes._waiting) == NOTES_MAX and len(notes._suppressed) <= ACTORS_MAX
 
 
-async def test_what_the_log_does_not_take_is_told_later_and_once(
+async def test_audit_note_is_retried_after_failure_and_recorded_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async with telling(monkeypatch, FakeClock()) as (notes, cluster):
+    async with running_notes(monkeypatch, FakeClock()) as (notes, cluster):
         cluster.weather = Unavailable("no leader")
         notes.note(AuditNote(actor="a"))
         await until(lambda: cluster.proposed)
-        assert told(cluster) == []
+        assert audit_events(cluster) == []
         cluster.weather = OutcomeUnknown("lost")
-        await until(lambda: told(cluster))
+        await until(lambda: audit_events(cluster))
         cluster.weather = None
         tried = len(cluster.proposed)
         await until(lambda: len(cluster.proposed) > tried)
-        assert len(told(cluster)) == 1
+        assert len(audit_events(cluster)) == 1

@@ -1,4 +1,4 @@
-"""Backups by schedule: one a period in each directory, whoever is up."""
+"""Tests that each backup directory gets one backup per period from whichever node is up."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import msgspec
 
 from cube.agent.cluster_view import ahead_of_leader
 from cube.api.handlers.cluster.raft_snapshot import encoded
-from cube.cluster.backups import AHEAD_MS, BackupLoop, failed_backups
+from cube.cluster.backups import FUTURE_TOLERANCE_MS, BackupLoop, failed_backups
 from cube.model.cluster import ClusterState
 from cube.model.encoding.saved_state import SavedHeader
 from cube.model.errors import Unavailable
@@ -24,14 +24,14 @@ from tests.support.virtual_time import VirtualClock, run_virtual
 HOUR_S = 3_600
 
 
-class Shelf:
-    """A directory in memory."""
+class FakeBackupDirectory:
+    """An in-memory backup directory."""
 
     def __init__(self) -> None:
         self.kept: list[Backup] = []
         self.made = 0
         self.weather = ""
-        self.forgets = False  # what is written is not there afterwards
+        self.forgets = False  # if true, saved backups are silently lost
 
     async def found(self, cluster_id: str) -> list[Backup]:
         if self.weather:
@@ -41,15 +41,15 @@ class Shelf:
     async def save(self, node: str, encode: Encode) -> Backup:
         await asyncio.sleep(1)
         self.made += 1
-        made = Backup(f"{self.made}-{node}", encode()[0])
-        self.kept += [] if self.forgets else [made]
-        return made
+        backup = Backup(f"{self.made}-{node}", encode()[0])
+        self.kept += [] if self.forgets else [backup]
+        return backup
 
     async def remove(self, name: str) -> None:
         self.kept = [one for one in self.kept if one.name != name]
 
 
-def a_state(*, has_jobs: bool = True) -> ClusterState:
+def make_state(*, has_jobs: bool = True) -> ClusterState:
     world = World()
     if has_jobs:
         world.running(job_spec("shop"))
@@ -57,9 +57,11 @@ def a_state(*, has_jobs: bool = True) -> ClusterState:
 
 
 class Node:
-    """A loop; `has_quorum` says whether the log takes a barrier."""
+    """A node's backup loop, whose Raft barriers succeed only while `has_quorum` is true."""
 
-    def __init__(self, number: int, shelf: Shelf, state: ClusterState, keep: int = 3) -> None:
+    def __init__(
+        self, number: int, directory: FakeBackupDirectory, state: ClusterState, keep: int = 3
+    ) -> None:
         self.has_quorum = True
         self.state = state
 
@@ -74,7 +76,7 @@ class Node:
         node_id = NodeId(sorted(state.nodes)[number])
         self.loop = BackupLoop(
             node_id,
-            shelf,
+            directory,
             HOUR_S * 1_000,
             keep,
             VirtualClock(),
@@ -87,101 +89,103 @@ class Node:
         return asyncio.create_task(self.loop.run())
 
 
-def writers(shelf: Shelf) -> Sequence[str]:
-    return [one.name for one in shelf.kept]
+def backup_names(directory: FakeBackupDirectory) -> Sequence[str]:
+    return [one.name for one in directory.kept]
 
 
-def test_nodes_that_share_a_directory_write_one_backup_a_period() -> None:
+def test_nodes_sharing_a_directory_write_one_backup_per_period() -> None:
     async def main() -> None:
-        shelf, state = Shelf(), a_state()
-        first, second = Node(0, shelf, state), Node(1, shelf, state)
+        directory, state = FakeBackupDirectory(), make_state()
+        first, second = Node(0, directory, state), Node(1, directory, state)
         first_runs, _second_runs = first.start(), second.start()
         await asyncio.sleep(2.5 * HOUR_S)
-        assert writers(shelf) == ["1-n1", "2-n1", "3-n1"]
+        assert backup_names(directory) == ["1-n1", "2-n1", "3-n1"]
         assert first.loop.saved_at_ms > second.loop.saved_at_ms - HOUR_S * 1_000 > START_MS
-        first_runs.cancel()  # the next one that is up goes on, and the oldest make way
+        first_runs.cancel()  # the next node takes over, and the oldest backups are pruned
         await asyncio.sleep(2 * HOUR_S)
-        assert writers(shelf) == ["3-n1", "4-n2", "5-n2"]
+        assert backup_names(directory) == ["3-n1", "4-n2", "5-n2"]
 
     run_virtual(main())
 
 
-def test_old_backups_stay_where_a_new_one_is_not_found_again() -> None:
+def test_old_backups_are_kept_when_the_new_backup_goes_missing() -> None:
     async def main() -> None:
-        shelf, state = Shelf(), a_state()
-        runs = Node(0, shelf, state, keep=3).start()
+        directory, state = FakeBackupDirectory(), make_state()
+        runs = Node(0, directory, state, keep=3).start()
         await asyncio.sleep(2.5 * HOUR_S)
         runs.cancel()
-        shelf.forgets, before = True, writers(shelf)
-        _runs = Node(0, shelf, state, keep=1).start()
+        directory.forgets, before = True, backup_names(directory)
+        _runs = Node(0, directory, state, keep=1).start()
         await asyncio.sleep(HOUR_S)
-        assert shelf.made > len(before) == 3
-        assert writers(shelf) == before
+        assert directory.made > len(before) == 3
+        assert backup_names(directory) == before
 
     run_virtual(main())
 
 
-def test_old_backups_stay_until_there_is_a_new_one() -> None:
+def test_old_backups_are_kept_until_a_new_backup_succeeds() -> None:
     async def main() -> None:
-        shelf = Shelf()
-        node = Node(0, shelf, a_state(), keep=1)
+        directory = FakeBackupDirectory()
+        node = Node(0, directory, make_state(), keep=1)
         _runs = node.start()
         await asyncio.sleep(60)
-        shelf.weather = "/b is full; free some space"
+        directory.weather = "/b is full; free some space"
         await asyncio.sleep(2 * HOUR_S)
-        assert (writers(shelf), node.loop.fault) == (["1-n1"], shelf.weather)
-        shelf.weather, node.has_quorum = "", False
+        assert (backup_names(directory), node.loop.fault) == (["1-n1"], directory.weather)
+        directory.weather, node.has_quorum = "", False
         await asyncio.sleep(
             HOUR_S
-        )  # what it has may be old: no backup, and no fault of the directory
-        assert (writers(shelf), node.loop.fault) == (["1-n1"], "")
+        )  # Without a quorum the state may be stale, so there is no backup and no directory fault.
+        assert (backup_names(directory), node.loop.fault) == (["1-n1"], "")
         node.has_quorum = True
         await asyncio.sleep(120)
-        assert writers(shelf) == ["2-n1"]
+        assert backup_names(directory) == ["2-n1"]
 
     run_virtual(main())
 
 
-def test_a_backup_from_the_future_delays_none() -> None:
-    """It was made while a clock was wrong."""
+def test_backup_with_future_timestamp_does_not_delay_the_next_backup() -> None:
+    """Such a backup was made while a node's clock was wrong."""
 
     async def main() -> None:
-        shelf, state = Shelf(), a_state()
-        header, _ = encoded(state, START_MS + 10 * AHEAD_MS, "0.1.0", pause=lambda _: None)
-        shelf.kept.append(Backup("future", header))
-        _runs = Node(0, shelf, state).start()
+        directory, state = FakeBackupDirectory(), make_state()
+        header, _ = encoded(
+            state, START_MS + 10 * FUTURE_TOLERANCE_MS, "0.1.0", pause=lambda _: None
+        )
+        directory.kept.append(Backup("future", header))
+        _runs = Node(0, directory, state).start()
         await asyncio.sleep(60)
-        assert writers(shelf) == ["future", "1-n1"]
+        assert backup_names(directory) == ["future", "1-n1"]
 
     run_virtual(main())
 
 
-def test_the_first_backup_is_of_the_first_job() -> None:
+def test_backups_start_only_after_the_first_job_is_submitted() -> None:
     async def main() -> None:
-        shelf = Shelf()
-        node = Node(0, shelf, a_state(has_jobs=False))
+        directory = FakeBackupDirectory()
+        node = Node(0, directory, make_state(has_jobs=False))
         _runs = node.start()
         await asyncio.sleep(HOUR_S)
-        assert not shelf.kept
-        node.state = a_state()
+        assert not directory.kept
+        node.state = make_state()
         await asyncio.sleep(20)
-        assert len(shelf.kept) == 1
+        assert len(directory.kept) == 1
 
     run_virtual(main())
 
 
-def test_nodes_without_new_backups_are_named_by_reason() -> None:
+def test_backup_warning_groups_failing_nodes_by_reason() -> None:
     members = FakeCluster(World()).members()
-    ill = [
+    failing = [
         msgspec.structs.replace(one, stats=MemberStats(backup_fault="/b is full"))
         for one in members
     ]
     assert failed_backups(members) == []
-    assert failed_backups(ill) == ["no new backups from n1, n2: /b is full"]
+    assert failed_backups(failing) == ["no new backups from n1, n2: /b is full"]
 
 
-def test_a_leader_that_has_lost_entries_is_told_who_has_them() -> None:
-    """The disk of a lone voter came back as it was some time ago, and a learner had followed it."""
+def test_leader_that_lost_entries_warns_which_node_still_has_them() -> None:
+    """The only voter's disk was rolled back to an earlier state after a learner had replicated it."""
     cluster = FakeCluster(World())
     status, index = cluster.log_status(), cluster.log_status().commit_index
     n2 = next(member for member in cluster.members() if member.name == "n2")
@@ -191,7 +195,8 @@ def test_a_leader_that_has_lost_entries_is_told_who_has_them() -> None:
         return [msgspec.structs.replace(n2, stats=stats, lineage=status.lineage)]
 
     assert ahead_of_leader(status, at(index)) == []
-    (told,) = ahead_of_leader(status, at(index + 1))
-    assert told.startswith("n2 has entries of the log that the leader has lost")
-    follower = msgspec.structs.replace(status, role=RaftRole.VOTER)  # it may just be behind
+    (warning,) = ahead_of_leader(status, at(index + 1))
+    assert warning.startswith("n2 has entries of the log that the leader has lost")
+    # a follower may simply be lagging
+    follower = msgspec.structs.replace(status, role=RaftRole.VOTER)
     assert ahead_of_leader(follower, at(index + 1)) == []

@@ -1,4 +1,4 @@
-"""Whom a node without a vote follows."""
+"""Tests for how a learner chooses the node that it fetches the log from."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def ranking(me: str, candidates: list[Source]) -> list[str]:
         ([Source("node", is_voter=False)], "node"),
     ],
 )
-def test_a_live_voter_then_the_leader_then_whoever_may_vote(
+def test_learner_prefers_live_voter_then_leader_then_any_voter(
     candidates: list[Source], expected: str | None
 ) -> None:
     for order in (candidates, candidates[::-1]):
@@ -53,7 +53,7 @@ def test_a_live_voter_then_the_leader_then_whoever_may_vote(
         assert choice == (None if expected is None else Choice(expected, 7))
 
 
-def test_learners_spread_evenly_and_stay_where_they_are_when_one_dies() -> None:
+def test_learners_spread_evenly_and_only_a_dead_voters_learners_move() -> None:
     learners = [f"id-{n}" for n in range(300)]
     before = {me: address(Sources(me), VOTERS) for me in learners}
     counts = Counter(before.values())
@@ -64,17 +64,17 @@ def test_learners_spread_evenly_and_stay_where_they_are_when_one_dies() -> None:
     assert all(after[me] == was for me, was in before.items() if was != "v0")
 
 
-def test_the_next_is_asked_when_one_fails_and_the_first_again_later() -> None:
+def test_learner_switches_source_on_failure_and_returns_later() -> None:
     first, second, third, *_ = ranking("me", VOTERS)
     sources = Sources("me")
     sources.on_result(first, FAILED, 100)
-    assert sources.choose(VOTERS, 100) == Choice(second, 100)  # at once
+    assert sources.choose(VOTERS, 100) == Choice(second, 100)  # no delay
     sources.on_result(second, FAILED, 100)
     assert address(sources, VOTERS, 100) == third
     assert address(sources, VOTERS, 100 + PENALTY_MS_MIN) == first
 
 
-def test_who_fails_again_is_passed_over_for_longer_and_forgiven_once_it_answers() -> None:
+def test_source_backoff_grows_on_failures_and_resets_on_success() -> None:
     first = ranking("me", VOTERS)[0]
     sources, now_ms, waits = Sources("me"), 0, []
     for _ in range(10):
@@ -90,20 +90,20 @@ def test_who_fails_again_is_passed_over_for_longer_and_forgiven_once_it_answers(
     assert address(sources, VOTERS, now_ms + PENALTY_MS_MIN) == first
 
 
-def test_when_all_fail_one_is_asked_each_second_and_every_one_in_turn() -> None:
+def test_learner_retries_all_sources_in_turn_when_all_fail() -> None:
     sources, now_ms = Sources("me"), 0
-    asked = []
+    tried = []
     for _ in range(40):
         choice = sources.choose(VOTERS, now_ms)
         assert choice is not None
         assert choice.at_ms - now_ms <= RETRY_MS
         now_ms = choice.at_ms
-        asked.append(choice.address)
+        tried.append(choice.address)
         sources.on_result(choice.address, FAILED, now_ms)
-    assert set(asked[-15:]) == {source.address for source in VOTERS}
+    assert set(tried[-15:]) == {source.address for source in VOTERS}
 
 
-def test_a_stale_source_is_left_when_it_stays_so() -> None:
+def test_learner_abandons_a_source_that_stays_stale() -> None:
     first, second, *_ = ranking("me", VOTERS)
     sources = Sources("me")
     sources.on_result(first, STALE, 0)
@@ -116,7 +116,7 @@ def test_a_stale_source_is_left_when_it_stays_so() -> None:
     assert address(sources, VOTERS, 2 * STALE_MS) == second
 
 
-def test_a_busy_log_comes_in_larger_pieces_unless_somebody_waits() -> None:
+def test_log_fetches_are_paced_unless_a_local_write_is_waiting() -> None:
     candidates = [Source("v")]
     sources = Sources("me")
     sources.on_result("v", FINE, 100)
@@ -125,19 +125,19 @@ def test_a_busy_log_comes_in_larger_pieces_unless_somebody_waits() -> None:
     assert sources.choose(candidates, 500) == Choice("v", 500)
 
 
-def test_who_has_no_vote_says_who_leads() -> None:
+def test_learner_follows_a_non_voters_redirect_to_the_leader() -> None:
     sources = Sources("me")
-    told = [Source("told", is_voter=False)]
-    assert address(sources, told) == "told"
+    seeds = [Source("told", is_voter=False)]
+    assert address(sources, seeds) == "told"
     sources.on_redirect("told", "leader", 10)
-    assert sources.choose(told, 10) == Choice("leader", 10)
-    sources.on_result("leader", FAILED, 20)  # it was wrong, or has died
-    assert address(sources, told, 20) == "told"
+    assert sources.choose(seeds, 10) == Choice("leader", 10)
+    sources.on_result("leader", FAILED, 20)  # the redirect was wrong, or the leader has died
+    assert address(sources, seeds, 20) == "told"
     sources.on_redirect("told", "told", 30)
-    assert address(sources, told, 30) == "told"
+    assert address(sources, seeds, 30) == "told"
 
 
-def test_half_a_snapshot_is_not_thrown_away_for_a_better_source() -> None:
+def test_learner_keeps_its_source_during_a_snapshot_transfer() -> None:
     first, second, *_ = ranking("me", VOTERS)
     sources = Sources("me")
     kept = sources.choose(VOTERS, 0, keep=second)
@@ -147,7 +147,7 @@ def test_half_a_snapshot_is_not_thrown_away_for_a_better_source() -> None:
     assert left is not None and left.address == first
 
 
-def test_what_is_remembered_is_bounded() -> None:
+def test_number_of_tracked_log_sources_is_bounded() -> None:
     sources = Sources("me")
     for number in range(10 * REMEMBERED_MAX):
         sources.on_result(f"v{number}", FAILED, number)

@@ -1,4 +1,4 @@
-"""The shell: what goes in reaches the machine, what comes out reaches the net, nothing is unbounded."""
+"""Tests for the loop that connects the gossip state machine to the network with bounded queues."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ def member_loop(
     name: str, address: str, datagrams: Datagrams, *, settings: GossipSettings = FAST
 ) -> GossipLoop:
     clock = SystemClock()
-    dice = random.Random(name)
-    swim = Swim(settings, NodeId(name), address, b"meta " + name.encode(), clock.now_ms(), dice)
+    rng = random.Random(name)
+    swim = Swim(settings, NodeId(name), address, b"meta " + name.encode(), clock.now_ms(), rng)
     return GossipLoop(swim, datagrams, clock, SEAL)
 
 
-class Three:
-    """Members a, b and c on an in-memory net, b and c joined through a."""
+class ThreeMembers:
+    """Three members on an in-memory network, where b and c join through a."""
 
     def __init__(self) -> None:
         self.net = MemoryNet()
@@ -61,15 +61,15 @@ class Three:
 
 
 @pytest.fixture
-async def three() -> AsyncIterator[Three]:
-    cluster = Three()
+async def three() -> AsyncIterator[ThreeMembers]:
+    cluster = ThreeMembers()
     await cluster.start()
     yield cluster
     for loop in cluster.loops.values():
         await loop.stop()
 
 
-async def test_members_find_each_other_and_know_their_meta(three: Three) -> None:
+async def test_gossip_members_discover_each_other_and_share_metadata(three: ThreeMembers) -> None:
     member = three.loops["c"].member(NodeId("b"))
     assert member is not None
     assert member.meta == b"meta b"
@@ -78,31 +78,33 @@ async def test_members_find_each_other_and_know_their_meta(three: Three) -> None
     assert three.loops["a"].heard_ms(NodeId("nobody")) == 0
 
 
-async def test_a_member_that_stops_without_goodbye_is_dead(three: Three) -> None:
+async def test_member_that_stops_without_leaving_is_marked_dead(three: ThreeMembers) -> None:
     changes: list[MemberChanged] = []
     unsubscribe = three.loops["a"].subscribe(changes.append)
     await three.loops["c"].stop()
     await until(lambda: three.all_are({"a": ALIVE, "b": ALIVE, "c": DEAD}, by="ab"))
-    told = [c.after.state for c in changes if c.after is not None and c.after.node_id == "c"]
-    assert told[-1] is DEAD
+    states = [c.after.state for c in changes if c.after is not None and c.after.node_id == "c"]
+    assert states[-1] is DEAD
     unsubscribe()
 
 
-async def test_a_member_that_says_goodbye_has_left(three: Three) -> None:
+async def test_member_that_leaves_gracefully_is_marked_as_left(three: ThreeMembers) -> None:
     await three.loops["c"].leave(5_000)
     await three.loops["c"].stop()
     await until(lambda: three.all_are({"a": ALIVE, "b": ALIVE, "c": LEFT}, by="ab"))
 
 
-async def test_a_member_that_is_cut_off_and_back_is_alive_again(three: Three) -> None:
+async def test_partitioned_member_is_alive_again_after_reconnecting(three: ThreeMembers) -> None:
     three.net.cut.add(three.sockets["c"].address)
     await until(lambda: three.all_are({"a": ALIVE, "b": ALIVE, "c": DEAD}, by="ab"))
     three.net.cut.clear()
     await until(lambda: three.all_are(dict.fromkeys("abc", ALIVE)))
 
 
-async def test_a_joiner_learns_of_all_from_the_answer_to_its_exchange(three: Three) -> None:
-    three.net.is_deaf = True  # so that it cannot have learnt by datagram
+async def test_joining_member_learns_all_members_from_the_join_exchange(
+    three: ThreeMembers,
+) -> None:
+    three.net.is_deaf = True  # rule out learning through datagrams
     sock = three.net.datagrams()
     joiner = member_loop("d", sock.address, sock)
     await joiner.start([three.sockets["b"].address])
@@ -110,48 +112,50 @@ async def test_a_joiner_learns_of_all_from_the_answer_to_its_exchange(three: Thr
     await joiner.stop()
 
 
-async def test_statistics_and_meta_travel(three: Three) -> None:
+async def test_member_stats_and_metadata_spread_to_other_members(three: ThreeMembers) -> None:
     three.loops["b"].set_stats(b"load 1")
     three.loops["b"].set_meta(b"moved")
 
     def is_known() -> bool:
-        seen = [three.loops[name].member(NodeId("b")) for name in "ac"]
-        return all(m is not None and (m.stats, m.meta) == (b"load 1", b"moved") for m in seen)
+        members = [three.loops[name].member(NodeId("b")) for name in "ac"]
+        return all(m is not None and (m.stats, m.meta) == (b"load 1", b"moved") for m in members)
 
     await until(is_known)
 
 
-async def test_foreign_and_damaged_packets_change_nothing_and_are_counted(three: Three) -> None:
-    stranger = three.net.datagrams()
-    await stranger.open(lambda _sender, _data: None, _refuse)
+async def test_foreign_and_corrupt_gossip_packets_are_ignored_and_counted(
+    three: ThreeMembers,
+) -> None:
+    outsider = three.net.datagrams()
+    await outsider.open(lambda _sender, _data: None, _refuse)
     target = three.sockets["a"].address
     foreign = PlainSeal(ClusterId("other")).seal(encode(Gossip(NodeId("x"))))
     garbage = [b"", b"x", b"\x00" * 1_400, foreign, SEAL.seal(b"\x01junk"), SEAL.seal(b"")]
     before = three.loops["a"].members()
     for data in garbage:
-        stranger.send(target, data)
+        outsider.send(target, data)
     await until(lambda: three.loops["a"].counts["bad"] == len(garbage))
     for data in garbage:
         with pytest.raises(Unavailable):
-            await stranger.exchange(target, data, 5_000)
+            await outsider.exchange(target, data, 5_000)
     assert [m.node_id for m in three.loops["a"].members()] == [m.node_id for m in before]
-    await stranger.close()
+    await outsider.close()
 
 
-async def test_an_exchange_that_has_no_answer_is_refused(three: Three) -> None:
-    stranger = three.net.datagrams()
-    await stranger.open(lambda _sender, _data: None, _refuse)
+async def test_gossip_exchange_addressed_to_another_member_is_rejected(three: ThreeMembers) -> None:
+    outsider = three.net.datagrams()
+    await outsider.open(lambda _sender, _data: None, _refuse)
     target = three.sockets["a"].address
     mine = SEAL.seal(encode(Ping(NodeId("x"), NodeId("a"), 3)))
-    answer = decode(SEAL.open(await stranger.exchange(target, mine, 5_000)))
+    answer = decode(SEAL.open(await outsider.exchange(target, mine, 5_000)))
     assert answer == Ack(NodeId("a"), 3)
     other = SEAL.seal(encode(Ping(NodeId("x"), NodeId("not a"), 3)))
     with pytest.raises(Unavailable):
-        await stranger.exchange(target, other, 5_000)
-    await stranger.close()
+        await outsider.exchange(target, other, 5_000)
+    await outsider.close()
 
 
-async def test_a_flood_is_lost_beyond_the_queue_and_own_wishes_are_not() -> None:
+async def test_packet_flood_overflows_queue_without_dropping_local_updates() -> None:
     net = MemoryNet()
     sock = net.datagrams()
     loop = member_loop("a", sock.address, sock)
@@ -165,7 +169,7 @@ async def test_a_flood_is_lost_beyond_the_queue_and_own_wishes_are_not() -> None
     await loop.stop()
 
 
-async def test_what_a_subscriber_does_wrong_ends_the_loop_where_it_is_seen() -> None:
+async def test_subscriber_exception_stops_gossip_loop_and_is_raised_by_wait() -> None:
     net = MemoryNet()
     a, b = net.datagrams(), net.datagrams()
     first, second = member_loop("a", a.address, a), member_loop("b", b.address, b)
@@ -183,7 +187,7 @@ async def test_what_a_subscriber_does_wrong_ends_the_loop_where_it_is_seen() -> 
     await second.stop()
 
 
-async def test_wait_returns_when_stopped_and_stop_may_be_repeated() -> None:
+async def test_gossip_loop_wait_returns_on_stop_and_stop_is_idempotent() -> None:
     net = MemoryNet()
     sock = net.datagrams()
     loop = member_loop("a", sock.address, sock)
@@ -196,7 +200,7 @@ async def test_wait_returns_when_stopped_and_stop_may_be_repeated() -> None:
     await waiting
 
 
-async def test_a_taken_port_is_unavailable() -> None:
+async def test_gossip_loop_start_fails_when_its_port_is_in_use() -> None:
     net = MemoryNet()
     sock = net.datagrams("10.0.0.1:1")
     loop = member_loop("a", "10.0.0.1:1", sock)
@@ -208,10 +212,10 @@ async def test_a_taken_port_is_unavailable() -> None:
     await loop.stop()
 
 
-async def test_three_members_on_real_sockets_see_a_death() -> None:
+async def test_members_on_real_sockets_detect_a_dead_member() -> None:
     sockets = {name: UdpDatagrams("127.0.0.1", 0) for name in "abc"}
     loops: dict[str, GossipLoop] = {}
-    # The port is known only when bound; the machine wants it before: bind, note, let go, bind.
+    # The state machine needs the port in advance, so bind once to learn it and then release it.
     for name, sock in sockets.items():
         await sock.open(lambda _sender, _data: None, _refuse)
         await sock.close()
@@ -227,8 +231,8 @@ async def test_three_members_on_real_sockets_see_a_death() -> None:
         await loop.stop()
 
 
-async def test_an_idle_loop_hardly_wakes() -> None:
-    """Counted, not timed: a lone member's machine has nothing to do for a minute."""
+async def test_idle_gossip_loop_rarely_wakes_up() -> None:
+    """The test counts ticks instead of measuring time. A lone member has nothing to do for a minute."""
     net = MemoryNet()
     sock = net.datagrams()
     loop = member_loop("a", sock.address, sock, settings=GossipSettings())

@@ -1,11 +1,14 @@
-"""Time that is stamped into entries: most nodes' clocks, never back by a little, never still."""
+"""Tests for the clock that timestamps log entries.
+
+It follows the majority of node clocks, never stalls, and never steps back by small amounts.
+"""
 
 from __future__ import annotations
 
 import hypothesis.strategies as st
 from hypothesis import given
 
-from cube.cluster.leader_clock import DOUBT_MS, LeaderClock
+from cube.cluster.leader_clock import SUSPICIOUS_GAP_MS, LeaderClock
 from cube.model.cluster import TIME_OFF_MS
 from tests.fakes.clock import FakeClock
 from tests.support.builders import START_MS
@@ -13,7 +16,7 @@ from tests.support.builders import START_MS
 HOUR_MS = 3_600_000
 
 
-def test_it_is_the_wall_clock_when_nothing_is_wrong() -> None:
+def test_leader_clock_normally_matches_the_wall_clock() -> None:
     clock = FakeClock()
     leader = LeaderClock(clock, lambda: 0)
     assert leader.now_ms() == START_MS
@@ -21,12 +24,12 @@ def test_it_is_the_wall_clock_when_nothing_is_wrong() -> None:
     assert leader.now_ms() == START_MS + 5
 
 
-def test_a_little_too_much_is_gone_after_a_while() -> None:
-    """An earlier leader's stamp is ahead of this clock."""
+def test_leader_clock_gradually_absorbs_a_small_offset() -> None:
+    """A previous leader's last timestamp is ahead of this node's clock."""
     clock = FakeClock()
     leader = LeaderClock(clock, lambda: START_MS + 900)
     assert leader.now_ms() == START_MS + 900
-    for _ in range(100):  # it does not depend on how often it is asked
+    for _ in range(100):  # the result does not depend on how often the clock is read
         clock.advance(30)
         leader.now_ms()
     assert leader.now_ms() == START_MS + 900 + 2_700
@@ -34,10 +37,10 @@ def test_a_little_too_much_is_gone_after_a_while() -> None:
     assert leader.now_ms() == START_MS + 9_000
 
 
-def test_a_clock_that_is_set_right_is_followed_in_both_directions() -> None:
+def test_leader_clock_follows_large_corrections_in_both_directions() -> None:
     clock = FakeClock()
     leader = LeaderClock(clock, lambda: START_MS + 2 * HOUR_MS)
-    assert leader.now_ms() == START_MS  # the state follows: CorrectTime
+    assert leader.now_ms() == START_MS  # CorrectTime then adjusts the state
     clock.wall_ms += HOUR_MS
     assert leader.now_ms() == START_MS + HOUR_MS
     clock.wall_ms -= HOUR_MS
@@ -45,7 +48,7 @@ def test_a_clock_that_is_set_right_is_followed_in_both_directions() -> None:
     assert leader.now_ms() == START_MS
 
 
-def test_a_clock_that_nobody_has_confirmed_does_not_move_time_far() -> None:
+def test_unconfirmed_wall_clock_does_not_make_leader_clock_jump() -> None:
     clock, sure = FakeClock(), [False]
     clock.wall_ms += 2 * HOUR_MS
     leader = LeaderClock(clock, lambda: START_MS, lambda: sure[0])
@@ -54,12 +57,12 @@ def test_a_clock_that_nobody_has_confirmed_does_not_move_time_far() -> None:
     assert START_MS < leader.now_ms() <= START_MS + 10
     sure[0] = True
     assert leader.now_ms() == START_MS + 2 * HOUR_MS + 10
-    new = LeaderClock(clock, lambda: 0, lambda: False)  # a cluster without a past
-    assert new.now_ms() > START_MS + DOUBT_MS
+    new = LeaderClock(clock, lambda: 0, lambda: False)  # a new cluster with no earlier timestamps
+    assert new.now_ms() > START_MS + SUSPICIOUS_GAP_MS
 
 
 @given(st.lists(st.tuples(st.integers(-300, 300), st.integers(0, 1000)), max_size=40))
-def test_it_never_goes_back_nor_stands_still_while_clocks_differ_a_little(
+def test_leader_clock_always_advances_despite_small_clock_skew(
     steps: list[tuple[int, int]],
 ) -> None:
     clock = FakeClock()

@@ -1,4 +1,4 @@
-"""A node without a vote finds somebody to follow, whatever becomes of them; over a log in memory."""
+"""Tests that a learner keeps following the log as its sources fail, using an in-memory log."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ NAMES = ("n1", "n2", "n3")
 
 
 class World:
-    """Three voters that are registered, and this node, which joins."""
+    """A cluster of three registered voters and one joining node."""
 
     def __init__(self) -> None:
         self.cluster = FakeLogCluster()
@@ -74,11 +74,11 @@ class World:
         return self.log.applied_index == self.cluster.last_index
 
     def ranked(self) -> list[str]:
-        """The voters that do not lead, the one that this node likes best first."""
+        """Return the voters other than the leader, in this node's order of preference."""
         return sorted(("n2:7700", "n3:7700"), key=lambda address: -rank(ME, address))
 
 
-def over(test: Callable[[World], Coroutine[Any, Any, None]]) -> None:
+def run_with_follower(test: Callable[[World], Coroutine[Any, Any, None]]) -> None:
     async def main() -> None:
         world = World()
         await world.begin()
@@ -91,7 +91,7 @@ def over(test: Callable[[World], Coroutine[Any, Any, None]]) -> None:
     run_virtual(main())
 
 
-def test_it_begins_with_whom_it_was_told_of_and_goes_to_a_voter_that_does_not_lead() -> None:
+def test_learner_starts_at_its_seed_and_moves_to_a_non_leader_voter() -> None:
     async def test(world: World) -> None:
         await until(world.has_all)
         assert world.asked[0] == "n1:7700"
@@ -100,15 +100,15 @@ def test_it_begins_with_whom_it_was_told_of_and_goes_to_a_voter_that_does_not_le
         assert world.follower.source == world.ranked()[0]
         quiet = len(world.asked)
         await asyncio.sleep(20)
-        # One question each HOLD_MS, or so, while nothing happens.
+        # An idle learner sends about one request every HOLD_MS.
         assert 15 <= len(world.asked) - quiet <= 20_000 / HOLD_MS * 1.1
         assert {request.node_id for request in world.requests} == {ME}
-        assert not world.requests[-1].was_member  # it has not registered
+        assert not world.requests[-1].was_member  # the node has not registered yet
 
-    over(test)
+    run_with_follower(test)
 
 
-def test_it_follows_another_one_when_its_voter_dies_and_returns() -> None:
+def test_learner_switches_voter_on_failure_and_back_on_recovery() -> None:
     async def test(world: World) -> None:
         first, second = world.ranked()
         await until(lambda: world.follower.source == first)
@@ -120,20 +120,20 @@ def test_it_follows_another_one_when_its_voter_dies_and_returns() -> None:
         world.remote.logs[first] = answer
         await until(lambda: world.follower.source == first, 60)
 
-    over(test)
+    run_with_follower(test)
 
 
-def test_whom_gossip_takes_for_dead_is_asked_last() -> None:
+def test_learner_avoids_a_voter_that_gossip_reports_dead() -> None:
     async def test(world: World) -> None:
         first, second = world.ranked()
         await until(lambda: world.follower.source == first)
         world.states = {NodeId(f"id-{first[:2]}"): GossipStatus.DEAD}
         await until(lambda: world.follower.source == second)
 
-    over(test)
+    run_with_follower(test)
 
 
-def test_a_voter_that_hears_no_leader_is_left() -> None:
+def test_learner_abandons_a_voter_that_has_no_leader() -> None:
     async def test(world: World) -> None:
         first, second = world.ranked()
         await until(lambda: world.follower.source == first)
@@ -147,10 +147,10 @@ def test_a_voter_that_hears_no_leader_is_left() -> None:
         log.feed = alone  # type: ignore[method-assign]
         await until(lambda: world.follower.source == second)
 
-    over(test)
+    run_with_follower(test)
 
 
-def test_garbage_is_not_asked_for_again_at_once() -> None:
+def test_learner_backs_off_from_a_source_that_returns_garbage() -> None:
     async def test(world: World) -> None:
         first, second = world.ranked()
 
@@ -162,10 +162,10 @@ def test_garbage_is_not_asked_for_again_at_once() -> None:
         await asyncio.sleep(100)
         assert world.asked.count(first) < 12
 
-    over(test)
+    run_with_follower(test)
 
 
-def test_a_redirect_leads_to_the_leader() -> None:
+def test_learner_follows_a_redirect_to_the_leader() -> None:
     async def test(world: World) -> None:
         async def elsewhere(_request: LogRequest) -> bytes:
             raise Redirected("n1:7700")
@@ -175,28 +175,28 @@ def test_a_redirect_leads_to_the_leader() -> None:
         await until(world.has_all, 5)
         assert world.asked[:2] == ["n7:7700", "n1:7700"]
 
-    over(test)
+    run_with_follower(test)
 
 
-def test_voters_do_not_ask_until_they_have_heard_no_leader_for_a_while() -> None:
+def test_voter_fetches_the_log_only_after_losing_its_leader_for_a_while() -> None:
     async def test(world: World) -> None:
         await until(world.has_all)
         await world.logs["n1"].add_voter("me:7701", 1_000)
         assert world.log.status().role is RaftRole.VOTER
         await asyncio.sleep(2)
-        asked = len(world.asked)
+        request_count = len(world.asked)
         await asyncio.sleep(30)
-        assert len(world.asked) == asked
+        assert len(world.asked) == request_count
         assert world.follower.source is None
         world.cluster.cut_off.add("me:7701")
         await asyncio.sleep(LEADERLESS_MS / 1000 - 0.5)
-        assert len(world.asked) == asked
-        await until(lambda: len(world.asked) > asked, 2)
+        assert len(world.asked) == request_count
+        await until(lambda: len(world.asked) > request_count, 2)
 
-    over(test)
+    run_with_follower(test)
 
 
-def test_a_removed_node_is_told_and_keeps_asking_now_and_then() -> None:
+def test_removed_node_reports_its_removal_and_retries_slowly() -> None:
     async def test(world: World) -> None:
         async def refuse(request: LogRequest) -> bytes:
             raise Unavailable("this node was removed from this cluster")
@@ -205,34 +205,34 @@ def test_a_removed_node_is_told_and_keeps_asking_now_and_then() -> None:
             world.remote.logs[f"{name}:7700"] = refuse
         await until(lambda: bool(world.obstacles))
         assert "was removed" in world.obstacles[-1]
-        asked = len(world.asked)
+        request_count = len(world.asked)
         await asyncio.sleep(60)
-        assert 10 < len(world.asked) - asked < 100
-        assert len(world.obstacles) == 1  # said once
+        assert 10 < len(world.asked) - request_count < 100
+        assert len(world.obstacles) == 1  # reported only once
 
-    over(test)
+    run_with_follower(test)
 
 
 @pytest.mark.parametrize("is_awaited", [True, False])
-def test_who_waits_here_is_not_kept_waiting(is_awaited: bool) -> None:
-    """A node's own writes are applied as soon as they can be fetched; other news in larger pieces."""
+def test_learner_fetches_own_writes_immediately_and_batches_others(is_awaited: bool) -> None:
+    """A node applies its own writes as soon as it can fetch them, and other entries in batches."""
 
     async def test(world: World) -> None:
         await until(world.has_all)
         await until(lambda: world.follower.source == world.ranked()[0])
-        asked = len(world.asked)
-        began_ms = VirtualClock().monotonic_ms()
+        request_count = len(world.asked)
+        start_ms = VirtualClock().monotonic_ms()
         for _ in range(20):
             if is_awaited:
                 await world.me.do(c.Noop())
             else:
                 await world.proposer.propose(c.Noop())
                 await asyncio.sleep(0.005)
-        took_ms = VirtualClock().monotonic_ms() - began_ms
+        took_ms = VirtualClock().monotonic_ms() - start_ms
         if is_awaited:
             assert took_ms <= 20 * 15
         else:
-            assert len(world.asked) - asked <= took_ms / 15
+            assert len(world.asked) - request_count <= took_ms / 15
         await until(world.has_all)
 
-    over(test)
+    run_with_follower(test)

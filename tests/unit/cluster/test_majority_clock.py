@@ -1,10 +1,10 @@
-"""What time it is, by most nodes' clocks."""
+"""Tests for deriving the cluster's time from the majority of node clocks."""
 
 from __future__ import annotations
 
 import pytest
 
-from cube.cluster.core.clocks import BEATS_KEPT, SILENT_MS_MAX, Clocks, wrong_clocks
+from cube.cluster.core.clocks import SAMPLES_MAX, SILENT_MS_MAX, Clocks, wrong_clocks
 from cube.model.ids import NodeId
 
 HOUR_MS = 3_600_000
@@ -13,16 +13,18 @@ HOUR_MS = 3_600_000
 @pytest.mark.parametrize(
     ("offs_ms", "right_ms"),
     [
-        ((2 * HOUR_MS,), 2 * HOUR_MS),  # a lone node has nobody to ask
-        ((0, 2 * HOUR_MS), 0),  # of two that differ the one that time went by
+        ((2 * HOUR_MS,), 2 * HOUR_MS),  # a lone node trusts its own clock
+        ((0, 2 * HOUR_MS), 0),  # if two clocks differ, the one already in use wins
         ((2 * HOUR_MS, 0, 0), 0),
-        ((2 * HOUR_MS, -HOUR_MS, 0), 0),  # two are wrong, each in its own way
+        ((2 * HOUR_MS, -HOUR_MS, 0), 0),  # two clocks are wrong in different directions
         ((2 * HOUR_MS, 2 * HOUR_MS, 0), 2 * HOUR_MS),
         ((-5_000, -4_000, 9, 8_000), 0),
         ((5_000, 6_000, 7_000, 8_000), 6_000),
     ],
 )
-def test_most_clocks_are_right(offs_ms: tuple[int, ...], right_ms: int) -> None:
+def test_cluster_time_follows_the_majority_of_clocks(
+    offs_ms: tuple[int, ...], right_ms: int
+) -> None:
     clocks = Clocks(0)
     for number, off_ms in enumerate(offs_ms):
         clocks.hear(NodeId(str(number)), 1_000 + off_ms, 1_000)
@@ -44,7 +46,7 @@ def test_most_clocks_are_right(offs_ms: tuple[int, ...], right_ms: int) -> None:
         ((2 * HOUR_MS, 90_000, 90_000), 90_000),
     ],
 )
-def test_after_an_outage_it_is_soon_after_the_last_event(
+def test_cluster_time_after_outage_is_the_nearest_clock_after_last_event(
     offs_ms: tuple[int, ...], right_ms: int
 ) -> None:
     clocks = Clocks(offs_ms[0])
@@ -54,9 +56,9 @@ def test_after_an_outage_it_is_soon_after_the_last_event(
     assert clocks.epoch_ms == right_ms
 
 
-def test_slow_heartbeats_make_no_clock_late_but_a_clock_set_back_is_seen_at_once() -> None:
+def test_clock_offset_ignores_slow_heartbeats_but_detects_a_step_back() -> None:
     clocks, node = Clocks(0), NodeId("a")
-    for number in range(BEATS_KEPT):
+    for number in range(SAMPLES_MAX):
         took_ms = 800 if number else 2
         clocks.hear(node, 1_000 * number, 1_000 * number + took_ms)
     assert clocks.off_ms(node) == -2
@@ -64,22 +66,22 @@ def test_slow_heartbeats_make_no_clock_late_but_a_clock_set_back_is_seen_at_once
     assert clocks.off_ms(node) == -1_500
 
 
-def test_who_is_silent_has_no_say() -> None:
+def test_clock_of_a_silent_node_is_ignored() -> None:
     clocks = Clocks(0)
     clocks.hear(NodeId("a"), HOUR_MS, 0)
     assert not clocks.agree(SILENT_MS_MAX + 1, 1)
     assert (clocks.epoch_ms, clocks.off_ms(NodeId("a"))) == (0, 0)
 
 
-def test_the_warning_names_who_is_wrong_and_by_how_much() -> None:
+def test_clock_warning_names_each_skewed_node_and_its_offset() -> None:
     assert wrong_clocks([("a", 1_000), ("b", -900)]) == ""
-    told = wrong_clocks([("n2", 2 * HOUR_MS + 1), ("n1", -3_400), ("n3", 5)])
-    assert told.startswith("clocks differ: n1 is 3s behind, n2 is 2h ahead; synchronize them")
-    for off_ms, told in (
+    text = wrong_clocks([("n2", 2 * HOUR_MS + 1), ("n1", -3_400), ("n3", 5)])
+    assert text.startswith("clocks differ: n1 is 3s behind, n2 is 2h ahead; synchronize them")
+    for off_ms, text in (
         (2 * HOUR_MS - 8, "2h"),
         (-HOUR_MS + 8, "1h"),
         (59_992, "1m"),
         (3_400, "3s"),
     ):
-        assert f" is {told} " in wrong_clocks([("n1", off_ms)])
+        assert f" is {text} " in wrong_clocks([("n1", off_ms)])
     assert "2 more are wrong" in wrong_clocks((f"n{n}", 5_000) for n in range(7))

@@ -1,4 +1,4 @@
-"""Where members are, by what they are called: what gossip says comes before what the state says."""
+"""Tests for resolving Raft names to addresses, with gossip taking precedence over the state."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from cube.model.ids import NodeId
 from tests.support.builders import commit, facts
 
 
-def heard(place: str) -> Member:
-    return Member(NodeId("id-n1"), meta=encode_meta("n1", "h:1", place, raft_name="n1:7701"))
+def member_at(address: str) -> Member:
+    return Member(NodeId("id-n1"), meta=encode_meta("n1", "h:1", address, raft_name="n1:7701"))
 
 
-def test_the_newest_address_is_tried_first() -> None:
+def test_gossiped_address_is_tried_before_the_registered_address() -> None:
     feed = StateFeed()
-    places = MemberAddresses(feed)
-    assert places("n1:7701") == ()
+    addresses = MemberAddresses(feed)
+    assert addresses("n1:7701") == ()
     moved = facts("n1", raft_address="second:1", raft_name="n1:7701")
     commit(feed, c.RegisterNode(moved))
-    assert places("n1:7701") == ("second:1",)
-    places.on_change(MemberChanged(None, heard("third:1")))
-    assert places("n1:7701") == ("third:1", "second:1")
-    assert places("second:1") == ()  # that is where it is, not what it is called
-    places.on_change(MemberChanged(heard("third:1"), None))
-    assert places("n1:7701") == ("second:1",)
+    assert addresses("n1:7701") == ("second:1",)
+    addresses.on_change(MemberChanged(None, member_at("third:1")))
+    assert addresses("n1:7701") == ("third:1", "second:1")
+    assert addresses("second:1") == ()  # this is the member's address, not its Raft name
+    addresses.on_change(MemberChanged(member_at("third:1"), None))
+    assert addresses("n1:7701") == ("second:1",)

@@ -1,4 +1,4 @@
-"""A planned restart moves nothing, whoever leads meanwhile; after its time the node is down."""
+"""Tests that a planned restart moves no tasks, even across elections, until its deadline passes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from cube.cluster.planned_restart import ANNOUNCE_S, announce_restart
+from cube.cluster.planned_restart import ANNOUNCE_TIMEOUT_S, announce_restart
 from cube.model import commands as c
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
@@ -24,16 +24,16 @@ from tests.support.builders import TERM, World, facts, group, job, job_spec
 from tests.support.invariants import violations
 from tests.support.virtual_time import run_virtual
 from tests.support.waiting import until
-from tests.unit.manager.test_leader_loop import leading
+from tests.unit.manager.test_leader_loop import run_with_leader
 
 N2 = NodeId("id-n2")
 MINUTE_MS = 60_000
 
 
-# The leader
+# Leader behavior
 
 
-async def beat(leader: Leader, seconds: int, *nodes: str) -> None:
+async def send_heartbeats(leader: Leader, seconds: int, *nodes: str) -> None:
     for _ in range(seconds):
         for name in nodes:
             leader.loop.heartbeat(NodeId(f"id-{name}"))
@@ -45,28 +45,28 @@ async def all_on_n2(leader: Leader) -> None:
     for name in ("n1", "n3"):
         await leader.do(c.SetEligibility(NodeId(f"id-{name}"), False))
     await leader.do(c.ScaleJob("web", {"g": 2}))
-    await beat(leader, 3, "n2", "n3")
+    await send_heartbeats(leader, 3, "n2", "n3")
     assert {task.node_id for task in leader.feed.state.tasks.values()} == {N2}
     for name in ("n1", "n3"):
         await leader.do(c.SetEligibility(NodeId(f"id-{name}"), True))
 
 
 async def end_agent(leader: Leader) -> None:
-    """Its last heartbeat comes after its announcement."""
+    """Simulate n2's agent announcing a restart, sending a final heartbeat and exiting."""
     await leader.do(AnnounceRestart(N2, MINUTE_MS))
     leader.loop.heartbeat(N2)
-    await beat(leader, 1, "n3")
+    await send_heartbeats(leader, 1, "n3")
     leader.gossip[N2] = GossipStatus.DEAD
 
 
 @pytest.mark.parametrize("leaders", [1, 3])
-def test_a_node_that_restarts_keeps_its_tasks(leaders: int) -> None:
+def test_node_keeps_its_tasks_during_a_planned_restart(leaders: int) -> None:
     async def test(leader: Leader) -> None:
         await all_on_n2(leader)
         before = dict(leader.feed.state.tasks)
         await end_agent(leader)
         for _ in range(leaders):
-            await beat(leader, 54 // leaders, "n3")
+            await send_heartbeats(leader, 54 // leaders, "n3")
             leader.log.cluster.elect("n1:7701")
         assert leader.feed.state.nodes[N2].status is NodeStatus.SUSPECT
         await leader.do(c.ScaleJob("web", {"g": 3}))
@@ -75,30 +75,30 @@ def test_a_node_that_restarts_keeps_its_tasks(leaders: int) -> None:
         assert new.node_id != N2
         leader.gossip[N2] = GossipStatus.ALIVE
         await leader.do(c.RegisterNode(facts("n2")))
-        await beat(leader, 20, "n2", "n3")
+        await send_heartbeats(leader, 20, "n2", "n3")
         assert leader.feed.state.nodes[N2].status is NodeStatus.READY
         for task in map(leader.feed.state.tasks.__getitem__, before):
             assert (task.node_id, task.live, task.attempt) == (N2, True, 1)
 
-    leading(test)
+    run_with_leader(test)
 
 
-def test_a_node_that_does_not_come_back_is_down_when_its_time_is_over() -> None:
+def test_restarting_node_is_marked_down_when_its_deadline_passes() -> None:
     async def test(leader: Leader) -> None:
         await all_on_n2(leader)
-        began_ms = leader.clock.monotonic_ms()
+        start_ms = leader.clock.monotonic_ms()
         await end_agent(leader)
         while leader.feed.state.nodes[N2].status is not NodeStatus.DOWN:
-            await beat(leader, 1, "n3")
-        assert MINUTE_MS <= leader.clock.monotonic_ms() - began_ms <= MINUTE_MS + 3_000
+            await send_heartbeats(leader, 1, "n3")
+        assert MINUTE_MS <= leader.clock.monotonic_ms() - start_ms <= MINUTE_MS + 3_000
         lost = [t for t in leader.feed.state.tasks.values() if t.node_id == N2]
         assert {task.state for task in lost} == {TaskState.LOST}
         assert leader.feed.state.nodes[N2].restarting_until_ms == 0
 
-    leading(test)
+    run_with_leader(test)
 
 
-# The state
+# State machine behavior
 
 
 def restarting() -> Cluster:
@@ -109,7 +109,7 @@ def restarting() -> Cluster:
     return cluster
 
 
-def test_what_the_leader_had_decided_before_it_heard_of_the_restart_does_not_end_it() -> None:
+def test_stale_status_change_does_not_cancel_a_planned_restart() -> None:
     cluster = restarting()
     for status in (NodeStatus.READY, NodeStatus.SUSPECT):
         assert isinstance(cluster.do(c.SetNodeStatus(1, N2, status, "late")), Rejected)
@@ -120,30 +120,30 @@ def test_what_the_leader_had_decided_before_it_heard_of_the_restart_does_not_end
     assert cluster.state.nodes[N2].restarting_until_ms == 0
 
 
-def test_who_registers_is_back() -> None:
+def test_registering_again_ends_a_planned_restart() -> None:
     cluster = restarting()
     cluster.do(c.RegisterNode(facts("n2")))
     assert cluster.state.nodes[N2].restarting_until_ms == 0
     assert cluster.do(c.SetNodeStatus(1, N2, NodeStatus.READY)) == Done()
 
 
-def test_a_restart_has_bounds_and_a_node_that_is_down_none() -> None:
+def test_restart_announcement_is_validated_and_ignored_for_a_down_node() -> None:
     cluster = restarting()
     for within_ms in (0, -1, AWAY_MS_MAX + 1):
         assert isinstance(cluster.do(AnnounceRestart(N2, within_ms)), Rejected)
     assert isinstance(cluster.do(AnnounceRestart(NodeId("nobody"), 1_000)), Rejected)
-    cluster.down("n2")  # as `cube cluster recover` says of those it leaves behind
+    cluster.down("n2")  # as `cube cluster recover` marks the nodes that it drops
     assert cluster.do(AnnounceRestart(N2, 1_000)) == Done(changed=False)
     assert cluster.state.nodes[N2].status is NodeStatus.DOWN
     assert violations(cluster.state) == []
 
 
-def test_people_are_told_how_long_it_takes() -> None:
+def test_messages_show_the_time_remaining_in_a_planned_restart() -> None:
     cluster = restarting()
     cluster.now_ms += 17_500
     assert restarts(cluster.state, cluster.now_ms) == ["n2 is restarting, back within 43s"]
-    [told] = explain(cluster.state, cluster.now_ms, "web")
-    assert told.summary == "1 task on n2, whose agent is restarting, back within 43s"
+    [explanation] = explain(cluster.state, cluster.now_ms, "web")
+    assert explanation.summary == "1 task on n2, whose agent is restarting, back within 43s"
     cluster.submit(job("pinned", {"g": group(resources=Resources(100_000, 0, 0))}))
     [unplaced] = explain(cluster.state, cluster.now_ms, "pinned")
     [why] = [one.reasons[0].message for one in unplaced.nodes if one.node == "n2"]
@@ -155,7 +155,7 @@ def test_people_are_told_how_long_it_takes() -> None:
     assert restarts(cluster.state, cluster.now_ms) == ["n2 is restarting, overdue"]
 
 
-# The node itself
+# Behavior of the restarting node
 
 
 async def never() -> bool:
@@ -174,7 +174,7 @@ def leased(**changes: object) -> JobSpec:
     return job_spec("one", web={"at_most_one": True, **changes})
 
 
-def test_it_promises_no_more_than_its_tasks_leases_last() -> None:
+def test_announced_restart_time_is_capped_by_task_leases() -> None:
     async def main() -> None:
         world = World()
         cluster = FakeCluster(world)
@@ -189,7 +189,7 @@ def test_it_promises_no_more_than_its_tasks_leases_last() -> None:
     run_virtual(main())
 
 
-def test_it_promises_nothing_that_it_cannot_keep() -> None:
+def test_restart_is_not_announced_when_node_cannot_keep_its_tasks() -> None:
     async def main() -> None:
         cluster = FakeCluster(World())
         await announce_restart(cluster, MINUTE_MS, always)
@@ -201,13 +201,13 @@ def test_it_promises_nothing_that_it_cannot_keep() -> None:
     run_virtual(main())
 
 
-def test_without_a_leader_it_ends_all_the_same() -> None:
+def test_restart_announcement_does_not_block_shutdown_without_a_leader() -> None:
     async def main() -> None:
         cluster = FakeCluster(World())
         cluster.weather = Unavailable("no leader")
         await announce_restart(cluster, MINUTE_MS, never)
         cluster.propose = lambda *_, **__: asyncio.sleep(1_000)  # type: ignore[method-assign, assignment]
-        async with asyncio.timeout(2 * ANNOUNCE_S):
+        async with asyncio.timeout(2 * ANNOUNCE_TIMEOUT_S):
             await announce_restart(cluster, MINUTE_MS, never)
 
     run_virtual(main())

@@ -1,4 +1,4 @@
-"""Once, whatever happens on the way; and an honest answer when it cannot be known."""
+"""Tests that the proposer applies each command once and reports when the outcome is unknown."""
 
 from __future__ import annotations
 
@@ -44,11 +44,11 @@ async def silence(_data: bytes) -> Committed:
 
 
 class ScriptedLog:
-    """A Log of which only propose() is there; each call gets the next answer, the last for ever."""
+    """A fake log whose propose() returns the given answers in order and then repeats the last."""
 
     def __init__(self, *answers: Answer) -> None:
         self._answers = list(answers)
-        self.asked: list[tuple[int, CommandId, int]] = []  # at ms, command, timeout
+        self.asked: list[tuple[int, CommandId, int]] = []  # (time in ms, command id, timeout in ms)
 
     async def propose(self, data: bytes, timeout_ms: int) -> Committed:
         at_ms = VirtualClock().monotonic_ms()
@@ -64,11 +64,11 @@ class ScriptedLog:
 def make(*answers: Answer) -> tuple[Proposer, ScriptedLog]:
     log = ScriptedLog(*answers)
     numbers = iter(range(10_000))
-    made = Proposer(log, VirtualClock(), TIMEOUT_MS, lambda: f"id{next(numbers)}")  # type: ignore[arg-type]
-    return made, log
+    proposer = Proposer(log, VirtualClock(), TIMEOUT_MS, lambda: f"id{next(numbers)}")  # type: ignore[arg-type]
+    return proposer, log
 
 
-def test_what_is_known_at_once_comes_back_at_once() -> None:
+def test_successful_proposal_returns_without_delay() -> None:
     async def main() -> None:
         proposer, log = make(done)
         proposed = await proposer.propose(c.Noop())
@@ -79,7 +79,7 @@ def test_what_is_known_at_once_comes_back_at_once() -> None:
 
 
 @pytest.mark.parametrize("failure", [unknown, unavailable])
-def test_a_retry_has_the_same_id_and_what_is_left_of_the_time(failure: Answer) -> None:
+def test_proposal_retry_keeps_its_id_and_uses_the_remaining_timeout(failure: Answer) -> None:
     async def main() -> None:
         proposer, log = make(failure, failure, done)
         await proposer.propose(c.Noop())
@@ -91,7 +91,7 @@ def test_a_retry_has_the_same_id_and_what_is_left_of_the_time(failure: Answer) -
     run_virtual(main())
 
 
-def test_each_command_has_an_id_of_its_own_unless_given_one() -> None:
+def test_each_proposal_gets_a_new_id_unless_one_is_given() -> None:
     async def main() -> None:
         proposer, log = make(done)
         await proposer.propose(c.Noop())
@@ -105,7 +105,9 @@ def test_each_command_has_an_id_of_its_own_unless_given_one() -> None:
 @pytest.mark.parametrize(
     ("before", "kind"), [(unavailable, Unavailable), (unknown, OutcomeUnknown)]
 )
-def test_an_agent_that_ends_keeps_nobody_waiting(before: Answer, kind: type[Exception]) -> None:
+def test_proposal_fails_immediately_when_the_log_stops(
+    before: Answer, kind: type[Exception]
+) -> None:
     async def stopped(_data: bytes) -> Committed:
         raise LogStopped("the log is not running")
 
@@ -118,7 +120,7 @@ def test_an_agent_that_ends_keeps_nobody_waiting(before: Answer, kind: type[Exce
     run_virtual(main())
 
 
-def test_a_new_leader_is_asked_at_once() -> None:
+def test_proposal_is_retried_as_soon_as_a_new_leader_is_elected() -> None:
     async def main() -> None:
         proposer, log = make(unavailable, done)
         asyncio.get_running_loop().call_later(0.007, proposer.on_log_status, STATUS)
@@ -128,7 +130,7 @@ def test_a_new_leader_is_asked_at_once() -> None:
     run_virtual(main())
 
 
-def test_a_leader_that_came_during_the_attempt_is_asked_at_once() -> None:
+def test_proposal_is_retried_at_once_if_leader_changed_during_attempt() -> None:
     async def main() -> None:
         async def slow_failure(_data: bytes) -> Committed:
             await asyncio.sleep(0.010)
@@ -148,12 +150,12 @@ def test_a_leader_that_came_during_the_attempt_is_asked_at_once() -> None:
         ((unavailable,), Unavailable),
         ((unknown,), OutcomeUnknown),
         ((silence,), OutcomeUnknown),
-        # What was unknown once stays so: a later refusal says nothing about the first attempt.
+        # An unknown outcome stays unknown, because a later failure does not undo the first attempt.
         ((unknown, unavailable), OutcomeUnknown),
         ((unavailable, unknown, unavailable), OutcomeUnknown),
     ],
 )
-def test_at_the_deadline_it_is_said_what_is_known(
+def test_timed_out_proposal_distinguishes_unavailable_from_unknown_outcome(
     answers: tuple[Answer, ...], raised: type[Exception]
 ) -> None:
     async def main() -> None:
@@ -167,7 +169,7 @@ def test_at_the_deadline_it_is_said_what_is_known(
     run_virtual(main())
 
 
-def test_the_caller_may_set_the_deadline() -> None:
+def test_caller_can_override_the_proposal_timeout() -> None:
     async def main() -> None:
         proposer, _ = make(silence)
         with pytest.raises(OutcomeUnknown):
@@ -177,7 +179,7 @@ def test_the_caller_may_set_the_deadline() -> None:
     run_virtual(main())
 
 
-def test_what_fits_no_entry_is_refused_without_asking() -> None:
+def test_oversized_command_is_rejected_without_reaching_the_log() -> None:
     async def main() -> None:
         proposer, log = make(done)
         body = c.StopJob("x" * ENTRY_BYTES_MAX)
@@ -190,8 +192,8 @@ def test_what_fits_no_entry_is_refused_without_asking() -> None:
     run_virtual(main())
 
 
-def test_no_more_than_so_many_wait_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert PROPOSALS_MAX >= 256  # what the API lets in
+def test_number_of_pending_proposals_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert PROPOSALS_MAX >= 256  # the API's limit on concurrent requests
     monkeypatch.setattr(proposer_module, "PROPOSALS_MAX", 3)
 
     async def main() -> None:
@@ -202,14 +204,14 @@ def test_no_more_than_so_many_wait_at_once(monkeypatch: pytest.MonkeyPatch) -> N
             await proposer.propose(c.Noop())
         waiting[0].cancel()
         await asyncio.gather(waiting[0], return_exceptions=True)
-        with pytest.raises(OutcomeUnknown):  # there is room again, and silence
+        with pytest.raises(OutcomeUnknown):  # the proposal is accepted now, but gets no response
             await proposer.propose(c.Noop(), timeout_ms=100)
 
     run_virtual(main())
 
 
-def test_a_lost_outcome_happens_once() -> None:
-    """Against a log that has committed what its proposer was not told of."""
+def test_command_with_lost_outcome_takes_effect_only_once() -> None:
+    """The log commits the command, but the proposer does not receive the result."""
 
     async def main() -> None:
         cluster, feed = FakeLogCluster(), StateFeed()

@@ -1,4 +1,4 @@
-"""A node that starts without a quorum says who is missing."""
+"""Tests that a node starting without a quorum reports which voters are missing."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from cube.ports.cluster import MemberView
 from cube.ports.log import LogStatus, RaftRole, Voter
 
 
-def said(alive: list[str], leader: str | None = None, voters: str = "abc") -> str:
+def quorum_warning(alive: list[str], leader: str | None = None, voters: str = "abc") -> str:
     status = LogStatus(
         role=RaftRole.VOTER, term=1, leader=leader, commit_index=1, applied_index=1,
         voters=tuple(Voter(name) for name in voters), quorum=False, ready=True,
@@ -27,13 +27,15 @@ def said(alive: list[str], leader: str | None = None, voters: str = "abc") -> st
 
 
 @pytest.mark.parametrize(("alive", "leader"), [(["b"], None), (["b", "c"], None), ([], "b")])
-def test_a_majority_is_enough(alive: list[str], leader: str | None) -> None:
-    assert said(alive, leader) == ""
+def test_no_quorum_warning_is_omitted_when_a_majority_is_reachable(
+    alive: list[str], leader: str | None
+) -> None:
+    assert quorum_warning(alive, leader) == ""
 
 
-def test_who_is_missing() -> None:
-    assert said([]) == "no quorum: 2 of 3 voters are not responding: b, c"
+def test_no_quorum_warning_lists_the_unreachable_voters() -> None:
+    assert quorum_warning([]) == "no quorum: 2 of 3 voters are not responding: b, c"
 
 
-def test_a_voter_of_one_misses_nobody() -> None:
-    assert said([], voters="a") == ""
+def test_single_voter_never_reports_a_lost_quorum() -> None:
+    assert quorum_warning([], voters="a") == ""

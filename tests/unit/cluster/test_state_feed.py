@@ -1,4 +1,4 @@
-"""What is applied is published: in order, across threads, and remembered for a while."""
+"""Tests that applied entries are published in order across threads and retained for a while."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from cube.model.ids import CommandId, JobId, NodeId
 from cube.model.outcome import JobAccepted, Rejected, RejectReason
 from tests.support.builders import commit, facts, job
 
-NEWEST = 1 << 40  # above the number of any event: all of an entry was seen
+NEWEST = 1 << 40  # higher than any event number, meaning that the whole entry was seen
 
 
 class Writer:
-    """Applies entries to a feed as a log would, on this thread or another."""
+    """A helper that applies entries to a feed as the Raft log would, from any thread."""
 
     def __init__(self, feed: StateFeed) -> None:
         self.feed = feed
@@ -34,7 +34,7 @@ class Writer:
         return self.apply(c.SubmitJob(job(name), JobId(f"id-{name}")))
 
     def plan_of_three(self) -> c.ApplyPlan:
-        """For tasks of job a on node n1, which two entries have made."""
+        """Register node n1 and job a in two entries, and return a plan for three of the job's tasks."""
         self.apply(c.RegisterNode(facts("n1")))
         self.job("a")
         placement = c.GroupPlacement(JobId("id-a"), 1, "g", (0, 1, 2), (0, 0, 0))
@@ -48,7 +48,7 @@ def opened() -> tuple[StateFeed, Writer]:
 
 
 async def settled() -> None:
-    """Everything handed over so far is published."""
+    """Wait until all entries applied so far have been published."""
     await asyncio.sleep(0)
     await asyncio.sleep(0)
 
@@ -58,14 +58,14 @@ def indexes(feed: StateFeed, index: int, number: int = NEWEST) -> list[int] | No
     return None if found is None else [entry.index for entry in found]
 
 
-async def test_an_entry_is_applied_and_its_outcome_comes_back() -> None:
+async def test_applying_an_entry_updates_state_and_returns_its_outcome() -> None:
     feed, writer = opened()
     applied = writer.job("a")
     assert isinstance(applied.outcome, JobAccepted)
     assert (applied.index, feed.state.index, feed.state.term, feed.state.now_ms) == (1, 1, 1, 1001)
 
 
-async def test_a_repetition_comes_back_with_the_index_of_the_first() -> None:
+async def test_duplicate_command_returns_the_index_of_the_original() -> None:
     feed, writer = opened()
     data = encode_command(c.Command(CommandId("same"), c.SubmitJob(job("a"), JobId("j"))))
     first = feed.apply(1, 1, 1, data)
@@ -74,15 +74,15 @@ async def test_a_repetition_comes_back_with_the_index_of_the_first() -> None:
     assert feed.state.index == 3
 
 
-async def test_waiters_on_the_loop_see_what_another_thread_applies() -> None:
+async def test_event_loop_waiters_see_entries_applied_by_another_thread() -> None:
     feed, writer = opened()
-    seen: list[int] = []
+    seen_indexes: list[int] = []
 
     async def follow() -> None:
         index = 0
         while index < 300:
             index = (await feed.changed(index)).index
-            seen.append(index)
+            seen_indexes.append(index)
 
     follower = asyncio.create_task(follow())
     thread = threading.Thread(target=lambda: [writer.job(f"j{n}") for n in range(300)])
@@ -90,12 +90,12 @@ async def test_waiters_on_the_loop_see_what_another_thread_applies() -> None:
     async with asyncio.timeout(20):
         await follower
     thread.join()
-    assert seen == sorted(set(seen))
+    assert seen_indexes == sorted(set(seen_indexes))
     await settled()
     assert indexes(feed, 0) == list(range(1, 301))
 
 
-async def test_a_large_entry_waits_for_who_plans_and_others_do_not(
+async def test_only_large_entries_wait_for_the_planner_lock(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(state_feed, "LARGE_PLACEMENTS", 3)
@@ -112,13 +112,13 @@ async def test_a_large_entry_waits_for_who_plans_and_others_do_not(
     with feed.large_entries:
         thread.start()
         assert begun.wait(20)
-        thread.join(0.05)  # long enough for the plan, if it did not wait
+        thread.join(0.05)  # long enough to apply the plan if it were not blocked
         assert feed.state.index == 3
     thread.join(20)
     assert len(feed.state.tasks) == 3
 
 
-async def test_wait_index_ends_at_its_deadline() -> None:
+async def test_wait_index_returns_when_index_is_reached_or_deadline_passes() -> None:
     feed, writer = opened()
     assert await feed.wait_index(0, 1000)
     assert not await feed.wait_index(1, 5)
@@ -130,7 +130,7 @@ async def test_wait_index_ends_at_its_deadline() -> None:
     assert await waiting
 
 
-async def test_events_are_published_a_turn_after_the_state() -> None:
+async def test_events_are_published_one_loop_iteration_after_the_state() -> None:
     feed, writer = opened()
     writer.job("a")
     assert feed.state.index == 1
@@ -139,7 +139,7 @@ async def test_events_are_published_a_turn_after_the_state() -> None:
     assert indexes(feed, 0) == [1]
 
 
-async def test_entries_without_events_are_not_remembered() -> None:
+async def test_entries_without_events_are_not_retained() -> None:
     feed, writer = opened()
     writer.apply(c.Noop())
     writer.job("a")
@@ -150,7 +150,7 @@ async def test_entries_without_events_are_not_remembered() -> None:
     assert [entry.index for entry in feed.events_kept()] == [2]
 
 
-async def test_where_an_entry_was_left_is_where_it_goes_on() -> None:
+async def test_event_feed_resumes_in_the_middle_of_an_entry() -> None:
     feed, writer = opened()
     writer.apply(writer.plan_of_three())
     await settled()
@@ -162,14 +162,16 @@ async def test_where_an_entry_was_left_is_where_it_goes_on() -> None:
         assert indexes(feed, 3, number) == []
 
 
-async def test_the_future_is_unknown() -> None:
+async def test_event_feed_cannot_resume_from_a_future_index() -> None:
     feed, writer = opened()
     writer.job("a")
     await settled()
     assert indexes(feed, 2) is None
 
 
-async def test_what_is_forgotten_cannot_be_resumed(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_event_feed_cannot_resume_from_an_evicted_entry(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(state_feed, "EVENTS_KEPT", 3)
     feed, writer = opened()
     for name in "abcde":
@@ -178,14 +180,14 @@ async def test_what_is_forgotten_cannot_be_resumed(monkeypatch: pytest.MonkeyPat
     assert indexes(feed, 5) == []
     assert indexes(feed, 2) == [3, 4, 5]
     assert indexes(feed, 1) is None
-    # Of the newest forgotten entry all events must have been seen, and there was one.
+    # Resuming at the newest evicted entry works only if its single event was already seen.
     assert indexes(feed, 2, 0) == [3, 4, 5]
     assert feed.events_since(2, -1) is None
     assert [entry.index for entry in feed.events_kept()] == [3, 4, 5]
 
 
-async def test_events_move_with_the_time_that_is_corrected() -> None:
-    """In order, and with their distances where the clock was wrong."""
+async def test_event_timestamps_shift_when_cluster_time_is_corrected() -> None:
+    """Events keep their order, and those stamped by the wrong clock keep their spacing."""
     feed, writer = opened()
     hour_ms = 3_600_000
     for at_ms, name in ((10_000, "a"), (hour_ms + 20_000, "b"), (hour_ms + 50_000, "c")):
@@ -195,8 +197,10 @@ async def test_events_move_with_the_time_that_is_corrected() -> None:
     assert [entry.at_ms for entry in feed.events_kept()] == [10_000, 20_000, 50_000, 50_000]
 
 
-async def test_memory_is_bounded_by_events_not_by_entries(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One entry may have ten thousand events."""
+async def test_event_history_is_bounded_by_event_count_not_entry_count(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A single entry can have ten thousand events."""
     monkeypatch.setattr(state_feed, "EVENTS_KEPT", 10)
     feed, writer = opened()
     writer.apply(c.RegisterNode(facts("n1")))
@@ -216,7 +220,7 @@ async def test_memory_is_bounded_by_events_not_by_entries(monkeypatch: pytest.Mo
     assert sum(len(entry.events) for entry in kept) <= 10
 
 
-async def test_an_entry_larger_than_the_memory_is_forgotten_at_once(
+async def test_entry_larger_than_the_event_history_is_evicted_immediately(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(state_feed, "EVENTS_KEPT", 0)
@@ -227,7 +231,7 @@ async def test_an_entry_larger_than_the_memory_is_forgotten_at_once(
     assert indexes(feed, 1) == []
 
 
-async def test_a_restored_state_cannot_say_how_it_came_about() -> None:
+async def test_events_before_a_restored_snapshot_are_unavailable() -> None:
     feed, writer = opened()
     for name in "abc":
         writer.job(name)
@@ -240,11 +244,11 @@ async def test_a_restored_state_cannot_say_how_it_came_about() -> None:
     assert other.state.index == 4
     assert indexes(other, 1) is None
     assert indexes(other, 3) == [4]
-    # Whoever stopped within entry 3 may have missed the rest of it.
+    # A reader that stopped within entry 3 may have missed its remaining events.
     assert indexes(other, 3, 0) is None
 
 
-async def test_a_dump_is_of_the_moment_it_was_taken() -> None:
+async def test_state_dump_excludes_entries_applied_after_it_was_taken() -> None:
     feed, writer = opened()
     writer.job("a")
     encode = feed.dump()
@@ -255,7 +259,7 @@ async def test_a_dump_is_of_the_moment_it_was_taken() -> None:
     assert other.state.job_named("b") is None
 
 
-async def test_a_dump_that_says_more_than_its_index_is_refused() -> None:
+async def test_state_dump_that_is_corrupt_or_ahead_of_its_index_is_rejected() -> None:
     feed, writer = opened()
     writer.job("a")
     writer.job("b")
@@ -267,7 +271,7 @@ async def test_a_dump_that_says_more_than_its_index_is_refused() -> None:
     assert other.state == ClusterState()
 
 
-async def test_a_bug_in_apply_keeps_the_old_state_and_is_told(
+async def test_exception_in_apply_keeps_the_old_state_and_is_logged(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     feed, writer = opened()
@@ -288,10 +292,10 @@ async def test_a_bug_in_apply_keeps_the_old_state_and_is_told(
 
 
 @pytest.mark.parametrize("error", [MemoryError, RecursionError])
-async def test_a_failure_of_this_process_alone_is_not_swallowed(
+async def test_process_local_errors_in_apply_are_not_swallowed(
     monkeypatch: pytest.MonkeyPatch, error: type[Exception]
 ) -> None:
-    """Other replicas would apply what this one does not."""
+    """Otherwise this replica would skip an entry that the other replicas apply."""
     feed, writer = opened()
 
     def broken(_state: ClusterState, _entry: c.Entry) -> None:
@@ -304,7 +308,7 @@ async def test_a_failure_of_this_process_alone_is_not_swallowed(
 
 
 @pytest.mark.parametrize("mangle", [lambda _: b"", lambda d: b"\x02" + d[1:], lambda d: d[:-1]])
-async def test_a_command_that_cannot_be_read_ends_the_process(
+async def test_undecodable_command_raises_instead_of_being_skipped(
     mangle: Callable[[bytes], bytes],
 ) -> None:
     feed, _ = opened()
@@ -314,7 +318,7 @@ async def test_a_command_that_cannot_be_read_ends_the_process(
     assert feed.state.index == 0
 
 
-async def test_a_closed_loop_does_not_stop_the_log() -> None:
+async def test_entries_are_still_applied_after_the_event_loop_closes() -> None:
     feed = StateFeed()
     loop = asyncio.new_event_loop()
     feed.open(loop)
@@ -325,22 +329,24 @@ async def test_a_closed_loop_does_not_stop_the_log() -> None:
     assert feed.state.index == 2
 
 
-async def test_a_trail_tells_all_that_led_from_one_look_to_the_next() -> None:
+async def test_tracker_returns_all_events_between_two_polls() -> None:
     feed, writer = opened()
     writer.job("before")
     with feed.tracker() as tracker:
-        began = feed.state
-        assert tracker.look() == (began, began, [])
+        initial = feed.state
+        assert tracker.look() == (initial, initial, [])
         writer.job("a")
         writer.job("b")
-        seen = tracker.look()
-        assert (seen.before, seen.after) == (began, feed.state)
-        assert seen.events is not None
-        assert [getattr(event, "job", "") for event in seen.events] == ["a", "b"]
+        changes = tracker.look()
+        assert (changes.before, changes.after) == (initial, feed.state)
+        assert changes.events is not None
+        assert [getattr(event, "job", "") for event in changes.events] == ["a", "b"]
         assert tracker.look() == (feed.state, feed.state, [])
 
 
-async def test_a_trail_with_a_gap_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_tracker_reports_a_gap_when_events_were_missed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(state_feed, "TRAIL_STEPS_MAX", 2)
     feed, writer = opened()
     other, other_writer = opened()
@@ -351,7 +357,7 @@ async def test_a_trail_with_a_gap_says_so(monkeypatch: pytest.MonkeyPatch) -> No
             writer.job(name)
         assert tracker.look().events is None
         feed.load(b"".join(other.dump()()), 4)
-        seen = tracker.look()
-        assert (seen.after, seen.events) == (feed.state, None)
+        changes = tracker.look()
+        assert (changes.after, changes.events) == (feed.state, None)
         writer.job("e")
         assert tracker.look().events is not None

@@ -1,4 +1,7 @@
-"""Nodes tell the digests of their states, and one that differs loads the leader's. Heartbeats by hand."""
+"""Tests that a node whose state digest differs from the majority loads the leader's state.
+
+The tests deliver heartbeats manually.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from cube.api.handlers.cluster.raft_snapshot import encoded
 from cube.cluster import state_feed
 from cube.cluster.state_digests import StateDigests
 from cube.cluster.state_feed import StateFeed
-from cube.cluster.state_repair import REPLACE_EVERY_MS, RETRY_MS, StateRepair, Surroundings
+from cube.cluster.state_repair import REPLACE_INTERVAL_MS, RETRY_MS, RepairDependencies, StateRepair
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.encoding.saved_state import encode_head
@@ -28,7 +31,7 @@ from tests.fakes.disk import FakeDisk
 from tests.fakes.remote import FakeRemote
 from tests.support.builders import commit, facts
 
-EVERY = 10
+MILESTONE_INTERVAL = 10
 
 
 def saved(state: ClusterState) -> bytes:
@@ -40,15 +43,15 @@ class Node:
     def __init__(self, world: World, name: str) -> None:
         self.world = world
         self.id, self.address = NodeId(f"id-{name}"), f"{name}:7700"
-        self.feed = StateFeed(EVERY)
+        self.feed = StateFeed(MILESTONE_INTERVAL)
         self.disk = FakeDisk()
         self.kept: list[ClusterState] = []
         self.compacted = 0
-        self.registered: list[str] = []  # what the cluster was told
+        self.registered: list[str] = []  # the state attribute sent with each registration
         self.begin()
 
     def begin(self) -> None:
-        """The process does."""
+        """Simulate starting the agent process."""
         digests = StateDigests(self.id, self.feed, self.world.clock)
         self.keeper = StateRepair(digests, self.feed, self.world.clock, self.disk, self.keep)
 
@@ -64,19 +67,19 @@ class Node:
         return self.keeper.attributes().get(STATE_FACT, "")
 
     async def look(self) -> None:
-        """A second passes: a heartbeat, if another node leads, and a look."""
+        """Simulate one second by sending a heartbeat to the leader and running one repair check."""
         world, digests = self.world, self.keeper.digests
         if world.leader is not self:
             judged = world.leader.keeper.digests.hear(self.id, digests.own_digest())
             if judged is not None:
                 digests.tell(world.leader.address, judged)
-        await self.keeper.look(Surroundings(
+        await self.keeper.look(RepairDependencies(
             cast("Log", self), world.remote, world.hand_over, self.compact,
             lambda: self.registered.append(self.told),
         ))  # fmt: skip
 
     def status(self) -> Any:
-        """Of its log."""
+        """Return the status of this node's Raft log."""
         voters = [Voter(facts(name).member) for name in self.world.voters]
         return SimpleNamespace(leads=self.world.leader is self, voters=voters)
 
@@ -85,7 +88,7 @@ class Node:
 
 
 class World:
-    """`voters` of n1, n2, …; n1 leads."""
+    """A cluster of nodes n1, n2, … in which the first `voters` are voters and n1 is the leader."""
 
     def __init__(self, nodes: int, voters: int) -> None:
         names = [f"n{number}" for number in range(1, nodes + 1)]
@@ -105,8 +108,8 @@ class World:
             commit(node.feed, body)
 
     def work(self) -> None:
-        """The next milestone is passed."""
-        for number in range(EVERY):
+        """Commit enough entries to pass the next digest milestone."""
+        for number in range(MILESTONE_INTERVAL):
             index = self.leader.feed.state.index
             self.write(c.SetLabels(NodeId("id-n1"), {"at": f"{index} {number}"}))
 
@@ -127,41 +130,41 @@ class World:
         return {digest(node.feed.state) for node in self.nodes}
 
 
-async def test_a_state_that_differs_is_replaced_and_told_of_for_a_day() -> None:
+async def test_diverged_state_is_replaced_and_reported_for_a_day() -> None:
     world = World(3, 3)
-    odd = world.nodes[2]
+    diverged = world.nodes[2]
     world.work()
     await world.look()
     assert world.told == ["", "", ""]
-    odd.plant()
+    diverged.plant()
     world.work()
     await world.look()
     assert world.digests == {digest(world.leader.feed.state)}
-    assert [state.cluster_name for state in odd.kept] == ["planted"]
-    assert odd.compacted == 1  # or a restart would bring it back
+    assert [state.cluster_name for state in diverged.kept] == ["planted"]
+    assert diverged.compacted == 1  # otherwise a restart would reload the diverged state
     assert world.told == ["", "", "replaced 20"]
-    odd.begin()
-    assert odd.told == "replaced 20"
-    world.clock.advance(REPLACE_EVERY_MS)
+    diverged.begin()
+    assert diverged.told == "replaced 20"
+    world.clock.advance(REPLACE_INTERVAL_MS)
     await world.look()
-    assert odd.registered == ["replaced 20", ""]
+    assert diverged.registered == ["replaced 20", ""]
 
 
-async def test_it_is_not_replaced_again_within_a_day() -> None:
+async def test_diverged_state_is_replaced_at_most_once_a_day() -> None:
     world = World(3, 3)
-    odd = world.nodes[2]
+    diverged = world.nodes[2]
     for _ in range(3):
-        odd.plant()
+        diverged.plant()
         world.work()
         await world.look()
-    assert (len(odd.kept), odd.told) == (1, "differs 30")
-    world.clock.advance(REPLACE_EVERY_MS)
+    assert (len(diverged.kept), diverged.told) == (1, "differs 30")
+    world.clock.advance(REPLACE_INTERVAL_MS)
     await world.look()
-    assert (len(odd.kept), odd.told) == (2, "replaced 30")
+    assert (len(diverged.kept), diverged.told) == (2, "replaced 30")
     assert len(world.digests) == 1
 
 
-async def test_a_leader_that_differs_hands_over_first() -> None:
+async def test_leader_with_diverged_state_transfers_leadership_before_repair() -> None:
     world = World(3, 3)
     first = world.leader
     first.plant()
@@ -175,7 +178,7 @@ async def test_a_leader_that_differs_hands_over_first() -> None:
     assert len(world.digests) == 1
 
 
-async def test_without_a_majority_nothing_is_replaced() -> None:
+async def test_no_state_is_replaced_without_a_majority_digest() -> None:
     world = World(2, 1)
     world.nodes[1].plant()
     world.work()
@@ -185,13 +188,14 @@ async def test_without_a_majority_nothing_is_replaced() -> None:
     await world.look()
     assert world.told == ["disputed 10", "disputed 10"]
     assert len(world.digests) == 2
-    world.nodes[1].feed.load(snapshot.dump(world.leader.feed.state), 1 << 40)  # a person did it
+    # simulate a manual repair
+    world.nodes[1].feed.load(snapshot.dump(world.leader.feed.state), 1 << 40)
     world.work()
     await world.look()
     assert world.told == ["", ""]
 
 
-async def test_a_new_leader_hears_all_before_it_says_that_nobody_is_right() -> None:
+async def test_new_leader_waits_for_all_digests_before_declaring_a_dispute() -> None:
     world = World(3, 3)
     world.nodes[1].plant()
     world.work()
@@ -210,26 +214,26 @@ async def test_a_new_leader_hears_all_before_it_says_that_nobody_is_right() -> N
     assert first.hear(world.nodes[1].id, None) == Judged(10, "differs")
 
 
-async def test_a_leader_that_cannot_be_reached_is_asked_again() -> None:
+async def test_state_repair_is_retried_when_the_leader_is_unreachable() -> None:
     world = World(3, 3)
-    odd = world.nodes[2]
-    odd.plant()
-    there = world.remote.states.pop(world.leader.address)
+    diverged = world.nodes[2]
+    diverged.plant()
+    state_source = world.remote.states.pop(world.leader.address)
     world.work()
     await world.look()
-    world.remote.states[world.leader.address] = there
+    world.remote.states[world.leader.address] = state_source
     await world.look()
-    assert (odd.kept, odd.told) == ([], "")
+    assert (diverged.kept, diverged.told) == ([], "")
     assert world.remote.asked == [("state", world.leader.address)]
     world.clock.advance(RETRY_MS)
     await world.look()
-    assert odd.told == "replaced 10"
+    assert diverged.told == "replaced 10"
 
 
-async def test_entries_applied_meanwhile_are_not_lost() -> None:
+async def test_entries_applied_during_state_repair_are_not_lost() -> None:
     world = World(3, 3)
-    odd = world.nodes[2]
-    odd.plant()
+    diverged = world.nodes[2]
+    diverged.plant()
     world.work()
     data = saved(world.leader.feed.state)
 
@@ -239,19 +243,19 @@ async def test_entries_applied_meanwhile_are_not_lost() -> None:
 
     world.remote.states[world.leader.address] = late
     await world.look()
-    assert odd.told == "replaced 10"
+    assert diverged.told == "replaced 10"
     assert len(world.digests) == 1
-    assert odd.feed.state.index == world.leader.feed.state.index
+    assert diverged.feed.state.index == world.leader.feed.state.index
 
 
 @pytest.mark.parametrize("is_old", [True, False])
-async def test_a_state_with_a_gap_behind_it_is_refused(
+async def test_replacement_state_is_rejected_if_later_entries_cannot_be_replayed(
     monkeypatch: pytest.MonkeyPatch, *, is_old: bool
 ) -> None:
-    """It is older than the first entry that was remembered, or there were too many of them."""
+    """Either the state predates the first buffered entry, or too many entries arrived to buffer."""
     world = World(3, 3)
-    odd = world.nodes[2]
-    odd.plant()
+    diverged = world.nodes[2]
+    diverged.plant()
     early = saved(world.leader.feed.state)
     world.work()
     data = saved(world.leader.feed.state)
@@ -264,38 +268,38 @@ async def test_a_state_with_a_gap_behind_it_is_refused(
     if not is_old:
         monkeypatch.setattr(state_feed, "REPLACEMENT_BYTES_MAX", 500)
     await world.look()
-    assert (odd.kept, odd.told) == ([], "")
-    assert odd.feed.state.cluster_name == "planted"
-    odd.begin()
-    assert odd.told == ""  # it may be tried again
+    assert (diverged.kept, diverged.told) == ([], "")
+    assert diverged.feed.state.cluster_name == "planted"
+    diverged.begin()
+    assert diverged.told == ""  # the repair may be retried
 
 
-async def test_states_that_differ_in_their_bytes_only_alarm_nobody(
+async def test_equal_states_with_different_digests_raise_no_alarm(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     world = World(3, 3)
-    odd = world.nodes[2]
+    diverged = world.nodes[2]
     real = StateDigests.own_digest
     monkeypatch.setattr(
-        odd.keeper.digests, "own_digest",
-        lambda: (own := real(odd.keeper.digests)) and msgspec.structs.replace(own, digest="other"),
+        diverged.keeper.digests, "own_digest",
+        lambda: (own := real(diverged.keeper.digests)) and msgspec.structs.replace(own, digest="other"),
     )  # fmt: skip
     for _ in range(2):
         world.work()
         await world.look()
-    assert (odd.kept, odd.told, odd.compacted) == ([], "", 1)
+    assert (diverged.kept, diverged.told, diverged.compacted) == ([], "", 1)
 
 
-async def test_a_full_disk_keeps_no_state() -> None:
+async def test_state_repair_succeeds_when_old_state_cannot_be_saved() -> None:
     world = World(3, 3)
-    odd = world.nodes[2]
+    diverged = world.nodes[2]
 
     def keep(state: ClusterState) -> str:
         raise Unavailable("no space left on device")
 
-    odd.keep = keep  # type: ignore[method-assign]
-    odd.begin()
-    odd.plant()
+    diverged.keep = keep  # type: ignore[method-assign]
+    diverged.begin()
+    diverged.plant()
     world.work()
     await world.look()
-    assert odd.told == "replaced 10"
+    assert diverged.told == "replaced 10"

@@ -1,4 +1,4 @@
-"""The rules of who votes, one by one."""
+"""Tests for each rule that selects the cluster's voters."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from cube.cluster.core.voter_selection import (
     RemoveVoter,
     Seen,
     TransferLeadership,
+    choose_successor,
     decide,
-    heir,
     may_remove,
     may_transfer,
 )
@@ -24,15 +24,18 @@ from cube.cluster.core.voter_selection import (
 GRACE_MS = 10_000
 
 
-def seen(voters: str, learners: str = "", **changes: object) -> Seen:
-    """One letter a node, the first leads: a live one in upper case, a dead one in lower case."""
+def make_view(voters: str, learners: str = "", **changes: object) -> Seen:
+    """Return a cluster view with one node per letter and the first voter as leader.
+
+    Upper-case letters are live nodes, and lower-case letters are dead nodes.
+    """
     members = {}
-    for place, letter in enumerate(voters + learners):
+    for position, letter in enumerate(voters + learners):
         is_live = letter.isupper()
         members[letter.upper()] = Member(
             address=letter.upper(),
             name=letter.upper(),
-            joined_at_ms=place,
+            joined_at_ms=position,
             silent_ms=0 if is_live else GRACE_MS,
             lag=0 if is_live else None,
         )
@@ -45,7 +48,7 @@ def seen(voters: str, learners: str = "", **changes: object) -> Seen:
     return msgspec.structs.replace(view, **changes)
 
 
-def but(view: Seen, address: str, **changes: object) -> Seen:
+def with_member(view: Seen, address: str, **changes: object) -> Seen:
     member = msgspec.structs.replace(view.members[address], **changes)
     return msgspec.structs.replace(view, members={**view.members, address: member})
 
@@ -62,63 +65,63 @@ def removed(view: Seen) -> str | None:
     return step.address if step is not None else None
 
 
-def test_one_and_two_nodes_have_one_voter_and_say_what_that_means() -> None:
-    for view in (seen("A"), seen("A", "B")):
+def test_cluster_of_one_or_two_nodes_has_one_voter_and_a_warning() -> None:
+    for view in (make_view("A"), make_view("A", "B")):
         assert decide(view).step is None
         assert "only one voter" in decide(view).why
 
 
-def test_two_ready_learners_make_three_voters_the_longest_joined_first() -> None:
-    assert added(seen("A", "BC")) == "B"
-    assert added(seen("AB", "C")) == "C"
-    assert decide(seen("ABC", "D")) == decide(seen("ABC"))
-    assert decide(seen("ABC", "D")).why == ""
+def test_two_ready_learners_are_promoted_in_join_order() -> None:
+    assert added(make_view("A", "BC")) == "B"
+    assert added(make_view("AB", "C")) == "C"
+    assert decide(make_view("ABC", "D")) == decide(make_view("ABC"))
+    assert decide(make_view("ABC", "D")).why == ""
 
 
-def test_growth_waits_for_two_that_have_the_log() -> None:
+def test_promotion_waits_until_two_learners_have_caught_up() -> None:
     for lag in (None, LEARNER_LAG_MAX + 1):
-        view = but(seen("A", "BC"), "C", lag=lag)
+        view = with_member(make_view("A", "BC"), "C", lag=lag)
         assert added(view) is None
         assert "1 of 3 voters" in decide(view).why
-    assert added(but(seen("A", "BC"), "C", lag=LEARNER_LAG_MAX)) == "B"
+    assert added(with_member(make_view("A", "BC"), "C", lag=LEARNER_LAG_MAX)) == "B"
 
 
-def test_growth_from_an_odd_number_waits_for_silent_voters() -> None:
-    view = but(seen("ABC", "DE"), "C", lag=None, silent_ms=3_000)
+def test_odd_voter_set_does_not_grow_while_a_voter_is_silent() -> None:
+    view = with_member(make_view("ABC", "DE"), "C", lag=None, silent_ms=3_000)
     assert added(view) is None
 
 
-def test_a_dead_voter_goes_as_its_replacement_comes() -> None:
-    assert removed(seen("ABc", "D")) == "C"
-    assert added(seen("AB", "cD")) == "D"
+def test_dead_voter_is_replaced_by_a_ready_learner() -> None:
+    assert removed(make_view("ABc", "D")) == "C"
+    assert added(make_view("AB", "cD")) == "D"
 
 
-def test_a_silent_voter_has_time_until_the_grace_is_over() -> None:
-    view = but(seen("ABc", "D"), "C", silent_ms=GRACE_MS - 1)
+def test_silent_voter_is_kept_until_its_grace_period_ends() -> None:
+    view = with_member(make_view("ABc", "D"), "C", silent_ms=GRACE_MS - 1)
     assert decide(view).step is None
     assert decide(view).why.endswith("C")
 
 
-def test_a_dead_voter_without_replacement_stays() -> None:
-    assert removed(seen("ABc")) is None
-    assert removed(seen("ABc", "d")) is None
-    assert removed(but(seen("ABc", "D"), "D", lag=LEARNER_LAG_MAX + 1)) is None
-    assert removed(seen("ABCDe")) is None  # four and five survive one more death alike
+def test_dead_voter_is_kept_when_there_is_no_replacement() -> None:
+    assert removed(make_view("ABc")) is None
+    assert removed(make_view("ABc", "d")) is None
+    assert removed(with_member(make_view("ABc", "D"), "D", lag=LEARNER_LAG_MAX + 1)) is None
+    assert removed(make_view("ABCDe")) is None  # four or five voters both tolerate one more failure
 
 
-def test_dead_voters_go_while_three_live_ones_remain_and_gain_by_it() -> None:
-    assert removed(seen("ABCde")) == "D"
-    assert removed(seen("ABCe", "d")) == "E"
+def test_dead_voters_are_removed_when_that_improves_fault_tolerance() -> None:
+    assert removed(make_view("ABCde")) == "D"
+    assert removed(make_view("ABCe", "d")) == "E"
 
 
-def test_a_removed_node_votes_no_more() -> None:
-    assert removed(but(seen("ABc", "D"), "C", is_registered=False, silent_ms=0)) == "C"
-    assert removed(but(seen("ABC"), "C", is_registered=False)) == "C"
+def test_node_removed_from_the_cluster_stops_being_a_voter() -> None:
+    assert removed(with_member(make_view("ABc", "D"), "C", is_registered=False, silent_ms=0)) == "C"
+    assert removed(with_member(make_view("ABC"), "C", is_registered=False)) == "C"
 
 
-def test_nobody_is_removed_whose_vote_is_needed() -> None:
-    view = but(seen("ABc"), "B", is_registered=False)
-    # Two are registered, one of them dead: B's vote is needed until C is gone.
+def test_voter_needed_for_quorum_is_not_removed() -> None:
+    view = with_member(make_view("ABc"), "B", is_registered=False)
+    # One of the two registered voters is dead, so the quorum needs B until C is removed.
     assert removed(view) == "C"
     assert may_remove(view, "B") is not None
     assert may_remove(view, "C") is None
@@ -126,22 +129,22 @@ def test_nobody_is_removed_whose_vote_is_needed() -> None:
     assert may_remove(view, "Z") is None
 
 
-def test_the_target_shrinks_by_removals_and_the_setting_only() -> None:
-    assert removed(seen("ABCDE", voters_max=3)) == "E"
-    assert removed(seen("AB")) == "B"
-    assert removed(seen("ABCde", voters_max=3)) == "D"
+def test_voter_count_shrinks_only_after_node_removal_or_a_lower_limit() -> None:
+    assert removed(make_view("ABCDE", voters_max=3)) == "E"
+    assert removed(make_view("AB")) == "B"
+    assert removed(make_view("ABCde", voters_max=3)) == "D"
 
 
-def test_a_leader_that_left_hands_over_before_anything_else() -> None:
-    view = but(seen("ABC", "D"), "A", is_registered=False)
+def test_removed_leader_transfers_leadership_before_other_changes() -> None:
+    view = with_member(make_view("ABC", "D"), "A", is_registered=False)
     assert isinstance(decide(view).step, TransferLeadership)
-    assert added(but(seen("A", "B"), "A", is_registered=False)) == "B"
+    assert added(with_member(make_view("A", "B"), "A", is_registered=False)) == "B"
 
 
-def test_a_leader_that_left_waits_for_a_voter_that_lacks_some_entries() -> None:
-    view = but(seen("ABC", "D"), "A", is_registered=False)
+def test_removed_leader_waits_for_a_voter_to_catch_up() -> None:
+    view = with_member(make_view("ABC", "D"), "A", is_registered=False)
     behind = {"lag": LAG_ENTRIES_MAX + 1}
-    assert decide(but(but(view, "B", **behind), "C", **behind)).step is None
+    assert decide(with_member(with_member(view, "B", **behind), "C", **behind)).step is None
 
 
 def handed_to(view: Seen) -> str | None:
@@ -153,32 +156,33 @@ def handed_to(view: Seen) -> str | None:
 @pytest.mark.parametrize(
     ("changes", "tried", "to"),
     [
-        ({}, False, None),  # nobody rests
+        ({}, False, None),  # no node is resting
         ({"A": {"is_resting": True}}, False, "B"),
-        ({"A": {"is_resting": True}}, True, None),  # once in a term
-        ({"B": {"is_resting": True}}, False, None),  # a follower's rest moves nothing
+        ({"A": {"is_resting": True}}, True, None),  # only one attempt per term
+        ({"B": {"is_resting": True}}, False, None),  # a resting follower changes nothing
         ({"A": {"is_resting": True}, "B": {"is_resting": True}}, False, "C"),
         ({"A": {"is_resting": True}, "B": {"is_resting": True}, "C": {"is_resting": True}},
-         False, None),  # it would come back at once
+         False, None),  # leadership would be handed straight back
         ({"A": {"is_resting": True}, "B": {"lag": 5}}, False, "C"),
         ({"A": {"is_resting": True}, "B": {"lag": None}, "C": {"lag": LAG_ENTRIES_MAX + 1}},
          False, None),
         ({"A": {"is_resting": True}, "B": {"silent_ms": 2_000}}, False, "C"),
     ],
 )  # fmt: skip
-def test_a_leader_that_rests_hands_over_once_to_one_that_does_not(
+def test_resting_leader_hands_over_once_to_an_active_voter(
     changes: dict[str, dict[str, object]], tried: bool, to: str | None
 ) -> None:
-    view = seen("ABC", has_tried_handover=tried)
+    view = make_view("ABC", has_tried_handover=tried)
     for address, change in changes.items():
-        view = but(view, address, **change)
+        view = with_member(view, address, **change)
     assert handed_to(view) == to
 
 
-def test_a_leader_that_rests_sees_to_the_voters_first() -> None:
-    view = but(seen("ABc", "D"), "A", is_resting=True)
+def test_resting_leader_fixes_the_voter_set_before_handing_over() -> None:
+    view = with_member(make_view("ABc", "D"), "A", is_resting=True)
     assert removed(view) == "C"
-    assert handed_to(but(seen("A", "B"), "A", is_resting=True)) is None  # a learner cannot lead
+    # a learner cannot become leader
+    assert handed_to(with_member(make_view("A", "B"), "A", is_resting=True)) is None
 
 
 @pytest.mark.parametrize(
@@ -193,34 +197,40 @@ def test_a_leader_that_rests_sees_to_the_voters_first() -> None:
         ("E", "E has not caught up: it lacks 101 entries of the log"),
     ],
 )
-def test_leadership_goes_on_request_to_who_can_lead(address: str | None, refusal: str) -> None:
-    view = but(seen("ABcE", "D"), "E", lag=LAG_ENTRIES_MAX + 1)
+def test_requested_leader_transfer_needs_a_live_up_to_date_voter(
+    address: str | None, refusal: str
+) -> None:
+    view = with_member(make_view("ABcE", "D"), "E", lag=LAG_ENTRIES_MAX + 1)
     assert (may_transfer(view, address) or "") == refusal
 
 
-def test_on_request_somebody_that_rests_leads_if_there_is_nobody_else() -> None:
-    view = but(seen("ABC"), "B", is_resting=True)
-    assert heir(view) == "C"
-    assert heir(but(view, "C", lag=None)) == "B"
-    assert heir(seen("Abc")) is None
-    assert may_transfer(seen("Abc"), None) == "no other voter is responding and up to date"
+def test_requested_leader_transfer_picks_resting_voter_as_last_resort() -> None:
+    view = with_member(make_view("ABC"), "B", is_resting=True)
+    assert choose_successor(view) == "C"
+    assert choose_successor(with_member(view, "C", lag=None)) == "B"
+    assert choose_successor(make_view("Abc")) is None
+    assert may_transfer(make_view("Abc"), None) == "no other voter is responding and up to date"
 
 
-def test_without_a_majority_nothing_is_done() -> None:
-    view = seen("Abc", "DE")
+def test_voter_set_is_not_changed_without_a_quorum() -> None:
+    view = make_view("Abc", "DE")
     assert decide(view).step is None
     assert "no quorum" in decide(view).why
 
 
-def test_a_new_leader_does_not_say_that_there_is_no_quorum_before_anybody_could_answer() -> None:
-    """Whoever looks right after the old one was killed would be alarmed."""
-    view = but(but(seen("ABC"), "B", lag=None, silent_ms=300), "C", lag=None, silent_ms=300)
+def test_new_leader_waits_for_responses_before_reporting_lost_quorum() -> None:
+    """Otherwise users who check the status right after the old leader dies would see a false alarm."""
+    view = with_member(
+        with_member(make_view("ABC"), "B", lag=None, silent_ms=300), "C", lag=None, silent_ms=300
+    )
     assert decide(view) == Decision(None, "")
-    late = but(but(view, "B", silent_ms=LIVE_MS), "C", silent_ms=LIVE_MS)
+    late = with_member(with_member(view, "B", silent_ms=LIVE_MS), "C", silent_ms=LIVE_MS)
     assert "no quorum" in decide(late).why
 
 
-def test_a_voter_that_has_not_answered_this_leader_is_not_live() -> None:
-    """A new leader's clock starts at its election: silence of 0 says nothing."""
-    view = but(but(seen("ABC", "DE"), "B", lag=None, silent_ms=0), "C", lag=None, silent_ms=0)
+def test_voter_that_has_not_answered_the_current_leader_is_not_live() -> None:
+    """A new leader measures silence from its election, so a silence of 0 ms proves nothing."""
+    view = with_member(
+        with_member(make_view("ABC", "DE"), "B", lag=None, silent_ms=0), "C", lag=None, silent_ms=0
+    )
     assert decide(view).step is None

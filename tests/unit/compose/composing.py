@@ -1,4 +1,4 @@
-"""What the tests of compose files share: a file as a tree in, a job or the errors out."""
+"""Shared helpers that turn a compose file into a job or a set of errors."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from cube.compose.assemble import ComposeFile
-from cube.compose.extends import Extending, Source
+from cube.compose.extends import ExtendsResolver, Source
 from cube.compose.placed import placed, plain
 from cube.compose.project import Composed, FilesWanted, parse_compose, parse_project
 from cube.compose.surroundings import Surroundings
@@ -22,7 +22,7 @@ from cube.model.parsing.tree_reader import Errors
 def around(
     variables: dict[str, str] | None = None, files: Mapping[str, str | None] | None = None
 ) -> Surroundings:
-    """The surroundings that `cube run` gives a file in /srv/shop."""
+    """Return the environment that `cube run` provides for a compose file in /srv/shop."""
     data: dict[str, bytes | None] = {".env": None}
     for path, text in (files or {}).items():
         data[path] = None if text is None else text.encode()
@@ -30,13 +30,13 @@ def around(
 
 
 def composed(file: str | dict[str, Any], where: Surroundings | None = None) -> Composed:
-    """The job of a file: YAML text, or a tree that is written as JSON, which is YAML too."""
+    """Convert a compose file, given as YAML text or as a dict, into a job."""
     text = file if isinstance(file, str) else json.dumps(file)
     where = around() if where is None else where
     found = parse_compose(text.encode(), where)
     if (
         isinstance(found, FilesWanted) and found.mounted
-    ):  # nothing lies there, unless a test says so
+    ):  # mounted paths do not exist unless the test provides them
         mounted = {**dict.fromkeys(found.mounted), **where.mounted}
         found = parse_compose(text.encode(), msgspec.structs.replace(where, mounted=mounted))
     assert not isinstance(found, FilesWanted), found
@@ -44,13 +44,13 @@ def composed(file: str | dict[str, Any], where: Surroundings | None = None) -> C
 
 
 def service(tree: dict[str, Any], where: Surroundings | None = None, **top: Any) -> GroupSpec:
-    """The group that one service becomes; its image is given."""
+    """Return the group that a single service is converted to, using a default image."""
     file = {"services": {"web": {"image": "nginx", **tree}}, **top}
     return composed(file, where).spec.groups["web"]
 
 
 def errors(file: str | dict[str, Any], where: Surroundings | None = None) -> dict[str, str]:
-    """Each error of a file: its path, and what it says with its hint."""
+    """Return the message and hint of each error in a compose file, by path."""
     with pytest.raises(BadConfig) as caught:
         composed(file, where)
     return {one.path: f"{one.problem} ({one.hint})" for one in caught.value.errors}
@@ -61,16 +61,16 @@ def service_errors(tree: dict[str, Any], **top: Any) -> dict[str, str]:
 
 
 def extended(services: dict[str, Any]) -> dict[str, Any]:
-    """The services of one file, each with what it extends."""
+    """Return the services of one file with `extends` resolved."""
     tree: Any = placed(services, "services").value
-    found = Extending(Errors()).services(Source("", "", tree), lambda _file, _asking: None)
+    found = ExtendsResolver(Errors()).services(Source("", "", tree), lambda _file, _asking: None)
     return {name: plain(node) for name, node in found.items()}
 
 
 def read(
     named: Mapping[str, str], beside: Mapping[str, str | None] | None = None, **more: Any
 ) -> Composed:
-    """The job of files named on the command line, the others read as they are asked for."""
+    """Convert the compose files in `named` into a job, reading other files from `beside` on demand."""
     files = tuple(ComposeFile(text.encode(), name, name) for name, text in named.items())
     where = around(more.pop("variables", None), {**named, **(beside or {})})
     where = msgspec.structs.replace(where, **more)

@@ -1,4 +1,4 @@
-"""Files like those of applications that many people host themselves: each is accepted as it stands."""
+"""Tests that compose files modeled on popular self-hosted applications are accepted unmodified."""
 
 from pathlib import Path
 
@@ -8,18 +8,18 @@ from tests.unit.compose.composing import read
 
 APPLICATIONS = Path(__file__).parent / "applications"
 NAMES = sorted(path.stem for path in APPLICATIONS.glob("*.yaml"))
-BESIDE: dict[str, str | None] = {
+EXTRA_FILES: dict[str, str | None] = {
     "docker-compose.env": "PAPERLESS_URL=https://paperless.example.com\n"
 }
-LINES_MAX = 6  # of warnings: more are not read
+WARNINGS_MAX = 6  # users do not read more warnings than this
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_the_file_is_a_job_as_it_stands(name: str) -> None:
-    found = read({f"{name}.yaml": (APPLICATIONS / f"{name}.yaml").read_text()}, BESIDE)
+def test_application_compose_file_converts_unmodified_with_few_warnings(name: str) -> None:
+    found = read({f"{name}.yaml": (APPLICATIONS / f"{name}.yaml").read_text()}, EXTRA_FILES)
     assert found.spec.groups
-    assert len(found.warnings) <= LINES_MAX, found.warnings
+    assert len(found.warnings) <= WARNINGS_MAX, found.warnings
 
 
-def test_there_are_a_dozen() -> None:
+def test_at_least_twelve_sample_applications_exist() -> None:
     assert len(NAMES) >= 12

@@ -1,5 +1,7 @@
-"""`build` of services: which `docker build` it comes to. That Docker takes the words is tested in
-tests/e2e/test_image_push.py."""
+"""Tests for converting a service's `build` section into `docker build` arguments.
+
+tests/e2e/test_image_push.py checks that Docker accepts the arguments.
+"""
 
 from __future__ import annotations
 
@@ -46,11 +48,11 @@ def built(tree: object, **service: Any) -> Build:
         ({"additional_contexts": ["lib=../lib"]}, ["--build-context", "lib=../lib"]),
     ],
 )  # fmt: skip
-def test_keys_become_flags_of_docker_build(tree: object, flags: list[str]) -> None:
+def test_build_keys_become_docker_build_flags(tree: object, flags: list[str]) -> None:
     assert list(built(tree).flags) == flags
 
 
-def test_the_service_runs_what_is_built() -> None:
+def test_service_runs_the_image_that_its_build_produces() -> None:
     assert built(".").images == ("shop-web",)
     named = built(".", image="acme/web:${TAG:-1}")
     assert (named.images, named.is_named) == (("acme/web:1",), True)
@@ -60,14 +62,14 @@ def test_the_service_runs_what_is_built() -> None:
     assert not found.warnings
 
 
-def test_an_old_engine_is_told_what_it_cannot_do() -> None:
+def test_build_lists_keys_that_require_buildkit_and_hides_secret_values() -> None:
     found = built({"secrets": ["npm"], "ssh": "default", "args": {"A": "b"}})
     assert found.buildkit == ("services.web.build.secrets", "services.web.build.ssh")
     assert "canary" not in repr(built({"secrets": ["key"]}))
     assert built({"secrets": ["key"]}).variables == (("CUBE_SECRET_KEY", "canary"),)
 
 
-def test_services_that_share_a_build_build_once_and_bases_come_first() -> None:
+def test_shared_build_runs_once_and_base_images_are_built_first() -> None:
     app = {"build": {"context": ".", "additional_contexts": {"base": "service:base"}}}
     file = {"services": {"web": app, "worker": {**app, "image": "w:2"}, "base": {"build": "base"}}}
     base, both = composed(file).builds
@@ -87,12 +89,12 @@ def test_services_that_share_a_build_build_once_and_bases_come_first() -> None:
         ({"additional_contexts": {"a": "service:web"}}, "additional_contexts", "cycle"),
     ],
 )
-def test_mistakes(tree: object, path: str, problem: str) -> None:
+def test_invalid_build_section_is_reported_by_path(tree: object, path: str, problem: str) -> None:
     file = {"services": {"web": {"build": tree}}, "secrets": {"far": {"external": True}}}
     assert problem in errors(file)[f"services.web.build.{path}"]
 
 
-def test_over_it_another_file_and_from_another_directory() -> None:
+def test_build_section_is_merged_across_files_and_rebased_on_include() -> None:
     found = read(
         {"a.yaml": "services: { web: { build: . } }",
          "b.yaml": "services: { web: { build: { args: { A: b } } } }"}

@@ -1,5 +1,8 @@
-"""Whole compose files, and the job file that each becomes: NAME.yaml beside NAME.toml, its warnings on
-top. `python -m tests.unit.compose.test_compose_files` writes the latter anew, to be read in the diff."""
+"""Golden tests for converting complete compose files into job files.
+
+Each NAME.yaml has a NAME.toml with the expected warnings and job. Run `python -m
+tests.unit.compose.test_compose_files` to regenerate the TOML files, then review the diff.
+"""
 
 import importlib.resources
 from pathlib import Path
@@ -16,7 +19,7 @@ from tests.unit.compose.composing import around
 FILES = Path(__file__).parent / "files"
 EXAMPLE = Path(str(importlib.resources.files("cube"))) / "examples" / "compose.yaml"
 NAMES = sorted(path.stem for path in FILES.glob("*.yaml"))
-BESIDE = {
+EXTRA_FILES = {
     "./base.env": "# comment\nexport A=1\nB='single $A # no comment'\nC=\"two\\nlines $A\"  # comment\n"
     "D: yaml style\nE=un quoted # comment\nWINS=file\nF=${A}${B:+x}\nFROM_SHELL\n",
     "secret.env": "G=\"$raw # kept\"\n",
@@ -24,10 +27,10 @@ BESIDE = {
     ".env": "FROM_DOTENV=dotenv\nSET=loses\n",
 }  # fmt: skip
 MOUNTED = {"site": LocalFiles({"index.html": LocalFile(b"<p>"), "css/a.css": LocalFile(b"")}, True)}
-AROUND = around({"SET": "yes", "EMPTY": "", "FROM_SHELL": "shell"}, BESIDE)
+SURROUNDINGS = around({"SET": "yes", "EMPTY": "", "FROM_SHELL": "shell"}, EXTRA_FILES)
 
 
-def made(path: Path, where: Surroundings = AROUND) -> Composed:
+def convert(path: Path, where: Surroundings = SURROUNDINGS) -> Composed:
     found = parse_compose(path.read_bytes(), where)
     while not isinstance(found, Composed):
         where = msgspec.structs.replace(
@@ -39,27 +42,27 @@ def made(path: Path, where: Surroundings = AROUND) -> Composed:
     return found
 
 
-def written(found: Composed) -> str:
+def render_golden(found: Composed) -> str:
     notes = "".join(f"# warning: {note}\n" for note in found.notes)
     return f"{notes}{job_toml(found.spec)}"
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_compose_file_becomes_this_job_file(name: str) -> None:
-    found = made(FILES / f"{name}.yaml")
+def test_compose_file_converts_to_the_expected_job_file(name: str) -> None:
+    found = convert(FILES / f"{name}.yaml")
     expected = (FILES / f"{name}.toml").read_text()
-    assert written(found) == expected
+    assert render_golden(found) == expected
     assert parse_toml(expected.encode()) == found.spec
 
 
-def test_there_are_at_least_ten() -> None:
+def test_at_least_ten_golden_compose_files_exist() -> None:
     assert len(NAMES) >= 10
 
 
-def test_the_example_is_a_job_through_the_api_too() -> None:
+def test_example_compose_file_converts_without_access_to_local_files() -> None:
     found = parse_compose(EXAMPLE.read_bytes())
     assert isinstance(found, Composed)
-    assert found == made(EXAMPLE)
+    assert found == convert(EXAMPLE)
     assert set(found.spec.groups) == {"db", "web"}
     assert found.spec.groups["web"].depends_on == ("db",)
     assert found.spec.groups["web"].env == {"GREETING": "hello"}
@@ -69,4 +72,4 @@ def test_the_example_is_a_job_through_the_api_too() -> None:
 
 if __name__ == "__main__":
     for one in NAMES:
-        (FILES / f"{one}.toml").write_text(written(made(FILES / f"{one}.yaml")))
+        (FILES / f"{one}.toml").write_text(render_golden(convert(FILES / f"{one}.yaml")))

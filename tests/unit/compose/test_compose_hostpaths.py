@@ -1,4 +1,7 @@
-"""Mounts of paths beside the compose file: data is in a volume, configuration travels, the rest is told."""
+"""Tests for mounts of paths next to the compose file.
+
+Data goes into volumes, configuration is stored in the cluster, and anything else is an error.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ HERE = around()
 
 
 def mounted(**paths: LocalFiles | None) -> Any:
-    """Surroundings in which these lie; _ stands for a dot."""
+    """Return surroundings that contain the given paths, with "_" in a name standing for "."."""
     return msgspec.structs.replace(
         HERE, mounted={name.replace("_", "."): one for name, one in paths.items()}
     )
@@ -46,7 +49,7 @@ def shown(found: Composed) -> list[tuple[str, str, str]]:
 @pytest.mark.parametrize(
     "volume", ["./data:/data", {"type": "bind", "source": "data", "target": "/data"}]
 )
-def test_what_has_no_files_yet_is_data_in_a_volume(
+def test_bind_mount_of_missing_or_empty_directory_becomes_a_volume(
     there: LocalFiles | None, volume: object
 ) -> None:
     found = composed(web(volume), mounted(data=there))
@@ -56,7 +59,7 @@ def test_what_has_no_files_yet_is_data_in_a_volume(
     )
 
 
-def test_files_travel_as_configs_and_private_ones_as_secrets() -> None:
+def test_read_only_files_become_configs_and_private_files_become_secrets() -> None:
     found = composed(
         web("./nginx.conf:/etc/nginx/nginx.conf:ro", "./key:/key:ro", "./run.sh:/run.sh:ro"),
         mounted(nginx_conf=file(), key=file(b"\0", 0o600), run_sh=file(b"#!", 0o755)),
@@ -75,7 +78,7 @@ def test_files_travel_as_configs_and_private_ones_as_secrets() -> None:
     assert not any("volumes" in note for note in found.notes)
 
 
-def test_a_directory_hides_what_the_image_has_there_and_yields_to_single_files() -> None:
+def test_mounted_directory_hides_image_contents_and_file_mounts_override_it() -> None:
     conf = LocalFiles({"a.conf": LocalFile(b"a"), "sub/b.conf": LocalFile(b"b")}, is_directory=True)
     found = composed(
         web("./conf.d:/etc/conf.d:ro", "./own.conf:/etc/conf.d/a.conf:ro"),
@@ -88,7 +91,7 @@ def test_a_directory_hides_what_the_image_has_there_and_yields_to_single_files()
     ]
 
 
-def test_writable_paths_are_volumes_with_copies_of_their_files() -> None:
+def test_writable_paths_become_volumes_seeded_with_their_files() -> None:
     found = composed(
         web("./conf.d:/etc/conf.d", "./own.conf:/etc/conf.d/a.conf"),
         mounted(conf_d=directory(a_conf=b"a"), own_conf=file()),
@@ -103,7 +106,7 @@ def test_writable_paths_are_volumes_with_copies_of_their_files() -> None:
 
 @pytest.mark.parametrize("there", [None, directory(), directory(a_txt=b"a")])
 @pytest.mark.parametrize("names", [("reader", "writer"), ("writer", "reader")])
-def test_path_that_one_service_writes_is_the_same_volume_for_all(
+def test_path_written_by_one_service_is_the_same_volume_for_all_services(
     there: LocalFiles | None, names: tuple[str, str]
 ) -> None:
     options = {"reader": ":ro", "writer": ""}
@@ -137,7 +140,7 @@ def test_path_that_one_service_writes_is_the_same_volume_for_all(
         (None, ":ro", 'there is no "x" in /srv/shop'),
     ],
 )
-def test_data_that_is_here_and_not_on_the_nodes_is_refused(
+def test_local_data_that_cannot_be_shipped_to_nodes_is_rejected(
     there: LocalFiles | None, option: str, problem: str
 ) -> None:
     found = errors(web(f"./x:/x{option}"), mounted(x=there))["services.web.volumes[0]"]
@@ -145,12 +148,12 @@ def test_data_that_is_here_and_not_on_the_nodes_is_refused(
     assert there is None or "/srv/shop/x:/x is this path on a node" in found
 
 
-def test_two_paths_of_one_name_are_told() -> None:
+def test_two_paths_that_map_to_the_same_volume_name_are_rejected() -> None:
     found = errors(web("./a/b:/1", "./a_b:/2"))
     assert 'would be the volume shop.a_b, as "a/b" is' in found["services.web.volumes[1]"]
 
 
-def test_the_api_has_no_files() -> None:
+def test_relative_mounts_are_rejected_when_submitted_through_the_api() -> None:
     found = errors({"name": "shop", **web("./data:/data", "~/x:/x")}, API)
     for number in (0, 1):
         assert (
@@ -182,14 +185,16 @@ def test_the_api_has_no_files() -> None:
         ),
     ],
 )
-def test_a_directory_of_a_node_is_made_where_it_may_be_data(volume: object, is_made: bool) -> None:
+def test_host_directory_is_created_only_for_likely_data_mounts(
+    volume: object, is_made: bool
+) -> None:
     found = composed(web(volume))
     (mount,) = found.spec.groups["web"].mounts
     assert (mount.type, mount.create, mount.shared) == (MountType.BIND, is_made, False)
     assert any("of its own: tasks stay on the one" in note for note in found.notes) is is_made
 
 
-def test_a_site_travels_with_its_pictures() -> None:
+def test_mounted_website_directory_includes_images_and_fonts() -> None:
     site = directory(index_html=b"<img src=logo.png>", logo_png=b"\x89PNG\0", a_woff2=b"\xff")
     found = composed(web("./site:/srv"), mounted(site=site))
     assert {one.ref.name for one in found.to_store} == {
@@ -198,7 +203,7 @@ def test_a_site_travels_with_its_pictures() -> None:
 
 
 @pytest.mark.parametrize("source", ["data", "./data", "/srv/data"])
-def test_what_several_services_mount_is_shared(source: str) -> None:
+def test_volume_mounted_by_several_services_is_marked_as_shared(source: str) -> None:
     services = {
         name: {"image": "nginx", "volumes": [f"{source}:/data", f"{name}:/own"]} for name in "ab"
     }

@@ -1,4 +1,4 @@
-"""Every key of the compose specification is honoured, noted or refused, by path: none is dropped."""
+"""Tests that every key in the Compose specification is honoured, warned about or rejected."""
 
 import json
 from pathlib import Path
@@ -14,9 +14,9 @@ SPECIFICATION: dict[str, list[str]] = json.loads((HERE / "specification.json").r
     "sections"
 ]
 
-# How a section is reached: (the file around it, the section's path). HOLE is where the section stands.
+# Maps each section to its enclosing services and its path. HOLE marks where the section goes.
 HOLE = "HOLE"
-WHERE: dict[str, tuple[dict[str, Any], str]] = {
+SECTION_LOCATIONS: dict[str, tuple[dict[str, Any], str]] = {
     "service": ({"web": HOLE}, "services.web"),
     "build": ({"web": {"build": HOLE}}, "services.web.build"),
     "deploy": ({"web": {"deploy": HOLE}}, "services.web.deploy"),
@@ -37,21 +37,24 @@ WHERE: dict[str, tuple[dict[str, Any], str]] = {
 }
 for kind in ("bind", "tmpfs", "volume"):
     source = {"bind": {"source": "/d"}, "volume": {"source": "data"}}.get(kind, {})
-    WHERE[f"volumes.{kind}"] = (
+    SECTION_LOCATIONS[f"volumes.{kind}"] = (
         {"web": {"volumes": [{"type": kind, "target": "/d", kind: HOLE, **source}]}},
         f"services.web.volumes[0].{kind}",
     )
 for name in ("placement", "resources", "restart_policy", "update_config", "rollback_config"):
-    WHERE[f"deploy.{name}"] = ({"web": {"deploy": {name: HOLE}}}, f"services.web.deploy.{name}")
-WHERE["deploy.placement.preferences"] = (
+    SECTION_LOCATIONS[f"deploy.{name}"] = (
+        {"web": {"deploy": {name: HOLE}}},
+        f"services.web.deploy.{name}",
+    )
+SECTION_LOCATIONS["deploy.placement.preferences"] = (
     {"web": {"deploy": {"placement": {"preferences": [HOLE]}}}},
     "services.web.deploy.placement.preferences[0]",
 )
 for name in ("limits", "reservations"):
-    WHERE[f"deploy.resources.{name}"] = (
+    SECTION_LOCATIONS[f"deploy.resources.{name}"] = (
         {"web": {"deploy": {"resources": {name: HOLE}}}}, f"services.web.deploy.resources.{name}",
     )  # fmt: skip
-WHERE["deploy.resources.reservations.devices"] = (
+SECTION_LOCATIONS["deploy.resources.reservations.devices"] = (
     {"web": {"deploy": {"resources": {"reservations": {"devices": [HOLE]}}}}},
     "services.web.deploy.resources.reservations.devices[0]",
 )
@@ -62,8 +65,8 @@ TOP_SECTIONS = {
     "config": "configs",
 }
 
-# What else the section needs before a key of it can be tried, and a value for keys that take no text.
-BESIDE: dict[str, dict[str, Any]] = {
+# The other keys that each section requires, followed by sample values for non-string keys.
+REQUIRED_KEYS: dict[str, dict[str, Any]] = {
     "devices": {"source": "/dev/null"},
     "env_file": {"path": "a.env"},
     "extends": {"service": "db"},
@@ -136,16 +139,16 @@ OTHERS: dict[tuple[str, str], Any] = {
     ("volumes", "target"): "/e",
     ("volumes", "read_only"): True,
     ("volumes.bind", "create_host_path"): True,
-    ("volumes", "tmpfs"): None,  # below, in a section of its own
+    ("volumes", "tmpfs"): None,  # tested as a separate section
     ("volumes", "volume"): None,
     ("volumes", "bind"): None,
     ("volumes", "type"): "tmpfs",
     ("network", "name"): None,
     ("deploy.resources.reservations", "devices"): [{"capabilities": ["gpu"]}],
 }
-# Honoured by becoming nothing, or only together with another key, or tested where they do something:
-# test_compose_service.py and test_compose_project.py.
-ELSEWHERE = {
+# These keys have no effect of their own, need another key, or are tested in test_compose_service.py
+# and test_compose_project.py.
+TESTED_ELSEWHERE = {
     ("top level", "version"), ("top level", "networks"), ("top level", "volumes"),
     ("service", "cpu_period"), ("service", "logging"), ("service", "memswap_limit"),
     ("service", "networks"), ("service", "profiles"), ("deploy", "rollback_config"),
@@ -163,8 +166,11 @@ ELSEWHERE = {
 
 
 def file_with(section: str, key: str | None, value: object) -> tuple[dict[str, Any], str]:
-    """A file with the key in the section, and the path of the key. key None: the file without it."""
-    inner = dict(BESIDE.get(section, {}))
+    """Return a compose file with `key` set in `section`, and the key's path.
+
+    If `key` is None, the section contains only its required keys.
+    """
+    inner = dict(REQUIRED_KEYS.get(section, {}))
     if section == "deploy" and key == "mode" and value == "global":
         services_too = {"mode": value}
     else:
@@ -201,7 +207,7 @@ def file_with(section: str, key: str | None, value: object) -> tuple[dict[str, A
         services["web"] = {"image": "nginx"}
         services["web"][TOP_SECTIONS[section]] = ["data:/d" if section == "volume" else "data"]
         return file, f"{TOP_SECTIONS[section]}.data.{key}"
-    frame, path = WHERE[section]
+    frame, path = SECTION_LOCATIONS[section]
     text = json.dumps(frame).replace(f'"{HOLE}"', json.dumps(inner))
     services |= json.loads(text)
     services["web"] = {"image": "nginx", **services["web"]}
@@ -215,7 +221,7 @@ def value_for(section: str, key: str) -> object:
 OTHER = """services:
   db: { image: "other${FROM:-}", env_file: a.env, deploy: { mode: replicated } }
 """
-AROUND = around(
+SURROUNDINGS = around(
     {},
     {
         "a.env": "FROM=file", "b.env": "FROM=other", "other/a.env": "FROM=below", "other/.env": None,
@@ -225,44 +231,46 @@ AROUND = around(
 ALL = [(section, key) for section, keys in SPECIFICATION.items() for key in keys]
 
 
-def test_the_table_has_every_key_of_the_specification_and_no_other() -> None:
-    ours = {name: sorted(key for key in keys if key != "x-cube") for name, keys in SECTIONS.items()}
-    assert ours == SPECIFICATION
+def test_support_table_lists_exactly_the_keys_of_the_compose_specification() -> None:
+    supported = {
+        name: sorted(key for key in keys if key != "x-cube") for name, keys in SECTIONS.items()
+    }
+    assert supported == SPECIFICATION
 
 
 @pytest.mark.parametrize(
     ("section", "key"), ALL, ids=[f"{s}.{k}".replace(" ", "-") for s, k in ALL]
 )
-def test_what_the_table_says_of_a_key_is_what_becomes_of_it(section: str, key: str) -> None:
+def test_each_compose_key_is_handled_as_the_support_table_declares(section: str, key: str) -> None:
     entry = SECTIONS[section][key]
     file, path = file_with(section, key, value_for(section, key))
     if entry.support is Support.REFUSED:
-        found = errors(file, AROUND)
+        found = errors(file, SURROUNDINGS)
         assert entry.words in found[path]
         assert entry.hint in found[path]
     elif entry.support is Support.NOTED:
-        assert f"{path}: {entry.words}" in composed(file, AROUND).notes
-    elif (section, key) in ELSEWHERE:
-        composed(file_with(section, None, None)[0], AROUND)
+        assert f"{path}: {entry.words}" in composed(file, SURROUNDINGS).notes
+    elif (section, key) in TESTED_ELSEWHERE:
+        composed(file_with(section, None, None)[0], SURROUNDINGS)
     elif section == "deploy.rollback_config":
-        assert any(note.startswith(path) for note in composed(file, AROUND).notes) or key in (
+        assert any(note.startswith(path) for note in composed(file, SURROUNDINGS).notes) or key in (
             "failure_action",
         )
     else:
         without, _ = file_with(section, None, None)
-        old, new = composed(without, AROUND), composed(file, AROUND)
+        old, new = composed(without, SURROUNDINGS), composed(file, SURROUNDINGS)
         assert (old.spec, old.builds) != (new.spec, new.builds)
 
 
-@pytest.mark.parametrize("section", [*WHERE, *TOP_SECTIONS, "top level"])
-def test_an_unknown_key_is_refused_by_path_and_x_keys_are_not(section: str) -> None:
+@pytest.mark.parametrize("section", [*SECTION_LOCATIONS, *TOP_SECTIONS, "top level"])
+def test_unknown_compose_key_is_rejected_but_x_keys_are_ignored(section: str) -> None:
     file, path = file_with(section, "nonsense", 1)
-    assert errors(file, AROUND)[path].startswith("unknown key")
-    spec = composed(file_with(section, "x-mine", {"a": [1]})[0], AROUND).spec
-    assert spec == composed(file_with(section, None, None)[0], AROUND).spec
+    assert errors(file, SURROUNDINGS)[path].startswith("unknown key")
+    spec = composed(file_with(section, "x-mine", {"a": [1]})[0], SURROUNDINGS).spec
+    assert spec == composed(file_with(section, None, None)[0], SURROUNDINGS).spec
 
 
-def test_a_key_that_is_nearly_right_is_told() -> None:
+def test_misspelled_compose_key_gets_a_suggestion() -> None:
     file = {"services": {"web": {"image": "a", "enviroment": {}, "deploy": {"replicass": 1}}}}
     assert errors(file) == {
         "services.web.enviroment": "unknown key (did you mean `environment`?)",
@@ -270,7 +278,7 @@ def test_a_key_that_is_nearly_right_is_told() -> None:
     }
 
 
-def test_what_asks_for_what_is_so_anyway_is_accepted() -> None:
+def test_unsupported_key_with_a_no_op_value_is_accepted_silently() -> None:
     tried = 0
     for section, keys in SECTIONS.items():
         if section == "extends":
@@ -281,7 +289,7 @@ def test_what_asks_for_what_is_so_anyway_is_accepted() -> None:
             )
             for value in (*nothing, *entry.neutral):
                 file, path = file_with(section, key, value)
-                notes = composed(file, AROUND).notes
+                notes = composed(file, SURROUNDINGS).notes
                 assert not [note for note in notes if note.startswith(f"{path}: ")], (path, value)
                 tried += len(entry.neutral)
     assert tried > 30

@@ -1,4 +1,4 @@
-"""Ports, networks and names of services: what each form becomes in a job file."""
+"""Tests for converting compose ports, networks and service names into a job."""
 
 from typing import Any
 
@@ -11,7 +11,7 @@ WEB: dict[str, Any] = {"image": "nginx", "mem_limit": "64m"}
 
 
 def groups(services: dict[str, Any], **top: Any) -> tuple[dict[str, GroupSpec], tuple[str, ...]]:
-    """The groups of services, and the warnings."""
+    """Convert the given services and return the resulting groups and warnings."""
     found = composed({"services": {name: {**WEB, **one} for name, one in services.items()}, **top})
     return found.spec.groups, found.notes
 
@@ -31,18 +31,18 @@ def groups(services: dict[str, Any], **top: Any) -> tuple[dict[str, GroupSpec], 
         ({"target": 80, "published": 81, "host_ip": "127.0.0.1"}, PortSpec(80, 81, address="127.0.0.1")),
     ],
 )  # fmt: skip
-def test_a_published_port_is_on_every_node_unless_it_is_for_one_host(
+def test_port_is_published_on_every_node_unless_it_is_bound_to_one_host(
     port: object, expected: PortSpec
 ) -> None:
     assert list(service({"ports": [port]}).ports.values()) == [expected]
 
 
-def test_one_port_for_both_families_is_one() -> None:
+def test_ipv4_and_ipv6_bindings_of_a_port_are_merged() -> None:
     ports = service({"ports": ["0.0.0.0:80:80", "[::]:80:80", "80:80/udp"]}).ports
     assert ports == {"80": PortSpec(80, publish=80), "80-udp": PortSpec(80, 0, Protocol.UDP, 80)}
 
 
-def test_replicas_share_a_published_port_and_services_do_not() -> None:
+def test_replicas_can_share_a_published_port_but_services_cannot() -> None:
     both = {"ports": ["53:53", "53:53/udp"], "deploy": {"replicas": 2}}
     assert not service(both).lives_alone
     dns = {"a": {**WEB, "ports": ["53:53"]}, "b": {**WEB, "ports": ["53:53/udp"]}}
@@ -51,23 +51,23 @@ def test_replicas_share_a_published_port_and_services_do_not() -> None:
     assert "53/tcp is taken by" in errors({"services": dns})["services.b.ports[0]"]
 
 
-def test_on_the_network_of_the_host_a_port_is_the_programs_own() -> None:
+def test_host_network_mode_ignores_port_remapping() -> None:
     group = service({"network_mode": "host", "ports": ["8080:80"], "container_name": "gate"})
     assert group.ports == {"80": PortSpec(80, 80)}
     assert (group.docker.network_mode, group.aliases) == ("host", ("gate",))
 
 
-def test_a_service_beside_the_vpn_that_it_uses() -> None:
-    beside = {**WEB, "network_mode": "service:My_VPN", "container_name": "torrent"}
+def test_service_can_share_the_network_of_another_service() -> None:
+    client = {**WEB, "network_mode": "service:My_VPN", "container_name": "torrent"}
     vpn = {**WEB, "ports": ["8080:80"]}
-    spec = composed({"services": {"My_VPN": vpn, "client": beside}})
+    spec = composed({"services": {"My_VPN": vpn, "client": client}})
     assert spec.spec.groups["client"].partner == "my-vpn"
-    beside["ports"] = ["8081:81"]
-    found = errors({"services": {"My_VPN": vpn, "client": beside}})
+    client["ports"] = ["8081:81"]
+    found = errors({"services": {"My_VPN": vpn, "client": client}})
     assert "belongs to my-vpn, whose network the group has" in str(found)
 
 
-def test_on_a_network_of_the_engine_a_port_is_there_where_the_task_runs() -> None:
+def test_service_on_an_engine_network_publishes_ports_on_its_node_only() -> None:
     found, notes = groups(
         {"web": {"network_mode": "lan", "ports": ["8080:80"], "container_name": "gate"}}
     )
@@ -78,7 +78,7 @@ def test_on_a_network_of_the_engine_a_port_is_there_where_the_task_runs() -> Non
     )
 
 
-def test_a_service_has_every_name_that_the_file_gives_it() -> None:
+def test_every_name_of_a_service_becomes_an_alias() -> None:
     found, notes = groups(
         {
             "my_db": {
@@ -95,7 +95,7 @@ def test_a_service_has_every_name_that_the_file_gives_it() -> None:
     assert notes == ("services.my_db: is called my-db in Cube",)
 
 
-def test_a_name_leads_to_one_service_and_has_no_dots() -> None:
+def test_conflicting_and_dotted_aliases_are_dropped_with_a_warning() -> None:
     found, notes = groups(
         {
             "a": {"networks": {"default": {"aliases": ["b", "auth.example.com", "both"]}}},
@@ -111,7 +111,7 @@ def test_a_name_leads_to_one_service_and_has_no_dots() -> None:
     assert '"auth.example.com" is not a name' in notes[1]
 
 
-def test_what_x_cube_says_of_names_and_networks_wins() -> None:
+def test_x_cube_aliases_and_networks_override_compose_keys() -> None:
     group = service(
         {"container_name": "a", "x-cube": {"aliases": ["b"], "networks": ["c"], "ingress": "d.org",
                                            "ports": {"http": {"target": 80}}}}
@@ -119,7 +119,7 @@ def test_what_x_cube_says_of_names_and_networks_wins() -> None:
     assert (group.aliases, group.networks, group.ingress) == (("b",), ("c",), ("d.org",))
 
 
-def test_a_site_leads_to_the_port_that_is_exposed_where_none_is_published() -> None:
+def test_ingress_uses_the_exposed_port_when_none_is_published() -> None:
     site = {"expose": ["80"], "x-cube": {"ingress": "d.org"}}
     assert service(site).ports == {"80": PortSpec(80)}
     assert service({**site, "ports": ["8080:81"]}).ports == {"81": PortSpec(81, publish=8080)}
@@ -138,17 +138,19 @@ def test_a_site_leads_to_the_port_that_is_exposed_where_none_is_published() -> N
         (["front"], {"front": {"external": True}}, ("front",)),
         (None, {"default": {"external": True, "name": "shared-net"}}, ("shared-net",)),
         (["n"], {"n": {"external": {"name": "old"}}}, ("old",)),
-        # The default network of another project: the name of its job.
+        # Another project's default network maps to the name of its job.
         (["n"], {"n": {"external": True, "name": "My_Blog_default"}}, ("my-blog",)),
         (["n"], {"n": {"external": True, "name": "bridge"}}, ()),
     ],
 )
-def test_networks_are_words(asked: object, top: dict[str, Any], expected: tuple[str, ...]) -> None:
+def test_compose_networks_map_to_cube_network_names(
+    asked: object, top: dict[str, Any], expected: tuple[str, ...]
+) -> None:
     group = service({"networks": asked}, networks=top)
     assert (group.networks, group.docker.network_mode) == (expected, "")
 
 
-def test_an_external_network_is_never_taken_in_silence() -> None:
+def test_external_network_always_produces_a_warning() -> None:
     top = {"default": {"external": True, "name": "shared-net"}}
     _, notes = groups({"web": {}, "db": {}}, networks=top)
     (note,) = notes
@@ -156,14 +158,14 @@ def test_an_external_network_is_never_taken_in_silence() -> None:
     assert note.endswith("network_mode: shared-net")
 
 
-def test_the_network_of_the_host_may_be_asked_for_as_swarm_does() -> None:
+def test_external_network_named_host_selects_host_networking() -> None:
     top = {"outside": {"external": True, "name": "host"}}
     group = service({"networks": ["outside"], "ports": ["80"]}, networks=top)
     assert (group.networks, group.docker.network_mode) == ((), "host")
 
 
-def test_names_and_networks_are_told_of_no_more() -> None:
-    """What 32 of 40 files do: they are as they were meant."""
+def test_ordinary_service_names_and_networks_produce_no_warnings() -> None:
+    """32 of 40 sampled compose files use names and networks this way, and they work as intended."""
     _, notes = groups(
         {
             "web": {"environment": {"DB_URL": "postgres://u:p@db:5432/x"}, "networks": ["front"]},
@@ -177,7 +179,7 @@ def test_names_and_networks_are_told_of_no_more() -> None:
     assert notes == ()
 
 
-def test_what_an_application_does_without_is_warned_of() -> None:
+def test_unsupported_network_options_produce_warnings() -> None:
     _, notes = groups(
         {"web": {"networks": {"front": {"ipv4_address": "172.20.0.5"}}}},
         networks={

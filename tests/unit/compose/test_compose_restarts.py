@@ -1,4 +1,4 @@
-"""Health checks and migrations restart nothing unless the file asks for it."""
+"""Tests that health checks and migrations cause no restarts unless the compose file asks for them."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from tests.unit.compose.composing import composed, service, service_errors
 
 
 @pytest.mark.parametrize("restart", ["no", "always", "unless-stopped", "on-failure"])
-def test_healthcheck_only_marks_the_task(restart: str) -> None:
+def test_failing_healthcheck_does_not_restart_the_task_by_default(restart: str) -> None:
     [check] = service({"restart": restart, "healthcheck": {"test": "true"}}).checks
     assert check.on_failure == "ignore"
 
 
-def test_healthcheck_restarts_on_request() -> None:
+def test_healthcheck_restarts_the_task_when_x_cube_requests_it() -> None:
     [check] = service({"healthcheck": {"test": "true", "x-cube": {"on_failure": "restart"}}}).checks
     assert check.on_failure == "restart"
     assert service_errors({"healthcheck": {"test": "true", "x-cube": {"on_failure": "reboot"}}})
@@ -32,7 +32,9 @@ def test_healthcheck_restarts_on_request() -> None:
         ({"x-cube": {"restart": {"policy": "on-failure"}}}, "on-failure"),
     ],
 )
-def test_migration_is_retried_only_on_request(keys: dict[str, Any], policy: str) -> None:
+def test_migration_is_retried_only_with_an_explicit_restart_policy(
+    keys: dict[str, Any], policy: str
+) -> None:
     waits = {"migrate": {"condition": "service_completed_successfully"}}
     services = {"migrate": {"image": "x", **keys}, "web": {"image": "x", "depends_on": waits}}
     assert composed({"services": services}).spec.groups["migrate"].restart.policy == policy

@@ -1,4 +1,4 @@
-"""Services: what each form becomes, and what each mistake is answered with, by path."""
+"""Tests for converting compose services into groups and for reporting mistakes by path."""
 
 from typing import Any
 
@@ -137,7 +137,9 @@ WEB: dict[str, Any] = {"image": "nginx", "mem_limit": "64m"}
         ({"x-cube": {"checks": [{"type": "tcp", "port": "x"}]}}, "x-cube.checks[0].port", "no port called"),
     ],
 )  # fmt: skip
-def test_mistakes(tree: dict[str, Any], path: str, problem: str) -> None:
+def test_invalid_service_value_is_reported_by_path(
+    tree: dict[str, Any], path: str, problem: str
+) -> None:
     found = service_errors(tree)
     assert f"services.web.{path}" in found
     assert problem in found[f"services.web.{path}"]
@@ -185,16 +187,18 @@ def test_mistakes(tree: dict[str, Any], path: str, problem: str) -> None:
          "services.a.ports[0].x", "unknown key"),
     ],
 )  # fmt: skip
-def test_mistakes_of_the_whole_file(top: dict[str, Any], path: str, problem: str) -> None:
+def test_invalid_top_level_value_is_reported_by_path(
+    top: dict[str, Any], path: str, problem: str
+) -> None:
     assert problem in errors(top)[path]
 
 
 @pytest.mark.parametrize("text", ["[]", "text", "", "1", "null", "- a"])
-def test_what_is_no_map_is_no_compose_file(text: str) -> None:
+def test_yaml_that_is_not_a_mapping_is_rejected_as_a_compose_file(text: str) -> None:
     assert "is not a compose file" in errors(text)["(file)"]
 
 
-def test_every_error_comes_at_once() -> None:
+def test_all_compose_errors_are_reported_together() -> None:
     found = errors(
         {
             "services": {
@@ -210,7 +214,7 @@ def test_every_error_comes_at_once() -> None:
     } <= set(found)  # fmt: skip
 
 
-def test_forms_of_commands_and_checks() -> None:
+def test_commands_and_healthchecks_accept_string_and_list_forms() -> None:
     assert service({"command": "a 'b c' --d=\"e\""}).command == ("a", "b c", "--d=e")
     assert service({"entrypoint": ["a", 1, True, 2.5], "command": []}).entrypoint == (
         "a", "1", "true", "2.5",
@@ -238,7 +242,9 @@ def test_forms_of_commands_and_checks() -> None:
         (None, RestartCondition.ON_FAILURE, 3),
     ],
 )  # fmt: skip
-def test_restart(restart: object, policy: RestartCondition, attempts: int) -> None:
+def test_restart_key_maps_to_restart_policy_and_attempts(
+    restart: object, policy: RestartCondition, attempts: int
+) -> None:
     found = service({"restart": restart}).restart
     assert (found.policy, found.attempts) == (policy, attempts)
 
@@ -248,7 +254,7 @@ def test_restart(restart: object, policy: RestartCondition, attempts: int) -> No
     [(64, 64), ("64", 64), ("2k", 2048), ("2kb", 2048), ("2KiB", 2048), ("1.5m", 1_572_864),
      ("1gb", 1 << 30), ("1G", 1 << 30), ("10 mb", 10 << 20), ("7b", 7), (1e3, 1000)],
 )  # fmt: skip
-def test_sizes_are_powers_of_two(text: object, size: int) -> None:
+def test_compose_size_suffixes_are_powers_of_two(text: object, size: int) -> None:
     assert service({"shm_size": text}).docker.shm_size_bytes == size
 
 
@@ -257,11 +263,11 @@ def test_sizes_are_powers_of_two(text: object, size: int) -> None:
     [("10s", 10_000), ("1m30s", 90_000), ("1h5m30s20ms", 3_930_020), ("1.5s", 1_500), ("2500us", 2),
      ("0", 0), (0, 0), ("1d", 86_400_000), ("1w", 604_800_000)],
 )  # fmt: skip
-def test_durations(text: object, ms: int) -> None:
+def test_compose_durations_are_parsed_into_milliseconds(text: object, ms: int) -> None:
     assert service({"stop_grace_period": text}).stop_timeout_ms == ms
 
 
-def test_memory_and_cores() -> None:
+def test_memory_and_cpu_keys_map_to_reservations_and_limits() -> None:
     def resources(**tree: Any) -> tuple[int, int, int, int]:
         found = service(tree)
         return (
@@ -293,7 +299,7 @@ def test_memory_and_cores() -> None:
     assert resources(mem_limit="32m", **deploy({"memory": "33m"}, {})) == (33, 33, 100, 0)
 
 
-def test_modes_are_the_type_of_the_job() -> None:
+def test_deploy_mode_determines_the_job_type() -> None:
     def type_of(*modes: str | None, **x_cube: Any) -> JobType:
         services = {f"s{n}": {**WEB, "deploy": {"mode": mode}} for n, mode in enumerate(modes)}
         return composed({"services": services, "x-cube": x_cube}).spec.type
@@ -306,7 +312,7 @@ def test_modes_are_the_type_of_the_job() -> None:
     assert type_of(None, type="cron", cron={"schedule": "0 3 * * *"}) is JobType.CRON
 
 
-def test_x_cube_wins_and_is_merged() -> None:
+def test_x_cube_settings_are_merged_over_compose_keys() -> None:
     group = service(
         {
             "mem_limit": "64m",
@@ -331,7 +337,7 @@ def test_x_cube_wins_and_is_merged() -> None:
     assert job.groups["a"].driver is DriverName.PROCESS
 
 
-def test_the_name_of_the_job() -> None:
+def test_job_name_is_derived_from_the_project_name() -> None:
     from tests.unit.compose.composing import around
 
     web = {"services": {"a": WEB}}
@@ -340,7 +346,7 @@ def test_the_name_of_the_job() -> None:
     assert composed({**web, "name": "My App"}, around()).spec.name == "my-app"
 
 
-def test_profiles_that_are_on() -> None:
+def test_compose_profiles_variable_selects_services() -> None:
     from tests.unit.compose.composing import around
 
     file = {
@@ -355,7 +361,7 @@ def test_profiles_that_are_on() -> None:
     assert list(composed(file, around({"COMPOSE_PROFILES": "*"})).spec.groups) == ["a", "b", "c"]
 
 
-def test_depends_on_what_a_profile_leaves_out() -> None:
+def test_optional_dependency_on_an_inactive_service_is_dropped() -> None:
     file = {
         "services": {
             "a": {**WEB, "depends_on": {"b": {"required": False}, "c": None}},
@@ -366,7 +372,7 @@ def test_depends_on_what_a_profile_leaves_out() -> None:
     assert composed(file).spec.groups["a"].depends_on == ("c",)
 
 
-def test_secrets_and_configs_are_files_that_the_cluster_keeps() -> None:
+def test_external_secrets_and_configs_become_file_mounts() -> None:
     group = service(
         {
             "secrets": [

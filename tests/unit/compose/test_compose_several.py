@@ -1,4 +1,4 @@
-"""Several files as one project: extends with file, include, files merged, what is reset, and profiles."""
+"""Tests for multi-file compose projects: extends, include, merging, resets and profiles."""
 
 from __future__ import annotations
 
@@ -19,11 +19,14 @@ MAIN = "compose.yaml"
 
 
 def text(services: dict[str, Any], **top: Any) -> str:
-    return json.dumps({**top, "services": services})  # which is YAML, and quick to write
+    return json.dumps({**top, "services": services})  # JSON is valid YAML and fast to generate
 
 
 def over(base: str, *others: str) -> GroupSpec:
-    """The service `web` of files that are merged, each over those before it. Their image is given."""
+    """Merge the given definitions of service `web` in order and return the resulting group.
+
+    The base file supplies a default image.
+    """
     head = "services:\n  web:\n    image: nginx\n"
     named = {MAIN: head + base}
     for number, other in enumerate(others):
@@ -34,7 +37,7 @@ def over(base: str, *others: str) -> GroupSpec:
 # -- extends with file ----------------------------------------------------------------------------
 
 
-def test_extends_a_service_of_another_file_with_paths_of_that_file() -> None:
+def test_service_extended_from_another_file_resolves_paths_against_that_file() -> None:
     found = read(
         {
             MAIN: text(
@@ -112,7 +115,7 @@ CYCLE = {
         ),
     ],
 )
-def test_extends_that_cannot_be_followed(extends: Any, path: str, problem: str) -> None:
+def test_unresolvable_extends_is_reported_by_path(extends: Any, path: str, problem: str) -> None:
     beside = {
         "b.yaml": "services:\n  b: {image: b}\n  cc: {image: c}\n  bad: {image: b, cpus: many}\n"
         "  loop: {extends: {service: loop, file: b.yaml}}\n  unset: {image: '${X:?why}'}\n",
@@ -123,13 +126,13 @@ def test_extends_that_cannot_be_followed(extends: Any, path: str, problem: str) 
     assert problem in found[path]
 
 
-def test_a_cycle_of_files_is_told_with_its_way() -> None:
+def test_extends_cycle_across_files_is_reported_with_its_full_chain() -> None:
     found = read_errors({MAIN: CYCLE[MAIN]}, CYCLE)
-    ways = " ".join(found.values())
-    assert "is a cycle: compose.yaml: a → b.yaml: b → compose.yaml: a" in ways
+    messages = " ".join(found.values())
+    assert "is a cycle: compose.yaml: a → b.yaml: b → compose.yaml: a" in messages
 
 
-def test_a_chain_of_files_and_their_number_are_bounded() -> None:
+def test_extends_chain_length_and_file_count_are_limited() -> None:
     def chain(length: int) -> dict[str, str]:
         return {
             f"f{n}.yaml": text({"s": {"extends": {"file": f"f{n + 1}.yaml", "service": "s"}}})
@@ -145,7 +148,7 @@ def test_a_chain_of_files_and_their_number_are_bounded() -> None:
         parse_project((ComposeFile(text(many).encode()),), around())
 
 
-def test_all_files_together_are_bounded() -> None:
+def test_total_size_of_all_compose_files_is_limited() -> None:
     long = {f"x-{n}": list(range(500)) for n in range(NODES_MAX // 520)}
     beside = {f"f{n}.yaml": text({"s": {"image": "a"}}, **long) for n in range(8)}
     found = read_errors(
@@ -160,7 +163,7 @@ def test_all_files_together_are_bounded() -> None:
     assert "f1.yaml" not in found
 
 
-def test_an_error_of_a_base_is_told_once_and_where_it_stands() -> None:
+def test_error_in_a_base_service_is_reported_once_at_its_own_path() -> None:
     bad = {"image": "a", "use_api_socket": True, "ports": ["80", "x"]}
     services = {"base": bad, "a": {"extends": "base"}, "b": {"extends": "base", "ports": ["y"]}}
     with pytest.raises(BadConfig) as caught:
@@ -173,7 +176,7 @@ def test_an_error_of_a_base_is_told_once_and_where_it_stands() -> None:
 # -- include --------------------------------------------------------------------------------------
 
 
-def test_include_brings_another_project_along() -> None:
+def test_include_adds_another_projects_services_with_their_own_paths() -> None:
     found = read(
         {
             MAIN: text(
@@ -209,7 +212,7 @@ def test_include_brings_another_project_along() -> None:
     assert "db/compose.yaml: name: of a file that is included says nothing" in found.notes
 
 
-def test_include_in_its_long_form() -> None:
+def test_long_form_include_supports_project_directory_and_env_files() -> None:
     include = [
         {
             "path": ["a/one.yaml", "b/two.yaml"],
@@ -295,12 +298,12 @@ INCLUDED = {
         (["api.yaml"], "api.yaml: services.db.use_api_socket", "no access to the engine"),
     ],
 )
-def test_include_that_cannot_be(include: Any, path: str, problem: str) -> None:
+def test_invalid_include_is_reported_by_path(include: Any, path: str, problem: str) -> None:
     main = text({"web": {"image": "nginx"}}, include=include, volumes={"data": {"name": "mine"}})
     assert problem in read_errors({MAIN: main}, INCLUDED)[path]
 
 
-def test_a_file_that_cannot_be_read_has_no_echo() -> None:
+def test_unreadable_compose_file_causes_no_follow_on_errors() -> None:
     main = text(
         {
             "web": {"image": "a", "depends_on": ["db"]},
@@ -313,14 +316,14 @@ def test_a_file_that_cannot_be_read_has_no_echo() -> None:
     ]  # fmt: skip
 
 
-def test_what_is_the_same_twice_is_no_conflict() -> None:
+def test_identical_service_included_twice_is_not_a_conflict() -> None:
     main = text({"web": {"image": "nginx"}}, include=["same.yaml", "./same.yaml"])
     assert list(
         read({MAIN: main}, {**INCLUDED, "./same.yaml": INCLUDED["same.yaml"]}).spec.groups
     ) == ["web"]
 
 
-def test_how_deep_and_how_much_is_included_is_bounded() -> None:
+def test_include_depth_and_file_count_are_limited() -> None:
     def deep(length: int) -> dict[str, str]:
         found = {f"f{n}.yaml": f"include: [f{n + 1}.yaml]\n" for n in range(length)}
         return found | {f"f{length}.yaml": text({"s": {"image": "end"}})}
@@ -337,7 +340,7 @@ def test_how_deep_and_how_much_is_included_is_bounded() -> None:
     assert [one for one in found.values() if f"more than {INCLUDES_MAX} files are included" in one]
 
 
-def test_the_api_reads_no_files_and_says_who_does() -> None:
+def test_api_rejects_include_and_extends_file_and_suggests_the_cli() -> None:
     both = {
         "include": ["a.yaml"],
         "services": {"web": {"depends_on": ["d"], "extends": {"file": "b.yaml", "service": "c"}}},
@@ -372,7 +375,9 @@ def test_the_api_reads_no_files_and_says_who_does() -> None:
         ("    user: a\n", "    user: !reset b\n", {"user": ""}),
     ],
 )  # fmt: skip
-def test_a_file_over_another(base: str, other: str, expected: dict[str, object]) -> None:
+def test_override_file_merges_replaces_or_resets_service_keys(
+    base: str, other: str, expected: dict[str, object]
+) -> None:
     found = over(base, other)
     assert {key: getattr(found, key) for key in expected} == expected
 
@@ -381,14 +386,17 @@ def test_a_file_over_another(base: str, other: str, expected: dict[str, object])
     ("base", "other", "ports"),
     [
         ('["80:8080"]', '["81:8081"]', {80: 8080, 81: 8081}),
-        ('["80:8080"]', '["81:8080"]', None),  # two: the published port is a part of what a port is
+        # both are kept, because the published port is part of the merge key
+        ('["80:8080"]', '["81:8080"]', None),
         ('["80:8080"]', '["80:8080/tcp"]', {80: 8080}),
         ('["80:8080"]', "[{target: 8080, published: 80}]", {80: 8080}),
         ('["80:8080"]', '!override ["81:8080"]', {81: 8080}),
         ('["80:8080"]', "!reset []", {}),
     ],
 )  # fmt: skip
-def test_ports_of_two_files(base: str, other: str, ports: dict[int, int] | None) -> None:
+def test_ports_from_two_compose_files_are_merged_without_duplicates(
+    base: str, other: str, ports: dict[int, int] | None
+) -> None:
     def read_ports() -> dict[int, int]:
         found = over(f"    ports: {base}\n", f"    ports: {other}\n")
         return {port.publish: port.target for port in found.ports.values()}
@@ -399,7 +407,7 @@ def test_ports_of_two_files(base: str, other: str, ports: dict[int, int] | None)
         assert read_ports() == ports
 
 
-def test_lists_are_appended_and_what_means_the_same_is_replaced_in_its_place() -> None:
+def test_merging_appends_lists_and_replaces_matching_items_in_place() -> None:
     found = over(
         "    cap_add: [NET_ADMIN]\n    dns: 10.0.0.1\n    tmpfs: /a\n"
         "    extra_hosts: ['h:10.0.0.1', 'i:10.0.0.2']\n"
@@ -423,12 +431,12 @@ def test_lists_are_appended_and_what_means_the_same_is_replaced_in_its_place() -
     assert docker.labels == {"a": "1", "b": "2"}
 
 
-def test_a_third_file_goes_over_what_the_second_one_reset() -> None:
+def test_third_file_can_set_a_key_that_the_second_file_reset() -> None:
     found = over("    command: [a]\n", "    command: !reset null\n", "    command: [c]\n")
     assert found.command == ("c",)
 
 
-def test_what_a_service_resets_is_gone_from_what_it_extends_too() -> None:
+def test_reset_in_a_service_also_clears_values_inherited_through_extends() -> None:
     found = read(
         {
             MAIN: "services:\n  base: {image: a, command: [x], ports: ['80']}\n"
@@ -439,7 +447,7 @@ def test_what_a_service_resets_is_gone_from_what_it_extends_too() -> None:
     assert (found["base"].command, list(found["base"].ports)) == (("x",), ["80"])
 
 
-def test_what_a_base_resets_is_gone_from_the_base_alone() -> None:
+def test_reset_in_a_base_service_does_not_clear_the_extending_service() -> None:
     found = read(
         {
             MAIN: "services:\n  base: {image: a, ports: ['80']}\n  web: {image: a, ports: ['81']}\n",
@@ -449,7 +457,7 @@ def test_what_a_base_resets_is_gone_from_the_base_alone() -> None:
     assert (list(found["base"].ports), list(found["web"].ports)) == ([], ["81"])
 
 
-def test_secrets_configs_env_files_and_logging_of_two_files() -> None:
+def test_secrets_configs_env_files_and_logging_are_merged_across_files() -> None:
     head = "secrets: {s: {external: true}, t: {external: true}}\n"
     head += "configs: {c: {external: true}, d: {external: true}}\nservices:\n  web:\n    image: a\n"
     found = read(
@@ -470,7 +478,7 @@ def test_secrets_configs_env_files_and_logging_of_two_files() -> None:
     assert not [note for note in found.notes if "logging.options" in note]
 
 
-def test_names_are_no_keys_however_they_read() -> None:
+def test_services_named_like_compose_keys_are_merged_as_services() -> None:
     found = read(
         {
             MAIN: "services:\n  command: {image: a, user: u}\n  labels: {image: b}\n"
@@ -487,7 +495,7 @@ def test_names_are_no_keys_however_they_read() -> None:
     assert list(gone.spec.groups) == ["b"]
 
 
-def test_paths_and_includes_of_all_files_are_those_of_the_first_ones_directory() -> None:
+def test_paths_in_override_files_resolve_against_first_files_directory() -> None:
     found = read(
         {
             MAIN: text({"web": {"image": "a"}}, include=["a.yaml"]),
@@ -505,7 +513,7 @@ def test_paths_and_includes_of_all_files_are_those_of_the_first_ones_directory()
     assert sorted(found.spec.groups) == ["a", "b", "web"]
 
 
-def test_errors_are_at_the_path_of_the_file_that_says_it() -> None:
+def test_errors_in_merged_files_name_the_file_that_set_the_value() -> None:
     found = read_errors(
         {
             MAIN: "services:\n  web:\n    image: a\n    ports: ['80', nope]\n    cpus: many\n",
@@ -537,7 +545,7 @@ def test_errors_are_at_the_path_of_the_file_that_says_it() -> None:
         ("services: {web: {volumes: {a: b}}}", "o.yaml: services.web.volumes", "must be a list"),
     ],
 )
-def test_what_cannot_be_merged(other: str, path: str, problem: str) -> None:
+def test_invalid_override_file_is_reported_by_path(other: str, path: str, problem: str) -> None:
     found = read_errors({MAIN: "services: {web: {image: a, volumes: ['/a:/b']}}", "o.yaml": other})
     assert problem in found[path]
 
@@ -560,16 +568,18 @@ PROFILES = text(
         (("x",), "", ["a", "b"]),
         (("y", "z"), "", ["a", "b", "c"]),
         (("*",), "", ["a", "b", "c"]),
-        (("x",), "y,z", ["a", "b"]),  # what is named on the command line is all
+        (("x",), "y,z", ["a", "b"]),  # --profile replaces COMPOSE_PROFILES
         ((), "y, z", ["a", "b", "c"]),
     ],
 )
-def test_profiles(profiles: tuple[str, ...], variable: str, groups: list[str]) -> None:
+def test_active_profiles_select_the_services_of_the_job(
+    profiles: tuple[str, ...], variable: str, groups: list[str]
+) -> None:
     found = read({MAIN: PROFILES}, profiles=profiles, variables={"COMPOSE_PROFILES": variable})
     assert list(found.spec.groups) == groups
 
 
-def test_what_is_left_out_says_which_profiles_it_has() -> None:
+def test_messages_about_an_inactive_service_list_its_profiles() -> None:
     found = read_errors({MAIN: PROFILES}, profiles=("z",))
     assert found["services.c.depends_on.b"] == (
         "is left out: none of its profiles (x, y) is active (--profile x (or COMPOSE_PROFILES) makes it "
@@ -583,7 +593,7 @@ def test_what_is_left_out_says_which_profiles_it_has() -> None:
     ).notes  # fmt: skip
 
 
-def test_one_file_is_what_it_was() -> None:
+def test_single_file_project_gives_the_same_result_as_parsing_the_file() -> None:
     file = text({"a": {"image": "a", "mem_limit": "64m"}})
     assert read({MAIN: file}) == composed(file)
     found = parse_project((ComposeFile(file.encode()),), around(files={".env": None}))

@@ -1,17 +1,17 @@
-"""Keys that ordinary files have and no application is about: they work, or nobody is troubled with them."""
+"""Tests that common but minor compose keys either work or are ignored without a warning."""
 
 from typing import Any
 
 import pytest
 
-from cube.compose.notes import LINES_MAX, Note, Weight, in_short
+from cube.compose.notes import LINES_MAX, Note, Weight, summarize_notes
 from cube.model.job import DockerOptions, MountSpec, MountType, RestartCondition
-from cube.model.security.privileges import asks
+from cube.model.security.privileges import required_privileges
 from tests.unit.compose.composing import composed, service, service_errors
 
 
-def alone(tree: dict[str, Any]) -> tuple[str, ...]:
-    """What people are shown of a file with one such service."""
+def warnings_for(tree: dict[str, Any]) -> tuple[str, ...]:
+    """Return the warnings shown for a compose file whose only service has the given keys."""
     return composed({"services": {"web": {"image": "nginx", **tree}}}).warnings
 
 
@@ -35,9 +35,11 @@ def alone(tree: dict[str, Any]) -> tuple[str, ...]:
         ({}, {}),
     ],
 )  # fmt: skip
-def test_options_of_the_engine(tree: dict[str, Any], options: dict[str, Any]) -> None:
+def test_engine_options_are_passed_to_docker_without_warnings(
+    tree: dict[str, Any], options: dict[str, Any]
+) -> None:
     assert service(tree).docker == DockerOptions(**{"init": False, **options})
-    assert alone(tree) == ()
+    assert warnings_for(tree) == ()
 
 
 @pytest.mark.parametrize(
@@ -53,20 +55,20 @@ def test_options_of_the_engine(tree: dict[str, Any], options: dict[str, Any]) ->
         {"deploy": {"endpoint_mode": "vip"}}, {"restart": "on-failure:5"}, {"attach": False},
     ],
 )  # fmt: skip
-def test_what_nobody_has_to_act_on_is_not_shown(tree: dict[str, Any]) -> None:
-    assert alone(tree) == ()
+def test_harmless_compose_keys_produce_no_warnings(tree: dict[str, Any]) -> None:
+    assert warnings_for(tree) == ()
 
 
 @pytest.mark.parametrize(
     "options", ["z", "Z", "ro,z", "cached", "delegated", "consistent", "nocopy", "ro,rslave"]
 )
-def test_options_of_mounts_that_ordinary_files_have(options: str) -> None:
+def test_common_bind_mount_options_are_accepted(options: str) -> None:
     (mount,) = service({"volumes": [f"/srv:/data:{options}"]}).mounts
     is_ro = "ro" in options
     assert mount == MountSpec(MountType.BIND, "/data", "/srv", read_only=is_ro, create=not is_ro)
 
 
-def test_a_volume_without_a_name_gets_one_that_is_found_again() -> None:
+def test_anonymous_volume_gets_a_stable_name() -> None:
     short, long = service(
         {"volumes": ["/var/lib/data", {"type": "volume", "target": "/cache"}]}
     ).mounts
@@ -74,7 +76,7 @@ def test_a_volume_without_a_name_gets_one_that_is_found_again() -> None:
     assert long == MountSpec(MountType.VOLUME, "/cache", "shop_web-cache")
 
 
-def test_programs_may_run_in_a_tmpfs_that_says_so() -> None:
+def test_tmpfs_allows_execution_only_with_the_exec_option() -> None:
     mounts = service({"tmpfs": ["/run:exec,uid=1000,mode=755", "/tmp:rw,noexec"]}).mounts
     assert [mount.exec for mount in mounts] == [True, False]
 
@@ -89,13 +91,22 @@ def test_programs_may_run_in_a_tmpfs_that_says_so() -> None:
         (DockerOptions(device_cgroup_rules=("c 1:1 r",)), ("devices",)),
     ],
 )
-def test_what_gives_rights_has_to_be_allowed(options: DockerOptions, words: tuple[str]) -> None:
-    assert asks(options, ()) == words
+def test_privileged_docker_options_require_a_permission(
+    options: DockerOptions, words: tuple[str]
+) -> None:
+    assert required_privileges(options, ()) == words
 
 
-def test_every_node_is_a_manager_and_a_worker() -> None:
-    asked = ["node.role == manager", "node.role!=worker", "node.labels.a==b", "engine.labels.c==d"]
-    constraints = service({"deploy": {"placement": {"constraints": asked}}}).placement.constraints
+def test_swarm_manager_and_worker_role_constraints_are_dropped() -> None:
+    expressions = [
+        "node.role == manager",
+        "node.role!=worker",
+        "node.labels.a==b",
+        "engine.labels.c==d",
+    ]
+    constraints = service(
+        {"deploy": {"placement": {"constraints": expressions}}}
+    ).placement.constraints
     assert [(one.attribute, one.value) for one in constraints] == [
         ("node.labels.a", "b"), ("node.labels.c", "d"),
     ]  # fmt: skip
@@ -106,7 +117,7 @@ def test_every_node_is_a_manager_and_a_worker() -> None:
     )
 
 
-def test_a_service_whose_end_is_waited_for_is_one_shot() -> None:
+def test_service_whose_completion_is_awaited_becomes_one_shot() -> None:
     done = {"migrate": {"condition": "service_completed_successfully"}}
     services = {
         "web": {"image": "a", "depends_on": done, "restart": "always"},
@@ -115,8 +126,8 @@ def test_a_service_whose_end_is_waited_for_is_one_shot() -> None:
         "never": {"image": "a", "restart": "no"},
     }
     groups = composed({"services": services}).spec.groups
-    told = {name: (group.one_shot, group.restart.policy) for name, group in groups.items()}
-    assert told == {
+    actual = {name: (group.one_shot, group.restart.policy) for name, group in groups.items()}
+    assert actual == {
         "web": (False, RestartCondition.ALWAYS),
         "migrate": (True, RestartCondition.ON_FAILURE),
         "once": (False, RestartCondition.ON_FAILURE),
@@ -124,7 +135,7 @@ def test_a_service_whose_end_is_waited_for_is_one_shot() -> None:
     }
 
 
-def test_a_line_for_each_kind_of_warning_the_most_important_first() -> None:
+def test_warnings_are_grouped_by_kind_and_sorted_by_importance() -> None:
     notes = [
         Note("services.web.build", "builds nothing"),
         Note('services."a.b".build', "builds nothing"),
@@ -132,11 +143,11 @@ def test_a_line_for_each_kind_of_warning_the_most_important_first() -> None:
         Note("more.yaml: services.db.ports[0]", "is taken"),
         Note("volumes.data", "is empty", Weight.DANGER),
     ]
-    assert in_short(notes) == (
+    assert summarize_notes(notes) == (
         "volumes.data: is empty",
         "build (2 services): builds nothing",
         "more.yaml: services.db.ports[0]: is taken",
     )
     many = [Note(f"services.web.{number}", str(number)) for number in range(30)]
-    assert len(in_short(many)) == LINES_MAX
-    assert in_short(many)[-1].startswith("and 21 more")
+    assert len(summarize_notes(many)) == LINES_MAX
+    assert summarize_notes(many)[-1].startswith("and 21 more")

@@ -1,4 +1,4 @@
-"""Secrets and configs that a compose file brings along: what has to be stored, and as what."""
+"""Tests for the secrets and configs that a compose file defines and Cube has to store."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ FILES = {"a.txt": "one", "b.txt": "two", "empty": "", "long": "x" * (CONFIG_BYTE
 
 
 def shop(top: dict[str, Any], **service: Any) -> dict[str, Any]:
-    """A file whose service mounts all of them."""
+    """Return a compose file with one service that mounts every secret and config in `top`."""
     used = {kind: list(top[kind]) for kind in ("secrets", "configs") if kind in top}
     return {"services": {"web": {"image": "nginx", **used, **service}}, **top}
 
 
-def test_values_come_from_files_variables_and_the_file_itself() -> None:
+def test_secrets_and_configs_come_from_files_variables_or_inline_content() -> None:
     file = shop(
         {
             "secrets": {"password": {"file": "./a.txt"}, "token": {"environment": "TOKEN"}},
@@ -31,20 +31,22 @@ def test_values_come_from_files_variables_and_the_file_itself() -> None:
             },
         }
     )
-    found = composed(file, around({"TOKEN": "t", "WHO": "ann"}, {"./a.txt": "one", "b.txt": "two"}))
-    assert {str(one.ref): one.data for one in found.to_store} == {
+    result = composed(
+        file, around({"TOKEN": "t", "WHO": "ann"}, {"./a.txt": "one", "b.txt": "two"})
+    )
+    assert {str(value.ref): value.data for value in result.to_store} == {
         "config other.conf": b"two",
         "config shop_site": b"for ann",
         "secret shop_password": b"one",
         "secret shop_token": b"t",
     }
-    assert [mount.source for mount in found.spec.groups["web"].mounts] == [
+    assert [mount.source for mount in result.spec.groups["web"].mounts] == [
         "shop_password", "shop_token", "shop_site", "other.conf", "theirs",
     ]  # fmt: skip
-    assert "one" not in repr(found.to_store) and "t)" not in repr(found.to_store)
+    assert "one" not in repr(result.to_store) and "t)" not in repr(result.to_store)
 
 
-def test_what_no_service_mounts_is_not_read() -> None:
+def test_secret_that_no_active_service_mounts_is_not_read() -> None:
     file = {
         "services": {
             "web": {"image": "nginx"},
@@ -55,13 +57,13 @@ def test_what_no_service_mounts_is_not_read() -> None:
     assert composed(file).to_store == ()
 
 
-def test_a_file_of_an_included_project_is_beside_that_project() -> None:
+def test_included_project_resolves_file_paths_from_its_own_directory() -> None:
     inner = shop({"configs": {"c": {"file": "./c.conf"}}, "secrets": {"s": {"file": "s"}}})
-    found = read(
+    result = read(
         {"compose.yaml": json.dumps({"include": ["sub/compose.yaml"]})},
         {"sub/compose.yaml": json.dumps(inner), "sub/c.conf": "c", "sub/s": "s"},
     )
-    assert [one.said for one in found.to_store] == ["sub/c.conf", "sub/s"]
+    assert [value.said for value in result.to_store] == ["sub/c.conf", "sub/s"]
     extending = {"services": {"web": {"extends": {"file": "sub/compose.yaml", "service": "web"}}}}
     assert "secrets" in str(
         read_errors(
@@ -84,21 +86,23 @@ def test_a_file_of_an_included_project_is_beside_that_project() -> None:
         ("secrets", {"driver": "vault"}, "driver", "Cube keeps secrets"),
     ],
 )
-def test_what_has_no_value(kind: str, entry: Any, path: str, problem: str) -> None:
-    found = errors(shop({kind: {"s": entry}}), around({}, {**FILES, "nope": None}))
-    assert problem in found[f"{kind}.s.{path}"]
+def test_secret_or_config_without_valid_source_is_rejected(
+    kind: str, entry: Any, path: str, problem: str
+) -> None:
+    result = errors(shop({kind: {"s": entry}}), around({}, {**FILES, "nope": None}))
+    assert problem in result[f"{kind}.s.{path}"]
 
 
-def test_two_values_of_one_name_are_told() -> None:
+def test_two_configs_with_the_same_name_are_rejected() -> None:
     two = {"a": {"file": "a.txt", "name": "x"}, "b": {"file": "b.txt", "name": "x"}}
     targets = [{"source": "a", "target": "/a"}, {"source": "b", "target": "/b"}]
-    found = errors(shop({"configs": two}, configs=targets), around({}, FILES))
-    assert 'would be config x, as "a.txt" is' in found["configs.b.file"]
+    result = errors(shop({"configs": two}, configs=targets), around({}, FILES))
+    assert 'would be config x, as "a.txt" is' in result["configs.b.file"]
 
 
 @pytest.mark.parametrize("source", [{"content": "x"}, {"file": "x"}, {"environment": "X"}])
-def test_the_api_stores_nothing_with_a_job(source: dict[str, str]) -> None:
+def test_api_rejects_compose_file_with_non_external_config(source: dict[str, str]) -> None:
     file = {"name": "shop", **shop({"configs": {"c": source}})}
-    found = errors(file, API)[f"configs.c.{next(iter(source))}"]
-    assert "the API does not store a config with a job" in found
-    assert "external: true" in found
+    result = errors(file, API)[f"configs.c.{next(iter(source))}"]
+    assert "the API does not store a config with a job" in result
+    assert "external: true" in result

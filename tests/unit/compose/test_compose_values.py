@@ -1,4 +1,4 @@
-"""Variables, files of variables, extends: what they become, and what is wrong with them by path."""
+"""Tests for variable interpolation, env files and `extends` in compose files."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -15,7 +15,7 @@ from tests.unit.compose.composing import around, composed, errors, extended, ser
 VARIABLES = {"A": "a", "EMPTY": "", "_x1": "under", "LONG": "x" * 1000}
 
 
-def replaced(text: str) -> str:
+def interpolate(text: str) -> str:
     found = Errors()
     value = Interpolation(found, VARIABLES).text("p", text)
     assert not found.found
@@ -35,8 +35,8 @@ def replaced(text: str) -> str:
         ("${B:-$2y$05$/}", "$2y$05$/"),
     ],
 )  # fmt: skip
-def test_variables(text: str, value: str) -> None:
-    assert replaced(text) == value
+def test_interpolation_expands_variables_and_defaults(text: str, value: str) -> None:
+    assert interpolate(text) == value
 
 
 @pytest.mark.parametrize(
@@ -56,20 +56,20 @@ def test_variables(text: str, value: str) -> None:
         ("$A" + "x" * VALUE_CHARS_MAX, "characters long"),
     ],
 )  # fmt: skip
-def test_variables_that_are_wrong(text: str, problem: str) -> None:
+def test_malformed_or_missing_required_variable_is_reported(text: str, problem: str) -> None:
     file = {"services": {"web": {"image": "nginx", "environment": {"V": text}}}}
     found = errors(file, around(VARIABLES))
     assert problem in found["services.web.environment.V"]
 
 
-def test_what_is_replaced_is_bounded_in_all() -> None:
+def test_total_size_of_interpolated_values_is_limited() -> None:
     tree = {"services": {"web": {"image": "x", "labels": ["$LONG" * 1000, "$LONG" * 1000]}}}
-    where = around(VARIABLES)
-    assert "too long once variables are replaced" in " ".join(errors(tree, where).values())
+    surroundings = around(VARIABLES)
+    assert "too long once variables are replaced" in " ".join(errors(tree, surroundings).values())
 
 
-class Counting(Mapping[str, str]):
-    """One variable, A, that counts how often it is asked for."""
+class CountingVariables(Mapping[str, str]):
+    """A mapping that holds only the variable A and counts its lookups."""
 
     def __init__(self, value: str) -> None:
         self.value, self.asked = value, 0
@@ -86,25 +86,25 @@ class Counting(Mapping[str, str]):
 
 
 @pytest.mark.parametrize("text", ["$A" * 30_000, "${A:-x}" * 9_000])
-def test_one_value_is_not_made_larger_than_what_is_accepted_in_all(text: str) -> None:
-    found, variables = Errors(), Counting("x" * (CHARS_MAX // 4))
+def test_interpolation_stops_early_when_one_value_exceeds_the_size_limit(text: str) -> None:
+    found, variables = Errors(), CountingVariables("x" * (CHARS_MAX // 4))
     assert Interpolation(found, variables).text("v", text) == text
-    assert [one.problem for one in found.found] == ["is too long once its variables are replaced"]
+    assert [item.problem for item in found.found] == ["is too long once its variables are replaced"]
     assert variables.asked <= 20
 
 
-def test_variables_that_are_not_set_are_told_once_each() -> None:
+def test_unset_variable_is_reported_once_however_often_it_is_used() -> None:
     tree = {"services": {"web": {"image": "x$NOPE", "user": "u$NOPE", "mem_limit": "64m"}}}
     assert composed(tree).notes == (
         "services.web.image and 1 more: NOPE is not set, and is taken as empty",
     )
 
 
-def test_keys_are_not_replaced() -> None:
+def test_mapping_keys_are_not_interpolated() -> None:
     assert service({"environment": {"$A": "x"}}).env == {"$A": "x"}
 
 
-def test_types_are_read_from_text_too() -> None:
+def test_booleans_and_numbers_are_parsed_from_interpolated_strings() -> None:
     group = service(
         {"read_only": "${RO}", "scale": "${N}", "init": "on", "ulimits": {"nofile": "${N}"}},
         around({"RO": "TRUE", "N": "4"}),
@@ -113,7 +113,7 @@ def test_types_are_read_from_text_too() -> None:
     assert group.ulimits[0].soft == 4
 
 
-def test_the_api_has_no_environment_and_no_files() -> None:
+def test_api_rejects_compose_file_that_needs_local_variables_or_files() -> None:
     text = b"""
 name: shop
 services:
@@ -124,8 +124,8 @@ services:
     environment: [HOME, "A=${B:-d}"]
     volumes: ["./x:/x", "~/y:/y"]
 """
-    beside = around({}, {"a.env": "", "labels": ""})
-    assert composed(text.replace(b"${TAG}", b"1").decode(), beside).spec.name == "shop"
+    surroundings = around({}, {"a.env": "", "labels": ""})
+    assert composed(text.replace(b"${TAG}", b"1").decode(), surroundings).spec.name == "shop"
     found = errors(text.decode(), API)
     assert set(found) == {
         "services.web.image",
@@ -140,13 +140,13 @@ services:
     assert errors("services: {web: {image: x}}", API)["name"].startswith("is required by the API")
 
 
-def test_files_are_asked_for_before_the_job_is_told() -> None:
+def test_parser_requests_env_files_before_it_returns_the_job() -> None:
     data = b"services: {web: {image: 'x:$T', env_file: ['$F'], mem_limit: 9m}}"
-    where = Surroundings("/srv", "", "shop", {})
-    assert parse_compose(data, where) == FilesWanted((".env",))
+    surroundings = Surroundings("/srv", "", "shop", {})
+    assert parse_compose(data, surroundings) == FilesWanted((".env",))
     files: dict[str, bytes | None] = {".env": b"F=a.env\nT=1\n"}
-    where = Surroundings("/srv", "", "shop", {"T": "2"}, files)
-    assert parse_compose(data, where) == FilesWanted(("a.env",))
+    surroundings = Surroundings("/srv", "", "shop", {"T": "2"}, files)
+    assert parse_compose(data, surroundings) == FilesWanted(("a.env",))
     found = parse_compose(
         data, Surroundings("/srv", "", "shop", {"T": "2"}, {**files, "a.env": b"X=${F}\n"})
     )
@@ -171,7 +171,7 @@ def test_files_are_asked_for_before_the_job_is_told() -> None:
         ("\xff".encode("latin-1").decode("latin-1"), "is not NAME=VALUE"),
     ],
 )  # fmt: skip
-def test_lines_of_an_env_file_that_are_wrong(text: str, problem: str | None) -> None:
+def test_malformed_env_file_line_is_reported(text: str, problem: str | None) -> None:
     found = Errors()
     values = read_dotenv("a.env", text.encode(), {"A": "set"}, found)
     if problem is None:
@@ -200,27 +200,27 @@ def test_lines_of_an_env_file_that_are_wrong(text: str, problem: str | None) -> 
         ("A=x\xa0\t ", "x\xa0"), ("A=\u3000x", "\u3000x"), ("A=x\xa0#y", "x\xa0#y"),
     ],
 )  # fmt: skip
-def test_lines_of_an_env_file(line: str, value: str) -> None:
+def test_env_file_parser_handles_quotes_escapes_and_comments(line: str, value: str) -> None:
     found = Errors()
     assert read_dotenv("a.env", line.encode(), {"S": "s"}, found)["A"] == value
     assert not found.found
 
 
-def test_a_raw_value_is_all_that_follows_the_sign() -> None:
+def test_raw_env_file_keeps_everything_after_the_equals_sign() -> None:
     found = Errors()
     data = b"A= 'x' # y \r\nB=$S"
     assert read_dotenv("a.env", data, {}, found, is_raw=True) == {"A": " 'x' # y ", "B": "$S"}
     assert not found.found
 
 
-def test_long_quoted_values_are_read_in_one_go() -> None:
+def test_env_file_with_very_long_quoted_value_is_parsed() -> None:
     body = "x\n" * ((FILE_BYTES_MAX - 10) // 2)
     found = Errors()
     assert read_dotenv("a.env", f"A='{body}'".encode(), {}, found) == {"A": body}
     assert not found.found
 
 
-def test_extends() -> None:
+def test_extends_merges_settings_along_a_chain_of_services() -> None:
     spec = composed(
         {
             "services": {
@@ -256,7 +256,7 @@ def test_extends() -> None:
     assert group.docker.labels == {"x": "1", "y": "2"}
 
 
-def test_extends_that_cannot_be_followed() -> None:
+def test_cyclic_or_unresolvable_extends_is_reported() -> None:
     found = errors(
         {
             "services": {
@@ -280,13 +280,13 @@ def test_extends_that_cannot_be_followed() -> None:
     assert found["services.g.extends.fill"] == "unknown key (accepted: service, file)"
 
 
-def test_many_services_that_extend_a_long_one_are_refused_early() -> None:
-    words = [f"w{n}" for n in range(512)]
-    long = {f"x-{n}": words for n in range(16)}
+def test_many_services_extending_a_large_service_are_rejected_early() -> None:
+    strings = [f"w{n}" for n in range(512)]
+    long = {f"x-{n}": strings for n in range(16)}
     services: dict[str, Any] = {
         "base": {"image": "x", **long},
         "mid": {"extends": "base"},
-        # What is thrown away again has been merged as well.
+        # Overridden values count too, because they were merged before being discarded.
         **{f"s{n}": {"image": "x", "extends": "mid", **dict.fromkeys(long)} for n in range(60)},
     }
     found = errors({"services": services})
@@ -295,34 +295,34 @@ def test_many_services_that_extend_a_long_one_are_refused_early() -> None:
     ]
 
 
-class Told(str):
-    """Counts how often it is compared."""
+class CountingString(str):
+    """A string that counts equality comparisons across all instances."""
 
     compared = 0
     __hash__ = str.__hash__
 
     def __eq__(self, other: object) -> bool:
-        Told.compared += 1
+        CountingString.compared += 1
         return str.__eq__(self, other)
 
 
 @pytest.mark.parametrize("key", ["cap_add", "volumes"])
-def test_what_is_merged_is_compared_about_once_each(key: str) -> None:
-    def items(word: str) -> list[object]:
-        words = [Told(f"{word}{n}") for n in range(500)]
-        return [{"target": one} for one in words] if key == "volumes" else list(words)
+def test_merging_lists_takes_a_linear_number_of_comparisons(key: str) -> None:
+    def items(prefix: str) -> list[object]:
+        strings = [CountingString(f"{prefix}{n}") for n in range(500)]
+        return [{"target": item} for item in strings] if key == "volumes" else list(strings)
 
     services: dict[str, object] = {
         "a": {key: items("a")},
         "b": {"extends": "a", key: [*items("b"), *items("a")]},
     }
-    Told.compared = 0
+    CountingString.compared = 0
     merged: Any = extended(services)["b"]
-    assert Told.compared < 5_000
+    assert CountingString.compared < 5_000
     assert len(merged[key]) == 1_000
 
 
-def test_equal_maps_are_merged_once() -> None:
+def test_extends_removes_duplicate_mappings_from_merged_lists() -> None:
     services: dict[str, object] = {
         "a": {"ports": [{"target": 80, "x": ["1"]}]},
         "b": {"extends": "a", "ports": [{"x": ["1"], "target": 80}, {"target": 81}]},
@@ -331,7 +331,7 @@ def test_equal_maps_are_merged_once() -> None:
     assert [port["target"] for port in merged["ports"]] == [80, 81]
 
 
-def test_a_long_chain_of_extends_is_refused() -> None:
+def test_long_chain_of_extends_is_rejected() -> None:
     services = {f"s{n}": {"image": "x", "extends": f"s{n + 1}"} for n in range(40)}
     services["s40"] = {"image": "x"}
     assert any(

@@ -1,4 +1,7 @@
-"""Hostile and odd YAML: a tree, or BadConfig, within bounds. Never an object, never a surprise."""
+"""Tests for parsing hostile or unusual YAML.
+
+The parser must return plain data or raise BadConfig, using bounded time and memory.
+"""
 
 import sys
 
@@ -24,7 +27,7 @@ def tree(text: str) -> object:
 
 @pytest.fixture(params=["libyaml", "python"], autouse=True)
 def parser(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Both parsers: a wheel may lack libyaml."""
+    """Run each test with both PyYAML parsers, because a wheel may lack libyaml."""
     import yaml
 
     if request.param == "python":
@@ -46,24 +49,24 @@ def parser(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> N
         ("a: 1.2.3", "1.2.3"), ("a: 0b11", 3), ("a: .inf", float("inf")), ("a: -.INF", float("-inf")),
     ],
 )  # fmt: skip
-def test_scalars_are_read_as_compose_reads_them(text: str, value: object) -> None:
+def test_yaml_scalars_get_the_same_types_as_in_docker_compose(text: str, value: object) -> None:
     found = tree(text)
     assert found == {"a": value}
     assert isinstance(found, dict)
     assert type(found["a"]) is type(value)
 
 
-def test_not_a_number_is_a_float_and_nothing_else() -> None:
+def test_yaml_nan_is_parsed_as_float() -> None:
     found = tree("a: .nan")
     assert isinstance(found, dict)
     assert found["a"] != found["a"]
 
 
-def test_keys_are_text_as_they_stand() -> None:
+def test_yaml_keys_are_always_strings() -> None:
     assert tree("1: a\ntrue: b\n'x y': c\n") == {"1": "a", "true": "b", "x y": "c"}
 
 
-def test_anchors_and_merge_keys() -> None:
+def test_yaml_aliases_and_merge_keys_are_resolved() -> None:
     text = """
 base: &base {a: 1, b: 2}
 more: &more {b: 3, c: 4}
@@ -80,7 +83,7 @@ four: {"<<": text}
     assert found["four"] == {"<<": "text"}, "a key in quotes merges nothing"
 
 
-def test_an_anchor_may_be_set_anew() -> None:
+def test_yaml_anchor_can_be_redefined() -> None:
     assert tree("a: &x 1\nb: *x\nc: &x 2\nd: *x\n") == {"a": 1, "b": 1, "c": 2, "d": 2}
 
 
@@ -113,14 +116,16 @@ def test_an_anchor_may_be_set_anew() -> None:
         (b"a" * (TEXT_BYTES_MAX + 1), "bytes long"),
     ],
 )  # fmt: skip
-def test_what_is_refused(text: str | bytes, problem: str) -> None:
+def test_invalid_or_unsupported_yaml_is_rejected_with_short_message(
+    text: str | bytes, problem: str
+) -> None:
     found = problems(text)
     assert [path for path, _ in found] == ["(file)"]
     assert problem in found[0][1]
     assert len(found[0][1]) < 400
 
 
-def test_repeated_keys_are_told_by_path_all_at_once() -> None:
+def test_all_duplicate_keys_are_reported_with_their_paths() -> None:
     text = "a:\n  b: 1\n  b: 2\nc: [{d: 1, d: 2}]\na: 3\ne:\n  <<: {x: 1}\n  <<: {y: 2}\n"
     assert problems(text) == [
         ("a.b", "is given more than once (at line 3, column 3)"),
@@ -130,7 +135,7 @@ def test_repeated_keys_are_told_by_path_all_at_once() -> None:
     ]
 
 
-def test_only_maps_are_merged() -> None:
+def test_merge_key_rejects_values_that_are_not_mappings() -> None:
     assert problems("a: {<<: text}")[0][1].startswith("merges maps, and this is not a map")
     assert problems("a: {<<: [1, {b: c}]}")[0][1].startswith("merges maps, and this is not a map")
 
@@ -154,29 +159,32 @@ LAUGHS = "a: &a [x,x,x,x,x,x,x,x,x]\n" + "".join(
     ],
     ids=["laughs", "long-alias", "merges", "numbers", "brackets", "dashes", "braces", "just-too-deep"],
 )  # fmt: skip
-def test_files_that_grow_are_refused(text: str, problem: str) -> None:
+def test_oversized_or_deeply_nested_yaml_is_rejected(text: str, problem: str) -> None:
     assert problem in problems(text)[0][1]
 
 
-def test_what_is_just_within_the_bounds_is_read() -> None:
+def test_yaml_just_within_size_and_depth_limits_is_accepted() -> None:
     deep = "a: " + "[" * (DEPTH_MAX - 1) + "]" * (DEPTH_MAX - 1)
     assert isinstance(tree(deep), dict)
     wide = tree("a: [" + "1," * (NODES_MAX - 4) + "]")
     assert isinstance(wide, dict)
 
 
-def test_numbers_reach_a_task_as_they_are() -> None:
+def test_yaml_numbers_reach_the_task_command_without_losing_precision() -> None:
     values = "18446744073709551616, -9223372036854775809, 1e3, 0x10, 22:22, 1_000, " + "7" * 60
     text = f"services: {{a: {{image: i, command: [{values}]}}}}"
     found = composed(text).spec.groups["a"].command
     assert ", ".join(found) == values.replace("1e3", "1000").replace("0x10", "16")
-    told = errors("services: {a: {image: i, environment: {A: .inf, B: .nan}}}")
-    assert {error.partition(",")[2] for error in told.values()} == {" not inf ()", " not nan ()"}
+    messages = errors("services: {a: {image: i, environment: {A: .inf, B: .nan}}}")
+    assert {error.partition(",")[2] for error in messages.values()} == {
+        " not inf ()",
+        " not nan ()",
+    }
 
 
 @pytest.mark.parametrize("odd", "\x85\u2028\u2029\xa0\u3000")
 def test_only_line_feeds_and_carriage_returns_end_lines(odd: str) -> None:
-    """YAML 1.1, which the parser has, knew more of them."""
+    """The parser implements YAML 1.1, which also treats some other characters as line breaks."""
     text = f'a: x{odd}y\nb: "x{odd}y"\nc: |\n  x{odd}y\nd: 1 # x{odd}e: 2\n{odd}f: \ue000\n'
     value = f"x{odd}y"
     assert tree(text) == {"a": value, "b": value, "c": value + "\n", "d": 1, f"{odd}f": "\ue000"}
@@ -185,9 +193,9 @@ def test_only_line_feeds_and_carriage_returns_end_lines(odd: str) -> None:
 @pytest.mark.parametrize(
     "digits", ["9" * 10_000, "-" + "9" * 10_000, "0x" + "f" * 10_000, "0" + "7" * 9_999]
 )
-def test_numbers_that_nobody_counts_with_are_text_and_cost_nothing(digits: str) -> None:
+def test_huge_integers_are_kept_as_strings(digits: str) -> None:
     assert tree(f"a: {digits}") == {"a": digits}
 
 
-def test_yaml_is_imported_in_one_place() -> None:
+def test_yaml_wrapper_module_is_imported() -> None:
     assert yamltext.__name__ in sys.modules

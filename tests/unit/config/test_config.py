@@ -1,4 +1,4 @@
-"""The agent's configuration: the example file, precedence, relations, and every error at once."""
+"""Tests for the agent's configuration: the example file, precedence and validation."""
 
 import tomllib
 from pathlib import Path
@@ -33,25 +33,25 @@ def errors_of(
     return {error.path: f"{error.problem} ({error.hint})" for error in caught.value.errors}
 
 
-def test_the_example_is_the_defaults() -> None:
+def test_example_config_file_matches_the_defaults() -> None:
     from_example = load(EXAMPLE, {"HOME": "/h"}, {})
     assert from_example == load(None, {"HOME": "/h"}, {})
     assert from_example.node.data_dir in ("/var/lib/cube", "/h/.local/share/cube")
     assert msgspec.structs.replace(from_example, node=DEFAULT.node) == DEFAULT
 
 
-def test_the_example_has_every_key_and_no_other() -> None:
+def test_example_config_file_lists_exactly_the_known_keys() -> None:
     tree: Any = tomllib.loads(EXAMPLE.read_text())
     for path in SECTIONS:
         section = tree
         for part in path.split("."):
             section = section[part]
-        mine = {f"{path}.{key}" for key in section} - set(SECTIONS)
-        assert mine == {f"{path}.{key}" for key in keys_of(path)}
+        example_keys = {f"{path}.{key}" for key in section} - set(SECTIONS)
+        assert example_keys == {f"{path}.{key}" for key in keys_of(path)}
     assert {path.partition(".")[0] for path in SECTIONS} == set(tree)
 
 
-def test_the_defaults() -> None:
+def test_default_config_has_expected_ports_and_timeouts() -> None:
     bind = BindSection(advertise="127.0.0.1")
     assert Config(bind=bind) == DEFAULT
     assert (bind.http, bind.raft, bind.gossip) == (7700, 7701, 7702)
@@ -61,13 +61,13 @@ def test_the_defaults() -> None:
     assert not DEFAULT.insecure
 
 
-def test_what_is_kept_twice_is_equal() -> None:
-    theirs, ours = RaftSettings(), RaftSection()
+def test_raft_config_defaults_match_raft_settings_defaults() -> None:
+    settings_defaults, section_defaults = RaftSettings(), RaftSection()
     for field in ("heartbeat_ms", "election_min_ms", "election_max_ms", "snapshot_every"):
-        assert getattr(theirs, field) == getattr(ours, field)
+        assert getattr(settings_defaults, field) == getattr(section_defaults, field)
 
 
-def test_flag_over_environment_over_file_over_default(tmp_path: Path) -> None:
+def test_config_precedence_is_flag_then_environment_then_file(tmp_path: Path) -> None:
     file = tmp_path / "cube.toml"
     file.write_text(
         "[bind]\nhttp = 1001\nraft = 1002\ngossip = 1003\n"
@@ -81,7 +81,7 @@ def test_flag_over_environment_over_file_over_default(tmp_path: Path) -> None:
     assert config.node.labels == {"zone": "b", "rack": "7", "disk": "ssd"}
 
 
-def test_every_kind_of_value_from_the_environment() -> None:
+def test_environment_variables_can_set_values_of_every_type() -> None:
     config = build(
         {},
         {
@@ -117,7 +117,7 @@ def test_every_kind_of_value_from_the_environment() -> None:
     assert config.raft.voters == 5
 
 
-def test_every_flag_of_cube_agent() -> None:
+def test_every_agent_flag_sets_its_config_value() -> None:
     flags = {
         "insecure": True, "data_dir": "D1", "join": ("h1", "[::1]:9"), "name": "n1",
         "bind": "127.0.0.2", "advertise": "localhost", "http": 1, "raft": 2, "gossip": 3,
@@ -219,18 +219,20 @@ def test_every_flag_of_cube_agent() -> None:
         ({"gc": {"finished_after": "1h"}}, "gc.finished_after", "did you mean `finished_for`?"),
     ],
 )
-def test_one_mistake_is_one_error(tree: object, path: str, words: str) -> None:
+def test_single_config_mistake_produces_exactly_one_error(
+    tree: object, path: str, words: str
+) -> None:
     found = errors_of(tree)
     assert set(found) == {path}
     assert words in found[path]
 
 
-def test_whoever_goes_back_to_this_version_can_leave_the_sections_of_the_newer_one() -> None:
-    """`cube agent install` writes them all, with each key behind #."""
+def test_unknown_empty_sections_are_accepted_after_a_downgrade() -> None:
+    """`cube agent install` writes every section of its version, with all keys commented out."""
     assert build({"later": {}, "node": {"later": {}}, "drivers": {"later": {}}}, {}, {}) == DEFAULT
 
 
-def test_backups_are_not_kept_where_they_would_be_lost(tmp_path: Path) -> None:
+def test_backup_directory_inside_data_directory_is_rejected(tmp_path: Path) -> None:
     file = tmp_path / "cube.toml"
     file.write_text('[backup]\ndirectory = "/var/lib/cube/backups"\n')
     assert load(file, {}, {"data_dir": "/var/lib/other"}).backup.keep == 7
@@ -238,7 +240,7 @@ def test_backups_are_not_kept_where_they_would_be_lost(tmp_path: Path) -> None:
         load(file, {}, {"data_dir": "/var/lib/cube"})
 
 
-def test_errors_name_the_place_that_the_value_came_from() -> None:
+def test_config_errors_name_the_flag_variable_or_key_at_fault() -> None:
     env = {"CUBE_RAFT_VOTERS": "four", "CUBE_RAFT_VOTER": "3", "CUBE_DATA_DIR": "a\x00b"}
     flags = {"http": 0, "label": ("nonsense",), "advertise": "10.0.0.1", "insecure": True}
     found = errors_of({"raft": {"voters": 4}, "bind": {"raft": 0}}, env, flags)
@@ -251,19 +253,19 @@ def test_errors_name_the_place_that_the_value_came_from() -> None:
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.9.9.9", "::1", "localhost"])
-def test_insecure_on_loopback(host: str) -> None:
+def test_insecure_mode_is_allowed_on_loopback(host: str) -> None:
     assert build({}, {}, {"insecure": True, "bind": host}).bind.advertise == host
 
 
 @pytest.mark.parametrize("host", ["10.0.0.1", "example.org", "::", "localhost.evil.org"])
-def test_insecure_elsewhere_is_refused(host: str) -> None:
+def test_insecure_mode_is_rejected_on_non_loopback_addresses(host: str) -> None:
     found = errors_of({}, flags={"insecure": True, "bind": host, "advertise": "127.0.0.1"})
     assert set(found) == {"--bind"}
     found = errors_of({}, flags={"insecure": True, "advertise": host})
     assert set(found) == {"--advertise"}
 
 
-def test_who_is_told_where_to_be_reached_listens_there() -> None:
+def test_bind_address_defaults_to_the_advertised_address() -> None:
     bind = build({}, {}, {"advertise": "10.0.0.5"}).bind
     assert (bind.address, bind.advertise) == ("10.0.0.5", "10.0.0.5")
     bind = build({}, {}, {"advertise": "10.0.0.5", "bind": "127.0.0.1"}).bind
@@ -272,7 +274,7 @@ def test_who_is_told_where_to_be_reached_listens_there() -> None:
     assert (bind.address, bind.advertise) == ("127.0.0.2", "127.0.0.2")
 
 
-def test_what_only_the_host_can_tell_is_left_to_the_agent() -> None:
+def test_addresses_that_depend_on_the_host_are_left_for_the_agent_to_resolve() -> None:
     bind = build({}, {}, {"advertise": "host.example"}).bind
     assert (bind.address, bind.advertise) == ("", "host.example")
     bind = build({}, {}, {"bind": "0.0.0.0"}).bind
@@ -282,13 +284,13 @@ def test_what_only_the_host_can_tell_is_left_to_the_agent() -> None:
 
 
 @pytest.mark.parametrize("token", ["T", "CUBE-1-x", "cube_00000000_" + "a" * 64])
-def test_a_join_token_that_is_none_is_told_without_repeating_it(token: str) -> None:
+def test_invalid_join_token_is_reported_without_echoing_it(token: str) -> None:
     (problem,) = errors_of({}, flags={"token": token}).items()
     assert problem[0] == "--token"
     assert token not in problem[1] or len(token) == 1
 
 
-def test_bootstrap_without_secret_only_when_insecure() -> None:
+def test_insecure_mode_allows_bootstrap_without_a_secret() -> None:
     tree = {"cluster": {"bootstrap_expect": 2, "join": ["a", "b:7700", "a:7700"]}}
     config = build(tree, {}, {"insecure": True})
     assert config.cluster.join == ("a:7700", "b:7700")
@@ -302,22 +304,22 @@ def test_bootstrap_without_secret_only_when_insecure() -> None:
         ("", ""), (":1", ""), ("h:", ""), ("h:x", ""), ("h:99999", ""), ("a/b", ""), ("[x]:1", ""),
     ],
 )  # fmt: skip
-def test_addresses(text: str, address: str) -> None:
+def test_parse_address_adds_default_port_and_rejects_invalid_input(text: str, address: str) -> None:
     assert parse_address(text) == address
 
 
-def test_files_that_cannot_be_read(tmp_path: Path) -> None:
+def test_unreadable_config_file_is_reported_with_its_path(tmp_path: Path) -> None:
     bad = tmp_path / "bad.toml"
     bad.write_bytes(b"[node]\nname = ")
-    for path, words in [
+    for path, message in [
         (tmp_path / "none.toml", "No such file"), (tmp_path, "directory"), (bad, "line 2, column 8"),
     ]:  # fmt: skip
-        with pytest.raises(BadConfig, match=words) as caught:
+        with pytest.raises(BadConfig, match=message) as caught:
             load(path, {}, {})
         assert caught.value.errors[0].path == str(path)
 
 
-def test_where_the_state_is_kept() -> None:
+def test_default_data_directory_depends_on_user_and_xdg_data_home() -> None:
     assert default_data_dir({"HOME": "/home/u"}, is_root=False) == "/home/u/.local/share/cube"
     assert default_data_dir({"XDG_DATA_HOME": "/x/"}, is_root=False) == "/x/cube"
     assert default_data_dir({"HOME": "/root"}, is_root=True) == "/var/lib/cube"
@@ -333,7 +335,7 @@ PATHS = st.sampled_from([f"{path}.{key}" for path in SECTIONS for key in keys_of
 
 @given(st.dictionaries(PATHS, VALUES, max_size=6), st.dictionaries(PATHS, st.text(max_size=8)))
 @settings(max_examples=examples(300), deadline=None)
-def test_any_configuration_is_a_config_or_bad(
+def test_arbitrary_input_gives_valid_config_or_raises_bad_config(
     values: dict[str, object], env: dict[str, str]
 ) -> None:
     tree: dict[str, Any] = {}
@@ -356,10 +358,10 @@ def test_any_configuration_is_a_config_or_bad(
         assert config.bind.advertise or config.bind.address
 
 
-def test_what_a_new_cluster_keeps_is_what_the_state_says_by_default() -> None:
-    kept, agreed = DEFAULT.gc, ClusterSettings()
+def test_gc_config_defaults_match_cluster_settings_defaults() -> None:
+    gc_section, cluster_settings = DEFAULT.gc, ClusterSettings()
     for name in ("finished_per_slot", "finished_for_ms", "finished_beyond_ms"):
-        assert getattr(kept, name) == getattr(agreed, name)
+        assert getattr(gc_section, name) == getattr(cluster_settings, name)
 
 
 @pytest.mark.parametrize(
@@ -375,12 +377,10 @@ def test_what_a_new_cluster_keeps_is_what_the_state_says_by_default() -> None:
         ({"upstream": ["10.0.0.1"]}, "network.upstream"),
     ],
 )
-def test_the_network_between_tasks_is_refused_what_it_cannot_use(
-    section: dict[str, object], path: str
-) -> None:
+def test_invalid_network_settings_are_rejected(section: dict[str, object], path: str) -> None:
     assert list(errors_of({"network": section})) == [path]
 
 
-def test_the_network_between_tasks_has_true_and_false_as_switches() -> None:
+def test_network_enabled_setting_accepts_true_and_false() -> None:
     assert build({"network": {"enabled": True}}, {}, {}).network.enabled is Switch.ON
     assert build({}, {"CUBE_NETWORK_ENABLED": "false"}, {}).network.enabled is Switch.OFF

@@ -1,4 +1,4 @@
-"""Precedence, rumours, suspicion, settings and seal, by tables."""
+"""Tests for gossip's merge rules, rumour queue, suspicion timers, settings and encoding."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ S = GossipSettings()
         ((1, DEAD), (2, SUSPECT)),
     ],
 )
-def test_of_two_reports_of_a_life_the_higher_wins(
+def test_merge_prefers_higher_incarnation_then_more_severe_state(
     low: tuple[int, MemberState], high: tuple[int, MemberState]
 ) -> None:
     a = Member(A, "old:1", *low)
@@ -58,13 +58,13 @@ def test_of_two_reports_of_a_life_the_higher_wins(
     assert merge(a, b) == merge(b, a) == b
 
 
-def test_life_meta_and_stats_are_merged_each_by_its_own_version() -> None:
+def test_member_state_metadata_and_stats_are_merged_by_their_own_versions() -> None:
     a = Member(A, "a:1", 5, SUSPECT, 1, b"old", 9, b"new")
     b = Member(A, "a:2", 4, DEAD, 2, b"new", 8, b"old")
     assert merge(a, b) == Member(A, "a:1", 5, SUSPECT, 2, b"new", 9, b"new")
 
 
-def test_the_largest_member_fits_a_datagram_with_the_largest_names() -> None:
+def test_largest_possible_member_record_fits_in_one_datagram() -> None:
     node_id = NodeId("n" * NODE_ID_CHARS_MAX)
     largest = Member(
         node_id,
@@ -76,11 +76,11 @@ def test_the_largest_member_fits_a_datagram_with_the_largest_names() -> None:
     )
     queue = RumourQueue(S)
     queue.add_life(largest, with_meta=True)
-    room_bytes = PACKET_BYTES_MAX - len(encode(Gossip(node_id))) - 2
-    assert len(queue.take(room_bytes, 3, NOBODY)) == 1
+    available_bytes = PACKET_BYTES_MAX - len(encode(Gossip(node_id))) - 2
+    assert len(queue.take(available_bytes, 3, NOBODY)) == 1
 
 
-def test_news_of_life_goes_before_statistics_and_the_less_told_before_the_more_told() -> None:
+def test_rumour_queue_sends_membership_before_stats_and_least_sent_first() -> None:
     queue = RumourQueue(S)
     for name in "abc":
         queue.add_stats(Member(NodeId(name), stats_version=1, stats=b"s" * 100))
@@ -91,7 +91,7 @@ def test_news_of_life_goes_before_statistics_and_the_less_told_before_the_more_t
     assert second == ["d", "b"]
 
 
-def test_a_recipient_is_not_told_of_itself_and_the_queue_still_empties() -> None:
+def test_node_is_not_sent_rumours_about_itself_and_queue_still_drains() -> None:
     queue = RumourQueue(S)
     queue.add_stats(Member(A, stats_version=1))
     for _ in range(10):
@@ -99,7 +99,7 @@ def test_a_recipient_is_not_told_of_itself_and_the_queue_still_empties() -> None
     assert len(queue) == 0
 
 
-def test_a_new_state_replaces_what_accusers_said() -> None:
+def test_new_member_state_replaces_queued_accusations() -> None:
     queue = RumourQueue(S)
     suspect = Member(A, "a:1", 1, SUSPECT)
     queue.add_life(suspect, NodeId("x"), with_meta=False)
@@ -114,7 +114,7 @@ def test_a_new_state_replaces_what_accusers_said() -> None:
     ("live_count", "accusers", "timeout_ms"),
     [
         (2, 1, 1_500),
-        (3, 1, 1_500),  # nobody else could agree in time: the shortest at once
+        (3, 1, 1_500),  # too few members to confirm, so the minimum applies
         (10, 1, 9_000),
         (10, 2, 4_268),
         (10, 3, 1_500),
@@ -123,7 +123,7 @@ def test_a_new_state_replaces_what_accusers_said() -> None:
         (100, 3, 3_000),
     ],
 )
-def test_suspicion_grows_with_the_cluster_and_shrinks_with_accusers(
+def test_suspicion_timeout_grows_with_cluster_size_and_shrinks_with_accusers(
     live_count: int, accusers: int, timeout_ms: int
 ) -> None:
     suspicion = Suspicion(S, 0, live_count, NodeId("x0"))
@@ -132,13 +132,13 @@ def test_suspicion_grows_with_the_cluster_and_shrinks_with_accusers(
     assert suspicion.deadline_ms == pytest.approx(timeout_ms, abs=1)
 
 
-def test_an_accuser_counts_once_and_no_more_are_counted_than_wanted() -> None:
+def test_suspicion_counts_each_accuser_once_up_to_the_required_number() -> None:
     suspicion = Suspicion(S, 0, 10, NodeId("a"))
-    heard = [suspicion.confirm(NodeId(name)) for name in ("a", "b", "b", "c", "d")]
-    assert heard == [False, True, False, True, False]
+    counted = [suspicion.confirm(NodeId(name)) for name in ("a", "b", "b", "c", "d")]
+    assert counted == [False, True, False, True, False]
 
 
-def test_the_default_settings_hold_their_relations() -> None:
+def test_default_gossip_settings_are_valid() -> None:
     assert S.check() is S
 
 
@@ -154,7 +154,7 @@ def test_the_default_settings_hold_their_relations() -> None:
         ({"sync_ms": 10}, "gossip.sync_ms"),
     ],
 )
-def test_settings_that_contradict_each_other_are_refused_by_name(
+def test_inconsistent_gossip_settings_are_rejected_with_the_setting_name(
     change: dict[str, float], path: str
 ) -> None:
     with pytest.raises(BadConfig) as caught:
@@ -162,15 +162,15 @@ def test_settings_that_contradict_each_other_are_refused_by_name(
     assert path in [error.path for error in caught.value.errors]
 
 
-def test_all_errors_of_the_settings_are_told_at_once() -> None:
+def test_all_gossip_settings_errors_are_reported_together() -> None:
     with pytest.raises(BadConfig) as caught:
         GossipSettings(gossip_fanout=0, health_max=99).check()
     assert len(caught.value.errors) == 2
 
 
-def test_random_satisfies_the_dice() -> None:
-    dice: Dice = random.Random(1)
-    assert 0 <= dice.random() < 1
+def test_stdlib_random_can_serve_as_gossip_randomness_source() -> None:
+    rng: Dice = random.Random(1)
+    assert 0 <= rng.random() < 1
 
 
 @pytest.mark.parametrize(
@@ -181,8 +181,8 @@ def test_random_satisfies_the_dice() -> None:
         b"\x02" + encode(Gossip(A))[1:],
         encode(Gossip(A)) + b"x",
         encode(Gossip(A))[:-1],
-        b"\x01" + b"\x91" * 1_300,  # nested beyond reason
-        b"\x01" + b"\xdd\xff\xff\xff\xff",  # an array of 4 billion
+        b"\x01" + b"\x91" * 1_300,  # excessively nested
+        b"\x01" + b"\xdd\xff\xff\xff\xff",  # an array that claims 4 billion elements
         b"\x01" + msgspec.msgpack.encode([5, "a" * 65, []]),
         b"\x01" + msgspec.msgpack.encode([5, "", []]),
         b"\x01" + msgspec.msgpack.encode([1, "a", "b", -1, []]),
@@ -194,13 +194,13 @@ def test_random_satisfies_the_dice() -> None:
         b"\x01" + msgspec.msgpack.encode([5, "a\n", []]),
     ],
 )
-def test_bad_bytes_are_bad_packets(data: bytes) -> None:
+def test_decoding_malformed_gossip_packet_raises_bad_packet(data: bytes) -> None:
     with pytest.raises(BadPacket):
         decode(data)
 
 
-def test_bytes_on_the_wire_stay_the_same() -> None:
-    """A change here is a change of WIRE_VERSION: nodes of two releases meet in one cluster."""
+def test_gossip_wire_format_is_stable() -> None:
+    """Changing these bytes requires a new WIRE_VERSION, because clusters can mix releases."""
     rumour = Rumour(Member(A, "h:1", 7, SUSPECT, 8, b"m", 9, b"s"), NodeId("b"))
     assert encode(Ping(A, NodeId("b"), 3, (rumour,))).hex() == (
         "019501a161a16203919298a161a3683a31070108c4016d09c40173a162"
@@ -208,6 +208,6 @@ def test_bytes_on_the_wire_stay_the_same() -> None:
     assert encode(PingRequest(A, NodeId("b"), "h:1", 3)).hex() == "019603a161a162a3683a310390"
 
 
-def test_what_a_later_version_adds_is_passed_over() -> None:
+def test_extra_packet_fields_from_newer_versions_are_ignored() -> None:
     packet = decode(b"\x01" + msgspec.msgpack.encode([5, "a", [], "more"]))
     assert packet == decode(b"\x01" + msgspec.msgpack.encode([5, "a", []]))

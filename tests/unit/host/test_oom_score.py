@@ -1,4 +1,4 @@
-"""Tasks are killed before the agent that looks after them."""
+"""Tests for the OOM scores that make the kernel kill tasks before the agent."""
 
 from __future__ import annotations
 
@@ -6,24 +6,24 @@ import os
 import subprocess
 import sys
 
-from cube.host.oom_score import OF_AGENT, of_task
+from cube.host.oom_score import AGENT_SCORE, task_score
 
 
-def test_who_has_reserved_less_of_the_host_goes_first() -> None:
+def test_task_with_smaller_memory_reservation_gets_higher_oom_score() -> None:
     host_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    scores = [of_task(host_bytes * share // 10) for share in range(12)]
+    scores = [task_score(host_bytes * share // 10) for share in range(12)]
     assert scores == sorted(scores, reverse=True)
     assert (scores[0], scores[-1]) == (999, 1)
-    assert scores[-1] > 0 > OF_AGENT
+    assert scores[-1] > 0 > AGENT_SCORE
 
 
-def test_an_agent_asks_to_go_last_and_lives_with_a_refusal() -> None:
+def test_agent_lowers_its_oom_score_and_tolerates_being_denied() -> None:
     program = (
         "from cube.host.oom_score import protect_agent; protect_agent(); "
         "print(open('/proc/self/oom_score_adj').read())"
     )
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, check=True
     )
     with open("/proc/self/oom_score_adj") as own:
-        assert int(done.stdout) in (OF_AGENT, int(own.read()))
+        assert int(result.stdout) in (AGENT_SCORE, int(own.read()))

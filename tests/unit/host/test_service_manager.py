@@ -1,4 +1,4 @@
-"""What a service manager hears: sd_notify(3)."""
+"""Tests for notifying the service manager through the sd_notify(3) protocol."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from cube.agent.runtime.watchdog import beat, is_ready, standing
+from cube.agent.runtime.watchdog import is_ready, notify_service_manager, standing
 from cube.host.service_manager import ServiceManager
 from tests.fakes.cluster import FakeCluster
 from tests.support.builders import World
@@ -26,34 +26,36 @@ class Agent:
 
 @pytest.fixture
 def heard(tmp_path: Path) -> Iterator[socket.socket]:
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as one:
-        one.bind(str(tmp_path / "notify"))
-        one.settimeout(10)
-        yield one
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
+        listener.bind(str(tmp_path / "notify"))
+        listener.settimeout(10)
+        yield listener
 
 
 def manager(heard: socket.socket, **env: str) -> ServiceManager:
     return ServiceManager({"NOTIFY_SOCKET": heard.getsockname(), **env})
 
 
-def test_words_go_in_one_datagram_and_the_variables_to_nobody_else(heard: socket.socket) -> None:
+def test_notification_is_one_datagram_and_notify_variables_are_not_inherited(
+    heard: socket.socket,
+) -> None:
     env = {"NOTIFY_SOCKET": heard.getsockname(), "WATCHDOG_USEC": "30000000", "PATH": "/bin"}
-    found = ServiceManager(env)
-    assert (env, found.watchdog_s) == ({"PATH": "/bin"}, 30.0)
-    found.tell(READY="1", STATUS="no quorum:\n2 of 3 voters")
+    service_manager = ServiceManager(env)
+    assert (env, service_manager.watchdog_s) == ({"PATH": "/bin"}, 30.0)
+    service_manager.tell(READY="1", STATUS="no quorum:\n2 of 3 voters")
     assert heard.recv(1_000) == b"READY=1\nSTATUS=no quorum: 2 of 3 voters"
 
 
-def test_an_abstract_socket_is_reached() -> None:
+def test_notification_reaches_an_abstract_socket() -> None:
     name = f"cube-test-{os.getpid()}"
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as one:
-        one.bind(f"\0{name}")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
+        listener.bind(f"\0{name}")
         ServiceManager({"NOTIFY_SOCKET": f"@{name}"}).tell(READY="1")
-        assert one.recv(100) == b"READY=1"
+        assert listener.recv(100) == b"READY=1"
 
 
 @pytest.mark.parametrize("env", [{}, {"NOTIFY_SOCKET": "vsock:2:9"}, {"NOTIFY_SOCKET": "/no/such"}])
-def test_nobody_who_listens_is_no_obstacle(env: dict[str, str]) -> None:
+def test_missing_or_unsupported_notify_socket_is_ignored(env: dict[str, str]) -> None:
     ServiceManager(env).tell(READY="1")
 
 
@@ -62,49 +64,54 @@ def test_nobody_who_listens_is_no_obstacle(env: dict[str, str]) -> None:
     [
         ({}, 0.0),
         ({"WATCHDOG_USEC": "1500000", "WATCHDOG_PID": str(os.getpid())}, 1.5),
-        ({"WATCHDOG_USEC": "1500000", "WATCHDOG_PID": "1"}, 0.0),  # another process is watched
+        # the watchdog is for another process
+        ({"WATCHDOG_USEC": "1500000", "WATCHDOG_PID": "1"}, 0.0),
         ({"WATCHDOG_USEC": "soon"}, 0.0),
     ],
 )
-def test_who_is_watched(env: dict[str, str], watchdog_s: float) -> None:
+def test_watchdog_is_enabled_only_by_valid_settings_for_this_process(
+    env: dict[str, str], watchdog_s: float
+) -> None:
     assert ServiceManager(env).watchdog_s == watchdog_s
 
 
-async def test_the_watchdog_hears_nothing_while_the_log_stands_still(heard: socket.socket) -> None:
+async def test_watchdog_pings_stop_while_the_raft_thread_is_stalled(heard: socket.socket) -> None:
     agent = Agent()
-    beating = asyncio.create_task(beat(manager(heard, WATCHDOG_USEC="60000"), agent))
+    beating = asyncio.create_task(
+        notify_service_manager(manager(heard, WATCHDOG_USEC="60000"), agent)
+    )
 
-    async def next_word() -> str:
+    async def next_message() -> str:
         return (await asyncio.to_thread(heard.recv, 1_000)).decode()
 
     async def beats(count: int) -> None:
         for _ in range(count):
-            assert await next_word() == "WATCHDOG=1"
+            assert await next_message() == "WATCHDOG=1"
 
     agent.listens.set()
-    assert await next_word() == "READY=1"
-    assert await next_word() == "STATUS=this node is starting"
-    await beats(3)  # before the log's thread has begun
+    assert await next_message() == "READY=1"
+    assert await next_message() == "STATUS=this node is starting"
+    await beats(3)  # the Raft thread has not started yet
     agent.raft_turns, agent.standing = 7, "node n1 is ready"
-    words = [await next_word() for _ in range(2)]  # the last beat, and the news
-    while "STATUS=node n1 is ready" not in words:
-        words.append(await next_word())
-    # From here on the thread stands still: one beat may be for its 7 turns, none follows.
+    messages = [await next_message() for _ in range(2)]  # the last ping and the new status
+    while "STATUS=node n1 is ready" not in messages:
+        messages.append(await next_message())
+    # The Raft thread is now stalled. At most one more ping follows, for its first 7 iterations.
     agent.standing = "the first sentence after it"
-    while await next_word() != "STATUS=the first sentence after it":
+    while await next_message() != "STATUS=the first sentence after it":
         pass
     heard.settimeout(0.3)
     with contextlib.suppress(TimeoutError):
-        await next_word()
+        await next_message()
     with pytest.raises(TimeoutError):
-        await next_word()
+        await next_message()
     heard.settimeout(10)
     agent.raft_turns = 8
     await beats(1)
     beating.cancel()
 
 
-def test_the_manager_shows_what_requests_are_told() -> None:
+def test_service_status_reflects_readiness_and_loss_of_leader() -> None:
     cluster = FakeCluster(World())
     assert is_ready(standing(cluster, "n1"))
     cluster.leader = None

@@ -1,4 +1,4 @@
-"""Removing what a task has left, however it has left it."""
+"""Tests for removing a task's directory tree, whatever state the task left it in."""
 
 from __future__ import annotations
 
@@ -8,27 +8,27 @@ from pathlib import Path
 import pytest
 
 from cube.host import trees
-from cube.host.trees import remove_tree, unfinished_in
+from cube.host.trees import remove_tree, unfinished_removals
 
-# More than Python recurses, more descriptors than most processes have, a longer path than any.
+# Deep enough to exceed Python's recursion limit, the usual descriptor limit and PATH_MAX.
 DEPTH = 2_100
 
 
-def test_no_depth_is_too_deep(tmp_path: Path) -> None:
+def test_remove_tree_handles_very_deep_directories(tmp_path: Path) -> None:
     top = tmp_path / "tree"
     top.mkdir()
-    at = os.open(top, os.O_RDONLY)
+    dir_fd = os.open(top, os.O_RDONLY)
     for _ in range(DEPTH):
-        os.mkdir("d", dir_fd=at)
-        below = os.open("d", os.O_RDONLY, dir_fd=at)
-        os.close(at)
-        at = below
-    os.close(at)
+        os.mkdir("d", dir_fd=dir_fd)
+        child_fd = os.open("d", os.O_RDONLY, dir_fd=dir_fd)
+        os.close(dir_fd)
+        dir_fd = child_fd
+    os.close(dir_fd)
     remove_tree(top)
     assert list(tmp_path.iterdir()) == []
 
 
-def test_links_are_removed_and_not_followed(tmp_path: Path) -> None:
+def test_remove_tree_deletes_symlinks_without_following_them(tmp_path: Path) -> None:
     (tmp_path / "kept").mkdir()
     (tmp_path / "kept/file").touch()
     (tmp_path / "tree/below").mkdir(parents=True)
@@ -42,7 +42,7 @@ def test_links_are_removed_and_not_followed(tmp_path: Path) -> None:
     assert (tmp_path / "kept/file").exists()
 
 
-def test_a_removal_that_was_broken_off_is_found_and_goes_on(
+def test_interrupted_tree_removal_is_detected_and_resumed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def die(_: int) -> None:
@@ -54,14 +54,14 @@ def test_a_removal_that_was_broken_off_is_found_and_goes_on(
         with pytest.raises(KeyboardInterrupt):
             remove_tree(tmp_path / "tree")
     assert not (tmp_path / "tree").exists()
-    assert unfinished_in(tmp_path) == ["tree"]
-    (tmp_path / "tree").mkdir()  # and there is a new one
+    assert unfinished_removals(tmp_path) == ["tree"]
+    (tmp_path / "tree").mkdir()  # a new directory reuses the name
     remove_tree(tmp_path / "tree")
     assert list(tmp_path.iterdir()) == []
-    assert unfinished_in(tmp_path / "absent") == []
+    assert unfinished_removals(tmp_path / "absent") == []
 
 
-def test_what_will_not_go_is_an_error_and_no_endless_loop(
+def test_undeletable_file_makes_remove_tree_raise_instead_of_looping(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object, **__: object) -> None:

@@ -1,4 +1,4 @@
-"""Who holds what, what goes, and whom nodes take blobs from."""
+"""Tests for placing image blobs on nodes, evicting them and choosing download sources."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cube.images.core.blob_placement import (
+    CACHED_DISK_FULL_MS,
     CACHED_MS,
-    CACHED_SHORT_MS,
     COPIES,
     DOWN_FOR_MS,
+    UNNEEDED_DISK_FULL_MS,
     UNNEEDED_MS,
-    UNNEEDED_SHORT_MS,
-    RoomGauge,
+    DiskSpaceGauge,
     Spread,
     Upkeep,
+    disk_full_warning,
     places,
     ranked,
-    room_warning,
     share_of,
     upkeep,
 )
@@ -37,21 +37,21 @@ NODES = [NodeId(f"node-{number}") for number in range(10)]
 DIGESTS = [f"sha256:{number:064x}" for number in range(600)]
 
 
-def test_holders_share_the_load_and_only_a_gone_nodes_part_moves() -> None:
+def test_blobs_spread_evenly_and_only_those_of_a_removed_node_move() -> None:
     before = {digest: ranked(digest, NODES)[:COPIES] for digest in DIGESTS}
     counts = Counter(node for holders in before.values() for node in holders)
-    assert min(counts.values()) > 60 < max(counts.values()) < 180  # 120 each
-    left = NODES[1:]
+    assert min(counts.values()) > 60 < max(counts.values()) < 180  # 120 per node on average
+    remaining = NODES[1:]
     for digest, holders in before.items():
-        kept = [node for node in holders if node != NODES[0]]
-        assert set(kept) <= set(ranked(digest, left)[:COPIES])
+        surviving = [node for node in holders if node != NODES[0]]
+        assert set(surviving) <= set(ranked(digest, remaining)[:COPIES])
     for node in NODES:
         share = {digest for digest, holders in before.items() if node in holders}
         assert share_of(node, DIGESTS, NODES) == share
-    assert share_of(NODES[0], DIGESTS, left) == frozenset()
+    assert share_of(NODES[0], DIGESTS, remaining) == frozenset()
 
 
-def test_which_nodes_hold_blobs() -> None:
+def test_full_departed_and_long_down_nodes_are_not_assigned_blobs() -> None:
     world = World(*(node_facts(f"n{i}", i) for i in range(1, 5)))
     n1, n2, n3, n4 = (world.state.node_names[f"n{i}"] for i in range(1, 5))
     world.do(c.RegisterNode(node_facts("n2", 2, images_full="its disk is full")))
@@ -77,32 +77,32 @@ A, B, C = DIGESTS[:3]
         ({A}, {A: CACHED_MS}, True, Upkeep()),
         (set(), {A: CACHED_MS - 1}, False, Upkeep()),
         (set(), {A: CACHED_MS}, False, Upkeep(leave=(A,))),
-        (set(), {A: CACHED_SHORT_MS - 1}, True, Upkeep()),
-        (set(), {A: CACHED_SHORT_MS}, True, Upkeep(leave=(A,))),
-        (set(), {C: UNNEEDED_MS - 1}, False, Upkeep()),  # a push may be under way
-        (set(), {C: UNNEEDED_SHORT_MS - 1}, True, Upkeep()),
-        (set(), {C: UNNEEDED_SHORT_MS}, True, Upkeep(drop=(C,))),
+        (set(), {A: CACHED_DISK_FULL_MS - 1}, True, Upkeep()),
+        (set(), {A: CACHED_DISK_FULL_MS}, True, Upkeep(leave=(A,))),
+        (set(), {C: UNNEEDED_MS - 1}, False, Upkeep()),  # a push may be in progress
+        (set(), {C: UNNEEDED_DISK_FULL_MS - 1}, True, Upkeep()),
+        (set(), {C: UNNEEDED_DISK_FULL_MS}, True, Upkeep(drop=(C,))),
         (set(), {C: UNNEEDED_MS}, False, Upkeep(drop=(C,))),
     ],
 )
-def test_what_a_node_does(
+def test_node_fetches_its_assigned_blobs_and_evicts_idle_ones(
     share: set[str], idle_ms: dict[str, int], is_short: bool, found: Upkeep
 ) -> None:
     assert upkeep({A: 7, B: 8}, share, idle_ms, is_short=is_short) == found
 
 
-def test_a_full_disk_has_hysteresis() -> None:
-    gauge = RoomGauge(80)
-    said = [bool(gauge.step(DiskRoom(total_bytes=100, free_bytes=free))) for free in
+def test_disk_full_state_has_hysteresis() -> None:
+    gauge = DiskSpaceGauge(80)
+    is_full = [bool(gauge.step(DiskRoom(total_bytes=100, free_bytes=free))) for free in
             (21, 20, 19, 20, 24, 25, 20, 19)]  # fmt: skip
-    assert said == [False, False, True, True, True, False, False, True]
-    assert not RoomGauge(100).step(DiskRoom(total_bytes=100, free_bytes=0))
+    assert is_full == [False, False, True, True, True, False, False, True]
+    assert not DiskSpaceGauge(100).step(DiskRoom(total_bytes=100, free_bytes=0))
     assert not gauge.step(None)
 
 
-def test_a_disk_that_would_be_full_again_stays_full() -> None:
-    """Else a node would give its share away and take it back for ever."""
-    gauge, clear = RoomGauge(80), DiskRoom(total_bytes=100, free_bytes=30)
+def test_disk_stays_marked_full_if_returning_blobs_would_fill_it_again() -> None:
+    """Otherwise a node would keep giving up its blobs and fetching them back."""
+    gauge, clear = DiskSpaceGauge(80), DiskRoom(total_bytes=100, free_bytes=30)
     assert gauge.step(DiskRoom(total_bytes=100, free_bytes=19))
     assert gauge.step(clear, coming_bytes=10)
     assert not gauge.step(clear, coming_bytes=5)
@@ -113,12 +113,12 @@ def test_a_disk_that_would_be_full_again_stays_full() -> None:
 def test_each_node_sends_a_blob_about_once(count: int) -> None:
     spread, nodes = Spread(), [NodeId(f"{number:03d}") for number in range(count)]
     have, clients = nodes[:2], nodes[2:]
-    sent = Counter(spread.choose(asker, have, frozenset()) for asker in clients)
+    sent = Counter(spread.choose(client, have, frozenset()) for client in clients)
     assert max(sent.values()) == 1
 
 
-class Fetching:
-    """Nodes that take a blob from each other, in steps; those that are dead answer nobody."""
+class BlobDownloadModel:
+    """A step-by-step model of nodes that download a blob from each other and may die."""
 
     def __init__(self, count: int) -> None:
         self.nodes = [NodeId(f"{number:03d}") for number in range(count)]
@@ -138,41 +138,44 @@ class Fetching:
         self.source[node] = chosen
 
     def settle(self) -> None:
-        """Until everybody alive has a living source."""
+        """Reassign sources until every live node downloads from a live node."""
         for _ in range(20 * len(self.nodes)):
-            lost = [one for one, source in self.source.items()
-                    if source in self.dead and one not in self.dead]  # fmt: skip
+            lost = [node for node, source in self.source.items()
+                    if source in self.dead and node not in self.dead]  # fmt: skip
             if not lost:
                 return
-            for one in lost:
-                self.avoid[one].add(self.source[one])
-                self.ask(one)
+            for node in lost:
+                self.avoid[node].add(self.source[node])
+                self.ask(node)
         raise AssertionError("some never find a living source")
 
 
 @given(st.data(), st.integers(4, 40))
-def test_who_loses_its_source_gets_the_rest_elsewhere(data: st.DataObject, count: int) -> None:
-    world = Fetching(count)
-    for node in world.nodes[2:]:
-        world.ask(node)
+def test_node_whose_blob_source_dies_switches_to_a_live_source(
+    data: st.DataObject, count: int
+) -> None:
+    model = BlobDownloadModel(count)
+    for node in model.nodes[2:]:
+        model.ask(node)
         if data.draw(st.integers(0, 4)) == 0:
-            world.dead.add(data.draw(st.sampled_from(world.nodes[1:])))  # one holder lives
-            world.settle()
-    world.settle()
-    for node in set(world.source) - world.dead:
-        seen = []
-        while node not in world.have:  # whoever it takes it from has it in the end
-            assert node not in seen and node not in world.dead
-            seen.append(node)
-            node = world.source[node]
+            # the first holder always survives
+            model.dead.add(data.draw(st.sampled_from(model.nodes[1:])))
+            model.settle()
+    model.settle()
+    for node in set(model.source) - model.dead:
+        visited = []
+        while node not in model.have:  # the chain of sources must end at a holder
+            assert node not in visited and node not in model.dead
+            visited.append(node)
+            node = model.source[node]
 
 
-def test_full_nodes_are_named() -> None:
+def test_capacity_warning_names_the_nodes_with_no_space_for_images() -> None:
     full = "its disk is more than 80% full ([images] disk_percent)"
-    assert room_warning(World(node_facts("n1", 1)).state.nodes) == ""
-    one = World(node_facts("n1", 1), node_facts("n2", 2, images_full=full))
-    assert room_warning(one.state.nodes) == f"no room for more images on 1 node (n2: {full})"
+    assert disk_full_warning(World(node_facts("n1", 1)).state.nodes) == ""
+    world = World(node_facts("n1", 1), node_facts("n2", 2, images_full=full))
+    assert disk_full_warning(world.state.nodes) == f"no room for more images on 1 node (n2: {full})"
     many = World(*(node_facts(f"n{i}", i, images_full="full") for i in range(1, 6)))
-    assert room_warning(many.state.nodes) == (
+    assert disk_full_warning(many.state.nodes) == (
         "no room for more images on 5 nodes (n1: full; n2: full; n3: full; and 2 more)"
     )

@@ -1,4 +1,4 @@
-"""Images go when the disk is too full, and only then; what is known of them outlives the agent."""
+"""Tests for removing images when the disk fills up, and for persisting image records."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ import pytest
 
 from cube.images.image_gc_loop import (
     FILE,
-    LOOK_S,
+    POLL_INTERVAL_S,
     REFUSED_PAUSE_MS,
-    TRIED_PER_LOOK_MAX,
+    REMOVALS_PER_PASS_MAX,
     ImageGc,
 )
 from cube.model.errors import DriverFailed
@@ -27,37 +27,38 @@ from tests.support.virtual_time import VirtualClock, run_virtual
 DAY_MS = 86_400_000
 
 
-def fill_but(rig: GcNode, images: int) -> None:
-    """The disk is as full as it may be with so many images."""
+def fill_disk_except(rig: GcNode, images: int) -> None:
+    """Fill the disk so that it is exactly at the usage threshold with `images` images."""
     rig.others_bytes = FULL_BYTES * 8 // 10 - images * SIZE_BYTES
 
 
-def here(rig: GcNode) -> list[str]:
+def local_images(rig: GcNode) -> list[str]:
     return sorted(min(names) for names in rig.host.images.names.values())
 
 
-async def test_the_longest_unused_go_until_there_is_room_and_no_more() -> None:
+async def test_least_recently_used_images_are_removed_until_enough_space_is_free() -> None:
     rig = GcNode()
     await rig.pull("r.test/a:1", "r.test/b:1", "r.test/c:1", "r.test/d:1")
     rig.clock.advance(2 * DAY_MS)
-    fill_but(rig, 4)
+    fill_disk_except(rig, 4)
     assert await rig.images.look() == 0
-    fill_but(rig, 2)
+    fill_disk_except(rig, 2)
     assert await rig.images.look() == 2
-    assert here(rig) == ["r.test/c:1", "r.test/d:1"]
+    assert local_images(rig) == ["r.test/c:1", "r.test/d:1"]
     assert await rig.images.look() == 0
 
 
-async def test_a_little_room_above_what_tasks_need_is_made_before_tasks_are_refused() -> None:
+async def test_images_are_removed_before_low_disk_space_blocks_new_tasks() -> None:
     rig = GcNode(free_min_bytes=40 * SIZE_BYTES)
     await rig.pull("r.test/a:1")
     rig.clock.advance(2 * DAY_MS)
-    rig.others_bytes = 51 * SIZE_BYTES  # 48 free: the node would take tasks, and soon none
+    # 48 units are free, so the node still accepts tasks but is close to its minimum.
+    rig.others_bytes = 51 * SIZE_BYTES
     assert await rig.images.look() == 1
 
 
 @pytest.mark.parametrize("percent", [100])
-async def test_they_never_go_by_themselves_where_the_node_is_told_so(percent: int) -> None:
+async def test_disk_threshold_of_100_percent_disables_automatic_image_removal(percent: int) -> None:
     rig = GcNode(disk_percent=percent, free_min_bytes=FULL_BYTES)
     await rig.pull("r.test/a:1")
     rig.clock.advance(2 * DAY_MS)
@@ -65,7 +66,7 @@ async def test_they_never_go_by_themselves_where_the_node_is_told_so(percent: in
     assert await rig.images.look() == 0
 
 
-async def test_a_killed_agents_memory_is_the_next_ones() -> None:
+async def test_image_records_survive_an_agent_restart() -> None:
     rig = GcNode()
     rig.host.images.pull("r.test/theirs:1", "")
     await rig.pull("r.test/theirs:1", "r.test/a:1")
@@ -74,16 +75,16 @@ async def test_a_killed_agents_memory_is_the_next_ones() -> None:
     rig.clock.advance(2 * DAY_MS)
     rig.others_bytes = FULL_BYTES
     assert await rig.images.look() == 1
-    assert here(rig) == ["r.test/theirs:1"]
+    assert local_images(rig) == ["r.test/theirs:1"]
     await rig.images.save()
     rig.start()
-    rig.host.images.pull("r.test/a:1", "")  # by hand, now
+    rig.host.images.pull("r.test/a:1", "")  # pulled manually this time
     rig.clock.advance(2 * DAY_MS)
     assert await rig.images.look() == 0
 
 
 @pytest.mark.parametrize("data", [b"", b"{", b"[]", b'{"fake": [{"id": 1}]}', b"\xff"])
-async def test_a_damaged_memory_is_forgotten_and_nothing_is_removed(
+async def test_corrupt_image_records_are_discarded_and_no_image_is_removed(
     data: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     rig = GcNode()
@@ -96,7 +97,7 @@ async def test_a_damaged_memory_is_forgotten_and_nothing_is_removed(
     assert await rig.images.look() == 0
 
 
-async def test_what_tasks_of_this_host_go_by_stays_also_once_they_have_ended() -> None:
+async def test_images_of_tasks_on_this_host_are_kept_even_after_the_tasks_exit() -> None:
     world = World(
         node_facts("n1", 1, advertise="10.0.0.1"), node_facts("n2", 2, advertise="10.0.0.1")
     )
@@ -112,10 +113,10 @@ async def test_what_tasks_of_this_host_go_by_stays_also_once_they_have_ended() -
     rig.clock.advance(2 * DAY_MS)
     rig.others_bytes = FULL_BYTES
     assert await rig.images.look() == 1
-    assert here(rig) == ["r.test/mine:1", "r.test/neighbours:1"]
+    assert local_images(rig) == ["r.test/mine:1", "r.test/neighbours:1"]
 
 
-async def test_nothing_goes_before_this_node_knows_what_is_wanted() -> None:
+async def test_no_image_is_removed_until_the_node_has_caught_up() -> None:
     rig = GcNode()
     await rig.pull("r.test/a:1")
     rig.clock.advance(2 * DAY_MS)
@@ -127,20 +128,22 @@ async def test_nothing_goes_before_this_node_knows_what_is_wanted() -> None:
     assert await rig.images.remove("fake", verdict) is True
 
 
-async def test_what_is_removed_is_logged_with_its_size(caplog: pytest.LogCaptureFixture) -> None:
+async def test_removed_image_is_logged_with_its_size(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO")
     rig = GcNode()
     await rig.pull("r.test/a:1")
     rig.clock.advance(2 * DAY_MS)
     rig.others_bytes = FULL_BYTES
     await rig.images.look()
-    [line] = [one.getMessage() for one in caplog.records if "image_removed" in one.getMessage()]
+    [line] = [
+        record.getMessage() for record in caplog.records if "image_removed" in record.getMessage()
+    ]
     assert "names=r.test/a:1" in line
     assert "size='1 MiB'" in line
 
 
-class Stubborn:
-    """An engine with many images, that refuses to part with some."""
+class RejectingEngine:
+    """An engine that lists the given images and fails every attempt to remove one."""
 
     def __init__(self, *ids: str, code: str = "image_in_use") -> None:
         self.ids = list(ids)
@@ -149,7 +152,7 @@ class Stubborn:
         self.is_hung = False
         self.on_pulled: Any = None
 
-    def tell_pulls(self, on_pulled: Any) -> None:
+    def report_pulls(self, on_pulled: Any) -> None:
         self.on_pulled = on_pulled
 
     async def images(self) -> list[ImageSeen]:
@@ -165,8 +168,10 @@ class Stubborn:
         raise DriverFailed(self.code, "no", transient=True)
 
 
-def stubborn(rig: GcNode, *ids: str, code: str = "image_in_use") -> tuple[Stubborn, ImageGc]:
-    engine = Stubborn(*ids, code=code)
+def start_with_rejecting_engine(
+    rig: GcNode, *ids: str, code: str = "image_in_use"
+) -> tuple[RejectingEngine, ImageGc]:
+    engine = RejectingEngine(*ids, code=code)
     rig.start(engine)
     for one in ids:
         engine.on_pulled(ImagePulled(id=one, name=f"docker.io/library/{one}:1", was_here=False))
@@ -175,27 +180,27 @@ def stubborn(rig: GcNode, *ids: str, code: str = "image_in_use") -> tuple[Stubbo
     return engine, rig.images
 
 
-async def test_a_look_is_bounded_and_what_was_refused_is_left_alone_for_a_while() -> None:
+async def test_gc_pass_limits_removal_attempts_and_backs_off_rejected_images() -> None:
     rig = GcNode()
-    ids = [f"i{number:03}" for number in range(TRIED_PER_LOOK_MAX + 5)]
-    engine, images = stubborn(rig, *ids)
+    ids = [f"i{number:03}" for number in range(REMOVALS_PER_PASS_MAX + 5)]
+    engine, images = start_with_rejecting_engine(rig, *ids)
     assert await images.look() == 0
-    assert engine.asked == ids[:TRIED_PER_LOOK_MAX]
+    assert engine.asked == ids[:REMOVALS_PER_PASS_MAX]
     await images.look()
     assert engine.asked == ids
     await images.look()
     assert engine.asked == ids
     rig.clock.advance(REFUSED_PAUSE_MS)
     await images.look()
-    assert engine.asked == ids + ids[:TRIED_PER_LOOK_MAX]
+    assert engine.asked == ids + ids[:REMOVALS_PER_PASS_MAX]
 
 
-async def test_an_engine_that_does_not_answer_is_said_once_and_asked_again(
+async def test_unresponsive_engine_is_logged_once_and_retried(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level("INFO")
     rig = GcNode()
-    engine, images = stubborn(rig, "i1", code="engine_down")
+    engine, images = start_with_rejecting_engine(rig, "i1", code="engine_down")
     for _ in range(2):
         assert await images.look() == 0
     assert engine.asked == ["i1", "i1"]
@@ -204,9 +209,9 @@ async def test_an_engine_that_does_not_answer_is_said_once_and_asked_again(
     assert caplog.text.count("images_not_seen") == 1
 
 
-async def test_an_engine_of_which_nothing_is_ours_is_not_asked() -> None:
+async def test_engine_is_not_queried_when_cube_pulled_none_of_its_images() -> None:
     rig = GcNode()
-    engine = Stubborn("theirs")
+    engine = RejectingEngine("theirs")
     engine.is_hung = True
     rig.others_bytes = FULL_BYTES
     rig.start(engine)
@@ -214,7 +219,7 @@ async def test_an_engine_of_which_nothing_is_ours_is_not_asked() -> None:
     assert rig.images._failures == {}
 
 
-async def test_a_disk_that_cannot_be_written_is_said_once_and_tried_again(
+async def test_failure_to_save_image_records_is_logged_once_and_retried(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     rig = GcNode()
@@ -226,10 +231,10 @@ async def test_a_disk_that_cannot_be_written_is_said_once_and_tried_again(
     rig.disk.is_broken = False
     await rig.images.save()
     data = rig.disk.files[FILE]
-    assert [one["id"] for one in msgspec.json.decode(data)["fake"]] == ["r.test/a:1"]
+    assert [record["id"] for record in msgspec.json.decode(data)["fake"]] == ["r.test/a:1"]
 
 
-async def test_a_pull_is_written_at_once() -> None:
+async def test_image_records_are_saved_immediately_after_a_pull() -> None:
     rig = GcNode()
     running = asyncio.create_task(rig.images.run())
     await rig.pull("r.test/a:1")
@@ -239,7 +244,7 @@ async def test_a_pull_is_written_at_once() -> None:
     running.cancel()
 
 
-def test_the_loop_looks_each_minute() -> None:
+def test_image_gc_loop_checks_every_minute() -> None:
     async def main() -> list[list[str]]:
         rig = GcNode()
         rig.start(clock=VirtualClock())
@@ -247,9 +252,9 @@ def test_the_loop_looks_each_minute() -> None:
         rig.others_bytes = FULL_BYTES
         running = asyncio.get_running_loop().create_task(rig.images.watch())
         found = []
-        for wait_s in (DAY_MS / 1000 - 1, LOOK_S + 1):
+        for wait_s in (DAY_MS / 1000 - 1, POLL_INTERVAL_S + 1):
             await asyncio.sleep(wait_s)
-            found.append(here(rig))
+            found.append(local_images(rig))
         running.cancel()
         return found
 

@@ -1,4 +1,7 @@
-"""Which images may go: by tables, and whatever happens never one that is used, kept or not ours."""
+"""Tests for the rules that decide which images may be removed.
+
+An image must never be removed if it is in use, was used recently or was not pulled by Cube.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from cube.images.core.image_gc import (
     ImageMemory,
     ImageRecord,
     ImageSettings,
-    room_wanted_bytes,
+    free_space_target_bytes,
 )
 from cube.model.diagnostics.node_gc import DiskRoom, ImageVerdict
 from cube.model.images.references import ImagePulled, ImageSeen, canonical, repository
@@ -24,7 +27,7 @@ DAY_MS = 86_400_000
 NOW_MS = 100 * DAY_MS
 APP = "registry.test/app:1"
 DIGEST = "sha256:" + 64 * "a"
-NOBODY: frozenset[str] = frozenset()
+NONE_WANTED: frozenset[str] = frozenset()
 
 
 def pulled(id_: str = "i1", name: str = APP, *, was_here: bool = False) -> ImagePulled:
@@ -36,17 +39,20 @@ def image(id_: str = "i1", *names: str, **changes: object) -> ImageSeen:
     return msgspec.structs.replace(seen, **changes)
 
 
-def memory(*told: ImagePulled, at_ms: int = NOW_MS - 2 * DAY_MS) -> ImageMemory:
-    made = ImageMemory((), DAY_MS)
-    for one in told:
-        made.pulled(one, at_ms)
-    return made
+def memory(*pulls: ImagePulled, at_ms: int = NOW_MS - 2 * DAY_MS) -> ImageMemory:
+    image_memory = ImageMemory((), DAY_MS)
+    for one in pulls:
+        image_memory.pulled(one, at_ms)
+    return image_memory
 
 
 def judge(
-    known: ImageMemory, *seen: ImageSeen, wanted: frozenset[str] = NOBODY, now_ms: int = NOW_MS
+    image_memory: ImageMemory,
+    *seen: ImageSeen,
+    wanted: frozenset[str] = NONE_WANTED,
+    now_ms: int = NOW_MS,
 ) -> list[ImageVerdict]:
-    return known.look(seen, wanted, now_ms, now_ms)
+    return image_memory.look(seen, wanted, now_ms, now_ms)
 
 
 @pytest.mark.parametrize(
@@ -64,7 +70,7 @@ def judge(
         (f"127.0.0.1:5000/a@{DIGEST}", f"127.0.0.1:5000/a@{DIGEST}"),
     ],
 )
-def test_all_ways_to_write_a_name_are_one(text: str, full: str) -> None:
+def test_equivalent_image_references_have_one_canonical_form(text: str, full: str) -> None:
     assert canonical(text) == full
     assert canonical(full) == full
     assert repository(full) == full.partition("@")[0].removesuffix(":" + full.rpartition(":")[2])
@@ -73,107 +79,110 @@ def test_all_ways_to_write_a_name_are_one(text: str, full: str) -> None:
 @pytest.mark.parametrize(
     ("seen", "wanted", "why"),
     [
-        (image(), NOBODY, ""),
+        (image(), NONE_WANTED, ""),
         (image("i1"), {APP}, "used by a task of this node"),
         (image("i1"), {f"registry.test/app@{DIGEST}"}, "used by a task of this node"),
         (image("i1", f"127.0.0.1:7705/app@{DIGEST}"), {DIGEST}, "used by a task of this node"),
-        (image(users=("web-1", "web-2")), NOBODY, "used by container web-1"),
-        (image("i1", APP, "mine:1"), NOBODY, "tagged mine:1"),
-        (image("i1", APP, f"other/app@{DIGEST}"), NOBODY, "not done by Cube"),
-        (image(is_base=True), NOBODY, "another image is based on it"),
-        (image("i2"), NOBODY, "not pulled by Cube on this node"),
-        (image("i1", f"registry.test/app@{DIGEST}"), NOBODY, ""),  # its tag went elsewhere
+        (image(users=("web-1", "web-2")), NONE_WANTED, "used by container web-1"),
+        (image("i1", APP, "mine:1"), NONE_WANTED, "tagged mine:1"),
+        (image("i1", APP, f"other/app@{DIGEST}"), NONE_WANTED, "not done by Cube"),
+        (image(is_base=True), NONE_WANTED, "another image is based on it"),
+        (image("i2"), NONE_WANTED, "not pulled by Cube on this node"),
+        # the tag has moved to another image
+        (image("i1", f"registry.test/app@{DIGEST}"), NONE_WANTED, ""),
     ],
 )
-def test_why_an_image_stays(seen: ImageSeen, wanted: set[str], why: str) -> None:
+def test_gc_verdict_gives_the_reason_for_keeping_an_image(
+    seen: ImageSeen, wanted: set[str], why: str
+) -> None:
     [verdict] = judge(memory(pulled()), seen, wanted=frozenset(wanted))
     assert (why in verdict.keep) if why else (verdict.keep == "")
 
 
-def test_what_was_here_before_is_not_ours_whatever_it_is_called_now() -> None:
-    known = memory(pulled(was_here=True))
-    assert known.records == ()
-    [verdict] = judge(known, image())
+def test_image_present_before_cube_pulled_it_is_never_removed() -> None:
+    image_memory = memory(pulled(was_here=True))
+    assert image_memory.records == ()
+    [verdict] = judge(image_memory, image())
     assert verdict.keep == "not pulled by Cube on this node"
 
 
-def test_agents_that_share_an_engine_pull_through_a_port_each() -> None:
+def test_image_pulled_through_several_agents_registry_ports_is_removable() -> None:
     first, second = (f"127.0.0.1:{port}/shop/web@{DIGEST}" for port in (7705, 7706))
-    known = memory(pulled(name=first))
-    assert judge(known, image("i1", first, second))[0].keep == ""
-    assert judge(known, image("i1", first, "127.0.0.1:7706/shop/web:1"))[0].keep != ""
-    assert judge(known, image("i1", first, f"shop/web@{DIGEST}"))[0].keep != ""
+    image_memory = memory(pulled(name=first))
+    assert judge(image_memory, image("i1", first, second))[0].keep == ""
+    assert judge(image_memory, image("i1", first, "127.0.0.1:7706/shop/web:1"))[0].keep != ""
+    assert judge(image_memory, image("i1", first, f"shop/web@{DIGEST}"))[0].keep != ""
 
 
-def test_a_further_pull_gives_a_further_name() -> None:
-    known = memory(pulled(), pulled(name="registry.test/app:2", was_here=True))
-    [verdict] = judge(known, image("i1", APP, "registry.test/app:2"))
+def test_image_that_cube_pulled_under_two_tags_is_removable() -> None:
+    image_memory = memory(pulled(), pulled(name="registry.test/app:2", was_here=True))
+    [verdict] = judge(image_memory, image("i1", APP, "registry.test/app:2"))
     assert verdict.keep == ""
 
 
-def test_a_use_counts_from_its_end() -> None:
-    known = memory(pulled())
+def test_image_idle_time_is_measured_from_its_last_use() -> None:
+    image_memory = memory(pulled())
     start_ms = NOW_MS
-    judge(known, image(users=("web-1",)), now_ms=start_ms)
-    [verdict] = judge(known, image(), now_ms=start_ms + DAY_MS - 1)
+    judge(image_memory, image(users=("web-1",)), now_ms=start_ms)
+    [verdict] = judge(image_memory, image(), now_ms=start_ms + DAY_MS - 1)
     assert verdict.keep == "last used 23h59m ago, less than 1d"
-    judge(known, image(), wanted=frozenset({APP}), now_ms=start_ms + DAY_MS)
-    [verdict] = judge(known, image(), now_ms=start_ms + 2 * DAY_MS - 1)
+    judge(image_memory, image(), wanted=frozenset({APP}), now_ms=start_ms + DAY_MS)
+    [verdict] = judge(image_memory, image(), now_ms=start_ms + 2 * DAY_MS - 1)
     assert "last used" in verdict.keep
-    [verdict] = judge(known, image(), now_ms=start_ms + 2 * DAY_MS)
+    [verdict] = judge(image_memory, image(), now_ms=start_ms + 2 * DAY_MS)
     assert (verdict.keep, verdict.used_at_ms) == ("", start_ms + DAY_MS)
 
 
-def test_the_longest_unused_go_first_and_what_stays_comes_last() -> None:
-    known = ImageMemory((), DAY_MS)
+def test_verdicts_list_removable_images_oldest_first_and_kept_images_last() -> None:
+    image_memory = ImageMemory((), DAY_MS)
     for number, days in ((1, 3), (2, 5), (3, 4), (4, 0)):
-        known.pulled(pulled(f"i{number}", f"a:{number}"), NOW_MS - days * DAY_MS)
+        image_memory.pulled(pulled(f"i{number}", f"a:{number}"), NOW_MS - days * DAY_MS)
     seen = [image(f"i{number}", f"a:{number}") for number in (1, 2, 3, 4)]
-    found = judge(known, *seen, image("i5", "theirs:1"))
-    assert [one.id for one in found] == ["i2", "i3", "i1", "i5", "i4"]
-    assert [bool(one.keep) for one in found] == [False, False, False, True, True]
+    found = judge(image_memory, *seen, image("i5", "theirs:1"))
+    assert [verdict.id for verdict in found] == ["i2", "i3", "i1", "i5", "i4"]
+    assert [bool(verdict.keep) for verdict in found] == [False, False, False, True, True]
 
 
-def test_what_is_gone_is_not_ours_when_somebody_brings_it_back() -> None:
-    known = memory(pulled())
-    judge(known, now_ms=NOW_MS)
-    [verdict] = judge(known, image(), now_ms=NOW_MS + 1)
+def test_deleted_image_that_is_pulled_again_manually_is_not_removed() -> None:
+    image_memory = memory(pulled())
+    judge(image_memory, now_ms=NOW_MS)
+    [verdict] = judge(image_memory, image(), now_ms=NOW_MS + 1)
     assert verdict.keep == "not pulled by Cube on this node"
 
 
-def test_what_came_while_the_engine_was_asked_is_remembered() -> None:
-    known = memory(pulled(), at_ms=NOW_MS)
-    assert known.look([], NOBODY, NOW_MS, NOW_MS + 5) == []
-    assert [one.id for one in known.records] == ["i1"]
+def test_image_pulled_during_a_listing_keeps_its_record() -> None:
+    image_memory = memory(pulled(), at_ms=NOW_MS)
+    assert image_memory.look([], NONE_WANTED, NOW_MS, NOW_MS + 5) == []
+    assert [record.id for record in image_memory.records] == ["i1"]
 
 
-def test_a_clock_that_was_wrong_keeps_nothing_for_ever() -> None:
-    known = memory(pulled(), at_ms=NOW_MS + 1000 * DAY_MS)
-    [verdict] = judge(known, image())
+def test_last_use_time_in_the_future_does_not_keep_an_image_forever() -> None:
+    image_memory = memory(pulled(), at_ms=NOW_MS + 1000 * DAY_MS)
+    [verdict] = judge(image_memory, image())
     assert verdict.keep.startswith("last used 0ms ago")
-    [verdict] = judge(known, image(), now_ms=NOW_MS + DAY_MS)
+    [verdict] = judge(image_memory, image(), now_ms=NOW_MS + DAY_MS)
     assert verdict.keep == ""
 
 
-def test_a_task_that_came_meanwhile_is_seen() -> None:
-    known = memory(pulled())
-    [verdict] = judge(known, image())
-    assert known.may_go(verdict, NOBODY, NOW_MS)
-    assert not known.may_go(verdict, frozenset({APP}), NOW_MS)
-    known.pulled(pulled(was_here=True), NOW_MS)
-    assert not known.may_go(verdict, NOBODY, NOW_MS)
-    known.removed("i1")
-    assert not known.may_go(verdict, NOBODY, NOW_MS + 10 * DAY_MS)
+def test_image_is_not_removed_if_it_is_needed_again_after_the_verdict() -> None:
+    image_memory = memory(pulled())
+    [verdict] = judge(image_memory, image())
+    assert image_memory.may_remove(verdict, NONE_WANTED, NOW_MS)
+    assert not image_memory.may_remove(verdict, frozenset({APP}), NOW_MS)
+    image_memory.pulled(pulled(was_here=True), NOW_MS)
+    assert not image_memory.may_remove(verdict, NONE_WANTED, NOW_MS)
+    image_memory.removed("i1")
+    assert not image_memory.may_remove(verdict, NONE_WANTED, NOW_MS + 10 * DAY_MS)
 
 
-def test_the_memory_is_bounded() -> None:
-    known = ImageMemory((), DAY_MS)
+def test_number_of_image_records_and_names_is_bounded() -> None:
+    image_memory = ImageMemory((), DAY_MS)
     for number in range(RECORDS_MAX + 1):
-        known.pulled(pulled(f"i{number}", f"a:{number}"), NOW_MS)
-    assert len(known.records) == RECORDS_MAX
+        image_memory.pulled(pulled(f"i{number}", f"a:{number}"), NOW_MS)
+    assert len(image_memory.records) == RECORDS_MAX
     for number in range(NAMES_MAX + 1):
-        known.pulled(pulled("i0", f"b:{number}", was_here=True), NOW_MS)
-    assert len(known.records[0].names) == NAMES_MAX
+        image_memory.pulled(pulled("i0", f"b:{number}", was_here=True), NOW_MS)
+    assert len(image_memory.records[0].names) == NAMES_MAX
 
 
 @pytest.mark.parametrize(
@@ -182,34 +191,40 @@ def test_the_memory_is_bounded() -> None:
         (1000, 80, 0, 200),
         (1000, 100, 900, 0),
         (1000, 0, 0, 1000),
-        (1000, 80, 400, 500),  # a quarter more than what makes the node take tasks again
+        (1000, 80, 400, 500),  # 25% above the free space at which the node accepts tasks again
         (1000, 80, 4000, 1000),
     ],
 )
-def test_how_much_is_to_be_free(total: int, percent: int, free_min: int, wanted: int) -> None:
+def test_free_space_target_depends_on_disk_percent_and_minimum_free_bytes(
+    total: int, percent: int, free_min: int, wanted: int
+) -> None:
     room = DiskRoom(total_bytes=total, free_bytes=0)
     chosen = ImageSettings(disk_percent=percent, free_min_bytes=free_min)
-    assert room_wanted_bytes(room, chosen) == wanted
+    assert free_space_target_bytes(room, chosen) == wanted
 
 
-# Whatever happens
+# Model-based test
 
 IDS = ["i1", "i2", "i3"]
 NAMES = ["a:1", "a:2", "b:1", "mine:1"]
 
 
 class Model(RuleBasedStateMachine):
-    """An engine that Cube and somebody else pull to, beside a memory, with agent deaths. The model
-    knows for certain who brought what, and when anything last used it."""
+    """A model of an engine that both Cube and other users pull images to, with agent restarts.
+
+    The model knows who pulled each image and when it was last used, and checks `ImageMemory`
+    against that.
+    """
 
     @initialize(unused_ms=st.sampled_from([0, 10, 1000]))
     def begin(self, unused_ms: int) -> None:
         self.unused_ms = unused_ms
         self.memory = ImageMemory((), unused_ms)
         self.now_ms = 1_000_000
-        self.names: dict[str, set[str]] = {}  # by image that is here
-        self.cubes: dict[str, set[str]] = {}  # names that Cube gave, by image that Cube brought
-        self.users: dict[str, str] = {}  # image by container
+        self.names: dict[str, set[str]] = {}  # names, by id of each image in the engine
+        # names that Cube added, by id of each image that Cube pulled
+        self.cubes: dict[str, set[str]] = {}
+        self.users: dict[str, str] = {}  # image id, by container
         self.wanted: set[str] = set()
         self.used_ms: dict[str, int] = {}
 
@@ -217,7 +232,7 @@ class Model(RuleBasedStateMachine):
         return next((id_ for id_, names in self.names.items() if name in names), None)
 
     def _name(self, id_: str, name: str) -> bool:
-        """The image has the name; whether it had not before."""
+        """Move `name` to the image, and return True if the image did not already have it."""
         holder = self._holder(name)
         if holder == id_:
             return False
@@ -249,7 +264,7 @@ class Model(RuleBasedStateMachine):
         if id_ in self.names and id_ not in self.users.values():
             del self.names[id_]
             self.cubes.pop(id_, None)
-            self.look()  # what comes and goes between two looks is not seen
+            self.look()  # changes that are undone between two scans go unnoticed
 
     @rule(container=st.sampled_from("xyz"), id_=st.sampled_from(IDS))
     def container_begins(self, container: str, id_: str) -> None:
@@ -296,7 +311,7 @@ class Model(RuleBasedStateMachine):
         assert order == sorted(order)
         for one in verdicts:
             if not one.keep:
-                assert self.memory.may_go(one, frozenset(self.wanted), self.now_ms)
+                assert self.memory.may_remove(one, frozenset(self.wanted), self.now_ms)
                 assert one.id in self.cubes, "not ours"
                 assert one.id not in self._used(), "in use"
                 names = {canonical(name) for name in self.names[one.id]}

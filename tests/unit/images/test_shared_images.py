@@ -1,4 +1,4 @@
-"""One node fetches an image of a public registry for all."""
+"""Tests for fetching a public image once and sharing it with all nodes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from cube.images import shared_images
 from cube.images.adapters.http_blobs import HttpBlobs
 from cube.images.core.sharing import fetchers, public_name
-from cube.images.shared_images import TAG_MS, SharedImages
+from cube.images.shared_images import TAG_CACHE_MS, SharedImages
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.model.images.repository import digest_of
@@ -28,7 +28,10 @@ MANIFEST = json.dumps({"layers": [digest_of(LAYER)], "config": {}}).encode()
 
 
 class CountingRegistries:
-    """`trouble`: why nothing is given. `lies`: layers have other bytes."""
+    """Fake public registries that record each request.
+
+    If `trouble` is set, requests fail with that message. If `lies` is set, layers are corrupted.
+    """
 
     def __init__(self) -> None:
         self.asked: list[str] = []
@@ -58,7 +61,7 @@ class CountingRegistries:
 
 
 class Nodes:
-    """`down` are not responding. Each is the first for some keys, by rank()."""
+    """A fake cluster of nodes that share images. Nodes in `down` do not respond."""
 
     def __init__(self, count: int) -> None:
         self.registries = CountingRegistries()
@@ -82,71 +85,74 @@ class Nodes:
         return await self.nodes[NodeId(address)].fetch(request)
 
     async def pull(self, node: NodeId) -> None:
-        """As the driver and the node's registry do for its engine."""
-        one = self.nodes[node]
-        found = await one.locate("nginx", "")
+        """Pull an image the way the driver and the node's registry do for the Docker Engine."""
+        shared = self.nodes[node]
+        found = await shared.locate("nginx", "")
         assert found == (NGINX, digest_of(MANIFEST))
-        answer = await one.manifest(*found)
+        answer = await shared.manifest(*found)
         assert answer == (found[1], "application/vnd.oci.image.manifest.v1+json", MANIFEST)
-        assert await one.blob(NGINX, digest_of(LAYER)) is True
+        assert await shared.blob(NGINX, digest_of(LAYER)) is True
 
 
-async def test_a_hundred_nodes_pull_once() -> None:
-    world = Nodes(100)
-    await asyncio.gather(*map(world.pull, world.ids))
-    assert sorted(world.registries.asked) == ["blob", "latest", "manifest"]
-    # The registry is down: nobody needs it, until the tag is asked for again.
-    world.registries.trouble = "down"
-    await world.pull(world.ids[0])
-    world.clock.advance(TAG_MS)
-    assert await world.nodes[world.ids[0]].locate("nginx", "") is None
-    assert await world.nodes[world.ids[0]].locate("nginx", D) == (NGINX, D)
+async def test_hundred_nodes_pulling_an_image_fetch_it_from_the_registry_once() -> None:
+    cluster = Nodes(100)
+    await asyncio.gather(*map(cluster.pull, cluster.ids))
+    assert sorted(cluster.registries.asked) == ["blob", "latest", "manifest"]
+    # A registry outage goes unnoticed until the cached tag expires.
+    cluster.registries.trouble = "down"
+    await cluster.pull(cluster.ids[0])
+    cluster.clock.advance(TAG_CACHE_MS)
+    assert await cluster.nodes[cluster.ids[0]].locate("nginx", "") is None
+    assert await cluster.nodes[cluster.ids[0]].locate("nginx", D) == (NGINX, D)
 
 
-async def test_others_fetch_when_those_whose_turn_it_is_are_down() -> None:
-    world = Nodes(5)
-    first, second, *others = world.rank(digest_of(LAYER))
-    world.down = {first}
-    assert await world.nodes[others[0]].blob(NGINX, digest_of(LAYER))
-    world.blobs.kept.clear()
-    world.down = {first, second}
-    assert await world.nodes[others[0]].blob(NGINX, digest_of(LAYER))
-    assert world.registries.asked == ["blob", "blob"]
+async def test_another_node_fetches_a_blob_when_the_preferred_nodes_are_down() -> None:
+    cluster = Nodes(5)
+    first, second, *others = cluster.rank(digest_of(LAYER))
+    cluster.down = {first}
+    assert await cluster.nodes[others[0]].blob(NGINX, digest_of(LAYER))
+    cluster.blobs.kept.clear()
+    cluster.down = {first, second}
+    assert await cluster.nodes[others[0]].blob(NGINX, digest_of(LAYER))
+    assert cluster.registries.asked == ["blob", "blob"]
 
 
-async def test_what_the_registry_refuses_is_asked_once_and_told_as_nothing(
+async def test_registry_error_is_logged_and_treated_as_a_miss_without_retry(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level("INFO")
-    world = Nodes(3)
-    world.registries.trouble = "docker.io limits the rate of pulls"
-    one = world.nodes[world.ids[0]]
-    assert await one.locate("nginx", "") is None
-    assert await one.manifest(NGINX, D) is None
-    assert await one.blob(NGINX, D) is False
-    assert world.registries.asked == ["latest", "manifest", "blob"]
+    cluster = Nodes(3)
+    cluster.registries.trouble = "docker.io limits the rate of pulls"
+    shared = cluster.nodes[cluster.ids[0]]
+    assert await shared.locate("nginx", "") is None
+    assert await shared.manifest(NGINX, D) is None
+    assert await shared.blob(NGINX, D) is False
+    assert cluster.registries.asked == ["latest", "manifest", "blob"]
     assert caplog.text.count("limits the rate of pulls") == 3
 
 
-async def test_bytes_that_are_not_the_digests_are_not_kept() -> None:
-    world = Nodes(3)
-    world.registries.lies = True
-    assert await world.nodes[world.ids[0]].blob(NGINX, digest_of(LAYER)) is False
-    assert (world.blobs.kept, world.blobs.uploads) == ({}, {})
+async def test_blob_with_wrong_digest_is_not_stored() -> None:
+    cluster = Nodes(3)
+    cluster.registries.lies = True
+    assert await cluster.nodes[cluster.ids[0]].blob(NGINX, digest_of(LAYER)) is False
+    assert (cluster.blobs.kept, cluster.blobs.uploads) == ({}, {})
 
 
-async def test_a_long_fetch_is_waited_for_and_not_begun_again(
+async def test_slow_blob_fetch_is_awaited_instead_of_restarted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(shared_images, "ANSWER_S", 0.001)
-    world = Nodes(3)
-    world.registries.go.clear()
-    asked = [asyncio.create_task(one.blob(NGINX, digest_of(LAYER))) for one in world.nodes.values()]
+    cluster = Nodes(3)
+    cluster.registries.go.clear()
+    fetches = [
+        asyncio.create_task(shared.blob(NGINX, digest_of(LAYER)))
+        for shared in cluster.nodes.values()
+    ]
     request = FetchRequest(Part.BLOB, NGINX, digest_of(LAYER))
-    assert await world.nodes[world.rank(digest_of(LAYER))[0]].fetch(request) == Fetched()
-    world.registries.go.set()
-    assert await asyncio.gather(*asked) == [True, True, True]
-    assert world.registries.asked == ["blob"]
+    assert await cluster.nodes[cluster.rank(digest_of(LAYER))[0]].fetch(request) == Fetched()
+    cluster.registries.go.set()
+    assert await asyncio.gather(*fetches) == [True, True, True]
+    assert cluster.registries.asked == ["blob"]
 
 
 @pytest.mark.parametrize(
@@ -163,19 +169,21 @@ async def test_a_long_fetch_is_waited_for_and_not_begun_again(
         ("ghcr.io/Me/app", None),
     ],
 )
-async def test_which_images_are_shared(image: str, name: tuple[str, str] | None) -> None:
+async def test_only_valid_images_from_public_registries_are_shared(
+    image: str, name: tuple[str, str] | None
+) -> None:
     assert public_name(image) == name
     if name is None:
-        world = Nodes(1)
-        one = world.nodes[world.ids[0]]
-        assert await one.locate(image, "") is None
-        assert await one.manifest(image, "latest") is None
-        assert await one.blob(image, D) is False
-        assert (await one.fetch(FetchRequest(Part.BLOB, image, D))).failure
-        assert world.registries.asked == []
+        cluster = Nodes(1)
+        shared = cluster.nodes[cluster.ids[0]]
+        assert await shared.locate(image, "") is None
+        assert await shared.manifest(image, "latest") is None
+        assert await shared.blob(image, D) is False
+        assert (await shared.fetch(FetchRequest(Part.BLOB, image, D))).failure
+        assert cluster.registries.asked == []
 
 
-def test_who_is_asked_ends_with_oneself() -> None:
+def test_list_of_nodes_to_fetch_from_ends_with_the_local_node() -> None:
     a, b, c = map(NodeId, "abc")
     assert fetchers([a, b, c], c) == [a, b, c]
     assert fetchers([a, b, c], b) == [a, b]
@@ -183,15 +191,15 @@ def test_who_is_asked_ends_with_oneself() -> None:
     assert fetchers([], a) == [a]
 
 
-async def test_nodes_ask_each_other_over_their_api() -> None:
-    world = Nodes(1)
+async def test_peer_fetch_over_http_works_only_when_sharing_is_enabled() -> None:
+    cluster = Nodes(1)
     request = FetchRequest(Part.BLOB, NGINX, digest_of(LAYER))
     peers = HttpBlobs()
     try:
         async with served() as node:
             with pytest.raises(Unavailable, match="share is off"):
                 await peers.fetch(node.address, request)
-            node.shared.sharing = world.nodes[world.ids[0]]
+            node.shared.sharing = cluster.nodes[cluster.ids[0]]
             assert await peers.fetch(node.address, request) == Fetched(digest_of(LAYER))
     finally:
         await peers.close()

@@ -1,4 +1,4 @@
-"""Keys that are valid and not honoured yet are answered with a warning that names them."""
+"""Tests for warnings about job file keys that are valid but not honoured yet."""
 
 import importlib.resources
 
@@ -14,14 +14,14 @@ TWO = GROUP + VOLUME + '[groups.h]\nimage = "i"\n' + VOLUME
 
 
 @pytest.mark.parametrize("name", ["hello", "batch", "everywhere"])
-def test_defaults_do_not_warn(name: str) -> None:
+def test_default_job_settings_produce_no_warnings(name: str) -> None:
     assert warnings(parse_toml((EXAMPLES / f"{name}.toml").read_bytes())) == []
     written_out = (
         'priority = 50\n' + GROUP + 'at_most_one = false\nupdate = { order = "stop-first", '
         'min_healthy = "10s", deadline = "5m", canaries = 0, on_failure = "rollback" }\n'
         'docker = { gpus = "", registry_secret = "" }\n'
     )  # fmt: skip
-    with pytest.raises(Exception, match="registry_secret"):  # an empty secret is no secret
+    with pytest.raises(Exception, match="registry_secret"):  # an empty secret name is invalid
         parse_toml(written_out.encode())
     spec = parse_toml(written_out.replace(', registry_secret = ""', "").encode())
     assert warnings(spec) == []
@@ -70,7 +70,7 @@ def test_defaults_do_not_warn(name: str) -> None:
         ),
     ],
 )
-def test_each_key_that_is_not_honoured(text: str, paths: list[str]) -> None:
+def test_each_job_key_that_is_not_honoured_produces_a_warning(text: str, paths: list[str]) -> None:
     found = warnings(parse_toml(text.encode()))
     assert [warning.partition(": ")[0] for warning in found] == paths
     assert all(warning.partition(": ")[2] for warning in found)

@@ -1,4 +1,4 @@
-"""Differences of specs by path, in the job file's words."""
+"""Tests for listing the differences between two job specs by job file path."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ def paths(*changes: SpecChange) -> dict[str, tuple[object, object]]:
     return {change.path: (change.old, change.new) for change in changes}
 
 
-def test_the_same_spec_differs_in_nothing() -> None:
+def test_identical_job_specs_have_no_changes() -> None:
     assert spec_changes(job_spec(), job_spec()) == ()
 
 
-def test_of_a_new_job_what_it_is_and_what_is_not_the_default() -> None:
+def test_diff_of_new_job_lists_essential_and_non_default_fields() -> None:
     found = paths(
         *spec_changes(None, job_spec("shop", web={"env": {"A": "1"}, "resources": {"pids": 7}}))
     )
@@ -32,10 +32,10 @@ def test_of_a_new_job_what_it_is_and_what_is_not_the_default() -> None:
     }
 
 
-def test_tables_that_come_and_go_are_told_field_by_field() -> None:
-    one = job_spec("shop", web={"env": {"A": "1", "B": "2"}})
-    two = job_spec("shop", web={"env": {"A": "3"}, "ports": {"http": {}, "admin": {"host": 81}}})
-    assert paths(*spec_changes(one, two)) == {
+def test_added_and_removed_table_entries_are_diffed_field_by_field() -> None:
+    before = job_spec("shop", web={"env": {"A": "1", "B": "2"}})
+    after = job_spec("shop", web={"env": {"A": "3"}, "ports": {"http": {}, "admin": {"host": 81}}})
+    assert paths(*spec_changes(before, after)) == {
         "groups.web.env.A": ("1", "3"),
         "groups.web.env.B": ("2", None),
         "groups.web.ports.admin.host": (None, 81),
@@ -43,9 +43,11 @@ def test_tables_that_come_and_go_are_told_field_by_field() -> None:
     }
 
 
-def test_a_group_that_comes_or_goes() -> None:
-    one, two = job_spec("shop", a={}, b={"count": 2}), job_spec("shop", a={})
-    gone = paths(*spec_changes(one, two))
-    assert gone["groups.b.count"] == (2, None)
-    assert paths(*spec_changes(two, one)) == {path: (new, old) for path, (old, new) in gone.items()}
-    assert not any(path.startswith("groups.a") for path in gone)
+def test_adding_and_removing_a_group_give_inverse_diffs() -> None:
+    before, after = job_spec("shop", a={}, b={"count": 2}), job_spec("shop", a={})
+    removal = paths(*spec_changes(before, after))
+    assert removal["groups.b.count"] == (2, None)
+    assert paths(*spec_changes(after, before)) == {
+        path: (new, old) for path, (old, new) in removal.items()
+    }
+    assert not any(path.startswith("groups.a") for path in removal)

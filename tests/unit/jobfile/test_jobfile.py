@@ -1,4 +1,4 @@
-"""The job file: what is accepted, what it means, and what each mistake is answered with."""
+"""Tests for parsing job files: accepted syntax, defaults and error messages."""
 
 import importlib.resources
 import json
@@ -48,17 +48,17 @@ def errors_of(text: str) -> list[tuple[str, str, str]]:
 
 
 @pytest.mark.parametrize("name", ["hello", "shop", "batch", "everywhere", "nightly"])
-def test_every_example_parses_and_survives_the_round_trip(name: str) -> None:
+def test_every_example_job_parses_and_round_trips(name: str) -> None:
     spec = parse_toml((EXAMPLES / f"{name}.toml").read_bytes())
     assert parse_tree(render(spec)) == spec
     assert parse_json(json.dumps(render(spec)).encode()) == spec
 
 
-def test_the_compose_example_is_there() -> None:
+def test_compose_example_is_included_in_the_package() -> None:
     assert (EXAMPLES / "compose.yaml").is_file()
 
 
-def test_defaults_of_a_service() -> None:
+def test_minimal_service_job_gets_default_settings() -> None:
     spec = parse_toml(MINIMAL.encode())
     group = spec.groups["web"]
     assert (spec.name, spec.type, spec.priority) == ("shop", JobType.SERVICE, 50)
@@ -73,7 +73,7 @@ def test_defaults_of_a_service() -> None:
 
 
 @pytest.mark.parametrize("job_type", ["batch", "cron"])
-def test_defaults_of_jobs_that_end(job_type: str) -> None:
+def test_batch_and_cron_jobs_default_to_restart_on_failure(job_type: str) -> None:
     text = MINIMAL.replace("service", job_type)
     if job_type == "cron":
         text += '[cron]\nschedule = "0 3 * * MON-FRI"\ntimezone = "Europe/Berlin"\n'
@@ -84,7 +84,7 @@ def test_defaults_of_jobs_that_end(job_type: str) -> None:
         assert spec.cron == CronSpec("0 3 * * MON-FRI", "Europe/Berlin")
 
 
-def test_ports_bring_a_shutdown_delay_and_a_process_needs_no_target() -> None:
+def test_process_port_needs_no_target_and_adds_a_shutdown_delay() -> None:
     spec = parse_toml((EXAMPLES / "hello.toml").read_bytes())
     group = spec.groups["web"]
     assert group.shutdown_delay_ms == 2_000
@@ -93,7 +93,7 @@ def test_ports_bring_a_shutdown_delay_and_a_process_needs_no_target() -> None:
     assert (group.checks[0].interval_ms, group.checks[0].timeout_ms) == (1_000, 2_000)
 
 
-def test_the_whole_page() -> None:
+def test_comprehensive_job_file_is_parsed_into_the_expected_spec() -> None:
     groups = parse_toml(WHOLE_PAGE.encode()).groups
     assert groups["db"].env_services == {"STOCK": "stock.db.5432"}
     group = groups["web"]
@@ -126,7 +126,7 @@ def test_the_whole_page() -> None:
     assert group.placement.affinities[0].weight == 50
 
 
-def test_a_process_finds_secrets_by_their_names() -> None:
+def test_process_secret_and_config_targets_default_to_their_names() -> None:
     mounts = """command = ["c"]
 mounts = [
   { type = "secret", source = "a" }, { type = "config", source = "a" },
@@ -141,7 +141,7 @@ mounts = [
     )
 
 
-def test_json_takes_numbers_and_null_means_not_given() -> None:
+def test_json_job_accepts_plain_numbers_and_treats_null_as_unset() -> None:
     tree = {
         "name": "a",
         "type": "service",
@@ -155,7 +155,7 @@ def test_json_takes_numbers_and_null_means_not_given() -> None:
     assert group.resources.cpu_milli == 1_000
 
 
-def test_checks_without_a_name_take_their_type_and_a_number() -> None:
+def test_unnamed_health_checks_are_named_after_their_type_and_numbered() -> None:
     text = MINIMAL + "ports.http.target = 80\n"
     text += '[[groups.web.checks]]\nname = "tcp-2"\ntype = "tcp"\nport = "http"\n'
     text += '[[groups.web.checks]]\ntype = "tcp"\nport = "http"\n' * 2
@@ -163,7 +163,7 @@ def test_checks_without_a_name_take_their_type_and_a_number() -> None:
     assert [check.name for check in checks] == ["tcp-2", "tcp", "tcp-3"]
 
 
-def test_a_check_without_a_port_asks_the_only_one() -> None:
+def test_health_check_without_a_port_uses_the_only_tcp_port() -> None:
     ports = 'ports = { dns = { target = 53, protocol = "udp" }, web = { target = 80 } }\n'
     checks = 'checks = [{ type = "http" }, { type = "exec", command = ["true"] }]\n'
     text = 'name = "j"\ntype = "service"\n[groups.g]\nimage = "i"\n' + ports + checks
@@ -171,7 +171,7 @@ def test_a_check_without_a_port_asks_the_only_one() -> None:
     assert [check.port for check in job.groups["g"].checks] == ["web", ""]
 
 
-def test_a_deadline_that_is_not_given_leaves_time_for_what_starts_slowly() -> None:
+def test_default_update_deadline_grows_with_start_period_and_min_healthy() -> None:
     start = 'ports.p.target = 80\nchecks = [{ type = "tcp", start_period = "10m" }]'
     for key, minutes in (
         ("", 5), (start, 20), ('update.min_healthy = "1h"', 120), ('stop_timeout = "1h"', 5),
@@ -181,22 +181,24 @@ def test_a_deadline_that_is_not_given_leaves_time_for_what_starts_slowly() -> No
         assert parse_tree(render(spec)) == spec
 
 
-def test_a_max_delay_that_is_not_given_follows_a_long_delay() -> None:
+def test_default_max_restart_delay_is_at_least_the_initial_delay() -> None:
     text = MINIMAL + 'restart.delay = "5m"\n'
     assert parse_toml(text.encode()).groups["web"].restart.max_delay_ms == 300_000
 
 
 @pytest.mark.parametrize(("text", "path", "words"), ONE_ERROR, ids=range(len(ONE_ERROR)))
-def test_one_mistake_is_one_error_with_its_path(text: str, path: str, words: str) -> None:
+def test_single_job_file_mistake_produces_one_error_with_its_path(
+    text: str, path: str, words: str
+) -> None:
     found = errors_of(text)
-    mine = [error for error in found if error[0] == path]
-    assert mine, found
-    assert words in f"{mine[0][1]} {mine[0][2]}"
-    # The only mistake that brings a second error is a key that is misspelt and required.
+    matching = [error for error in found if error[0] == path]
+    assert matching, found
+    assert words in f"{matching[0][1]} {matching[0][2]}"
+    # Only a misspelt required key produces a second error.
     assert len(found) == 1 or "secrt" in text, found
 
 
-def test_all_errors_at_once() -> None:
+def test_all_job_file_errors_are_reported_together() -> None:
     found = errors_of("""
 nam = "x"
 type = "service"
@@ -212,21 +214,21 @@ hst = 80
     ]  # fmt: skip
 
 
-def test_a_cycle_is_shown_as_a_path() -> None:
+def test_dependency_cycle_error_lists_the_groups_in_the_cycle() -> None:
     text = 'name = "j"\ntype = "service"\n'
     for name, target in [("x", "a"), ("a", "b"), ("b", "j/c"), ("c", "a")]:
         text += f'[groups.{name}]\nimage = "i"\ndepends_on = ["{target}"]\n'
     assert errors_of(text) == [("groups.a.depends_on", "is a cycle: a → b → c → a", "")]
 
 
-def test_static_ports_may_differ_in_protocol_and_are_one_per_job() -> None:
+def test_static_host_port_must_be_unique_per_job_and_protocol() -> None:
     two = GROUP + "ports.a = { target = 53, host = 53 }\n"
     parse_toml((two + "ports.b = { target = 53, host = 53, protocol = 'udp' }").encode())
     found = errors_of(two + '[groups.h]\nimage = "i"\nports.c = { target = 1, host = 53 }')
     assert [error[0] for error in found] == ["groups.h.ports.c.host"]
 
 
-def test_how_a_group_is_reached() -> None:
+def test_aliases_networks_ingress_and_published_ports_are_parsed() -> None:
     text = (
         GROUP
         + """
@@ -247,10 +249,10 @@ ports.admin = { target = 81, host = 8081, address = "127.0.0.1" }
         "admin": PortSpec(81, 8081, address="127.0.0.1"),
     }
     on_host = 'docker.network_mode = "host"\naliases = ["a"]\nports.x = { target = 1, publish = 1 }'
-    parse_toml((GROUP + on_host).encode())  # like a process
+    parse_toml((GROUP + on_host).encode())  # host networking is accepted, as for a process
 
 
-def test_a_container_on_the_hosts_network_needs_no_target() -> None:
+def test_port_of_a_container_on_the_host_network_needs_no_target() -> None:
     parse_toml((GROUP + "docker.network_mode = 'host'\nports.http.host = 0").encode())
 
 
@@ -273,14 +275,16 @@ def test_a_container_on_the_hosts_network_needs_no_target() -> None:
         (b'{"name": "\\ud800"}', "name", "control character"),
     ],
 )
-def test_json_that_is_wrong(data: bytes, path: str, words: str) -> None:
+def test_invalid_json_job_is_rejected_with_location_or_reason(
+    data: bytes, path: str, words: str
+) -> None:
     with pytest.raises(BadConfig) as caught:
         parse_json(data)
     found = {error.path: f"{error.problem} {error.hint}" for error in caught.value.errors}
     assert words in found[path]
 
 
-def test_a_hostile_file_gets_a_small_answer() -> None:
+def test_error_list_for_a_job_file_with_many_bad_keys_is_truncated() -> None:
     text = "\n".join(f"k{number} = 1" for number in range(20_000))
     found = errors_of(text)
     assert len(found) == 201
@@ -288,24 +292,24 @@ def test_a_hostile_file_gets_a_small_answer() -> None:
     assert len(str(found)) < 100_000
 
 
-def test_a_job_that_would_not_fit_in_a_log_entry_is_refused() -> None:
+def test_job_too_large_for_a_raft_log_entry_is_rejected() -> None:
     group = {"image": "i", "command": ["x" * 60_000]}
     tree = {"name": "j", "type": "service", "groups": {f"g{n}": group for n in range(6)}}
     with pytest.raises(BadConfig, match="at most 262144"):
         parse_tree(tree)
 
 
-def test_byte_order_mark_and_windows_line_ends() -> None:
+def test_job_file_with_byte_order_mark_and_crlf_is_accepted() -> None:
     parse_toml(b"\xef\xbb\xbf" + MINIMAL.replace("\n", "\r\n").encode())
 
 
 @pytest.mark.parametrize("name", ["node.kernel", "node.cores", "driver.docker", "node.labels.a/b"])
-def test_attributes_beyond_the_listed_ones(name: str) -> None:
+def test_constraints_accept_additional_node_and_driver_attributes(name: str) -> None:
     text = PLACE + f"constraints = [ {{ attribute = '{name}', operator = 'exists' }} ]"
     parse_toml(text.encode())
 
 
-def test_diff_names_each_changed_path() -> None:
+def test_job_diff_lists_each_changed_path() -> None:
     old = render(parse_toml(MINIMAL.encode()))
     new = render(parse_toml((MINIMAL + "count = 3\nenv.A = 'b'\ncommand = ['x']\n").encode()))
     assert diff(old, old) == []

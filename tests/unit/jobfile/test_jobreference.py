@@ -1,4 +1,4 @@
-"""The reference of the job file, and `cube job init --all`: every key, as the model has it."""
+"""Tests that the job file reference and `cube job init --all` cover every key in the model."""
 
 from __future__ import annotations
 
@@ -36,25 +36,25 @@ placement.affinities = [{ attribute = "node.name", value = "n1" }]
 
 
 def keys_of_the_model(tree: dict[str, object], path: str = "") -> Iterator[tuple[str, str]]:
-    """Table and key, of each key that the model writes out."""
+    """Yield (table, key) for every key in a rendered job spec."""
     for key, value in tree.items():
         if path not in ("groups", "groups.X.ports"):
             yield path, key
         name = "X" if path in ("groups", "groups.X.ports") else key
         inner = f"{path}.{name}" if path else name
-        for one in value if isinstance(value, list) else [value]:
-            if isinstance(one, dict):
+        for item in value if isinstance(value, list) else [value]:
+            if isinstance(item, dict):
                 below = f"{inner}[]" if isinstance(value, list) else inner
-                yield from keys_of_the_model(one, below)
+                yield from keys_of_the_model(item, below)
 
 
-def test_every_key_has_a_sentence_and_nothing_else_has() -> None:
+def test_job_file_reference_documents_exactly_the_keys_in_the_model() -> None:
     model = set(keys_of_the_model(render(parse_toml(WITH_ALL.encode()))))
     sections = {("", "cron"), ("", "groups")} | {("groups.X", name) for name in (
         "resources", "ports", "mounts", "checks", "restart", "reschedule", "update", "placement", "docker",
     )}  # fmt: skip
-    told = {(path, key) for path, section in SECTIONS.items() for key in section.keys}
-    assert model - sections == told, "cube/jobfile/reference.py has a sentence for each key"
+    documented = {(path, key) for path, section in SECTIONS.items() for key in section.keys}
+    assert model - sections == documented, "cube/jobfile/reference.py has a sentence for each key"
 
 
 @pytest.mark.parametrize(
@@ -73,19 +73,19 @@ def test_every_key_has_a_sentence_and_nothing_else_has() -> None:
         ("groups.X.docker", "pull", "`missing`, `always`, `never`", '"missing"'),
     ],
 )
-def test_type_and_default_are_those_of_the_reader(
+def test_documented_types_and_defaults_match_the_job_file_parser(
     section: str, key: str, type_: str, default: str
 ) -> None:
     assert (type_of(section, key), default_of(section, key)) == (type_, default)
 
 
-def test_every_word_of_allow_is_explained() -> None:
+def test_every_driver_allow_option_is_documented() -> None:
     assert list(ALLOWED) == list(ALLOW_WORDS)
     assert list(PROCESS_ALLOWED) == list(PROCESS_ALLOW_WORDS)
 
 
-# Keys that conflict with others of the file, or say what the network of others is.
-NOT_WITH_ALL = (
+# Keys that conflict with other keys in the template, or that refer to another network.
+CONFLICTING_KEYS = (
     "#network_mode",
     "#uts",
     "#ulimits = { nofile = 1024 }",
@@ -98,7 +98,10 @@ NOT_WITH_ALL = (
 
 
 def with_keys(lines: list[str], chosen: Iterable[int]) -> JobSpec:
-    """The job with the # of these lines removed. A job with [cron] is one of that type."""
+    """Parse the job with the chosen lines uncommented.
+
+    If that enables the [cron] table, the job's type is changed to cron.
+    """
     chosen = set(chosen)
     text = "\n".join(line[1:] if number in chosen else line for number, line in enumerate(lines))
     return parse_toml(
@@ -107,7 +110,7 @@ def with_keys(lines: list[str], chosen: Iterable[int]) -> JobSpec:
 
 
 @pytest.mark.parametrize("driver", [DriverName.DOCKER, DriverName.PROCESS])
-def test_a_job_file_with_every_key_is_valid_with_each_of_them(driver: DriverName) -> None:
+def test_full_job_template_stays_valid_when_any_key_is_uncommented(driver: DriverName) -> None:
     lines = skeleton("shop", driver).replace('"keep"', '"stop"').splitlines()
     assert with_keys(lines, ()).groups["web"].driver is driver
     tables = [
@@ -119,18 +122,22 @@ def test_a_job_file_with_every_key_is_valid_with_each_of_them(driver: DriverName
     for table in tables:
         keys = [number for number in table if re.match(r"#\S", lines[number])]
         if keys and lines[keys[0]].startswith("#["):
-            with_keys(lines, keys)  # a table that the job has not yet: as a whole
+            with_keys(lines, keys)  # a commented-out table must be enabled as a whole
         for number in keys:
             if not lines[keys[0]].startswith("#["):
                 needs = "#on_partition" if lines[number].startswith("#lost_after") else "#-"
-                with_keys(lines, [number, *(one for one in keys if lines[one].startswith(needs))])
-        if keys and not lines[keys[0]].startswith(NOT_WITH_ALL):
-            together += [number for number in keys if not lines[number].startswith(NOT_WITH_ALL)]
+                with_keys(
+                    lines, [number, *(index for index in keys if lines[index].startswith(needs))]
+                )
+        if keys and not lines[keys[0]].startswith(CONFLICTING_KEYS):
+            together += [
+                number for number in keys if not lines[number].startswith(CONFLICTING_KEYS)
+            ]
     assert len(together) > 60
     with_keys(lines, together)
 
 
-def test_a_job_file_with_every_key_has_every_key() -> None:
+def test_full_job_template_contains_every_documented_key() -> None:
     text = skeleton("shop", DriverName.DOCKER)
     for section in SECTIONS.values():
         for key in section.keys:

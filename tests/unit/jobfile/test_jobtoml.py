@@ -1,4 +1,4 @@
-"""Job files that Cube writes: short, and the same job when they are read."""
+"""Tests that the job files Cube writes are short and parse back to the same job."""
 
 import importlib.resources
 from pathlib import Path
@@ -13,7 +13,7 @@ WHOLE_PAGE = Path(__file__).parents[1] / "whole_page.toml"
 
 
 @pytest.mark.parametrize("name", ["hello", "shop", "batch", "everywhere", "nightly"])
-def test_an_example_is_the_same_job_again_and_no_longer(name: str) -> None:
+def test_example_job_round_trips_through_toml_without_growing_much(name: str) -> None:
     text = (EXAMPLES / f"{name}.toml").read_text()
     spec = parse_toml(text.encode())
     written = job_toml(spec)
@@ -21,12 +21,12 @@ def test_an_example_is_the_same_job_again_and_no_longer(name: str) -> None:
     assert len(written.splitlines()) <= len(text.splitlines()) + 12
 
 
-def test_the_whole_page_is_the_same_job_again() -> None:
+def test_comprehensive_job_file_round_trips_through_toml() -> None:
     spec = parse_toml(WHOLE_PAGE.read_bytes())
     assert parse_toml(job_toml(spec).encode()) == spec
 
 
-def test_defaults_are_left_out_and_units_are_written() -> None:
+def test_written_job_file_omits_defaults_and_uses_units() -> None:
     tree = {
         "name": "a",
         "type": "service",

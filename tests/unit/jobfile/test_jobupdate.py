@@ -1,4 +1,4 @@
-"""One thing of a job is changed; all the others stay."""
+"""Tests for changing individual settings of a job with `cube update`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from cube.jobfile.diff import spec_changes
 from cube.jobfile.read import parse_toml, parse_tree
 from cube.jobfile.render import render
-from cube.jobfile.update import EDITS_MAX, GroupUpdate, edits_of, taken_back, updated
+from cube.jobfile.update import EDITS_MAX, GroupUpdate, edits_of, reverted_edits, updated
 
 SHOP = parse_toml(b"""
 name = "shop"
@@ -32,7 +32,7 @@ target = 5432
 
 def changes(**wanted: Any) -> dict[str, object]:
     after = parse_tree(updated(render(SHOP), "web", GroupUpdate(**wanted)))
-    return {one.path: one.new for one in spec_changes(SHOP, after)}
+    return {change.path: change.new for change in spec_changes(SHOP, after)}
 
 
 @pytest.mark.parametrize(
@@ -51,35 +51,37 @@ def changes(**wanted: Any) -> dict[str, object]:
         ({}, {}),
     ],
 )  # fmt: skip
-def test_nothing_else_changes(wanted: dict[str, Any], expected: dict[str, object]) -> None:
+def test_group_update_changes_only_the_requested_fields(
+    wanted: dict[str, Any], expected: dict[str, object]
+) -> None:
     before = render(SHOP)
     assert changes(**wanted) == expected
     assert render(SHOP) == before
     assert bool(GroupUpdate(**wanted)) == bool(wanted)
 
 
-def test_a_file_that_takes_changes_back_is_told_so() -> None:
+def test_job_file_that_reverts_earlier_updates_produces_warnings() -> None:
     update = GroupUpdate(
         image="nginx:1.28",
         env={"NEW": "x", "LOG": "debug"},
         env_rm=["DB"],
         resources={"memory": "1GiB"},
     )
-    now = parse_tree(updated(render(SHOP), "web", update))
-    edits = edits_of((), SHOP, now)
-    assert taken_back(edits, now, now) == []
-    assert taken_back(edits, now, SHOP) == [
+    current = parse_tree(updated(render(SHOP), "web", update))
+    edits = edits_of((), SHOP, current)
+    assert reverted_edits(edits, current, current) == []
+    assert reverted_edits(edits, current, SHOP) == [
         "groups.web.env.DB.service: was removed by cube update; this version has it again",
         "groups.web.env.LOG: was changed by cube update; this version has another value",
         "groups.web.env.NEW: was set by cube update; this version does not have it",
         "groups.web.image: was set to nginx:1.28 by cube update; this version has nginx:1.27",
         "groups.web.resources.memory: was set to 1GiB by cube update; this version has 64MiB",
     ]
-    assert taken_back((), now, SHOP) == []
+    assert reverted_edits((), current, SHOP) == []
 
 
-def test_few_are_remembered() -> None:
+def test_number_of_recorded_job_edits_is_capped() -> None:
     many = GroupUpdate(env={f"V{number}": "x" for number in range(EDITS_MAX * 2)})
-    now = parse_tree(updated(render(SHOP), "web", many))
-    edits = edits_of(("groups.web.image",), SHOP, now)
+    current = parse_tree(updated(render(SHOP), "web", many))
+    edits = edits_of(("groups.web.image",), SHOP, current)
     assert len(edits) == EDITS_MAX

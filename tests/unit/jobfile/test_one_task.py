@@ -1,4 +1,4 @@
-"""One-task jobs: from `cube run`'s arguments, and from the book's own task JSON."""
+"""Tests for building single-task jobs from `cube run` arguments or book-format task JSON."""
 
 import json
 from typing import Any
@@ -53,7 +53,7 @@ def problems(task: dict[str, Any] | object) -> dict[str, str]:
     return {error.path: f"{error.problem} {error.hint}" for error in caught.value.errors}
 
 
-def test_the_books_task() -> None:
+def test_book_format_task_event_is_converted_to_a_job() -> None:
     event = {"ID": "6be4cb6b-61d1-40cb-bc7b-9cacefefa60c", "State": 2, "Task": TASK}
     spec = book_task(json.dumps(event).encode())
     assert (spec.name, spec.type) == ("test-chapter-9-1", JobType.SERVICE)
@@ -65,7 +65,7 @@ def test_the_books_task() -> None:
     assert group.restart.policy is RestartCondition.ALWAYS
     check = group.checks[0]
     assert (check.type, check.path, check.port) == (CheckType.HTTP, "/health", "7777")
-    assert book_task(TASK) == spec  # the bare task, without its event
+    assert book_task(TASK) == spec  # a task without the event wrapper
     assert parse_tree(render(spec)) == spec
 
 
@@ -79,12 +79,14 @@ def test_the_books_task() -> None:
         ("", JobType.BATCH, RestartCondition.NEVER),
     ],
 )
-def test_restart_policies(policy: str, job_type: JobType, restart: RestartCondition) -> None:
+def test_book_restart_policy_determines_job_type_and_restart_condition(
+    policy: str, job_type: JobType, restart: RestartCondition
+) -> None:
     spec = book_task({"Task": {"Name": "x", "Image": "i", "RestartPolicy": policy}})
     assert (spec.type, spec.groups[GROUP].restart.policy) == (job_type, restart)
 
 
-def test_the_least_that_the_book_may_send() -> None:
+def test_minimal_book_format_task_gets_defaults() -> None:
     spec = book_task({"ID": "7", "Image": "i", "Cpu": 0, "Memory": 0, "Disk": 0, "State": 0})
     assert spec.name == "task-7"
     assert spec.groups[GROUP].resources == Resources(100, 64 << 20, 0)
@@ -116,13 +118,15 @@ def test_the_least_that_the_book_may_send() -> None:
         ({"State": 3}, "State", "DELETE /tasks/{id}"),
     ],
 )  # fmt: skip
-def test_mistakes_in_the_books_words(change: dict[str, Any], path: str, words: str) -> None:
+def test_errors_in_book_format_task_use_its_own_field_names(
+    change: dict[str, Any], path: str, words: str
+) -> None:
     found = problems({**TASK, **change})
     assert set(found) == {path}
     assert words in found[path]
 
 
-def test_every_state_has_the_books_number() -> None:
+def test_every_task_state_maps_to_a_book_state_number() -> None:
     assert set(BOOK_STATES) == {state.value for state in TaskState}
     for state, number in [
         ("pending", PENDING), ("starting", SCHEDULED), ("running", RUNNING),
@@ -132,7 +136,7 @@ def test_every_state_has_the_books_number() -> None:
     assert (PENDING, SCHEDULED, RUNNING, COMPLETED, FAILED) == (0, 1, 2, 3, 4)
 
 
-def test_run_an_image() -> None:
+def test_run_with_an_image_builds_a_docker_job() -> None:
     spec = simple_job(
         image="docker.io/library/nginx:1.27",
         count=3,
@@ -152,7 +156,7 @@ def test_run_an_image() -> None:
     }
 
 
-def test_run_a_process() -> None:
+def test_run_with_only_a_command_builds_a_process_job() -> None:
     spec = simple_job(command=["/usr/bin/python3.11", "x.py"], publish=["8080", "http"])
     group = spec.groups[GROUP]
     assert (spec.name, group.driver) == ("python3-11", DriverName.PROCESS)
@@ -161,7 +165,7 @@ def test_run_a_process() -> None:
     assert simple_job(command=["..."]).name == "job"
 
 
-def test_run_with_resources() -> None:
+def test_run_resource_options_set_reservations_and_limits() -> None:
     def resources(**given: str | None) -> tuple[int, int, int]:
         group = simple_job(command=["x"], resources=given).groups[GROUP]
         return (
@@ -189,7 +193,9 @@ def test_run_with_resources() -> None:
         ({"image": "i", "count": -1}, "groups.main.count"),
     ],
 )
-def test_arguments_that_mean_nothing(arguments: dict[str, Any], path: str) -> None:
+def test_invalid_run_arguments_are_rejected_with_their_path(
+    arguments: dict[str, Any], path: str
+) -> None:
     with pytest.raises(BadConfig) as caught:
         simple_job(**arguments)
     assert [error.path for error in caught.value.errors] == [path]
@@ -205,5 +211,5 @@ def test_arguments_that_mean_nothing(arguments: dict[str, Any], path: str) -> No
         ("a" * 62 + "-b", "a" * 62),
     ],
 )
-def test_names_made_safe(text: str, name: str) -> None:
+def test_arbitrary_text_is_sanitised_into_a_valid_job_name(text: str, name: str) -> None:
     assert safe_name(text) == name

@@ -1,4 +1,7 @@
-"""A leader loop whose node's clock is wrong: real loop, a log in memory, virtual time."""
+"""Tests for the leader loop on a node with a wrong clock.
+
+The tests run the real loop with an in-memory log and virtual time.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ class WrongClock(VirtualClock):
 
 
 class Leader:
-    """n1, which leads; others are there by their heartbeats only."""
+    """The leader node n1. Other nodes are simulated only by their heartbeats."""
 
     def __init__(self, cluster: FakeLogCluster, feed: StateFeed, off_ms: int) -> None:
         self.clock = WrongClock()
@@ -81,7 +84,7 @@ class Leader:
         await self.proposer.propose(body, actor="test")
 
     async def beats(self, *names: str) -> None:
-        """Of nodes whose clocks are right."""
+        """Send a heartbeat with the correct time from each named node every second."""
         while True:
             for name in names:
                 self.loop.heartbeat(NodeId(f"id-{name}"))
@@ -92,14 +95,14 @@ class Leader:
         return self.feed.state.now_ms - VirtualClock().now_ms()
 
     def runs(self) -> list[int]:
-        """When runs of the job were due."""
+        """Return the scheduled times of the cron runs that were started."""
         found = self.feed.state.job_named("minutely")
         assert found is not None
         assert found.cron is not None
         return [run.scheduled_at_ms for run in found.cron.runs if run.run]
 
 
-def leading(
+def run_with_leader(
     test: Callable[[Leader], Coroutine[Any, Any, None]],
     off_ms: int = 0,
     others: tuple[str, ...] = (),
@@ -125,8 +128,8 @@ def leading(
     run_virtual(main())
 
 
-async def led_before() -> tuple[FakeLogCluster, StateFeed]:
-    """What is left of a leader whose clock was right: three nodes."""
+async def cluster_after_previous_leader() -> tuple[FakeLogCluster, StateFeed]:
+    """Return the log and state of three nodes, as left by a leader with a correct clock."""
     cluster, feed = FakeLogCluster(), StateFeed()
     feed.open(asyncio.get_running_loop())
     first = Leader(cluster, feed, 0)
@@ -138,7 +141,7 @@ async def led_before() -> tuple[FakeLogCluster, StateFeed]:
 
 
 @pytest.mark.parametrize("off_ms", [2 * HOUR_MS, 73 * 365 * 24 * HOUR_MS, 5_000])
-def test_a_lone_node_that_began_in_the_future_comes_back(off_ms: int) -> None:
+def test_cluster_time_recovers_when_a_single_nodes_fast_clock_is_corrected(off_ms: int) -> None:
     async def test(leader: Leader) -> None:
         await asyncio.sleep(10)
         assert leader.error_ms() > off_ms - 60_000
@@ -151,10 +154,10 @@ def test_a_lone_node_that_began_in_the_future_comes_back(off_ms: int) -> None:
         assert len(leader.runs()) - before in (2, 3)
         assert all(at_ms <= VirtualClock().now_ms() for at_ms in leader.runs())
 
-    leading(test, off_ms)
+    run_with_leader(test, off_ms)
 
 
-def test_a_host_that_slept_goes_on_with_its_rollout() -> None:
+def test_time_the_host_spent_suspended_does_not_count_towards_rollout_deadline() -> None:
     async def test(leader: Leader) -> None:
         await leader.do(c.SubmitJob(job("web", {"g": group()}), JobId("w")))
 
@@ -168,11 +171,11 @@ def test_a_host_that_slept_goes_on_with_its_rollout() -> None:
         await asyncio.sleep(60)
         assert status() is DeploymentStatus.FAILED
 
-    leading(test)
+    run_with_leader(test)
 
 
-def test_a_drain_is_not_prolonged_by_a_new_leader() -> None:
-    """Nothing was written for minutes, but there was a leader all the time."""
+def test_new_leader_does_not_extend_a_drain_deadline() -> None:
+    """The log has been idle for minutes, but the cluster had a leader throughout."""
 
     async def main() -> None:
         cluster, feed = FakeLogCluster(), StateFeed()
@@ -186,11 +189,11 @@ def test_a_drain_is_not_prolonged_by_a_new_leader() -> None:
         assert deadline_ms is not None
         await asyncio.sleep(540)
         await first.log.stop()
-        again = Leader(cluster, feed, 0)
-        again.time.tell(0)
+        successor = Leader(cluster, feed, 0)
+        successor.time.tell(0)
         await asyncio.sleep(2)
-        await again.log.start()
-        running = asyncio.create_task(again.loop.run())
+        await successor.log.start()
+        running = asyncio.create_task(successor.loop.run())
         await asyncio.sleep(5)
         assert feed.state.nodes[NodeId("id-n2")].drain_deadline_ms == deadline_ms
         running.cancel()
@@ -200,31 +203,31 @@ def test_a_drain_is_not_prolonged_by_a_new_leader() -> None:
 
 
 @pytest.mark.parametrize("off_ms", [0, 2 * HOUR_MS])
-def test_the_leader_changes_right_after_time_was_corrected(off_ms: int) -> None:
-    """The new one was told the wrong time last, whether or not its own clock is right by now."""
+def test_cluster_time_recovers_when_new_leader_has_a_stale_clock_offset(off_ms: int) -> None:
+    """The last offset that the new leader received is wrong, whether or not its clock is correct now."""
 
     async def test(first: Leader) -> None:
         await asyncio.sleep(90)
         await first.stop()
-        again = Leader(first.cluster, first.feed, off_ms)
-        again.time.tell(off_ms - 2 * HOUR_MS)
-        await again.log.start()
-        again.run("n2", "n3")
+        successor = Leader(first.cluster, first.feed, off_ms)
+        successor.time.tell(off_ms - 2 * HOUR_MS)
+        await successor.log.start()
+        successor.run("n2", "n3")
         await asyncio.sleep(70)
-        await again.do(c.Noop())
-        assert abs(again.error_ms()) < 1_000
+        await successor.do(c.Noop())
+        assert abs(successor.error_ms()) < 1_000
         found = first.feed.state.job_named("minutely")
         assert found is not None
         assert found.cron is not None
         assert all(run.run for run in found.cron.runs), "none was missed"
         assert len(found.cron.runs) in (2, 3)
-        await again.stop()
+        await successor.stop()
 
-    leading(test, others=("n2", "n3"))
+    run_with_leader(test, others=("n2", "n3"))
 
 
 @pytest.mark.parametrize("off_ms", [2 * HOUR_MS, -2 * HOUR_MS])
-def test_one_wrong_clock_of_three_moves_nothing(off_ms: int) -> None:
+def test_one_wrong_clock_out_of_three_does_not_shift_cluster_time(off_ms: int) -> None:
     async def test(leader: Leader) -> None:
         await asyncio.sleep(3)
         leader.clock.off_ms = off_ms
@@ -237,29 +240,31 @@ def test_one_wrong_clock_of_three_moves_nothing(off_ms: int) -> None:
         assert leader.time.off_of(ME) == off_ms
         assert len(leader.runs()) in (1, 2)
 
-    leading(test, others=("n2", "n3"))
+    run_with_leader(test, others=("n2", "n3"))
 
 
 @pytest.mark.parametrize("off_ms", [2 * HOUR_MS, -2 * HOUR_MS])
 @pytest.mark.parametrize("is_told", [True, False])
-def test_a_new_leader_with_a_wrong_clock(off_ms: int, is_told: bool) -> None:
-    """The one before has told it how far its clock is off; or it has just been started, with no other."""
+def test_new_leader_with_a_wrong_clock_keeps_cluster_time_correct(
+    off_ms: int, is_told: bool
+) -> None:
+    """The new leader either learned its offset from the previous leader, or has just started alone."""
 
     async def main() -> None:
-        cluster, feed = await led_before()
+        cluster, feed = await cluster_after_previous_leader()
         await asyncio.sleep(5)
-        again = Leader(cluster, feed, off_ms)
+        successor = Leader(cluster, feed, off_ms)
         if is_told:
-            again.time.tell(off_ms)
-        await again.log.start()
-        running = [asyncio.create_task(again.loop.run())]
+            successor.time.tell(off_ms)
+        await successor.log.start()
+        running = [asyncio.create_task(successor.loop.run())]
         for number in range(20):
-            await again.do(c.Noop())
-            assert abs(again.error_ms()) < (1_000 if is_told else 6_000)
+            await successor.do(c.Noop())
+            assert abs(successor.error_ms()) < (1_000 if is_told else 6_000)
             if number == 1:
-                running.append(asyncio.create_task(again.beats("n2", "n3")))
+                running.append(asyncio.create_task(successor.beats("n2", "n3")))
             await asyncio.sleep(0.5)
-        assert abs(again.error_ms()) < 1_000
+        assert abs(successor.error_ms()) < 1_000
         assert not [e for e in feed.events_kept() if "time_corrected" in str(e)]
         for task in running:
             task.cancel()
@@ -269,70 +274,75 @@ def test_a_new_leader_with_a_wrong_clock(off_ms: int, is_told: bool) -> None:
 
 
 @pytest.mark.parametrize("off_ms", [2 * HOUR_MS, -2 * HOUR_MS])
-def test_after_an_outage_one_right_clock_is_enough(off_ms: int) -> None:
-    """The leader has just been started with a wrong clock, and hears one other node of two. That one is not
-    told that its own clock is wrong, which it would go by if it led next."""
+def test_one_correct_clock_is_enough_to_restore_cluster_time_after_an_outage(off_ms: int) -> None:
+    """The leader has just started with a wrong clock and hears from one of the two other nodes.
+
+    It must not report an offset to that node, which would use the offset if it became leader next.
+    """
 
     async def main() -> None:
-        cluster, feed = await led_before()
+        cluster, feed = await cluster_after_previous_leader()
         await asyncio.sleep(90)
-        again = Leader(cluster, feed, off_ms)
-        await again.log.start()
-        running = asyncio.create_task(again.loop.run())
-        told = []
+        successor = Leader(cluster, feed, off_ms)
+        await successor.log.start()
+        running = asyncio.create_task(successor.loop.run())
+        offsets = []
         for _ in range(100):
-            told.append(again.time.hear(NodeId("id-n2"), VirtualClock().now_ms()))
+            offsets.append(successor.time.hear(NodeId("id-n2"), VirtualClock().now_ms()))
             await asyncio.sleep(0.1)
-        assert {off_ms for off_ms in told if off_ms is not None} == {0}
-        await again.do(c.Noop())
-        assert abs(again.error_ms()) < 1_000
+        assert {off_ms for off_ms in offsets if off_ms is not None} == {0}
+        await successor.do(c.Noop())
+        assert abs(successor.error_ms()) < 1_000
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
 
     run_virtual(main())
 
 
-def test_who_knows_the_time_does_not_take_an_earlier_one_from_a_wrong_clock() -> None:
-    """The leader dies after a quiet hour. The next one has the time from it, and hears one slow clock."""
+def test_leader_with_known_offset_ignores_a_single_slow_clock() -> None:
+    """The old leader dies after an idle hour. Its successor knows the time and hears one slow clock."""
 
     async def main() -> None:
-        cluster, feed = await led_before()
+        cluster, feed = await cluster_after_previous_leader()
         await asyncio.sleep(3_600)
-        again = Leader(cluster, feed, 0)
-        again.time.tell(0)
-        await again.log.start()
-        running = asyncio.create_task(again.loop.run())
+        successor = Leader(cluster, feed, 0)
+        successor.time.tell(0)
+        await successor.log.start()
+        running = asyncio.create_task(successor.loop.run())
         for _ in range(100):
-            again.time.hear(NodeId("id-n2"), VirtualClock().now_ms() - HOUR_MS // 2)
+            successor.time.hear(NodeId("id-n2"), VirtualClock().now_ms() - HOUR_MS // 2)
             await asyncio.sleep(0.1)
-        await again.do(c.Noop())
-        assert abs(again.error_ms()) < 1_000
+        await successor.do(c.Noop())
+        assert abs(successor.error_ms()) < 1_000
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
 
     run_virtual(main())
 
 
-def test_a_clock_that_nobody_confirmed_is_forgotten_once_it_is_right() -> None:
-    """A node with a wrong clock led for a moment, heard by nobody. Its clock was set right before it led
-    again: the entries of that term are not stamped with the time of before."""
+def test_unconfirmed_leader_time_is_discarded_after_the_clock_is_corrected() -> None:
+    """A node with a wrong clock is briefly the leader, without hearing from any other node.
+
+    Its clock is corrected before it is re-elected, so entries of the new term must not carry the
+    earlier, wrong time.
+    """
 
     async def main() -> None:
-        cluster, feed = await led_before()
-        again = Leader(cluster, feed, HOUR_MS)
-        await again.log.start()
-        running = asyncio.create_task(again.loop.run())
+        cluster, feed = await cluster_after_previous_leader()
+        successor = Leader(cluster, feed, HOUR_MS)
+        await successor.log.start()
+        running = asyncio.create_task(successor.loop.run())
         await asyncio.sleep(0.2)
         cluster.cut_off.add("n1:7701")
         cluster.settle()
         await asyncio.sleep(1)
-        assert not again.time.is_sure
-        again.clock.off_ms = 0
+        assert not successor.time.is_sure
+        successor.clock.off_ms = 0
         await asyncio.sleep(10)
         cluster.cut_off.clear()
         cluster.settle()
-        await again.do(c.Noop())
-        assert abs(again.error_ms()) < 1_000
+        await successor.do(c.Noop())
+        assert abs(successor.error_ms()) < 1_000
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
 

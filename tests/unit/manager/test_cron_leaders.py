@@ -1,5 +1,7 @@
-"""A cron job whose leaders change at the very moment at which it is due: real loops, a log in memory,
-virtual time."""
+"""Tests for a cron job whose leader changes just as a run is due.
+
+The tests run real leader loops with an in-memory log and virtual time.
+"""
 
 from __future__ import annotations
 
@@ -26,10 +28,10 @@ RUNS_FOR_MS = 20_000
 
 
 class Member(Leader):
-    """One node: its log, its loop, and tasks that run for a while and then complete."""
+    """A node with a log, a leader loop and a fake worker whose tasks complete after a while."""
 
     async def work(self) -> None:
-        """Reports each of its tasks as running, and as completed RUNS_FOR_MS later."""
+        """Report each task on this node as running, then as completed RUNS_FOR_MS later."""
         while True:
             now_ms = self.clock.now_ms()
             reports = []
@@ -40,8 +42,10 @@ class Member(Leader):
                 elif not task.ended and now_ms - task.started_at_ms >= RUNS_FOR_MS:
                     state = TaskState.COMPLETED
                 if state is not None:
-                    over = state is TaskState.COMPLETED
-                    reports.append(c.TaskReport(task.id, 1, state, exit_code=0, released=over))
+                    is_finished = state is TaskState.COMPLETED
+                    reports.append(
+                        c.TaskReport(task.id, 1, state, exit_code=0, released=is_finished)
+                    )
             if reports:
                 with contextlib.suppress(Unavailable, OutcomeUnknown):
                     body = c.ReportTasks(self.id, tuple(reports))
@@ -71,9 +75,14 @@ async def sleep_until(clock: VirtualClock, at_ms: int) -> None:
         (40, Overlap.ALLOW),
     ],
 )
-def test_the_leader_changes_whenever_a_run_is_due(off_ms: int, overlap: Overlap) -> None:
-    """`off_ms`: from the due time to the change. In each second minute the outcome of the plan is
-    lost, too; then nobody leads for three minutes."""
+def test_cron_run_starts_exactly_once_when_leader_changes_at_its_due_time(
+    off_ms: int, overlap: Overlap
+) -> None:
+    """The leader changes `off_ms` after each due time.
+
+    Every other minute, the outcome of the plan is lost as well. Afterwards the cluster has no
+    leader for three minutes.
+    """
 
     async def main() -> tuple[Run, ...]:
         cluster = FakeLogCluster()
@@ -111,9 +120,10 @@ def test_the_leader_changes_whenever_a_run_is_due(off_ms: int, overlap: Overlap)
         return runs_of(first.feed.state)
 
     runs = run_virtual(main())
-    began = [run.scheduled_at_ms for run in runs if run.run]
-    minutes = [(at_ms - began[0]) // MINUTE_MS for at_ms in began]
-    assert minutes == [0, 1, 2, 3, 6, 7]  # each once; of the three that were missed the latest
+    started = [run.scheduled_at_ms for run in runs if run.run]
+    minutes = [(at_ms - started[0]) // MINUTE_MS for at_ms in started]
+    # Each run starts once. Of the three due without a leader, only the latest starts.
+    assert minutes == [0, 1, 2, 3, 6, 7]
     assert [run.status.value for run in runs] == ["completed"] * 4 + ["missed"] + ["completed"] * 2
     missed = runs[4]
     assert (missed.count, missed.message) == (2, "nobody led when they were due")

@@ -1,11 +1,11 @@
-"""A library that does not load, on the node that leads: it shows, and another node leads if it can."""
+"""Tests for reporting a leader loop that keeps failing because a library cannot be loaded."""
 
 from __future__ import annotations
 
 import asyncio
 
 from cube.agent.cluster_view import explain_leader
-from cube.asyncutil.loop_supervisor import CALM_S, LoopSupervisor
+from cube.asyncutil.loop_supervisor import STABLE_AFTER_S, LoopSupervisor
 from cube.cluster.state_feed import StateFeed
 from cube.model.diagnostics.explain import ExplanationKind
 from cube.ports.cluster import MemberStats, MemberView, failing
@@ -17,8 +17,8 @@ from tests.support.virtual_time import run_virtual
 from tests.support.waiting import until
 
 
-def test_who_could_not_lead_says_so_until_the_library_loads() -> None:
-    """Also while another node leads: nobody else would notice before the next election."""
+def test_leader_loop_import_failure_is_reported_until_the_library_loads() -> None:
+    """The failure stays visible while another node leads, or it would be hidden until an election."""
 
     async def main() -> None:
         cluster = FakeLogCluster()
@@ -27,10 +27,10 @@ def test_who_could_not_lead_says_so_until_the_library_loads() -> None:
         leader, supervisor = Leader(cluster), LoopSupervisor()
         await leader.log.start()
         cluster.elect("n1:7701")
-        is_mended = False
+        is_fixed = False
 
         async def load() -> None:
-            if not is_mended:
+            if not is_fixed:
                 raise ImportError("file too short")
 
         leader.loop._warm_up = load
@@ -39,11 +39,11 @@ def test_who_could_not_lead_says_so_until_the_library_loads() -> None:
         await until(lambda: supervisor.lacks_library)
         cluster.elect("n0:7701")
         cluster.settle()
-        await asyncio.sleep(3 * CALM_S)
+        await asyncio.sleep(3 * STABLE_AFTER_S)
         assert leader.log.status().role is not RaftRole.LEADER
         assert supervisor.failing == "leader loop: file too short"
-        is_mended = True
-        await until(lambda: not supervisor.failing, 2 * CALM_S)
+        is_fixed = True
+        await until(lambda: not supervisor.failing, 2 * STABLE_AFTER_S)
         cluster.elect("n1:7701")
         cluster.settle()
         await until(lambda: bool(leader.feed.state.tasks))
@@ -61,13 +61,16 @@ def member(name: str, told: str, state: str = "alive") -> MemberView:
     )  # fmt: skip
 
 
-def test_a_job_is_told_that_its_leader_cannot_lead() -> None:
+def test_job_explanation_mentions_a_failing_leader_loop() -> None:
     machine = Machine("n1", "n2")
     machine.submit(job("web"))
     members = [member("n1", "leader loop: file too short"), member("n2", "")]
-    [told] = explain_leader(machine.state, members, "n1:7701", "web")
+    [explanation] = explain_leader(machine.state, members, "n1:7701", "web")
     sentence = "a part of the agent on n1 keeps failing: leader loop: file too short"
-    assert (told.kind, told.summary.endswith(sentence)) == (ExplanationKind.FAILING, True)
+    assert (explanation.kind, explanation.summary.endswith(sentence)) == (
+        ExplanationKind.FAILING,
+        True,
+    )
     for leader, name in (("n2:7701", "web"), (None, "web"), ("n1:7701", "none")):
         assert explain_leader(machine.state, members, leader, name) == []
     assert failing(members) == [sentence]

@@ -1,4 +1,4 @@
-"""The leader plans while it leads, from what is newest, and nobody else does."""
+"""Tests for the leader loop, which plans from the latest state only while its node leads."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from cube.model.outcome import PlanApplied
 from cube.ports.cluster import Proposed
 from cube.ports.log import LogStatus
 from cube.scheduler.agenda import Agenda
-from cube.scheduler.liveness import brake_of
+from cube.scheduler.liveness import brake_warning
 from cube.scheduler.why.explain import explain
 from tests.fakes.log import FakeLog, FakeLogCluster
 from tests.fakes.log_node import Leader
@@ -32,10 +32,10 @@ from tests.support.waiting import until
 ME = NodeId("id-n1")
 
 
-def leading(
+def run_with_leader(
     test: Callable[[Leader], Coroutine[Any, Any, None]], log_type: type[FakeLog] = FakeLog
 ) -> None:
-    """Runs the test with a leader whose loop runs."""
+    """Run `test` in virtual time against a leader with a running loop."""
 
     async def main() -> None:
         leader = Leader(FakeLogCluster(), log_type=log_type)
@@ -51,29 +51,29 @@ def leading(
     run_virtual(main())
 
 
-def test_a_leader_places_what_is_wanted() -> None:
+def test_leader_places_the_tasks_of_a_submitted_job() -> None:
     async def test(leader: Leader) -> None:
         await leader.with_job(count=3)
         await until(lambda: len(leader.feed.state.tasks) == 3)
         assert {plan.term for plan in leader.plans} == {leader.log.status().term}
 
-    leading(test)
+    run_with_leader(test)
 
 
-def test_at_rest_it_proposes_nothing() -> None:
+def test_idle_leader_proposes_nothing() -> None:
     async def test(leader: Leader) -> None:
         await leader.with_job()
         await until(lambda: bool(leader.feed.state.tasks))
         await asyncio.sleep(5)
         count = len(leader.proposed)
-        await asyncio.sleep(200)  # the deadline of the deployment is later
+        await asyncio.sleep(200)  # shorter than the deployment's deadline
         assert len(leader.proposed) == count
 
-    leading(test)
+    run_with_leader(test)
 
 
 class NotReadyYet(FakeLog):
-    """Leads at once, and is ready a second later; nobody is told when."""
+    """A log that leads immediately and becomes ready a second later, without a notification."""
 
     def status(self) -> LogStatus:
         return msgspec.structs.replace(
@@ -81,29 +81,29 @@ class NotReadyYet(FakeLog):
         )
 
 
-def test_it_starts_only_when_ready_though_nobody_says_when() -> None:
+def test_leader_starts_planning_once_log_is_ready_even_without_notification() -> None:
     async def test(leader: Leader) -> None:
         await leader.with_job()
         await asyncio.sleep(0.9)
         assert leader.proposed == []
         await until(lambda: bool(leader.feed.state.tasks), seconds=0.1 + 3 * TICK_MS / 1000)
 
-    leading(test, NotReadyYet)
+    run_with_leader(test, NotReadyYet)
 
 
-def test_every_node_hears_of_a_new_leader_once() -> None:
+def test_new_leader_emits_exactly_one_leader_event() -> None:
     async def test(leader: Leader) -> None:
         await leader.with_job()
         await until(lambda: bool(leader.feed.state.tasks))
         await asyncio.sleep(5)
         events = [event for entry in leader.feed.events_kept() for event in entry.events]
-        told = [event for event in events if isinstance(event, ClusterEvent)]
-        assert told == [ClusterEvent("leader", "n1", "n1 became leader")]
+        cluster_events = [event for event in events if isinstance(event, ClusterEvent)]
+        assert cluster_events == [ClusterEvent("leader", "n1", "n1 became leader")]
 
-    leading(test, NotReadyYet)
+    run_with_leader(test, NotReadyYet)
 
 
-def test_who_does_not_lead_proposes_nothing_and_takes_no_heartbeats() -> None:
+def test_follower_proposes_nothing_and_rejects_heartbeats() -> None:
     async def main() -> None:
         cluster = FakeLogCluster()
         first = FakeLog("n0:7701", cluster, StateFeed(), members=("n1:7701",))
@@ -132,7 +132,7 @@ def test_who_does_not_lead_proposes_nothing_and_takes_no_heartbeats() -> None:
     run_virtual(main())
 
 
-def test_a_plan_is_made_from_the_newest_state() -> None:
+def test_leader_plans_from_the_latest_state() -> None:
     async def test(leader: Leader) -> None:
         await leader.with_job(count=2)
         await until(lambda: len(leader.feed.state.tasks) == 2)
@@ -142,23 +142,23 @@ def test_a_plan_is_made_from_the_newest_state() -> None:
             if isinstance(outcome.outcome, PlanApplied):
                 assert outcome.outcome.refused_count == 0
 
-    leading(test)
+    run_with_leader(test)
 
 
-def test_a_lost_event_costs_time_only() -> None:
+def test_lost_state_notification_only_delays_planning() -> None:
     async def test(leader: Leader) -> None:
         await leader.do(c.RegisterNode(facts("n1")))
         await asyncio.sleep(2)
         leader.feed._publish = lambda: None  # type: ignore[method-assign]
-        leader.feed._wake_pending = True  # nobody will be told of anything any more
+        leader.feed._wake_pending = True  # suppress all further notifications
         await leader.do(c.SubmitJob(job("web"), JobId("j")))
         await until(lambda: bool(leader.feed.state.tasks), seconds=3 * TICK_MS / 1000)
 
-    leading(test)
+    run_with_leader(test)
 
 
 @pytest.mark.parametrize("failure", [Unavailable("no leader"), OutcomeUnknown("lost")])
-def test_a_proposal_that_failed_is_made_anew(failure: Exception) -> None:
+def test_leader_makes_a_new_plan_after_a_failed_proposal(failure: Exception) -> None:
     async def test(leader: Leader) -> None:
         leader.failures = [failure] * 3
         await leader.with_job()
@@ -166,17 +166,17 @@ def test_a_proposal_that_failed_is_made_anew(failure: Exception) -> None:
         assert leader.failures == []
         assert len({plan.seed for plan in leader.plans}) == len(leader.plans)
 
-    leading(test)
+    run_with_leader(test)
 
 
-def test_a_refused_placement_is_planned_again() -> None:
+def test_rejected_placement_is_planned_again() -> None:
     async def test(leader: Leader) -> None:
         await leader.do(c.RegisterNode(facts("n1")))
         await asyncio.sleep(1)
         propose = leader.loop._propose
 
         async def late(body: c.Body, *, actor: str = "") -> Proposed:
-            """The node goes out of service while the first plan is on its way."""
+            """Make the node ineligible just before the first plan is proposed."""
             if isinstance(body, c.ApplyPlan) and not leader.plans:
                 await leader.do(c.SetEligibility(ME, False))
             return await propose(body, actor=actor)
@@ -191,10 +191,10 @@ def test_a_refused_placement_is_planned_again() -> None:
         await leader.do(c.SetEligibility(ME, True))
         await until(lambda: bool(leader.feed.state.tasks))
 
-    leading(test)
+    run_with_leader(test)
 
 
-def test_a_silent_node_is_taken_down_and_its_tasks_are_replaced() -> None:
+def test_silent_node_is_marked_down_and_its_tasks_are_replaced() -> None:
     async def test(leader: Leader) -> None:
         await leader.with_job(count=6, nodes=("n1", "n2", "n3"))
         await until(lambda: len(leader.feed.state.tasks) == 6)
@@ -213,10 +213,10 @@ def test_a_silent_node_is_taken_down_and_its_tasks_are_replaced() -> None:
         assert all(t.state is TaskState.LOST for t in state.tasks.values() if t.node_id == n3)
         assert len([t for t in state.tasks.values() if t.live]) == 6
 
-    leading(test)
+    run_with_leader(test)
 
 
-def test_the_brake_is_shown_while_most_nodes_are_silent() -> None:
+def test_leader_reports_brake_and_marks_no_node_down_while_most_are_silent() -> None:
     async def test(leader: Leader) -> None:
         await leader.with_job(count=3, nodes=("n1", "n2", "n3"))
         for name in ("n2", "n3"):
@@ -224,38 +224,40 @@ def test_the_brake_is_shown_while_most_nodes_are_silent() -> None:
         await until(lambda: leader.loop.brake is not None)
         assert leader.loop.brake is not None
         assert "2 of 3" in leader.loop.brake
-        # In the state, so that followers tell it too, and `why` of what runs there.
-        await until(lambda: "2 of 3" in (brake_of(leader.feed.state.nodes) or ""))
-        told = explain(leader.feed.state, leader.clock.now_ms(), "web")
-        assert [one.reasons[0].code for one in told if "(n2, n3)" in one.summary] == ["brake"]
-        told_of = len([one for one in leader.proposed if isinstance(one, c.SetNodeStatus)])
+        # The brake is stored in the state, so followers and `why` can report it too.
+        await until(lambda: "2 of 3" in (brake_warning(leader.feed.state.nodes) or ""))
+        explanations = explain(leader.feed.state, leader.clock.now_ms(), "web")
+        assert [item.reasons[0].code for item in explanations if "(n2, n3)" in item.summary] == [
+            "brake"
+        ]
+        count_before = len([item for item in leader.proposed if isinstance(item, c.SetNodeStatus)])
         await asyncio.sleep(600)
-        now = len([one for one in leader.proposed if isinstance(one, c.SetNodeStatus)])
-        assert now == told_of, "it goes on telling"
+        count_after = len([item for item in leader.proposed if isinstance(item, c.SetNodeStatus)])
+        assert count_after == count_before, "it goes on telling"
         statuses = {node.status for node in leader.feed.state.nodes.values()}
         assert NodeStatus.DOWN not in statuses
         for name in ("n2", "n3"):
             leader.gossip[NodeId(f"id-{name}")] = GossipStatus.ALIVE
             leader.loop.heartbeat(NodeId(f"id-{name}"))
         await until(lambda: leader.loop.brake is None)
-        await until(lambda: brake_of(leader.feed.state.nodes) is None)
+        await until(lambda: brake_warning(leader.feed.state.nodes) is None)
 
-    leading(test)
+    run_with_leader(test)
 
 
 # Leases
 
 
-def test_a_lease_goes_with_all_that_was_committed_when_it_was_asked_for() -> None:
+def test_lease_returns_the_index_committed_at_request_time() -> None:
     async def test(leader: Leader) -> None:
         await leader.with_job()
         await until(lambda: bool(leader.feed.state.tasks))
         assert await leader.loop.lease(ME) == leader.feed.state.index
 
-    leading(test)
+    run_with_leader(test)
 
 
-def test_who_does_not_lead_any_more_leases_nothing() -> None:
+def test_deposed_leader_grants_no_lease() -> None:
     async def main() -> None:
         cluster = FakeLogCluster()
         other = FakeLog("n0:7701", cluster, StateFeed(), members=("n1:7701",))
@@ -269,8 +271,8 @@ def test_who_does_not_lead_any_more_leases_nothing() -> None:
         await leader.with_job()
         await until(lambda: bool(leader.feed.state.tasks))
         assert await leader.loop.lease(ME) is not None
-        # Deposed, and elected again, while the barrier was on its way: what the other one has
-        # decided meanwhile is not known.
+        # The node is deposed and re-elected while the barrier is in flight, so it cannot know what
+        # the other leader decided in between.
         barrier = leader.log.barrier
 
         async def late(timeout_ms: int) -> int:
@@ -283,18 +285,18 @@ def test_who_does_not_lead_any_more_leases_nothing() -> None:
         leader.log.barrier = late  # type: ignore[method-assign]
         assert await leader.loop.lease(ME) is None
 
-        async def deaf(timeout_ms: int) -> int:
+        async def hanging_barrier(timeout_ms: int) -> int:
             await asyncio.sleep(1_000)
             raise AssertionError
 
-        leader.log.barrier = deaf  # type: ignore[method-assign]
+        leader.log.barrier = hanging_barrier  # type: ignore[method-assign]
         assert await leader.loop.lease(ME) is None
         running.cancel()
 
     run_virtual(main())
 
 
-def test_a_lease_waits_for_the_plan_that_was_made_without_knowing_of_it() -> None:
+def test_lease_waits_until_an_in_flight_plan_is_applied() -> None:
     async def test(leader: Leader) -> None:
         propose = leader.loop._propose
         order: list[str] = []
@@ -315,10 +317,10 @@ def test_a_lease_waits_for_the_plan_that_was_made_without_knowing_of_it() -> Non
         assert index is not None
         assert leader.feed.state.tasks
 
-    leading(test)
+    run_with_leader(test)
 
 
-def test_leases_of_many_nodes_share_their_barriers() -> None:
+def test_concurrent_lease_requests_share_raft_barriers() -> None:
     async def test(leader: Leader) -> None:
         await leader.with_job()
         await until(lambda: bool(leader.feed.state.tasks))
@@ -331,19 +333,19 @@ def test_leases_of_many_nodes_share_their_barriers() -> None:
 
         leader.log.barrier = counted  # type: ignore[method-assign]
 
-        async def ask(number: int) -> None:
+        async def request_lease(number: int) -> None:
             await asyncio.sleep(number / 100)
-            asked_ms = leader.clock.monotonic_ms()
+            requested_ms = leader.clock.monotonic_ms()
             assert await leader.loop.lease(NodeId(f"n{number}")) is not None
-            assert max(at_ms) >= asked_ms, "confirmed by a barrier from before it asked"
+            assert max(at_ms) >= requested_ms, "confirmed by a barrier from before it asked"
 
-        await asyncio.gather(*(ask(number) for number in range(100)))
+        await asyncio.gather(*(request_lease(number) for number in range(100)))
         assert len(at_ms) <= 6
 
-    leading(test)
+    run_with_leader(test)
 
 
-def test_a_lost_singleton_is_replaced_when_its_lease_has_surely_run_out() -> None:
+def test_lost_singleton_is_replaced_only_after_its_lease_has_expired() -> None:
     async def test(leader: Leader) -> None:
         n2 = NodeId("id-n2")
         await leader.with_job(count=0, nodes=("n1", "n2", "n3"))
@@ -367,7 +369,7 @@ def test_a_lost_singleton_is_replaced_when_its_lease_has_surely_run_out() -> Non
         assert leader.loop.heartbeat(n2)
         await beat(20, "n3")
         assert leader.feed.state.tasks[first.id].state is TaskState.LOST
-        # It was heard once more, by a heartbeat that does not make the node ready yet.
+        # The node renews its lease once more, which is not enough to make it ready again.
         last_ms = leader.clock.monotonic_ms()
         assert await leader.loop.lease(n2) is not None
         while len(leader.feed.state.tasks) == 1:
@@ -377,13 +379,13 @@ def test_a_lost_singleton_is_replaced_when_its_lease_has_surely_run_out() -> Non
         [second] = [task for task in leader.feed.state.tasks.values() if task.live]
         assert second.fence > first.fence
 
-    leading(test)
+    run_with_leader(test)
 
 
-def test_a_leader_knows_what_has_changed_and_does_not_compare_states(
+def test_leader_tracks_task_changes_without_comparing_whole_states(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A million tasks would take half a second each time."""
+    """With a million tasks, each comparison would take half a second."""
     compared: list[ClusterState] = []
     monkeypatch.setattr(Agenda, "_compare_tasks", lambda _, last, state: compared.append(state))
 
@@ -395,5 +397,5 @@ def test_a_leader_knows_what_has_changed_and_does_not_compare_states(
             await leader.do(c.ReportTasks(task.node_id, (report,)))
         await until(lambda: len(leader.feed.state.tasks) == 6)
 
-    leading(test)
+    run_with_leader(test)
     assert compared == []

@@ -1,5 +1,8 @@
-"""A node is cut off, declared down, and comes back: what was replaced meanwhile, or is not wanted any more,
-is stopped there; what was not goes on untouched. Real apply, scheduler, worker and loop; virtual time."""
+"""Tests for a node that is partitioned, declared down and then returns.
+
+Tasks that were replaced or are no longer wanted must be stopped, and the others must keep running.
+The tests use the real state machine, scheduler and worker in virtual time.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ B = NodeId("id-b")
 
 
 class Cluster:
-    """The world's node a, a node b where everything succeeds at once, and a leader."""
+    """A leader, node "a" with a real worker, and node "b" where every task starts at once."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -52,7 +55,7 @@ class Cluster:
         self.do(c.RegisterNode(facts("b", capacity=Resources(100 * tasks, 8 * GIB, 0))))
 
     async def lead(self, ms: int) -> None:
-        """Plans are made and carried out, for so long."""
+        """Make and apply plans for `ms` milliseconds."""
         for _ in range(ms // 50):
             self.leader.plan()
             for task in self.tasks:
@@ -79,8 +82,8 @@ def submit(cluster: Cluster, **changes: object) -> None:
     cluster.do(c.SubmitJob(job("web", {"g": spec(**changes)}), job_id))
 
 
-async def all_on_a(cluster: Cluster) -> None:
-    """The job's tasks run on a, and nothing may go to b yet."""
+async def start_all_on_a(cluster: Cluster) -> None:
+    """Start all of the job's tasks on node "a", leaving node "b" ineligible."""
     cluster.do(c.SetEligibility(B, False))
     submit(cluster)
     await cluster.lead(2_000)
@@ -89,7 +92,8 @@ async def all_on_a(cluster: Cluster) -> None:
 
 async def cut_off(cluster: Cluster) -> None:
     cluster.world.leader = False
-    cluster.leader = VirtualCluster(state=cluster.state)  # of whom a does not hear
+    # node "a" does not see this copy of the state
+    cluster.leader = VirtualCluster(state=cluster.state)
     cluster.status(NodeStatus.DOWN)
     assert {task.state for task in cluster.on_a().values()} == {TaskState.LOST}
 
@@ -104,8 +108,8 @@ async def come_back(cluster: Cluster) -> None:
     await cluster.lead(20_000)
 
 
-def check_at_rest(cluster: Cluster, running_on_a: set[TaskId]) -> None:
-    """Those run where and as they did; of all others on a nothing is left."""
+def assert_settled(cluster: Cluster, running_on_a: set[TaskId]) -> None:
+    """Assert that node "a" still runs `running_on_a` undisturbed and has removed all other tasks."""
     for task_id, task in cluster.on_a().items():
         assert cluster.runs(task_id) is (task_id in running_on_a), task
         assert cluster.world.starts(task_id) <= 1, "started again"
@@ -117,10 +121,10 @@ def check_at_rest(cluster: Cluster, running_on_a: set[TaskId]) -> None:
             assert (NODE, task_id) not in cluster.world.host.attempts
 
 
-def test_half_of_its_tasks_were_replaced() -> None:
+def test_returning_node_stops_only_the_tasks_that_were_replaced() -> None:
     async def scenario(world: World) -> None:
         cluster = Cluster(world)
-        await all_on_a(cluster)
+        await start_all_on_a(cluster)
         before = cluster.on_a()
         await cut_off(cluster)
         cluster.room_on_b(2)
@@ -131,10 +135,10 @@ def test_half_of_its_tasks_were_replaced() -> None:
         cluster.do(c.SetEligibility(B, False))
         await come_back(cluster)
         kept = {task_id for task_id, task in before.items() if task.slot not in replaced}
-        check_at_rest(cluster, kept)
+        assert_settled(cluster, kept)
         assert [task.slot for task in cluster.live()] == list(range(COUNT))
-        gone = [task for task in cluster.on_a().values() if task.id not in kept]
-        assert {task.desired_reason for task in gone} == {"replaced"}
+        stopped = [task for task in cluster.on_a().values() if task.id not in kept]
+        assert {task.desired_reason for task in stopped} == {"replaced"}
 
     in_world(scenario)
 
@@ -172,14 +176,14 @@ def nothing(_cluster: Cluster) -> None:
     ],
 )
 @pytest.mark.parametrize("agent_dies", [False, True])
-def test_what_became_of_its_job_meanwhile_holds_for_its_tasks(
+def test_returning_node_applies_job_changes_made_while_it_was_down(
     happens: Callable[[Cluster], None], kept: int, wanted: int, agent_dies: bool
 ) -> None:
-    """Nothing could be replaced: there was no other place."""
+    """No other node is eligible, so no task is replaced during the partition."""
 
     async def scenario(world: World) -> None:
         cluster = Cluster(world)
-        await all_on_a(cluster)
+        await start_all_on_a(cluster)
         before = cluster.on_a()
         await cut_off(cluster)
         if agent_dies:
@@ -195,7 +199,7 @@ def test_what_became_of_its_job_meanwhile_holds_for_its_tasks(
         assert [task.slot for task in cluster.live()] == list(range(wanted))
         for task_id in before:
             assert world.starts(task_id) == 1
-        left = {task_id for (_, task_id) in world.host.attempts}
-        assert left == {task.id for task in cluster.live() if task.node_id == NODE}
+        remaining = {task_id for (_, task_id) in world.host.attempts}
+        assert remaining == {task.id for task in cluster.live() if task.node_id == NODE}
 
     in_world(scenario)

@@ -1,4 +1,4 @@
-"""The leader makes the next plan while one is on its way."""
+"""Tests for the leader making its next plan while the previous one is being committed."""
 
 from __future__ import annotations
 
@@ -23,20 +23,23 @@ from tests.fakes.log import FakeLog
 from tests.fakes.log_node import Leader
 from tests.support.builders import facts, job
 from tests.support.waiting import until
-from tests.unit.manager.test_leader_loop import ME, leading
+from tests.unit.manager.test_leader_loop import ME, run_with_leader
 
 
 class SlowLog(FakeLog):
-    """Takes a tenth of a second to commit."""
+    """A log that takes 100 ms to commit each entry."""
 
     async def propose(self, data: bytes, timeout_ms: int) -> Committed:
         await asyncio.sleep(0.1)
         return await super().propose(data, timeout_ms)
 
 
-class Ahead:
-    """Plans are small, and the next one is made while one of three placements is on its way. `made`:
-    how many jobs each plan was to reckon with that were not placed yet, and how many it placed."""
+class PlanRecorder:
+    """A fixture that limits plans to three placements and enables planning ahead at that size.
+
+    `made` records two numbers for each plan: how many uncommitted placements it had to allow for,
+    and how many tasks it placed.
+    """
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.made: list[tuple[int, int]] = []
@@ -44,18 +47,25 @@ class Ahead:
         monkeypatch.setattr(agenda, "REQUESTS_MAX", 3)
         plan, made = Scheduler.plan, self.made
 
-        def noted(scheduler: Scheduler, state: ClusterState, *given: Any, **named: Any) -> Plan:
+        def recording_plan(
+            scheduler: Scheduler, state: ClusterState, *given: Any, **named: Any
+        ) -> Plan:
             found = plan(scheduler, state, *given, **named)
             ahead = given[-1]
             waiting = () if ahead is None else ahead.placements
             placed = () if found.command is None else found.command.placements
-            made.append((sum(one.job_id not in state.tasks_by_job for one in waiting), len(placed)))
+            made.append(
+                (
+                    sum(placement.job_id not in state.tasks_by_job for placement in waiting),
+                    len(placed),
+                )
+            )
             return found
 
-        monkeypatch.setattr(Scheduler, "plan", noted)
+        monkeypatch.setattr(Scheduler, "plan", recording_plan)
 
     async def jobs(self, leader: Leader, count: int) -> None:
-        """All submitted before anything is planned."""
+        """Submit `count` jobs while planning is paused."""
         plan, leader.loop._make_plan = leader.loop._make_plan, lambda *_: Plan(None)  # type: ignore[method-assign]
         await leader.do(c.RegisterNode(facts("n1")))
         bodies = [c.SubmitJob(job(f"job-{n}"), JobId(f"j{n}")) for n in range(count)]
@@ -63,9 +73,11 @@ class Ahead:
         leader.loop._make_plan = plan  # type: ignore[method-assign]
 
 
-def test_the_next_plan_is_made_while_one_is_on_its_way(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_next_plan_is_made_while_the_previous_one_is_being_committed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def test(leader: Leader) -> None:
-        ahead = Ahead(monkeypatch)
+        ahead = PlanRecorder(monkeypatch)
         await ahead.jobs(leader, 9)
         await until(lambda: len(leader.feed.state.tasks) == 9)
         assert (3, 3) in ahead.made
@@ -73,33 +85,33 @@ def test_the_next_plan_is_made_while_one_is_on_its_way(monkeypatch: pytest.Monke
             if isinstance(proposed.outcome, PlanApplied):
                 assert proposed.outcome.refused == ()
 
-    leading(test, SlowLog)
+    run_with_leader(test, SlowLog)
 
 
-def test_no_large_entry_is_applied_while_a_plan_is_made(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_log_entries_are_not_applied_during_planning(monkeypatch: pytest.MonkeyPatch) -> None:
     held: list[bool] = []
     plan = Scheduler.plan
 
     async def test(leader: Leader) -> None:
-        def noted(*given: Any, **named: Any) -> Plan:
+        def recording_plan(*given: Any, **named: Any) -> Plan:
             held.append(leader.feed.large_entries.locked())
             return plan(*given, **named)
 
-        monkeypatch.setattr(Scheduler, "plan", noted)
+        monkeypatch.setattr(Scheduler, "plan", recording_plan)
         await leader.with_job(count=3)
         await until(lambda: len(leader.feed.state.tasks) == 3)
         assert held
         assert all(held)
         assert not leader.feed.large_entries.locked()
 
-    leading(test)
+    run_with_leader(test)
 
 
-def test_when_the_plan_ahead_is_refused_the_next_one_is_made_anew(
+def test_next_plan_is_recomputed_when_the_preceding_plan_fails(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def test(leader: Leader) -> None:
-        ahead = Ahead(monkeypatch)
+        ahead = PlanRecorder(monkeypatch)
         propose = leader.loop._propose
 
         async def late(body: c.Body, *, actor: str = "") -> Proposed:
@@ -116,29 +128,29 @@ def test_when_the_plan_ahead_is_refused_the_next_one_is_made_anew(
         await until(lambda: len(leader.feed.state.tasks) == 9)
         assert len({plan.seed for plan in leader.plans}) == len(leader.plans)
 
-    leading(test, SlowLog)
+    run_with_leader(test, SlowLog)
 
 
-def test_where_tasks_may_be_preempted_no_plan_is_made_ahead(
+def test_planning_ahead_is_disabled_when_preemption_is_enabled(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Once the plan before is in the state, its room counts twice: tasks would have to go for that."""
+    """Once applied, the previous plan would be counted twice and cause needless preemption."""
 
     async def test(leader: Leader) -> None:
-        ahead = Ahead(monkeypatch)
+        ahead = PlanRecorder(monkeypatch)
         await leader.do(c.ChangeSettings(preemption=True))
         await ahead.jobs(leader, 9)
         await until(lambda: len(leader.feed.state.tasks) == 9)
         assert {waiting for waiting, _ in ahead.made} == {0}
 
-    leading(test, SlowLog)
+    run_with_leader(test, SlowLog)
 
 
-def test_a_lease_does_not_wait_for_the_end_of_all_planning(
+def test_lease_is_granted_before_the_planning_backlog_is_finished(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def test(leader: Leader) -> None:
-        ahead = Ahead(monkeypatch)
+        ahead = PlanRecorder(monkeypatch)
         await ahead.jobs(leader, 30)
         await until(lambda: len(leader.feed.state.tasks) >= 3)
         assert await leader.loop.lease(ME) is not None
@@ -146,29 +158,29 @@ def test_a_lease_does_not_wait_for_the_end_of_all_planning(
         await until(lambda: len(leader.feed.state.tasks) == 30)
         assert (3, 3) in ahead.made
 
-    leading(test, SlowLog)
+    run_with_leader(test, SlowLog)
 
 
-def test_a_look_at_everything_goes_on_though_nothing_is_to_be_done(
+def test_full_job_scan_continues_without_pause_when_nothing_needs_placing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Ten slices of three jobs: a new leader must not take ten ticks until it knows the last one."""
+    """A new leader must not need ten ticks to scan ten batches of three jobs."""
     monkeypatch.setattr(agenda, "LOOKED_MAX", 3)
     plan, more = Scheduler.plan, list[bool]()
 
-    def noted(*given: Any, **named: Any) -> Plan:
+    def recording_plan(*given: Any, **named: Any) -> Plan:
         found = plan(*given, **named)
         more.append(found.more)
         return found
 
     async def test(leader: Leader) -> None:
-        await Ahead(monkeypatch).jobs(leader, 30)
+        await PlanRecorder(monkeypatch).jobs(leader, 30)
         await until(lambda: len(leader.feed.state.tasks) == 30)
         await asyncio.sleep(1)
-        monkeypatch.setattr(Scheduler, "plan", noted)
+        monkeypatch.setattr(Scheduler, "plan", recording_plan)
         leader.log.cluster.elect(leader.log.address)
         leader.log.cluster.settle()
         await asyncio.sleep(2 * TICK_MS / 1000)
         assert len(more) > 9 and not more[-1]
 
-    leading(test)
+    run_with_leader(test)

@@ -1,4 +1,4 @@
-"""Learners become voters and dead voters are replaced, whoever leads, over a log in memory."""
+"""Tests for promoting learners, replacing dead voters and transferring leadership."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ GRACE_MS = 10_000
 
 
 class Member(LogNode):
-    """A node with its log and loop; it runs between start() and kill()."""
+    """A node with a log and a voter loop, which runs between start() and kill()."""
 
     def __init__(self, world: World, name: str, *, joining: bool) -> None:
         super().__init__(world.log, name, joining=joining)
@@ -40,10 +40,10 @@ class Member(LogNode):
         )  # fmt: skip
         self.log.watch(self.loop.on_log_status)
         self.world = world
-        self.lag = 0  # more than it really lacks, by what it says
+        self.lag = 0  # extra log lag that the node reports, in entries
         self.beats = True
         self.follower = LogFollower(
-            self.id, self.log, self.feed, self.clock, Lines(world), dict,
+            self.id, self.log, self.feed, self.clock, MemberRemote(world), dict,
             lambda: [other for other in world.members if other != name],
         )  # fmt: skip
         self.tasks: list[asyncio.Task[None]] = []
@@ -69,8 +69,8 @@ class Member(LogNode):
         await self.log.stop()
 
 
-class Lines(FakeRemote):
-    """Every member is reached under its name, while it runs; `http` leaves no member out."""
+class MemberRemote(FakeRemote):
+    """A fake remote that serves the log of any running voter, addressed by node name."""
 
     def __init__(self, world: World) -> None:
         super().__init__()
@@ -115,7 +115,7 @@ class World:
         return {address.partition(":")[0] for address in self.log.voters}
 
 
-def over(test: Callable[[World], Coroutine[Any, Any, None]]) -> None:
+def run_in_world(test: Callable[[World], Coroutine[Any, Any, None]]) -> None:
     async def main() -> None:
         world = World()
         try:
@@ -127,7 +127,7 @@ def over(test: Callable[[World], Coroutine[Any, Any, None]]) -> None:
     run_virtual(main())
 
 
-def test_the_number_of_voters_follows_the_number_of_nodes() -> None:
+def test_number_of_voters_grows_with_the_number_of_nodes() -> None:
     async def test(world: World) -> None:
         await world.join("n1", "n2")
         await asyncio.sleep(5)
@@ -142,10 +142,10 @@ def test_the_number_of_voters_follows_the_number_of_nodes() -> None:
         await world.join("n5")
         await until(lambda: len(world.voters) == 5)
 
-    over(test)
+    run_in_world(test)
 
 
-def test_a_dead_voter_is_replaced_after_the_grace_even_when_it_led() -> None:
+def test_dead_voter_is_replaced_after_grace_period_even_if_it_was_the_leader() -> None:
     async def test(world: World) -> None:
         await world.join("n1", "n2", "n3", "n4", "n5", "n6", "n7")
         await until(lambda: len(world.voters) == 5)
@@ -157,10 +157,10 @@ def test_a_dead_voter_is_replaced_after_the_grace_even_when_it_led() -> None:
         await asyncio.sleep(5)
         assert "n1" not in world.voters
 
-    over(test)
+    run_in_world(test)
 
 
-def test_a_removed_node_loses_its_vote() -> None:
+def test_removed_voter_is_replaced_by_a_learner() -> None:
     async def test(world: World) -> None:
         await world.join("n1", "n2", "n3", "n4")
         await until(lambda: world.voters == {"n1", "n2", "n3"})
@@ -171,24 +171,24 @@ def test_a_removed_node_loses_its_vote() -> None:
         await world.leader.proposer.propose(c.RemoveNode(NodeId("id-n3")))
         await until(lambda: world.voters == {"n1", "n2", "n4"})
 
-    over(test)
+    run_in_world(test)
 
 
-def test_a_vote_that_is_needed_is_not_taken() -> None:
+def test_voter_is_not_removed_while_alive_or_needed_for_quorum() -> None:
     async def test(world: World) -> None:
         await world.join("n1", "n2", "n3")
         await until(lambda: len(world.voters) == 3)
         with pytest.raises(Unavailable, match="only a node that is down"):
             await world.leader.loop.remove_vote(NodeId("id-n3"))
         await world.kill("n3")
-        await world.say("n2", NodeStatus.DOWN)  # it is not: its vote decides
+        await world.say("n2", NodeStatus.DOWN)  # n2 is really alive, and the quorum depends on it
         with pytest.raises(Unavailable, match="no quorum"):
             await world.leader.loop.remove_vote(NodeId("id-n2"))
 
-    over(test)
+    run_in_world(test)
 
 
-def test_a_follower_asks_the_leader_to_take_a_vote() -> None:
+def test_follower_forwards_voter_removal_to_the_leader() -> None:
     async def test(world: World) -> None:
         await world.join("n1", "n2", "n3")
         await until(lambda: len(world.voters) == 3)
@@ -200,10 +200,10 @@ def test_a_follower_asks_the_leader_to_take_a_vote() -> None:
         await follower.loop.remove_vote(NodeId("id-n3"))
         assert follower.remote.asked == [("remove_vote", "n1:7700")]
 
-    over(test)
+    run_in_world(test)
 
 
-def test_leadership_goes_to_the_node_that_is_named_or_to_any() -> None:
+def test_leadership_transfers_to_the_named_voter_or_to_any_voter() -> None:
     async def test(world: World) -> None:
         await world.join("n1", "n2", "n3", "n4")
         await until(lambda: len(world.voters) == 3)
@@ -216,58 +216,61 @@ def test_leadership_goes_to_the_node_that_is_named_or_to_any() -> None:
         for name, why in (("n4", "is not a voter"), ("n9", "no node")):
             with pytest.raises(Unavailable, match=why):
                 await world.leader.loop.transfer(NodeId(f"id-{name}"))
-        await world.kill("n4")  # it would replace the other
+        await world.kill("n4")  # otherwise n4 would replace n2 as a voter
         await asyncio.sleep(GRACE_MS / 1000)
         await world.kill("n2")
         with pytest.raises(Unavailable, match="is not responding"):
             await world.leader.loop.transfer(NodeId("id-n2"))
 
-    over(test)
+    run_in_world(test)
 
 
 @pytest.mark.parametrize("name", ["n2", None])
-def test_a_transfer_waits_a_moment_for_a_voter_that_was_not_heard_yet(name: str | None) -> None:
+def test_leadership_transfer_waits_briefly_for_a_voter_to_respond(name: str | None) -> None:
     async def test(world: World) -> None:
         await world.join("n1", "n2", "n3")
         await until(lambda: len(world.voters) == 3)
         log = world.leader.log
-        heard = log.progress
+        real_progress = log.progress
         log.progress = lambda: ()  # type: ignore[method-assign]
         to = None if name is None else NodeId(f"id-{name}")
         transfer = asyncio.create_task(world.leader.loop.transfer(to))
         await asyncio.sleep(1)
         assert not transfer.done() and world.leader.name == "n1"
-        log.progress = heard  # type: ignore[method-assign]
+        log.progress = real_progress  # type: ignore[method-assign]
         await transfer
         assert world.leader.name == (name or "n2")
 
-    over(test)
+    run_in_world(test)
 
 
-def test_a_follower_asks_the_leader_to_hand_over_and_how_far_the_others_are() -> None:
+def test_follower_forwards_transfer_and_progress_requests_to_the_leader() -> None:
     async def test(world: World) -> None:
         await world.join("n1", "n2", "n3")
         await until(lambda: len(world.voters) == 3)
         follower = world.members["n2"]
-        for ask in (lambda: follower.loop.transfer(None), follower.loop.progress):
+        for request in (lambda: follower.loop.transfer(None), follower.loop.progress):
             with pytest.raises(Unavailable, match="no leader"):
-                await ask()
+                await request()
         world.leader_http = "n1:7700"
         named: list[NodeId | None] = []
         follower.remote.transfers = {"n1:7700": named.append}
         await follower.loop.transfer(NodeId("id-n3"))
         assert named == ["id-n3"]
         follower.remote.progresses = {"n1:7700": world.leader.log.progress}
-        assert [one.address for one in await follower.loop.progress()] == ["n2:7701", "n3:7701"]
+        assert [progress.address for progress in await follower.loop.progress()] == [
+            "n2:7701",
+            "n3:7701",
+        ]
         assert await world.leader.loop.progress() == world.leader.log.progress()
 
-    over(test)
+    run_in_world(test)
 
 
 @pytest.mark.parametrize("why", ["drained", "cordoned", "unfit"])
-def test_a_leader_that_had_better_not_lead_hands_over_once(why: str) -> None:
+def test_drained_cordoned_or_unfit_leader_transfers_leadership_once(why: str) -> None:
     async def test(world: World) -> None:
-        async def rest(name: str) -> None:
+        async def make_unsuitable(name: str) -> None:
             id_ = NodeId(f"id-{name}")
             if why == "unfit":
                 world.unfit.add(id_)
@@ -278,20 +281,20 @@ def test_a_leader_that_had_better_not_lead_hands_over_once(why: str) -> None:
         await world.join("n1", "n2", "n3")
         await until(lambda: len(world.voters) == 3)
         term = world.log.term
-        await rest("n1")
+        await make_unsuitable("n1")
         await until(lambda: world.leader.name == "n2")
         await asyncio.sleep(60)
         assert (world.leader.name, world.log.term) == ("n2", term + 1)
-        await rest("n2")
+        await make_unsuitable("n2")
         await until(lambda: world.leader.name == "n3")
-        await rest("n3")
-        await asyncio.sleep(60)  # there is nobody left that does not rest
+        await make_unsuitable("n3")
+        await asyncio.sleep(60)  # no suitable voter remains
         assert (world.leader.name, world.log.term) == ("n3", term + 2)
 
-    over(test)
+    run_in_world(test)
 
 
-def test_a_hand_over_that_fails_is_not_tried_again_in_the_same_term() -> None:
+def test_failed_leadership_transfer_is_not_retried_in_the_same_term() -> None:
     async def test(world: World) -> None:
         await world.join("n1", "n2", "n3")
         await until(lambda: len(world.voters) == 3)
@@ -307,10 +310,10 @@ def test_a_hand_over_that_fails_is_not_tried_again_in_the_same_term() -> None:
         await asyncio.sleep(60)
         assert tried == ["n2:7701"]
 
-    over(test)
+    run_in_world(test)
 
 
-def test_a_learner_that_lacks_much_or_is_silent_is_no_voter() -> None:
+def test_lagging_or_silent_learner_is_not_promoted() -> None:
     async def test(world: World) -> None:
         await world.join("n1", "n2")
         world.members["n2"].lag = LEARNER_LAG_MAX + 1
@@ -326,23 +329,23 @@ def test_a_learner_that_lacks_much_or_is_silent_is_no_voter() -> None:
         await asyncio.sleep(5)
         await world.kill("n3")
         await asyncio.sleep(2 * GRACE_MS / 1000)
-        assert world.voters == {"n1", "n2", "n3"}  # nobody can replace it
+        assert world.voters == {"n1", "n2", "n3"}  # no learner is fit to replace n3
         world.members["n4"].beats = True
         await until(lambda: world.voters == {"n1", "n2", "n4"})
 
-    over(test)
+    run_in_world(test)
 
 
-def test_redirected_is_weather() -> None:
-    class Elsewhere(FakeRemote):
+def test_redirect_during_voter_removal_is_a_transient_error() -> None:
+    class RedirectingRemote(FakeRemote):
         async def remove_vote(self, address: str, node_id: NodeId) -> None:
             raise Redirected("n9:7700")
 
     async def test(world: World) -> None:
         await world.join("n1", "n2", "n3")
         world.leader_http = "n1:7700"
-        world.members["n2"].loop._remote = Elsewhere()
+        world.members["n2"].loop._remote = RedirectingRemote()
         with pytest.raises(Unavailable, match="n9:7700"):
             await world.members["n2"].loop.remove_vote(NodeId("id-n3"))
 
-    over(test)
+    run_in_world(test)

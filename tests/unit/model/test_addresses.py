@@ -1,4 +1,4 @@
-"""host:port, joined and split."""
+"""Tests for joining and splitting host:port addresses."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from cube.model.parsing.addresses import join_address, split_address
         ("fe80::1%eth0", 80, "[fe80::1%eth0]:80"),
     ],
 )
-def test_there_and_back(host: str, port: int, address: str) -> None:
+def test_host_and_port_round_trip_through_an_address(host: str, port: int, address: str) -> None:
     assert join_address(host, port) == address
     assert split_address(address) == (host, port)
 
 
-def test_brackets_are_not_put_twice() -> None:
+def test_bracketed_ipv6_host_is_not_bracketed_again() -> None:
     assert join_address("[::1]", 80) == "[::1]:80"
 
 
@@ -33,13 +33,13 @@ def test_brackets_are_not_put_twice() -> None:
      "host:1_0", "host:٣", "::1:80", "[::1]", "[]:80", "[host]:80", "[[::1]]:80", "host:80:81",
      "host:999999999999"],
 )  # fmt: skip
-def test_what_is_no_address(text: str) -> None:
+def test_splitting_an_invalid_address_raises_value_error(text: str) -> None:
     with pytest.raises(ValueError, match="port"):
         split_address(text)
 
 
 @given(st.text(max_size=20))
-def test_any_text_is_an_address_or_a_value_error(text: str) -> None:
+def test_arbitrary_text_splits_as_an_address_or_raises_value_error(text: str) -> None:
     try:
         host, port = split_address(text)
     except ValueError:

@@ -1,15 +1,15 @@
-"""Whom the processes of a root agent may run as, by the words of a node."""
+"""Tests for which users and paths a node allows its tasks to use."""
 
 from __future__ import annotations
 
 import pytest
 
 from cube.model.security.privileges import (
-    asks_as_process,
-    is_kernels,
-    lacking,
-    process_words,
-    refusal,
+    allowed_process_privileges,
+    denial_message,
+    is_proc_path,
+    missing_privileges,
+    required_process_privileges,
 )
 
 
@@ -18,9 +18,9 @@ from cube.model.security.privileges import (
     [
         ("", [], [], "", True),
         ("nobody", [], ["nobody"], "", True),
-        ("nobody:daemon", [], ["nobody"], "", True),  # whether it is in the group, the driver knows
+        ("nobody:daemon", [], ["nobody"], "", True),  # the driver checks group membership later
         ("alice", [], ["nobody"], "", False),
-        ("1000", [], ["alice"], "", False),  # as it is written
+        ("1000", [], ["alice"], "", False),  # names and uids are compared as text
         ("ali", [], ["alice"], "", False),
         ("alice", [], [], "", False),
         ("alice", [], ["alice:docker"], "", False),
@@ -31,24 +31,25 @@ from cube.model.security.privileges import (
         ("alice:root", [], ["*"], "", False),
         ("0:1", [], ["*"], "", False),
         ("root", ["root"], [], "", True),
-        ("alice", ["root"], [], "", True),  # who may be root may be anybody
+        ("alice", ["root"], [], "", True),  # allowing root allows every user
         ("*", [], ["nobody"], "", False),
     ],
 )
-def test_who_is_let(
+def test_process_user_must_be_allowed_by_the_node(
     user: str, allow: list[str], users: list[str], default: str, is_let: bool
 ) -> None:
-    have = ",".join(process_words(allow, users, default))
-    missing = lacking(asks_as_process(user), have)
+    have = ",".join(allowed_process_privileges(allow, users, default))
+    missing = missing_privileges(required_process_privileges(user), have)
     assert (missing == ()) is is_let
     if missing:
         key = "allow" if "root" in missing else "users"
-        assert f"[drivers.process] {key} = [" in refusal(missing, "process")
-    assert lacking(asks_as_process(user), None) == ()  # an agent that is not root, or says nothing
+        assert f"[drivers.process] {key} = [" in denial_message(missing, "process")
+    # the agent is not root, or reports no restrictions
+    assert missing_privileges(required_process_privileges(user), None) == ()
 
 
-def test_a_refusal_names_the_account_and_the_key() -> None:
-    assert refusal(("user:alice",), "process") == (
+def test_disallowed_user_error_names_the_account_and_the_config_key() -> None:
+    assert denial_message(("user:alice",), "process") == (
         'lets no task run as alice: its operator can set [drivers.process] users = ["alice"]'
     )
 
@@ -62,7 +63,7 @@ def test_a_refusal_names_the_account_and_the_key() -> None:
         ("/./proc/", True),
         ("/srv/../proc/1", True),
         ("/../../proc", True),
-        ("proc/self", True),  # relative ones are below the root
+        ("proc/self", True),  # relative paths start at the root
         ("/dev/fd/8", True),
         ("/dev/stdin", True),
         ("/dev/shm", False),
@@ -74,5 +75,5 @@ def test_a_refusal_names_the_account_and_the_key() -> None:
         ("", False),
     ],
 )
-def test_no_container_begins_at_what_the_engine_has_open(path: str, is_it: bool) -> None:
-    assert is_kernels(path) is is_it
+def test_paths_into_proc_or_dev_fd_are_recognised_as_kernel_paths(path: str, is_it: bool) -> None:
+    assert is_proc_path(path) is is_it

@@ -1,4 +1,4 @@
-"""The wire format: what is not exactly ours is BadPacket."""
+"""Tests for the wire format of commands and snapshots. Malformed data raises BadPacket."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from tests.support.builders import Machine, job
 COMMAND = c.Command(CommandId("k"), c.SubmitJob(job("web"), JobId("j"), 3), "me", "digest")
 
 
-def test_what_a_command_does_not_know_is_passed_over() -> None:
-    """Where it matters the cluster's level is too low for it to be written: model.levels."""
+def test_unknown_command_fields_are_ignored() -> None:
+    """A field that matters is not written until the feature level allows it (see model.levels)."""
     tree: Any = msgspec.msgpack.decode(codec.encode_command(COMMAND)[1:])
     tree[1]["only_if_monday"] = False
     data = b"\x01" + msgspec.msgpack.encode([*tree, "more"])
@@ -29,36 +29,38 @@ def test_what_a_command_does_not_know_is_passed_over() -> None:
 
 
 @pytest.mark.parametrize("version", [0, 2, 255])
-def test_another_version_is_named(version: int) -> None:
+def test_unsupported_wire_version_is_named_in_the_error(version: int) -> None:
     data = bytes((version,)) + codec.encode_command(COMMAND)[1:]
     with pytest.raises(BadPacket, match=f"version {version}, expected 1"):
         codec.decode_command(data)
 
 
-def test_nothing_is_no_command() -> None:
+def test_decoding_empty_bytes_raises_bad_packet() -> None:
     with pytest.raises(BadPacket, match="missing"):
         codec.decode_command(b"")
 
 
-def test_mappings_are_encoded_in_one_order() -> None:
+def test_mapping_encoding_does_not_depend_on_key_order() -> None:
     assert codec.encode({"a": 1, "b": 2}) == codec.encode({"b": 2, "a": 1})
 
 
 @given(st.binary(max_size=64), st.booleans())
-def test_any_bytes_are_a_command_or_bad(data: bytes, has_version: bool) -> None:
+def test_arbitrary_bytes_decode_to_a_command_or_raise_bad_packet(
+    data: bytes, has_version: bool
+) -> None:
     with contextlib.suppress(BadPacket):
         codec.decode_command(b"\x01" + data if has_version else data)
 
 
 @given(st.integers(0, 10_000), st.integers(0, 255))
-def test_a_changed_byte_is_a_command_or_bad(position: int, byte: int) -> None:
+def test_corrupted_command_decodes_or_raises_bad_packet(position: int, byte: int) -> None:
     data = bytearray(codec.encode_command(COMMAND))
     data[position % len(data)] = byte
     with contextlib.suppress(BadPacket):
         codec.decode_command(bytes(data))
 
 
-def test_a_snapshot_that_is_cut_is_bad() -> None:
+def test_truncated_snapshot_raises_bad_packet() -> None:
     machine = Machine("n1")
     machine.submit(job("web"))
     machine.place("web", "g", (0, "n1", ()))

@@ -1,4 +1,4 @@
-"""Files that are copied into volumes: the three-way comparison, and what a job may ask for."""
+"""Tests for copying files into volumes: the three-way comparison and job validation."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ from cube.model.storage.copies import CopyStep, copy_step, parse_manifest
         (None, "task", "b", CopyStep.CONFLICT),
     ],
 )
-def test_copy_step(
+def test_three_way_comparison_decides_whether_to_write_keep_or_delete_a_file(
     base: str | None, present: str | None, wanted: str | None, step: CopyStep
 ) -> None:
     assert copy_step(base, present, wanted) is step
 
 
-def test_manifest_cannot_name_files_outside_its_volume() -> None:
+def test_copy_manifest_cannot_name_files_outside_its_volume() -> None:
     names = ["ok/file", "../x", "/etc/passwd", "a/../../x", "", "a\0b"]
     assert list(parse_manifest(json.dumps(dict.fromkeys(names, "d")).encode())) == ["ok/file"]
     assert parse_manifest(b"[1") == {}
@@ -44,12 +44,14 @@ def test_manifest_cannot_name_files_outside_its_volume() -> None:
         ("data", "/data/file", "/elsewhere"),
         ("data", "/etc/file", "/data"),
         ("data", "/data", "/data"),
-        # As a directory, the task could replace the file with a link to a path of the host.
+        # If mounted as a directory, the volume would let a task swap in a symlink to a host path.
         ("data.cube-file", "/data/file", "/data"),
         ("data.cube-file", "/etc/file", ""),
     ],
 )
-def test_copy_without_a_fitting_volume_is_refused(volume: str, target: str, copy_to: str) -> None:
+def test_config_copy_without_a_matching_volume_is_rejected(
+    volume: str, target: str, copy_to: str
+) -> None:
     mounts = [
         {"type": "volume", "source": volume, "target": "/data"},
         {"type": "config", "source": "settings", "target": target, "copy_to": copy_to},

@@ -1,4 +1,4 @@
-"""What every engine refuses is refused when the job is read, by path."""
+"""Tests that options no Docker Engine accepts are rejected when the job file is parsed."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ def group(lines: str) -> GroupSpec:
 @pytest.mark.parametrize(
     ("lines", "path", "words"), [row[:3] for row in (*REFUSED, *REFUSED_AT_START)]
 )
-def test_it_is_refused_by_path(lines: str, path: str, words: str) -> None:
+def test_option_that_docker_would_reject_fails_parsing_with_its_path(
+    lines: str, path: str, words: str
+) -> None:
     with pytest.raises(BadConfig) as caught:
         group(lines)
     [error] = caught.value.errors
@@ -28,11 +30,11 @@ def test_it_is_refused_by_path(lines: str, path: str, words: str) -> None:
 
 
 @pytest.mark.parametrize("lines", [row[0] for row in ACCEPTED])
-def test_what_engines_take_is_taken(lines: str) -> None:
+def test_option_that_docker_accepts_passes_parsing(lines: str) -> None:
     group(lines)
 
 
-def test_hosts_are_as_the_engine_takes_them() -> None:
-    """Of its command line people know `=`, and brackets."""
+def test_extra_hosts_are_normalised_to_the_docker_api_format() -> None:
+    """Users know the `host=address` form and IPv6 brackets from Docker's command line."""
     found = group('docker.extra_hosts = ["a=10.0.0.1", "b=::1", "c:[::1]"]').docker.extra_hosts
     assert found == ("a:10.0.0.1", "b:::1", "c:::1")

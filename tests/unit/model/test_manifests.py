@@ -1,4 +1,4 @@
-"""Manifests: what is read from good ones, and that no bytes do anything but parse or be refused."""
+"""Tests for parsing image manifests, including malformed and hostile input."""
 
 from __future__ import annotations
 
@@ -40,10 +40,10 @@ def parse(tree: object, type_: str = OCI_IMAGE) -> Manifest:
 
 
 @pytest.mark.parametrize("kind", [OCI_IMAGE, DOCKER_IMAGE])
-def test_an_image_has_its_configuration_and_each_layer_once(kind: str) -> None:
+def test_image_manifest_lists_its_config_and_each_distinct_layer_once(kind: str) -> None:
     layers = [part("b", 7, mediaType=ZSTD), part("c", 5 << 30), part("b", 7)]
     found = parse(image(layers=layers, mediaType=kind), f"{kind}; charset=utf-8")
-    assert [(one.digest[-1], one.size) for one in found.blobs] == [
+    assert [(descriptor.digest[-1], descriptor.size) for descriptor in found.blobs] == [
         ("a", 1),
         ("b", 7),
         ("c", 5 << 30),
@@ -51,27 +51,29 @@ def test_an_image_has_its_configuration_and_each_layer_once(kind: str) -> None:
     assert (found.media_type, found.manifests, found.subject) == (kind, (), "")
 
 
-def test_an_image_without_layers_is_one() -> None:
+def test_image_manifest_without_layers_is_valid() -> None:
     assert len(parse(image(layers=[])).blobs) == 1
     assert len(parse(image(layers=None)).blobs) == 1
 
 
-def test_the_type_is_the_senders_or_else_its_own() -> None:
+def test_manifest_media_type_is_used_when_content_type_is_missing() -> None:
     assert parse(image(mediaType=DOCKER_IMAGE), "").media_type == DOCKER_IMAGE
 
 
 @pytest.mark.parametrize("kind", [OCI_INDEX, DOCKER_INDEX])
-def test_an_index_has_manifests_for_platforms(kind: str) -> None:
+def test_image_index_lists_its_manifests_with_their_platforms(kind: str) -> None:
     arm = {"os": "linux", "architecture": "arm64", "variant": "v8"}
-    note = {"os": "unknown", "architecture": "unknown"}
-    tree = {"manifests": [part("a", platform=arm), part("b", platform=note), part("c")]}
+    attestation = {"os": "unknown", "architecture": "unknown"}
+    tree = {"manifests": [part("a", platform=arm), part("b", platform=attestation), part("c")]}
     found = parse(tree, kind)
-    texts = [one.platform.text if one.platform else None for one in found.manifests]
+    texts = [
+        descriptor.platform.text if descriptor.platform else None for descriptor in found.manifests
+    ]
     assert texts == ["linux/arm64/v8", "", None]
     assert found.blobs == ()
 
 
-def test_what_it_is_about_and_its_type() -> None:
+def test_manifest_subject_artifact_type_and_annotations_are_parsed() -> None:
     subject = {"subject": part("d"), "annotations": {"k": "v"}}
     found = parse(image(**subject))
     assert (found.subject, found.artifact_type, found.annotations) == (
@@ -105,7 +107,7 @@ def test_what_it_is_about_and_its_type() -> None:
         ([], OCI_IMAGE, "invalid manifest"),
     ],
 )  # fmt: skip
-def test_what_is_refused_and_why(tree: object, kind: str, words: str) -> None:
+def test_invalid_manifest_is_rejected_with_a_reason(tree: object, kind: str, words: str) -> None:
     with pytest.raises(ValueError) as found:
         parse(tree, kind)
     assert words in str(found.value)
@@ -126,24 +128,26 @@ _TREES = st.recursive(
 
 
 @given(st.binary(max_size=64) | _TREES.map(lambda tree: json.dumps(tree).encode()), st.data())
-def test_any_bytes_are_a_manifest_or_refused(data: bytes, more: st.DataObject) -> None:
+def test_arbitrary_bytes_parse_as_a_manifest_or_raise_value_error(
+    data: bytes, more: st.DataObject
+) -> None:
     kind = more.draw(st.sampled_from(["", *sorted(MANIFESTS)]))
     try:
         found = parse_manifest(data, kind)
     except ValueError:
         return
     assert found.media_type in MANIFESTS
-    assert len({one.digest for one in found.blobs}) == len(found.blobs)
+    assert len({descriptor.digest for descriptor in found.blobs}) == len(found.blobs)
 
 
-def test_nesting_is_no_way_to_the_end_of_the_stack() -> None:
+def test_deeply_nested_manifest_raises_value_error_instead_of_overflowing() -> None:
     with pytest.raises(ValueError):
         parse_manifest(b'{"config":' + b"[" * 100_000, OCI_IMAGE)
     with pytest.raises(ValueError):
         parse_manifest(b'{"x":' + b"[" * 100_000 + b"]" * 100_000 + b"}", OCI_IMAGE)
 
 
-def test_platforms_of_configurations() -> None:
+def test_platform_is_read_only_from_a_valid_image_config() -> None:
     good = b'{"os":"linux","architecture":"amd64","rootfs":{}}'
     assert platform_of(good, CONFIG) == "linux/amd64"
     assert platform_of(good, "application/vnd.oci.empty.v1+json") == ""

@@ -1,10 +1,10 @@
-"""Which runs replace a job of somebody else."""
+"""Tests for detecting when a run would replace a job that was submitted from elsewhere."""
 
 from __future__ import annotations
 
 import pytest
 
-from cube.model.origin import ORIGIN_CHARS_MAX, files_of, is_elsewhere, is_origin, project_of
+from cube.model.origin import ORIGIN_CHARS_MAX, files_of, is_origin, origins_differ, project_of
 
 
 @pytest.mark.parametrize(
@@ -21,14 +21,16 @@ from cube.model.origin import ORIGIN_CHARS_MAX, files_of, is_elsewhere, is_origi
         ("", ""),
     ],
 )
-def test_a_project_is_called_by_what_all_its_copies_have(path: str, project: str) -> None:
+def test_project_name_omits_path_parts_that_differ_between_checkouts(
+    path: str, project: str
+) -> None:
     assert project_of([part for part in path.split("/") if part]) == project
 
 
 @pytest.mark.parametrize(
     ("old", "new", "expected"),
     [
-        ("", "command", False),  # submitted before origins were kept
+        ("", "command", False),  # submitted before origins were recorded
         ("files shop", "command", True),
         ("files", "api", True),
         ("command", "files shop", True),
@@ -36,14 +38,16 @@ def test_a_project_is_called_by_what_all_its_copies_have(path: str, project: str
         ("api", "api", False),
         ("files shop/deploy", "files blog/deploy", True),
         ("files shop", "files shop", False),
-        ("files shop", "files", False),  # from /tmp, or a home directory
+        ("files shop", "files", False),  # submitted from /tmp or a home directory
     ],
 )
-def test_another_place(old: str, new: str, expected: bool) -> None:
-    assert is_elsewhere(old, new) is expected
+def test_job_origins_differ_when_their_kind_or_project_differs(
+    old: str, new: str, expected: bool
+) -> None:
+    assert origins_differ(old, new) is expected
 
 
-def test_what_a_client_may_say() -> None:
+def test_only_well_formed_job_origins_are_accepted() -> None:
     for text in ("command", "api", "files", "files shop/deploy", files_of("x" * 150)):
         assert is_origin(text), text
     for text in ("", "somewhere", "command x", "files a\nb", "files " + "x" * ORIGIN_CHARS_MAX):

@@ -1,4 +1,4 @@
-"""Codes in the replicated state: what is stored does not change, and what is not known is no error."""
+"""Tests that reason codes in the replicated state encode stably and tolerate unknown values."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ from cube.statemachine.snapshot import dump, load
 from tests.fakes.scheduler_cluster import Cluster, one
 from tests.support.builders import job
 
-# As they are in logs and snapshots of earlier releases.
-STOPPED = (
+# These are the spellings found in logs and snapshots of earlier releases.
+STOP_REASONS = (
     "update", "rollout", "scale_down", "drain", "drain_deadline", "rebalance", "duplicate", "replaced",
     "lost", "failed", "rejected", "partner_moved", "not_eligible", "group_removed", "task_stopped",
     "job_stopped", "job_deleted", "run_replaced", "run_over",
 )  # fmt: skip
-SAID = (
+TASK_REASONS = (
     "partitioned", "unhealthy", "restart_requested", "partner_changed", "no_lease", "no_partner",
     "node_down", "node_left",
 )  # fmt: skip
@@ -42,8 +42,8 @@ def plan(reason: str) -> c.Command:
     return c.Command(CommandId("id"), c.ApplyPlan(1, "seed", stops=(stop,)), "leader")
 
 
-@pytest.mark.parametrize("text", STOPPED)
-def test_an_entry_with_todays_spelling_stays_the_same_bytes(text: str) -> None:
+@pytest.mark.parametrize("text", STOP_REASONS)
+def test_stop_reason_enum_encodes_to_the_same_bytes_as_its_string(text: str) -> None:
     reason = stop_reason_of(text)
     assert reason is not StopReason.OTHER
     old = codec.encode_command(plan(text))
@@ -51,8 +51,8 @@ def test_an_entry_with_todays_spelling_stays_the_same_bytes(text: str) -> None:
     assert codec.encode_command(codec.decode_command(old)) == old
 
 
-@pytest.mark.parametrize("text", SAID)
-def test_a_report_with_todays_spelling_stays_the_same_bytes(text: str) -> None:
+@pytest.mark.parametrize("text", TASK_REASONS)
+def test_task_reason_enum_encodes_to_the_same_bytes_as_its_string(text: str) -> None:
     def report(reason: str) -> bytes:
         item = c.TaskReport(TaskId("t"), 1, TaskState.RUNNING, reason=reason)
         return codec.encode_command(
@@ -66,7 +66,7 @@ def test_a_report_with_todays_spelling_stays_the_same_bytes(text: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["preempted by shop.web", "a word of a later release"])
-def test_free_text_beside_the_codes_is_kept_as_it_is(text: str) -> None:
+def test_free_text_stop_reason_is_preserved(text: str) -> None:
     old = codec.encode_command(plan(text))
     assert codec.encode_command(codec.decode_command(old)) == old
     task = Task(
@@ -78,7 +78,7 @@ def test_free_text_beside_the_codes_is_kept_as_it_is(text: str) -> None:
     assert task.preempted_by == ("shop.web" if is_preempted else "")
 
 
-def test_what_apply_writes_is_encoded_as_text() -> None:
+def test_stop_reason_in_the_state_is_saved_and_restored_as_a_string() -> None:
     cluster = Cluster("a")
     cluster.submit(job("web", one()))
     cluster.settle()
@@ -92,7 +92,7 @@ def test_what_apply_writes_is_encoded_as_text() -> None:
 
 
 @given(st.text(max_size=40), st.integers(0, 10**7), st.integers(1, 10**6))
-def test_a_cause_is_found_again_in_what_is_made_of_it(
+def test_cause_can_be_extracted_from_restart_messages(
     cause: str, delay_ms: int, attempt: int
 ) -> None:
     assert cause_in(restarting(f"x{cause}", delay_ms, attempt)) == f"x{cause}"

@@ -1,4 +1,4 @@
-"""Which images are the cluster's own."""
+"""Tests for recognising images that are stored in the cluster's own registry."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ONE, TWO = (f"sha256:{digit * 64}" for digit in "12")
     [
         ("shop/web:1", ONE, "shop/web"),
         ("shop/web", ONE, "shop/web"),
-        ("shop/web:gone", ONE, "shop/web"),  # the digest decides, whatever the tag means by now
+        ("shop/web:gone", ONE, "shop/web"),  # the digest decides, even if the tag has moved
         (f"shop/web@{ONE}", ONE, "shop/web"),
         ("shop/web:1", TWO, ""),
         ("shop/web:1", "", ""),
@@ -26,7 +26,7 @@ ONE, TWO = (f"sha256:{digit * 64}" for digit in "12")
         ("", ONE, ""),
     ],
 )
-def test_an_image_is_the_clusters_by_name_and_digest(
+def test_image_belongs_to_cluster_registry_if_name_and_digest_match(
     image: str, digest: str, repository: str
 ) -> None:
     machine = Machine()

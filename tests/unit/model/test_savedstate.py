@@ -1,4 +1,4 @@
-"""The file of a saved state: what it says of itself, and every damage told."""
+"""Tests for the header of a saved state file and for detecting corruption."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ STATE = b"the state"
 
 
 def digest_of(data: bytes) -> DigestOf:
-    found = DigestOf()
-    found.add(data)
-    return found
+    digest = DigestOf()
+    digest.add(data)
+    return digest
 
 
 HEADER = SavedHeader(
@@ -39,12 +39,12 @@ def read(data: bytes) -> SavedHeader:
     return header
 
 
-def test_what_was_written_is_read() -> None:
+def test_saved_state_header_round_trips() -> None:
     assert read(encode_head(HEADER) + STATE) == HEADER
 
 
 @given(st.integers(0, len(encode_head(HEADER)) + len(STATE) - 1), st.integers(0, 7))
-def test_any_flipped_bit_is_told(at: int, bit: int) -> None:
+def test_any_flipped_bit_in_a_saved_state_is_detected(at: int, bit: int) -> None:
     data = bytearray(encode_head(HEADER) + STATE)
     data[at] ^= 1 << bit
     with pytest.raises(BadPacket):
@@ -52,18 +52,18 @@ def test_any_flipped_bit_is_told(at: int, bit: int) -> None:
 
 
 @given(st.integers(0, len(encode_head(HEADER)) + len(STATE) - 1))
-def test_any_cut_is_told(length: int) -> None:
+def test_any_truncation_of_a_saved_state_is_detected(length: int) -> None:
     with pytest.raises(BadPacket):
         read((encode_head(HEADER) + STATE)[:length])
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_are_refused(data: bytes) -> None:
+def test_arbitrary_bytes_are_rejected_as_a_saved_state(data: bytes) -> None:
     with pytest.raises(BadPacket):
         read(data)
 
 
-def test_another_version_and_a_header_of_no_end_are_refused() -> None:
+def test_saved_state_with_unknown_version_or_oversized_header_is_rejected() -> None:
     import msgspec
 
     later = msgspec.structs.replace(HEADER, version=2)

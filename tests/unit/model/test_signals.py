@@ -1,4 +1,4 @@
-"""Signals as people write them, and the one name that each has in a spec."""
+"""Tests for parsing signal names and numbers into their canonical names."""
 
 from __future__ import annotations
 
@@ -28,11 +28,13 @@ from cube.model.parsing.signals import signal_name, signal_number
         ],
     ],
 )  # fmt: skip
-def test_signals(text: str, number: int | None, name: str) -> None:
+def test_signal_spellings_map_to_a_number_and_canonical_name(
+    text: str, number: int | None, name: str
+) -> None:
     assert (signal_number(text), signal_name(text)) == (number, name)
 
 
-def test_the_names_are_those_of_this_kernel() -> None:
-    for one in signal.Signals:
-        assert signal_number(one.name) == one.value
-        assert signal_number(signal_name(str(one.value))) == one.value
+def test_signal_numbers_match_those_of_the_host() -> None:
+    for host_signal in signal.Signals:
+        assert signal_number(host_signal.name) == host_signal.value
+        assert signal_number(signal_name(str(host_signal.value))) == host_signal.value

@@ -1,4 +1,4 @@
-"""Durations, sizes and cores: what is accepted, and that nothing else does harm."""
+"""Tests for parsing and formatting durations, sizes and CPU amounts."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from cube.model.units import (
     [("0", 0), ("007", 7), ("9" * 18, 10**18 - 1), ("9" * 19, None), ("", None), ("-1", None),
      ("1_0", None), (" 1", None), ("²", None), ("٣", None)],
 )  # fmt: skip
-def test_whole_numbers(text: str, number: int | None) -> None:
+def test_whole_number_accepts_only_up_to_18_ascii_digits(text: str, number: int | None) -> None:
     assert whole_number(text) == number
 
 
@@ -44,7 +44,7 @@ PARSERS = [parse_duration_ms, parse_size_bytes, parse_cpu_milli]
         (0.25, 250), (0.0004, 0), (".5s", 500), ("1.s", 1000),
     ],
 )  # fmt: skip
-def test_durations(text: object, ms: int) -> None:
+def test_durations_are_parsed_to_milliseconds(text: object, ms: int) -> None:
     assert parse_duration_ms(text) == ms
 
 
@@ -54,14 +54,14 @@ def test_durations(text: object, ms: int) -> None:
      (12, 12), (1.6, 2), ("512m", 512 << 20), ("1g", 1 << 30), ("1.5g", 3 << 29), ("512Mi", 512 << 20),
      ("64k", 65536), ("7b", 7)],
 )  # fmt: skip
-def test_sizes(text: object, size: int) -> None:
+def test_sizes_are_parsed_to_bytes(text: object, size: int) -> None:
     assert parse_size_bytes(text) == size
 
 
 @pytest.mark.parametrize(
     ("text", "milli"), [(0, 0), (0.25, 250), ("0.25", 250), ("250m", 250), (1000, 1_000_000)]
 )
-def test_cores(text: object, milli: int) -> None:
+def test_cpu_amounts_are_parsed_to_millicores(text: object, milli: int) -> None:
     assert parse_cpu_milli(text) == milli
 
 
@@ -73,7 +73,7 @@ def test_cores(text: object, milli: int) -> None:
      float("nan"), float("inf"), float("-inf"), 10**400, -(10**400), 1e306, 1e308, "9" * 5000,
      "9" * 60, "1" * 65],
 )  # fmt: skip
-def test_everything_else_is_a_value_error(parse: Callable[[object], int], value: object) -> None:
+def test_invalid_quantity_raises_value_error(parse: Callable[[object], int], value: object) -> None:
     with pytest.raises(ValueError, match=r"must|is not"):
         parse(value)
 
@@ -85,7 +85,7 @@ def test_everything_else_is_a_value_error(parse: Callable[[object], int], value:
         st.integers(min_value=2**1000), st.from_regex(r"\d{1,70}(ms|s|m|h|d|KiB|TiB|)", fullmatch=True),
     )
 )  # fmt: skip
-def test_anything_is_a_quantity_or_a_value_error(
+def test_arbitrary_value_parses_to_non_negative_int_or_raises_value_error(
     parse: Callable[[Any], int], value: object
 ) -> None:
     try:
@@ -101,7 +101,7 @@ def test_anything_is_a_quantity_or_a_value_error(
     [(0, "0ms"), (999, "999ms"), (1000, "1s"), (59_999, "59s"), (60_000, "1m"), (278_000, "4m38s"),
      (11_040_000, "3h4m"), (273_600_000, "3d4h"), (86_400_000 + 59_000, "1d")],
 )  # fmt: skip
-def test_durations_for_people(ms: int, text: str) -> None:
+def test_durations_are_formatted_with_at_most_two_units(ms: int, text: str) -> None:
     assert format_duration(ms) == text
 
 
@@ -109,22 +109,22 @@ def test_durations_for_people(ms: int, text: str) -> None:
     ("size", "text"),
     [(0, "0 B"), (1023, "1023 B"), (1024, "1 KiB"), (3 << 29, "1.5 GiB"), (512 << 20, "512 MiB")],
 )
-def test_sizes_for_people(size: int, text: str) -> None:
+def test_sizes_are_formatted_in_binary_units(size: int, text: str) -> None:
     assert format_size(size) == text
 
 
 @pytest.mark.parametrize(("milli", "text"), [(0, "0"), (250, "0.25"), (4000, "4"), (10_000, "10")])
-def test_cores_for_people(milli: int, text: str) -> None:
+def test_millicores_are_formatted_as_cores(milli: int, text: str) -> None:
     assert format_cores(milli) == text
 
 
 @given(st.integers(0, DURATION_MS_MAX), st.integers(0, 1 << 50))
-def test_what_is_exact_is_read_as_the_same_again(ms: int, size: int) -> None:
+def test_exactly_formatted_durations_and_sizes_round_trip(ms: int, size: int) -> None:
     assert parse_duration_ms(exact_duration(ms)) == ms
     assert parse_size_bytes(exact_size(size)) == size
 
 
-def test_what_is_exact_is_short() -> None:
+def test_exact_formatting_uses_the_largest_unit_that_divides_evenly() -> None:
     assert [exact_duration(ms) for ms in (0, 1500, 90_000, 3_600_000)] == [
         "0s",
         "1500ms",
@@ -139,7 +139,7 @@ def test_what_is_exact_is_short() -> None:
     ]
 
 
-def test_names_for_people() -> None:
+def test_long_list_of_names_is_abbreviated_with_a_count() -> None:
     assert [listed(["a", "b", "c"][:count], 2) for count in range(4)] == [
         "",
         "a",

@@ -1,4 +1,4 @@
-"""Who has a right to a volume's data: only what nobody has may be removed."""
+"""Tests for the claims that jobs hold on volumes. Only unclaimed volumes may be removed."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def claims(world: World, node: str, name: str = "data") -> tuple[str, ...]:
     return claims_of(world.state, world.state.node_names[node], name)
 
 
-def test_slots_claim_their_volume_on_their_node_alone() -> None:
+def test_slot_claims_its_volume_only_on_its_own_node() -> None:
     world = World()
     world.submit(job_spec("shop", db={**MOUNTS, "count": 2}))
     assert claims(world, "n1") == (), "nothing was placed yet"
@@ -23,10 +23,13 @@ def test_slots_claim_their_volume_on_their_node_alone() -> None:
     assert claims(world, "n1") == ("shop.db.0", "shop.db.1")
     assert claims(world, "n2") == ()
     assert claims(world, "n1", "other") == ()
-    assert {(one.slot, one.name) for one in all_volumes(world.state)} == {(0, "data"), (1, "data")}
+    assert {(volume.slot, volume.name) for volume in all_volumes(world.state)} == {
+        (0, "data"),
+        (1, "data"),
+    }
 
 
-def test_a_stopped_job_and_a_slot_that_is_not_wanted_keep_their_claims() -> None:
+def test_volume_claims_survive_scale_down_and_stop_until_job_is_deleted() -> None:
     world = World()
     world.submit(job_spec("shop", db={**MOUNTS, "count": 2}))
     world.assign("shop", "db", [0, 1], "n1")
@@ -37,7 +40,7 @@ def test_a_stopped_job_and_a_slot_that_is_not_wanted_keep_their_claims() -> None
     assert claims(world, "n1") == ()
 
 
-def test_nodes_of_one_host_share_their_volumes() -> None:
+def test_nodes_on_the_same_host_share_volume_claims() -> None:
     world = World(
         node_facts("n1", 1),
         node_facts("n2", 2, advertise="10.0.0.1"),
@@ -50,7 +53,7 @@ def test_nodes_of_one_host_share_their_volumes() -> None:
     assert claims_of(world.state, NodeId("nobody"), "data") == ()
 
 
-def test_a_system_job_claims_its_volumes_everywhere() -> None:
+def test_system_job_claims_its_volumes_on_every_node() -> None:
     world = World()
     world.submit(job_spec("logs", "system", agent=MOUNTS))
     assert claims(world, "n1") == claims(world, "n2") == ("logs.agent",)

@@ -1,4 +1,4 @@
-"""What the state keeps is read in better words; nothing else is touched."""
+"""Tests for rewording messages stored in the state before they are displayed."""
 
 from __future__ import annotations
 
@@ -29,5 +29,5 @@ from cube.model.lifecycle import BRAKED
         ("", ""),
     ],
 )
-def test_a_text_of_the_state_is_read_in_better_words(kept: str, read: str) -> None:
+def test_known_stored_messages_are_reworded_and_others_are_unchanged(kept: str, read: str) -> None:
     assert reworded(kept) == read

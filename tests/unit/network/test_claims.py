@@ -1,4 +1,4 @@
-"""A job gets only the names and ports that are free, and a slow host keeps its network."""
+"""Tests for DNS name and port conflicts, firewall rule order and slow host inspections."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.fakes.network import FakeNetwork
 from tests.support.builders import job
 from tests.support.ports import free_port
 
-OURS = "-A FORWARD -m mark --mark 0xe0000000 -m comment --comment cube1 -j ACCEPT"
+CUBE_RULE = "-A FORWARD -m mark --mark 0xe0000000 -m comment --comment cube1 -j ACCEPT"
 JUMP = "-A FORWARD -j DOCKER-USER"
 OTHER = "-A FORWARD -j DOCKER-FORWARD"
 
@@ -31,7 +31,7 @@ def test_job_named_like_a_top_level_domain_gets_a_warning() -> None:
     assert "github.com leads to this job" in warning
 
 
-def test_dns_port_is_not_taken_from_a_resolver_at_any_address() -> None:
+def test_dns_port_is_not_claimed_if_a_resolver_uses_it_on_any_address() -> None:
     port = (Protocol.UDP, free_port())
     held = HeldPorts(names_port=port[1])
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as resolver:
@@ -46,12 +46,14 @@ def test_dns_port_is_not_taken_from_a_resolver_at_any_address() -> None:
     [
         ([], (1, False)),
         ([JUMP, OTHER], (2, False)),
-        ([OURS, JUMP, OTHER], (2, True)),
-        ([JUMP, OTHER, OURS], (0, False)),
-        ([JUMP, OURS.replace("cube1", "cube12")], (2, False)),
+        ([CUBE_RULE, JUMP, OTHER], (2, True)),
+        ([JUMP, OTHER, CUBE_RULE], (0, False)),
+        ([JUMP, CUBE_RULE.replace("cube1", "cube12")], (2, False)),
     ],
 )
-def test_accept_rule_goes_after_docker_user(rules: list[str], expected: tuple[int, bool]) -> None:
+def test_firewall_accept_rule_is_inserted_after_the_docker_user_jump(
+    rules: list[str], expected: tuple[int, bool]
+) -> None:
     assert accept_position("\n".join(["-P FORWARD DROP", *rules]), "cube1") == expected
 
 
@@ -69,7 +71,7 @@ FAILURE = Mesh(MeshKind.ENGINE, reason="nft failed")
         ([FAILURE] * INSPECTIONS_MAX, True, MeshKind.ENGINE),
     ],
 )
-async def test_host_is_inspected_again_after_a_timeout_or_if_it_had_the_network(
+async def test_host_inspection_is_retried_after_timeout_or_if_network_worked_before(
     answers: list[Mesh | Unavailable],
     had_network: bool,
     kind: MeshKind,
@@ -88,7 +90,7 @@ async def test_host_is_inspected_again_after_a_timeout_or_if_it_had_the_network(
     assert (await inspect_host(SlowNetwork(), had_network=had_network)).kind is kind
 
 
-async def test_nft_that_hangs_is_reported_as_a_timeout_and_not_as_a_missing_network(
+async def test_hanging_nft_is_reported_as_timeout_rather_than_missing_network(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "nft").write_text("#!/bin/sh\nexec /bin/sleep 1000\n")

@@ -1,4 +1,4 @@
-"""`cube status` where hosts lack what connects their containers."""
+"""Tests for the `cube status` warning about hosts whose containers cannot reach other hosts."""
 
 from __future__ import annotations
 
@@ -6,17 +6,20 @@ from cube.model.network.addressing import Mesh, MeshKind
 from cube.network.core.egress import without_egress
 from tests.fakes.mesh_cluster import MeshCluster, mesh_facts
 
-# As network/adapters/linux tells it of a host without wireguard-tools: its tasks have addresses.
-LACKS = Mesh(MeshKind.KERNEL, mtu=1420, reason="no way to other hosts: install wireguard-tools")
+# This is what network/adapters/linux reports for a host without wireguard-tools. Its tasks still
+# get addresses.
+NO_WIREGUARD = Mesh(
+    MeshKind.KERNEL, mtu=1420, reason="no way to other hosts: install wireguard-tools"
+)
 
 
-def test_hosts_without_wireguard_are_named_once_there_are_two() -> None:
-    alone = MeshCluster(mesh_facts("n1", advertise="10.0.0.1", mesh=LACKS))
+def test_hosts_without_wireguard_are_reported_only_in_multi_host_clusters() -> None:
+    alone = MeshCluster(mesh_facts("n1", advertise="10.0.0.1", mesh=NO_WIREGUARD))
     assert without_egress(alone.state) == []
-    pair = [mesh_facts(f"n{n}", advertise=f"10.0.0.{n}", mesh=LACKS) for n in (1, 2)]
+    pair = [mesh_facts(f"n{n}", advertise=f"10.0.0.{n}", mesh=NO_WIREGUARD) for n in (1, 2)]
     assert without_egress(MeshCluster(*pair).state) == [
         "containers on n1, n2 have no way to other hosts: install wireguard-tools, then restart the "
         "agent there"
     ]
-    whole = [mesh_facts(f"n{n}", advertise=f"10.0.0.{n}") for n in (1, 2)]
-    assert without_egress(MeshCluster(*whole).state) == []
+    healthy = [mesh_facts(f"n{n}", advertise=f"10.0.0.{n}") for n in (1, 2)]
+    assert without_egress(MeshCluster(*healthy).state) == []

@@ -1,4 +1,4 @@
-"""Where an application answers to those outside the cluster."""
+"""Tests for the addresses at which a job is reachable from outside the cluster."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ WEB = PortSpec(target=80, publish=8080)
 ENGINE = Mesh(MeshKind.ENGINE)
 
 
-def asked(cluster: MeshCluster, node: str = "n1") -> tuple[ExternalAddress, ...]:
+def shop_addresses(cluster: MeshCluster, node: str = "n1") -> tuple[ExternalAddress, ...]:
     found = cluster.state.job_named("shop")
     assert found is not None
     return external_addresses(cluster.state, found, cluster.state.nodes[f"id-{node}"].id)  # type: ignore[index]
@@ -29,48 +29,50 @@ def shop(cluster: MeshCluster, port: PortSpec, *nodes: str) -> MeshCluster:
     return cluster
 
 
-def test_every_node_has_a_published_port_and_the_one_that_was_asked_is_shown() -> None:
+def test_published_port_is_shown_with_the_address_of_the_queried_node() -> None:
     cluster = shop(MeshCluster("n1", "n2", "n3"), WEB, "n2")
     everywhere = ExternalAddress("web", "http", "http://host-n1:8080/", is_everywhere=True)
-    assert asked(cluster) == (everywhere,)
-    assert [one.url for one in asked(cluster, "n3")] == ["http://host-n3:8080/"]
+    assert shop_addresses(cluster) == (everywhere,)
+    assert [address.url for address in shop_addresses(cluster, "n3")] == ["http://host-n3:8080/"]
 
 
-def test_a_node_that_does_not_answer_is_named_and_its_address_is_not_shown() -> None:
+def test_nodes_that_cannot_serve_a_published_port_are_listed_as_missing() -> None:
     taken = mesh_facts("n1").mesh
     taken = msgspec.structs.replace(taken, ports_taken=(port_key(8080, Protocol.TCP),))
     cluster = MeshCluster(mesh_facts("n1", mesh=taken), "n2", mesh_facts("n3", mesh=ENGINE))
-    (found,) = asked(shop(cluster, WEB, "n2"))
+    (found,) = shop_addresses(shop(cluster, WEB, "n2"))
     assert (found.url, found.missing) == ("http://host-n2:8080/", ("n1", "n3"))
 
 
-def test_a_port_of_hosts_is_where_tasks_run() -> None:
+def test_host_port_is_shown_for_each_node_that_runs_a_task() -> None:
     cluster = shop(MeshCluster("n1", "n2", "n3"), PortSpec(target=80, host=81), "n2", "n3")
-    assert asked(cluster) == (
+    assert shop_addresses(cluster) == (
         ExternalAddress("web", "http", "http://host-n2:81/", "n2"),
         ExternalAddress("web", "http", "http://host-n3:81/", "n3"),
     )
 
 
-def test_a_loopback_port_is_for_one_host() -> None:
+def test_port_bound_to_loopback_is_marked_as_local() -> None:
     port = PortSpec(target=80, host=81, address="127.0.0.1")
-    (found,) = asked(shop(MeshCluster("n1", "n2"), port, "n2"))
+    (found,) = shop_addresses(shop(MeshCluster("n1", "n2"), port, "n2"))
     assert found == ExternalAddress("web", "http", "http://127.0.0.1:81/", "n2", is_local=True)
 
 
-def test_without_a_network_the_task_that_has_the_published_port_answers() -> None:
+def test_without_mesh_published_port_is_shown_only_where_a_task_binds_it() -> None:
     hosts = [mesh_facts(name, mesh=ENGINE) for name in ("n1", "n2")]
     cluster = shop(MeshCluster(*hosts), WEB)
     cluster.place("shop", "web", (0, "n1", (8080,)), (1, "n1", (20001,)))
     for task in list(cluster.state.tasks.values()):
         cluster.report(task.id, "running")
-    assert asked(cluster) == (ExternalAddress("web", "http", "http://host-n1:8080/", "n1"),)
+    assert shop_addresses(cluster) == (
+        ExternalAddress("web", "http", "http://host-n1:8080/", "n1"),
+    )
 
 
-def test_nodes_that_share_a_host_are_not_told_apart() -> None:
+def test_external_address_omits_node_name_when_nodes_share_a_host() -> None:
     hosts = [mesh_facts(name, mesh=ENGINE, advertise="127.0.0.1") for name in ("n1", "n2")]
     cluster = shop(MeshCluster(*hosts), PortSpec(target=80, host=81), "n2")
-    assert asked(cluster) == (ExternalAddress("web", "http", "http://127.0.0.1:81/"),)
+    assert shop_addresses(cluster) == (ExternalAddress("web", "http", "http://127.0.0.1:81/"),)
 
 
 @pytest.mark.parametrize(
@@ -80,5 +82,5 @@ def test_nodes_that_share_a_host_are_not_told_apart() -> None:
         (PortSpec(target=5432), "h:9"), (PortSpec(target=80, protocol=Protocol.UDP), "h:9/udp"),
     ],
 )  # fmt: skip
-def test_what_no_browser_opens_has_no_scheme(port: PortSpec, told: str) -> None:
+def test_address_of_a_non_http_port_has_no_url_scheme(port: PortSpec, told: str) -> None:
     assert url("h", 9, port) == told

@@ -1,5 +1,7 @@
-"""What a name means, by who asks. Packets are written and read by dnspython, which shares no line with
-ours."""
+"""Tests for resolving DNS names, where the answer depends on the client.
+
+Packets are built and parsed with dnspython, which shares no code with Cube's implementation.
+"""
 
 from __future__ import annotations
 
@@ -20,12 +22,15 @@ from cube.network.core.names import Forward, NameTable, answer, failed
 from tests.fakes.mesh_cluster import SQL, MeshCluster, address, container
 from tests.support.builders import group, job
 
-HOST, STRANGER_HOST = "10.212.1.1", "192.0.2.7"
+HOST, OUTSIDE_HOST = "10.212.1.1", "192.0.2.7"
 
 
 class Names:
-    """One node's resolver. shop: db (alias Store; 2 tasks), web, api (processes). blog: db, web. spy: in no
-    network with shop."""
+    """One node's resolver in a cluster with three jobs.
+
+    Job "shop" has the groups db (two tasks, alias Store), web and api (processes). Job "blog" has
+    db and web. Job "spy" shares no network with "shop".
+    """
 
     def __init__(self) -> None:
         cluster = self.cluster = MeshCluster("n1", "n2")
@@ -56,16 +61,16 @@ class Names:
         return self.cluster.service("n1", job_, group_).address
 
     def reply(
-        self, query: dns.message.Message, asker: str, *, is_tcp: bool = False
+        self, query: dns.message.Message, client: str, *, is_tcp: bool = False
     ) -> dns.message.Message:
-        reply = answer(query.to_wire(), asker, self.table, is_tcp=is_tcp)
+        reply = answer(query.to_wire(), client, self.table, is_tcp=is_tcp)
         assert isinstance(reply, bytes), reply
         read = dns.message.from_wire(reply)
         assert query.is_response(read)
         return read
 
     def ask(self, asker: str, name: str, kind: str = "A") -> list[str] | str:
-        """Records in order, or the code, or `upstream`."""
+        """Return the sorted records, the name of the error code, or "upstream" if forwarded."""
         query = dns.message.make_query(name, kind)
         if answer(query.to_wire(), asker, self.table) is Forward.UPSTREAM:
             return "upstream"
@@ -83,7 +88,7 @@ def names() -> Names:
     return Names()
 
 
-def test_a_short_name_is_the_askers_own(names: Names) -> None:
+def test_short_dns_name_resolves_within_the_clients_own_job(names: Names) -> None:
     shop, blog = [names.vip("shop", "db")], [names.vip("blog", "db")]
     assert names.ask(names.web, "db") == names.ask(names.db[0], "db") == shop
     assert names.ask(names.blog, "db") == blog
@@ -91,40 +96,41 @@ def test_a_short_name_is_the_askers_own(names: Names) -> None:
         assert names.ask(names.web, name) == shop, name
 
 
-def test_names_of_other_jobs(names: Names) -> None:
+def test_qualified_dns_name_resolves_to_a_service_of_another_job(names: Names) -> None:
     for name in ("db.shop", "db.shop.cube", "my_db.shop.cube", "Db.Shop.Cube"):
         assert names.ask(names.blog, name) == [names.vip("shop", "db")], name
 
 
 def test_service_does_not_exist_for_tasks_without_a_common_network(names: Names) -> None:
-    """Such a name may be one of the internet: `shop` is a top-level domain."""
+    """Names without `.cube` are forwarded, because `shop` is also a public top-level domain."""
     for kind in ("A", "AAAA"):
         for name in ("db.shop", "tasks.db.shop", "9.db.shop", "_sql._tcp.db.shop"):
             assert names.ask(names.spy, name, kind) == "upstream", name
             assert names.ask(names.spy, f"{name}.cube", kind) == "NXDOMAIN", name
     reverse = ".".join(reversed(names.db[0].split("."))) + ".in-addr.arpa"
     assert names.ask(names.spy, reverse, "PTR") == "NXDOMAIN"
-    assert names.ask(names.web, "db.blog") == "upstream"  # blog.web is in shop, blog.db is not
+    # blog.web is on the shop network, but blog.db is not.
+    assert names.ask(names.web, "db.blog") == "upstream"
 
 
-def test_a_process_of_a_host_has_full_names_alone(names: Names) -> None:
-    for asker in (HOST, STRANGER_HOST, "127.0.0.1", "::1", ""):
-        assert names.ask(asker, "db.shop.cube") == [names.vip("shop", "db")], asker
-        assert names.ask(asker, "tasks.db.shop.cube") == sorted(names.db), asker
+def test_host_process_resolves_only_fully_qualified_cluster_names(names: Names) -> None:
+    for client in (HOST, OUTSIDE_HOST, "127.0.0.1", "::1", ""):
+        assert names.ask(client, "db.shop.cube") == [names.vip("shop", "db")], client
+        assert names.ask(client, "tasks.db.shop.cube") == sorted(names.db), client
         for name in ("db", "db.shop", "0.db", "cube.example"):
-            assert names.ask(asker, name) == "upstream", (asker, name)
+            assert names.ask(client, name) == "upstream", (client, name)
 
 
-def test_tasks_and_slots(names: Names) -> None:
-    for more in ("db", "store", "db.shop", "db.shop.cube"):
-        assert names.ask(names.web, f"tasks.{more}") == sorted(names.db), more
-        assert names.ask(names.web, f"0.{more}") == [names.db[0]], more
-        assert names.ask(names.web, f"1.{more}") == [names.db[1]], more
-        assert names.ask(names.web, f"2.{more}") == "NXDOMAIN", more
-    assert names.ask(names.web, "0.api") == ["10.212.2.1"]  # a process: its host
+def test_tasks_and_slot_prefixes_resolve_to_task_addresses(names: Names) -> None:
+    for suffix in ("db", "store", "db.shop", "db.shop.cube"):
+        assert names.ask(names.web, f"tasks.{suffix}") == sorted(names.db), suffix
+        assert names.ask(names.web, f"0.{suffix}") == [names.db[0]], suffix
+        assert names.ask(names.web, f"1.{suffix}") == [names.db[1]], suffix
+        assert names.ask(names.web, f"2.{suffix}") == "NXDOMAIN", suffix
+    assert names.ask(names.web, "0.api") == ["10.212.2.1"]  # a process task resolves to its host
 
 
-def test_ports(names: Names) -> None:
+def test_srv_query_returns_the_named_port_of_a_service(names: Names) -> None:
     assert names.ask(names.web, "_sql._tcp.db", "SRV") == ["0 0 5432 db.shop.cube."]
     assert names.ask(HOST, "_SQL._tcp.db.shop.cube", "SRV") == ["0 0 5432 db.shop.cube."]
     port = names.api.ports[0].host
@@ -132,25 +138,25 @@ def test_ports(names: Names) -> None:
     assert names.ask(names.web, "_sql._udp.db", "SRV") == "NXDOMAIN"
     assert names.ask(names.web, "_no._tcp.db.shop", "SRV") == "NXDOMAIN"
     assert names.ask(names.web, "_sql._tcp.db", "A") == []
-    assert names.ask(names.web, "_tcp.db", "SRV") == []  # there are names below it
+    assert names.ask(names.web, "_tcp.db", "SRV") == []  # not NXDOMAIN, because it has subdomains
 
 
-def test_addresses_have_names(names: Names) -> None:
-    def ask(asker: str, address_: str) -> list[str] | str:
-        return names.ask(asker, ".".join(reversed(address_.split("."))) + ".in-addr.arpa", "PTR")
+def test_reverse_lookup_returns_the_task_or_service_name(names: Names) -> None:
+    def ask(client: str, address_: str) -> list[str] | str:
+        return names.ask(client, ".".join(reversed(address_.split("."))) + ".in-addr.arpa", "PTR")
 
     assert ask(names.web, names.db[1]) == ["1.db.shop.cube."]
     assert ask(HOST, names.spy) == ["0.g.spy.cube."]
     assert ask(names.web, names.vip("shop", "web")) == ["web.shop.cube."]
     assert ask(names.web, "10.212.1.1") == "NXDOMAIN"  # a gateway
-    assert ask(names.web, "10.215.255.255") == "NXDOMAIN"  # ours, and nobody's
+    assert ask(names.web, "10.215.255.255") == "NXDOMAIN"  # in the cluster's range, but unassigned
     assert ask(names.web, "10.216.0.0") == "upstream"
     assert ask(names.web, "1.212.10") == "upstream"
     assert ask(names.web, "1.2.3.400") == "upstream"
 
 
-def test_a_name_without_such_a_record_is_no_error(names: Names) -> None:
-    """Or musl would not see the record that it has."""
+def test_existing_name_without_the_requested_record_type_gets_an_empty_answer(names: Names) -> None:
+    """After an NXDOMAIN for one record type, musl would ignore the record that does exist."""
     for kind in ("AAAA", "MX", "TXT", "HTTPS", "SRV", "PTR"):
         assert names.ask(names.web, "db", kind) == [], kind
         assert names.ask(names.web, "shop.cube", kind) == [], kind
@@ -158,7 +164,7 @@ def test_a_name_without_such_a_record_is_no_error(names: Names) -> None:
     assert names.ask(names.web, "db", "ANY") == [names.vip("shop", "db")]
 
 
-def test_everything_else_goes_upstream_but_for_cube(names: Names) -> None:
+def test_unknown_names_are_forwarded_upstream_unless_they_end_in_cube(names: Names) -> None:
     for name in ("example.com", "nas", "db.example.com", "tasks.com", "7.example", ".", "xcube"):
         assert names.ask(names.web, name) == "upstream", name
     for name in ("nope.cube", "db.cube", "db.nope.cube", "nope.shop.cube", "a.b.c.db.shop.cube"):
@@ -169,7 +175,7 @@ def test_everything_else_goes_upstream_but_for_cube(names: Names) -> None:
     assert answer(chaos.to_wire(), names.web, names.table) is Forward.UPSTREAM
 
 
-def test_jobs_and_groups_may_be_called_as_the_network_is() -> None:
+def test_job_or_group_named_cube_or_tasks_still_resolves() -> None:
     names = Names()
     names.cluster.submit(job("cube", {"cube": container(), "tasks": container(networks=("shop",))}))
     (task,) = names.cluster.run("cube", "cube", "n1")
@@ -184,40 +190,40 @@ def test_jobs_and_groups_may_be_called_as_the_network_is() -> None:
     assert names.ask(names.web, "db.shop.cube") == [names.vip("shop", "db")]
 
 
-def test_a_dot_within_a_label_divides_nothing(names: Names) -> None:
+def test_escaped_dot_in_a_dns_label_is_not_a_separator(names: Names) -> None:
     assert names.ask(names.web, r"db\.shop.cube") == "NXDOMAIN"
     assert names.ask(names.web, r"db\.shop") == "upstream"
 
 
-def test_a_task_that_this_node_has_not_heard_of_asks_again(names: Names) -> None:
+def test_task_unknown_to_this_node_gets_servfail_so_that_it_retries(names: Names) -> None:
     new = "10.212.2.77"
     assert names.ask(new, "db") == names.ask(new, "db.shop") == "SERVFAIL"
     assert names.ask(new, "db.shop.cube") == "SERVFAIL"
     assert names.ask(new, "example.com") == "upstream"
 
 
-def test_a_new_table_keeps_what_has_not_changed() -> None:
+def test_incrementally_updated_name_table_matches_a_fresh_one() -> None:
     names = Names()
     before = names.table
     assert names.ask(names.web, "tasks.db") == sorted(names.db)
-    (gone,) = [task for task in names.cluster.state.tasks.values() if task.name == "shop.db.1"]
-    names.cluster.do(c.StopTask(gone.id))
+    (stopped,) = [task for task in names.cluster.state.tasks.values() if task.name == "shop.db.1"]
+    names.cluster.do(c.StopTask(stopped.id))
     names.table = NameTable(names.cluster.plan("n1"), before)
     fresh = NameTable(names.cluster.plan("n1"))
     assert names.ask(names.web, "tasks.db") == names.db[:1]
     for name in ("tasks.db", "0.db", "1.db", "0.api", "db.blog.cube", "tasks.web.blog"):
-        kept = names.ask(names.web, name)
+        previous_answer = names.ask(names.web, name)
         names.table, fresh = fresh, names.table
-        assert names.ask(names.web, name) == kept, name
+        assert names.ask(names.web, name) == previous_answer, name
 
 
-def test_a_service_without_an_address_is_its_tasks() -> None:
-    """All 65,000 are taken."""
+def test_service_without_a_virtual_address_resolves_to_its_tasks() -> None:
+    """A service has no address of its own when all 65,000 service addresses are in use."""
     import msgspec
 
     names = Names()
     plan = names.cluster.plan("n1")
-    services = [msgspec.structs.replace(one, address="") for one in plan.services]
+    services = [msgspec.structs.replace(service, address="") for service in plan.services]
     names.table = NameTable(msgspec.structs.replace(plan, services=tuple(services)))
     assert names.ask(names.web, "db") == sorted(names.db)
 
@@ -225,7 +231,7 @@ def test_a_service_without_an_address_is_its_tasks() -> None:
 # -- packets ----------------------------------------------------------------------------------
 
 
-def many(count: int) -> Names:
+def names_with_many_tasks(count: int) -> Names:
     names = Names()
     names.cluster.submit(job("big", {"g": container(networks=("shop",))}))
     names.cluster.run("big", "g", *["n1", "n2"] * (count // 2))
@@ -233,26 +239,26 @@ def many(count: int) -> Names:
     return names
 
 
-def test_what_does_not_fit_is_cut_and_asked_for_again_over_tcp() -> None:
-    names = many(200)
-    seen = set()
+def test_large_dns_answer_is_truncated_over_udp_and_complete_over_tcp() -> None:
+    names = names_with_many_tasks(200)
+    addresses = set()
     for id_ in range(0, 200, 20):
         query = dns.message.make_query("tasks.g.big", "A", id=id_)
         reply = names.reply(query, names.web)
         assert reply.flags & dns.flags.TC
         assert len(reply.to_wire()) <= 512
-        seen |= {str(record) for record in reply.answer[0]}
+        addresses |= {str(record) for record in reply.answer[0]}
         larger = dns.message.make_query("tasks.g.big", "A", use_edns=0, payload=65535)
         reply = names.reply(larger, names.web)
         assert reply.flags & dns.flags.TC
         assert 1100 < len(reply.to_wire()) <= 1232
-    assert len(seen) > 190  # who asks over UDP alone gets others each time
+    assert len(addresses) > 190  # UDP-only clients get a different subset each time
     reply = names.reply(dns.message.make_query("tasks.g.big", "A"), names.web, is_tcp=True)
     assert not reply.flags & dns.flags.TC
     assert len(reply.answer[0]) == 200
 
 
-def test_extensions(names: Names) -> None:
+def test_edns_options_are_honoured_and_invalid_ones_are_rejected(names: Names) -> None:
     query = dns.message.make_query("db", "A", use_edns=0, payload=100, want_dnssec=True)
     reply = names.reply(query, names.web)
     assert (reply.edns, reply.payload, reply.ednsflags) == (0, 1232, dns.flags.DO)
@@ -260,7 +266,7 @@ def test_extensions(names: Names) -> None:
     plain = names.reply(dns.message.make_query("db", "A", use_edns=False), names.web)
     assert plain.edns == -1
     packet = query.to_wire()
-    twice = packet[:11] + b"\2" + packet[12:] + packet[-11:]  # one too many
+    twice = packet[:11] + b"\2" + packet[12:] + packet[-11:]  # a duplicate OPT record
     refused = answer(twice, names.web, names.table)
     assert isinstance(refused, bytes)
     assert dns.message.from_wire(refused).rcode() == Rcode.FORMERR
@@ -271,7 +277,7 @@ def test_extensions(names: Names) -> None:
     assert len(names.reply(query, names.web).answer) == 1
 
 
-def test_flags(names: Names) -> None:
+def test_dns_reply_is_authoritative_and_echoes_recursion_desired(names: Names) -> None:
     query = dns.message.make_query("db", "A")
     reply = names.reply(query, names.web)
     wanted = dns.flags.QR | dns.flags.AA | dns.flags.RD | dns.flags.RA
@@ -280,7 +286,7 @@ def test_flags(names: Names) -> None:
     assert names.reply(query, names.web).flags == wanted & ~dns.flags.RD
 
 
-def test_no_question_no_answer(names: Names) -> None:
+def test_packet_that_is_not_a_dns_query_gets_no_reply(names: Names) -> None:
     reply = dns.message.make_response(dns.message.make_query("db", "A"))
     for packet in (b"", b"12345678901", reply.to_wire()):
         assert answer(packet, names.web, names.table) is None
@@ -292,16 +298,19 @@ def test_no_question_no_answer(names: Names) -> None:
     [
         ("0007 0100 0000 0000 0000 0000", Rcode.FORMERR),  # no question
         ("0007 0100 0002 0000 0000 0000 026462 00 0001 0001 026462 00 0001 0001", Rcode.FORMERR),
-        ("0007 0100 0001 0000 0000 0000", Rcode.FORMERR),  # cut
+        ("0007 0100 0001 0000 0000 0000", Rcode.FORMERR),  # truncated
         ("0007 0100 0001 0000 0000 0000 026462 00 0001 00", Rcode.FORMERR),
-        ("0007 0100 0001 0000 0000 0000 c00c 0001 0001", Rcode.FORMERR),  # a pointer to itself
-        ("0007 0100 0001 0000 0000 0000" + "3f" * 256 + "00 0001 0001", Rcode.FORMERR),  # too long
-        ("0007 0100 0001 0001 0000 0000 026462 00 0001 0001", Rcode.FORMERR),  # with an answer
+        ("0007 0100 0001 0000 0000 0000 c00c 0001 0001", Rcode.FORMERR),  # name points to itself
+        # name too long
+        ("0007 0100 0001 0000 0000 0000" + "3f" * 256 + "00 0001 0001", Rcode.FORMERR),
+        ("0007 0100 0001 0001 0000 0000 026462 00 0001 0001", Rcode.FORMERR),  # contains an answer
         ("0007 0100 0001 0000 0000 0001 026462 00 0001 0001 00 0029", Rcode.FORMERR),
-        ("0007 2800 0001 0000 0000 0000 026462 00 0001 0001", Rcode.NOTIMP),  # an update
+        ("0007 2800 0001 0000 0000 0000 026462 00 0001 0001", Rcode.NOTIMP),  # UPDATE opcode
     ],
 )
-def test_bad_packets_are_refused(names: Names, packet: str, code: Rcode) -> None:
+def test_malformed_or_unsupported_dns_query_gets_an_error_reply(
+    names: Names, packet: str, code: Rcode
+) -> None:
     reply = answer(bytes.fromhex(packet), names.web, names.table)
     assert isinstance(reply, bytes)
     read = dns.message.from_wire(reply)
@@ -309,7 +318,7 @@ def test_bad_packets_are_refused(names: Names, packet: str, code: Rcode) -> None
     assert read.flags & dns.flags.QR
 
 
-def test_who_got_nothing_from_upstream_asks_again(names: Names) -> None:
+def test_upstream_dns_failure_is_answered_with_servfail(names: Names) -> None:
     query = dns.message.make_query("example.com", "A", use_edns=0)
     reply = failed(query.to_wire())
     assert reply is not None
@@ -318,8 +327,8 @@ def test_who_got_nothing_from_upstream_asks_again(names: Names) -> None:
     assert read.rcode() == Rcode.SERVFAIL
 
 
-def test_tasks_of_two_applications_share_no_name_and_no_network() -> None:
-    """tests/network/test_attackers.py shows that no packet passes without a common network."""
+def test_tasks_of_different_applications_share_no_names_or_networks() -> None:
+    """tests/network/test_attackers.py checks that tasks without a shared network cannot connect."""
     cluster = MeshCluster("n1")
     apps = ("shop", "bank")
     for app in apps:
@@ -334,6 +343,6 @@ def test_tasks_of_two_applications_share_no_name_and_no_network() -> None:
     assert networks == {shop: ("shop",), bank: ("bank",)}
     for name in ("db.bank.cube", "tasks.db.bank.cube", "0.db.bank.cube"):
         query = dns.message.make_query(name, "A").to_wire()
-        for asker, code in ((shop, Rcode.NXDOMAIN), (bank, Rcode.NOERROR)):
-            reply = answer(query, asker, NameTable(plan))
+        for client, code in ((shop, Rcode.NXDOMAIN), (bank, Rcode.NOERROR)):
+            reply = answer(query, client, NameTable(plan))
             assert isinstance(reply, bytes) and dns.message.from_wire(reply).rcode() == code

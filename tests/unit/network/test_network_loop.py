@@ -1,4 +1,4 @@
-"""From the state to a host's network: what goes together, what is tried again, and what is left alone."""
+"""Tests for the loop that applies the cluster state to a host's network."""
 
 from __future__ import annotations
 
@@ -18,27 +18,27 @@ from tests.support.builders import group, job
 from tests.support.virtual_time import run_virtual
 
 
-async def standing(world: World) -> None:
+async def bring_network_up(world: World) -> None:
     world.loop.on_caught_up()
     await asyncio.sleep(1)
     assert world.loop.real is not None
 
 
-def test_nothing_is_touched_before_the_state_is_known() -> None:
+def test_host_network_is_untouched_until_the_node_has_caught_up() -> None:
     async def main() -> None:
         world = World(networked("a", "b"))
         await asyncio.sleep(10)
         assert (world.host.applied, world.host.downs) == ([], 0)
-        await standing(world)
+        await bring_network_up(world)
         assert len(world.host.applied) == 1
 
     run_virtual(main())
 
 
-def test_the_first_change_is_made_at_once_and_those_of_the_next_moment_in_one_transaction() -> None:
+def test_first_network_change_is_applied_at_once_and_later_ones_are_batched() -> None:
     async def main() -> None:
         world = World(networked("a", "b", "c"))
-        await standing(world)
+        await bring_network_up(world)
         await asyncio.sleep(1)
         before = len(world.host.applied)
         first, *others = world.machine.state.tasks.values()
@@ -57,10 +57,10 @@ def test_the_first_change_is_made_at_once_and_those_of_the_next_moment_in_one_tr
     run_virtual(main())
 
 
-def test_what_others_have_undone_is_done_again() -> None:
+def test_network_is_reapplied_after_another_program_changes_it() -> None:
     async def main() -> None:
         world = World(networked("a"))
-        await standing(world)
+        await bring_network_up(world)
         world.host.disturb()
         await asyncio.sleep(0.1)
         assert len(world.host.applied) == 2
@@ -69,26 +69,27 @@ def test_what_others_have_undone_is_done_again() -> None:
     run_virtual(main())
 
 
-def test_a_node_that_was_removed_takes_its_network_down_whatever_its_last_state_says() -> None:
+def test_removed_node_tears_down_its_network_regardless_of_its_last_state() -> None:
     async def main() -> None:
         world = World(networked("a"))
-        await standing(world)
+        await bring_network_up(world)
         world.loop.on_removed()
         await asyncio.sleep(1)
         assert world.host.wanted is None
         assert world.loop.real is None
-        again = World(networked("a"))  # its agent has started again, and is told the same
-        again.loop.on_removed()
+        # The agent restarts and is notified of its removal again.
+        restarted = World(networked("a"))
+        restarted.loop.on_removed()
         await asyncio.sleep(10)
-        assert (again.host.applied, again.host.downs) == ([], 1)
+        assert (restarted.host.applied, restarted.host.downs) == ([], 1)
 
     run_virtual(main())
 
 
-def test_a_mending_that_failed_is_tried_again() -> None:
+def test_failed_network_repair_is_retried() -> None:
     async def main() -> None:
         world = World(networked("a"))
-        await standing(world)
+        await bring_network_up(world)
         world.host.refusal = "nft: busy"
         world.host.disturb()
         await asyncio.sleep(2)
@@ -99,7 +100,7 @@ def test_a_mending_that_failed_is_tried_again() -> None:
     run_virtual(main())
 
 
-def test_a_refusal_is_told_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_repeated_network_failure_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         world = World(networked("a"))
         world.host.refusal = "no such device"
@@ -110,31 +111,32 @@ def test_a_refusal_is_told_once(caplog: pytest.LogCaptureFixture) -> None:
         assert len(world.host.applied) == 1
 
     run_virtual(main())
-    told = [record.message for record in caplog.records if "network_failed" in record.message]
-    assert told == ["network_failed cause=no such device"]
+    messages = [record.message for record in caplog.records if "network_failed" in record.message]
+    assert messages == ["network_failed cause=no such device"]
 
 
-def test_whom_gossip_suspects_gets_nothing_new() -> None:
+def test_suspect_node_is_removed_from_endpoints() -> None:
     async def main() -> None:
         machine = networked("a", "b")
         for task in list(machine.state.tasks.values()):
             machine.report(task.id, "running")
         world = World(machine)
-        await standing(world)
+        await bring_network_up(world)
         world.gossip = {NodeId("id-b"): "suspect"}
         await asyncio.sleep(1)
         assert len(world.host.applied[-1].services[0].endpoints) == 1
-        machine.do(AnnounceRestart(NodeId("id-b"), 60_000))  # its tasks go on without their agent
+        # Tasks keep running while their agent restarts.
+        machine.do(AnnounceRestart(NodeId("id-b"), 60_000))
         await asyncio.sleep(1)
         assert len(world.host.applied[-1].services[0].endpoints) == 2
 
     run_virtual(main())
 
 
-def test_a_node_that_is_removed_takes_its_network_down() -> None:
+def test_network_is_torn_down_when_disabled_and_no_tasks_remain() -> None:
     async def main() -> None:
         world = World(networked("a", "b"))
-        await standing(world)
+        await bring_network_up(world)
         machine = world.machine
         for task in machine.state.tasks_of_node(NodeId("id-a")):
             machine.report(task.id, "completed", released=True)
@@ -145,10 +147,10 @@ def test_a_node_that_is_removed_takes_its_network_down() -> None:
     run_virtual(main())
 
 
-def test_tasks_that_have_addresses_keep_their_network() -> None:
+def test_disabled_network_stays_up_while_tasks_still_have_addresses() -> None:
     async def main() -> None:
         world = World(networked("a"))
-        await standing(world)
+        await bring_network_up(world)
         world.machine.do(switched(ON, on=False))
         await asyncio.sleep(10)
         assert world.host.wanted is not None
@@ -156,7 +158,7 @@ def test_tasks_that_have_addresses_keep_their_network() -> None:
     run_virtual(main())
 
 
-def test_what_an_earlier_agent_made_goes_once_where_there_is_no_network() -> None:
+def test_leftover_network_is_removed_once_when_networking_is_disabled() -> None:
     async def main() -> None:
         world = World(networked("a", settings=NetworkSettings()))
         world.loop.on_caught_up()
@@ -166,7 +168,7 @@ def test_what_an_earlier_agent_made_goes_once_where_there_is_no_network() -> Non
     run_virtual(main())
 
 
-def test_a_port_of_somebody_else_is_left_out() -> None:
+def test_published_port_used_by_another_program_is_skipped() -> None:
     async def main() -> None:
         machine = networked("a")
         ports = {"ssh": PortSpec(22, publish=22), "web": PortSpec(80, publish=80)}
@@ -175,48 +177,48 @@ def test_a_port_of_somebody_else_is_left_out() -> None:
         machine.place("front", "web", (0, "a", ()))
         world = World(machine)
         world.ports.taken = {22: "nginx (pid 812)"}
-        await standing(world)
-        assert [one.port for one in world.host.applied[-1].published] == [80]
+        await bring_network_up(world)
+        assert [port.port for port in world.host.applied[-1].published] == [80]
         assert world.ports.held == {(Protocol.TCP, 80)}
 
     run_virtual(main())
 
 
-def test_a_port_on_which_a_task_listens_itself_is_not_held() -> None:
+def test_agent_does_not_reserve_a_port_that_a_task_listens_on_directly() -> None:
     async def main() -> None:
         machine = networked("a")
         web = group(ports={"web": PortSpec(host=8080, publish=8080)})
         machine.submit(job("front", {"web": web}))
         machine.place("front", "web", (0, "a", (8080,)))
         world = World(machine)
-        await standing(world)
+        await bring_network_up(world)
         assert world.ports.held == frozenset()
 
     run_virtual(main())
 
 
-def test_a_task_waits_for_its_network_and_not_for_ever() -> None:
+def test_task_waits_for_its_network_with_a_timeout() -> None:
     async def main() -> None:
         world = World(networked("a"))
         address = "10.212.1.2"
-        waiting = asyncio.create_task(world.loop.stands_for(address))
+        waiting = asyncio.create_task(world.loop.wait_until_connected(address))
         await asyncio.sleep(1)
         assert not waiting.done()
         world.loop.on_caught_up()
         await asyncio.sleep(1)
         assert world.loop.real is not None
         address = next(iter(world.loop.real.clients))
-        await world.loop.stands_for(address)
+        await world.loop.wait_until_connected(address)
         with pytest.raises(DriverFailed) as caught:
             async with asyncio.timeout(STANDS_S + 1):
-                await world.loop.stands_for("10.212.1.99")
+                await world.loop.wait_until_connected("10.212.1.99")
         assert (caught.value.code, caught.value.transient) == ("network_not_ready", True)
         waiting.cancel()
 
     run_virtual(main())
 
 
-def test_loopback_port_of_another_program_is_left_out_and_a_free_one_is_held() -> None:
+def test_loopback_port_is_skipped_if_in_use_and_reserved_if_free() -> None:
     async def main() -> None:
         machine = networked("a")
         ports = {f"p{n}": PortSpec(n, n, address="127.0.0.1") for n in (5432, 6379)}
@@ -224,8 +226,8 @@ def test_loopback_port_of_another_program_is_left_out_and_a_free_one_is_held() -
         machine.run("front", "web", "a", state="scheduled")
         world = World(machine)
         world.ports.taken = {6379: "redis-server (pid 812)"}
-        await standing(world)
-        assert [one.port for one in world.host.applied[-1].loopback_ports] == [5432]
+        await bring_network_up(world)
+        assert [port.port for port in world.host.applied[-1].loopback_ports] == [5432]
         assert world.ports.held == {(Protocol.TCP, 5432)}
 
     run_virtual(main())
@@ -235,24 +237,29 @@ def test_loopback_port_of_another_program_is_left_out_and_a_free_one_is_held() -
     ("asked", "held"),
     [("127.0.0.53", "127.0.0.53"), ("::1", "127.0.0.1"), ("127.0.0.1]", "127.0.0.1")],
 )
-def test_loopback_port_is_held_at_the_address_of_its_rule(asked: str, held: str) -> None:
-    """Release 0.2.0 accepted the bracket, which makes nft reject all of the node's rules."""
+def test_loopback_port_is_reserved_on_the_address_used_in_its_nft_rule(
+    asked: str, held: str
+) -> None:
+    """Release 0.2.0 accepted a stray bracket in the address, which makes nft reject every rule."""
 
     async def main() -> None:
         machine = networked("a")
         machine.submit(job("dns", {"dns": container(ports={"p": PortSpec(53, 53, address=asked)})}))
         machine.run("dns", "dns", "a", state="scheduled")
         world = World(machine)
-        await standing(world)
-        assert [one.address for one in world.host.applied[-1].loopback_ports] == [held]
+        await bring_network_up(world)
+        assert [port.address for port in world.host.applied[-1].loopback_ports] == [held]
         assert world.ports.at_loopback == {(Protocol.TCP, 53): frozenset({held})}
 
     run_virtual(main())
 
 
 @pytest.mark.parametrize("state", ["scheduled", "preparing", "starting", "running"])
-def test_old_task_with_the_host_port_does_not_hide_another_program(state: str) -> None:
-    """The old task stays during the rollout. It can run if the program listens at loopback only."""
+def test_old_task_on_a_host_port_does_not_mask_a_conflict_with_another_program(state: str) -> None:
+    """The old task remains during the rollout.
+
+    It can share the port number if the other program listens only on loopback.
+    """
 
     async def main() -> None:
         machine = networked("a")
@@ -264,7 +271,7 @@ def test_old_task_with_the_host_port_does_not_hide_another_program(state: str) -
         machine.run("front", "thief", "a")
         world = World(machine)
         world.ports.taken = {22: "sshd (pid 812)"}
-        await standing(world)
+        await bring_network_up(world)
         assert world.host.applied[-1].published == ()
         assert bool(world.host.applied[-1].process_ports) is (state == "running")
         assert world.loop.ports_taken == {(Protocol.TCP, 22): "sshd"}

@@ -1,4 +1,4 @@
-"""From missed probes to the node, the cause and the command that users see."""
+"""Tests for turning missed network probes into a faulty node, a cause and a suggested fix."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_every_peer_is_probed_in_turn_at_a_bounded_cost() -> None:
     assert next_targets([], {}, 1) == set()
 
 
-def test_path_is_broken_after_three_misses_and_mended_by_one_reply() -> None:
+def test_network_path_is_broken_after_three_misses_and_restored_by_one_reply() -> None:
     misses: dict[int, int] = {}
     results = []
     for answered in ({1}, {1}, {1}, {1, 2}):
@@ -61,20 +61,20 @@ def test_path_is_broken_after_three_misses_and_mended_by_one_reply() -> None:
         ((PathReport(False, (3,)), FINE, None), []),
     ],
 )
-def test_fault_is_attributed_to_the_likeliest_node(
+def test_network_fault_is_attributed_to_the_most_likely_node(
     reports: tuple[PathReport | None, ...], blamed: list[str]
 ) -> None:
     assert [fault.node.name for fault in path_faults(cluster_with(*reports).state)] == blamed
 
 
-def test_node_that_is_not_ready_is_not_blamed() -> None:
+def test_node_that_is_not_ready_is_not_blamed_for_a_network_fault() -> None:
     state = cluster_with(PathReport(False, (2,)), FINE, FINE).state
     node = state.nodes[state.node_names["n2"]]
     nodes = state.nodes.set(node.id, msgspec.structs.replace(node, status=NodeStatus.SUSPECT))
     assert path_faults(msgspec.structs.replace(state, nodes=nodes)) == []
 
 
-def test_status_and_why_name_firewalld_and_the_command() -> None:
+def test_status_and_why_suggest_a_firewalld_command_for_blocked_traffic() -> None:
     blocked = PathReport(True, (1, 2), Firewall.FIREWALLD, "cube")
     cluster = cluster_with(PathReport(False, (3,)), PathReport(False, (3,)), blocked)
     cluster.submit(job("shop", {"db": container()}))
@@ -84,7 +84,7 @@ def test_status_and_why_name_firewalld_and_the_command() -> None:
         assert "firewall-cmd --zone=trusted --add-interface=cube+" in text
 
 
-def test_why_names_a_task_that_is_older_than_its_nodes_network() -> None:
+def test_why_names_a_task_that_started_before_its_node_had_a_network() -> None:
     cluster = MeshCluster("n1", mesh_facts("n2", mesh=Mesh()))
     cluster.submit(job("shop", {"db": container()}))
     cluster.run("shop", "db", "n2")

@@ -1,4 +1,4 @@
-"""What one node is to do for the network between tasks."""
+"""Tests for computing a node's plan for the network between tasks."""
 
 from __future__ import annotations
 
@@ -41,27 +41,27 @@ def endpoints(*addresses: str) -> set[Endpoint]:
     return {Endpoint(one) for one in addresses}
 
 
-# -- who takes part ---------------------------------------------------------------------------
+# -- participating nodes ---------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     "mesh", [Mesh(), Mesh(MeshKind.ENGINE), Mesh(MeshKind.NONE, "key", 7703, 1420, "no nft")]
 )
-def test_a_node_without_addresses_takes_no_part_and_is_nobodys_peer(mesh: Mesh) -> None:
+def test_node_without_mesh_support_has_no_plan_and_is_not_a_peer(mesh: Mesh) -> None:
     cluster = MeshCluster("n1", mesh_facts("n2", mesh=mesh))
     assert cluster.maybe_plan("n2") is None
     assert cluster.plan("n1").peers == ()
     assert cluster.plan("n1").outside_nodes == ("host-n2",)
 
 
-def test_no_network_no_plan() -> None:
+def test_there_is_no_network_plan_when_networking_is_disabled() -> None:
     cluster = MeshCluster("n1")
     cluster.do(c.ChangeSettings(network=NetworkSettings(enabled=False, range=RANGE)))
     assert cluster.maybe_plan("n1") is None
     assert cluster.maybe_plan("nobody") is None
 
 
-def test_peers_are_the_others_by_number() -> None:
+def test_peers_are_all_other_nodes_ordered_by_node_number() -> None:
     cluster = MeshCluster("n1", "n2", "n3", mesh_facts("m1", advertise="host-n1"))
     cluster.do(c.SetNodeStatus(1, NodeId("id-n2"), NodeStatus.DOWN))
     assert cluster.plan("n1").peers == (
@@ -74,7 +74,7 @@ def test_peers_are_the_others_by_number() -> None:
 # -- services ---------------------------------------------------------------------------------
 
 
-def test_a_service_leads_to_its_healthy_tasks_on_all_nodes() -> None:
+def test_service_routes_to_its_healthy_tasks_on_all_nodes() -> None:
     cluster = shop("n1", "n2")
     one, two, starting = cluster.run("shop", "db", "n1", "n2", "n2", state="starting")
     cluster.report(one.id, "running")
@@ -87,31 +87,31 @@ def test_a_service_leads_to_its_healthy_tasks_on_all_nodes() -> None:
     assert service.tasks == (
         (0, address(one, 1)),
         (1, address(two, 2)),
-        (2, address(starting, 2)),  # its peers may look for it already
+        (2, address(starting, 2)),  # listed while starting, so that peers can find it
     )
     assert service.ports == (ServicePort("sql", TCP, 5432),)
     assert cluster.service("n1", "shop", "web").endpoints == ()
 
 
-def test_a_task_that_is_to_end_gets_nothing_new_before_its_node_has_heard() -> None:
+def test_task_is_removed_from_endpoints_as_soon_as_its_stop_is_requested() -> None:
     cluster = shop("n1")
     one, two = cluster.run("shop", "db", "n1", "n1")
     cluster.do(c.StopTask(one.id))
     assert cluster.service("n1", "shop", "db").endpoints == (Endpoint(address(two, 1)),)
 
 
-def test_silent_nodes_are_left_out_while_there_are_others() -> None:
+def test_suspect_nodes_are_excluded_from_endpoints_unless_no_others_remain() -> None:
     cluster = shop("n1", "n2", "n3")
     one, two = cluster.run("shop", "db", "n1", "n2")
     here, there = Endpoint(address(one, 1)), Endpoint(address(two, 2))
     assert set(cluster.service("n3", "shop", "db").endpoints) == {here, there}
     assert cluster.service("n3", "shop", "db", "n2").endpoints == (here,)
     assert set(cluster.service("n3", "shop", "db", "n1", "n2").endpoints) == {here, there}
-    # Whoever finds all others silent may be the one that is cut off: its own tasks it reaches.
+    # A node that suspects all others may be partitioned itself, but can still reach its own tasks.
     assert cluster.service("n1", "shop", "db", "n1", "n2", "n3").endpoints == (here,)
 
 
-def test_no_task_of_a_node_that_is_down_is_a_backend() -> None:
+def test_tasks_on_a_down_node_are_not_service_endpoints() -> None:
     cluster = shop("n1", "n2")
     cluster.run("shop", "db", "n2")
     cluster.do(c.SetNodeStatus(1, NodeId("id-n2"), NodeStatus.DOWN))
@@ -119,7 +119,7 @@ def test_no_task_of_a_node_that_is_down_is_a_backend() -> None:
     assert (service.endpoints, service.tasks) == ((), ())
 
 
-def test_a_stopped_job_keeps_its_names_and_refuses() -> None:
+def test_stopped_job_keeps_its_names_and_address_but_has_no_endpoints() -> None:
     cluster = shop("n1")
     cluster.run("shop", "db", "n1")
     before = cluster.service("n1", "shop", "db")
@@ -129,34 +129,34 @@ def test_a_stopped_job_keeps_its_names_and_refuses() -> None:
     assert service.endpoints == ()
 
 
-def test_a_deleted_job_has_its_address_until_its_last_task_is_released() -> None:
+def test_deleted_job_keeps_its_address_until_its_last_task_is_released() -> None:
     cluster = shop("n1")
     (task,) = cluster.run("shop", "db", "n1")
     old = cluster.service("n1", "shop", "db")
     cluster.do(c.DeleteJob("shop"))
     cluster.submit(job("shop", {"db": container()}))
-    new, still = [one for one in cluster.plan("n1").services if one.group == "db"]
-    assert (still.job_id, still.address, still.endpoints) == (old.job_id, old.address, ())
-    assert new.job_id != old.job_id  # and comes first: `db.shop` is the new one
+    new, deleted = [one for one in cluster.plan("n1").services if one.group == "db"]
+    assert (deleted.job_id, deleted.address, deleted.endpoints) == (old.job_id, old.address, ())
+    assert new.job_id != old.job_id  # listed first, so `db.shop` resolves to the new job
     assert new.address != old.address
     assert cluster.plan("n1").clients[address(task, 1)].job_id == old.job_id
     cluster.report(task.id, "completed", released=True)
     assert [one.job_id for one in cluster.plan("n1").services] == [new.job_id]
 
 
-def test_a_group_that_is_gone_keeps_its_name_while_it_has_tasks() -> None:
+def test_removed_group_keeps_its_service_while_it_has_tasks() -> None:
     cluster = shop("n1")
     (task,) = cluster.run("shop", "db", "n1")
     cluster.submit(job("shop", {"sql": container(aliases=("DB", "store")), "web": container()}))
     assert cluster.service("n1", "shop", "sql").names == ("sql", "db", "store")
     old = cluster.service("n1", "shop", "db")
-    assert old.names == ()  # another group has it
+    assert old.names == ()  # another group now uses the name as an alias
     assert old.tasks == ((0, address(task, 1)),)
     cluster.report(task.id, "completed", released=True)
     assert {one.group for one in cluster.plan("n1").services} == {"sql", "web"}
 
 
-def test_an_alias_is_one_groups_alone_and_never_hides_a_group() -> None:
+def test_alias_belongs_to_one_group_and_never_shadows_a_group_name() -> None:
     cluster = MeshCluster("n1")
     cluster.submit(
         job("shop", {"a": container(aliases=("b", "x")), "b": container(aliases=("x", "y"))})
@@ -165,7 +165,7 @@ def test_an_alias_is_one_groups_alone_and_never_hides_a_group() -> None:
     assert cluster.service("n1", "shop", "b").names == ("b", "y")
 
 
-def test_a_slots_name_is_its_healthy_tasks() -> None:
+def test_slot_lists_its_healthy_task_first_during_a_replacement() -> None:
     cluster = shop("n1", "n2")
     (old,) = cluster.run("shop", "web", "n1")
     found = cluster.state.job_named("shop")
@@ -185,7 +185,7 @@ def test_a_slots_name_is_its_healthy_tasks() -> None:
     ]
 
 
-def test_the_runs_of_a_cron_job_are_its_tasks() -> None:
+def test_tasks_of_cron_runs_are_endpoints_of_the_cron_jobs_service() -> None:
     cluster = MeshCluster("n1")
     cron = CronSpec("0 * * * *")
     cluster.submit(job("night", {"g": container()}, type=JobType.CRON, cron=cron))
@@ -205,7 +205,7 @@ def test_the_runs_of_a_cron_job_are_its_tasks() -> None:
 # -- ports ------------------------------------------------------------------------------------
 
 
-def test_processes_are_reached_at_their_hosts_by_port() -> None:
+def test_process_tasks_are_reached_through_their_host_ports() -> None:
     cluster = MeshCluster("n1", "n2")
     cluster.submit(job("api", {"g": group(ports={"http": PortSpec(target=80), "any": PortSpec()})}))
     one, two = cluster.run("api", "g", "n1", "n2")
@@ -221,7 +221,7 @@ def test_processes_are_reached_at_their_hosts_by_port() -> None:
     assert service.tasks == ((0, "10.212.1.1"), (1, "10.212.2.1"))
     assert set(service.ports) == {
         ServicePort("http", TCP, 80),
-        ServicePort("any", TCP, any1.host, 0),  # nobody chose a number for all of them
+        ServicePort("any", TCP, any1.host, 0),  # no target port, so it differs per task
         ServicePort("any", TCP, any2.host, 1),
     }
     assert set(cluster.plan("n1").process_ports) == {(TCP, any1.host), (TCP, http1.host)}
@@ -229,7 +229,7 @@ def test_processes_are_reached_at_their_hosts_by_port() -> None:
     assert cluster.plan("n1").clients == {}
 
 
-def test_containers_that_listen_on_their_host_ports_are_found_by_slot() -> None:
+def test_container_ports_without_a_target_are_listed_per_slot() -> None:
     cluster = MeshCluster("n1")
     cluster.submit(job("api", {"g": container(ports={"http": PortSpec()})}))
     one, two = cluster.run("api", "g", "n1", "n1")
@@ -240,7 +240,7 @@ def test_containers_that_listen_on_their_host_ports_are_found_by_slot() -> None:
     assert set(service.endpoints) == endpoints(address(one, 1), address(two, 1))
 
 
-def test_tasks_of_an_older_version_are_reached_where_they_listen() -> None:
+def test_tasks_of_an_older_version_are_reached_on_their_old_port() -> None:
     cluster = shop("n1")
     (old,) = cluster.run("shop", "db", "n1")
     cluster.submit(
@@ -250,7 +250,7 @@ def test_tasks_of_an_older_version_are_reached_where_they_listen() -> None:
     assert service.by_port == (PortEndpoints(TCP, 6432, (Endpoint(address(old, 1), 5432),)),)
 
 
-def test_a_published_port_leads_to_tasks_of_this_host_first() -> None:
+def test_published_port_prefers_tasks_on_the_same_host() -> None:
     cluster = MeshCluster("n1", "n2", "n3", mesh_facts("m2", advertise="host-n2"))
     ports = {"sql": PortSpec(target=5432, publish=80), "dns": PortSpec(53, 0, UDP, 80)}
     cluster.submit(job("shop", {"db": container(ports=ports)}))
@@ -270,12 +270,13 @@ def test_a_published_port_leads_to_tasks_of_this_host_first() -> None:
     cluster.do(c.StopTask(one.id))
     assert set(cluster.plan("n1").published[0].endpoints) == near
     cluster.do(c.StopJob("shop"))
-    assert cluster.plan("n1").published[0] == PublishedPort(TCP, 80, ())  # refused at once
+    # With no endpoints, connections are refused immediately.
+    assert cluster.plan("n1").published[0] == PublishedPort(TCP, 80, ())
     cluster.do(c.DeleteJob("shop"))
     assert cluster.plan("n1").published == ()
 
 
-def test_host_ports_lead_to_this_nodes_containers() -> None:
+def test_host_ports_forward_to_containers_on_the_same_node() -> None:
     cluster = MeshCluster("n1", "n2")
     cluster.submit(
         job("shop", {"db": container(ports={"sql": PortSpec(5432, 15432)}, networks=("b", "a"))})
@@ -284,15 +285,15 @@ def test_host_ports_lead_to_this_nodes_containers() -> None:
     plan = cluster.plan("n1")
     assert plan.host_ports == (HostPort(TCP, 15432, Endpoint(address(one, 1), 5432)),)
     assert plan.local_tasks == (TaskAddress(address(one, 1), ("a", "b"), one.id),)
-    assert {asker.networks for asker in plan.clients.values()} == {("a", "b")}
+    assert {client.networks for client in plan.clients.values()} == {("a", "b")}
     assert len(plan.clients) == 2
 
 
-def test_a_port_for_this_host_alone_is_no_port_for_others() -> None:
+def test_loopback_port_is_not_exposed_to_other_hosts() -> None:
     cluster = MeshCluster("n1", mesh_facts("n2", mesh=Mesh()))
     cluster.submit(job("shop", {"db": container(ports={"sql": PortSpec(5432, 15432)})}))
     one, old = cluster.run("shop", "db", "n1", "n2")
-    assert old.number == 0  # its node was in no network yet
+    assert old.number == 0  # its node had not joined the network yet
     cluster.do(c.RegisterNode(mesh_facts("n2")))
     tasks = cluster.state.tasks
     for task in (one, old):
@@ -310,7 +311,7 @@ def test_a_port_for_this_host_alone_is_no_port_for_others() -> None:
     assert cluster.plan("n2").process_ports == ()
 
 
-def test_what_a_node_has_stays_while_others_think_it_is_down() -> None:
+def test_node_keeps_its_local_network_plan_while_marked_down() -> None:
     cluster = shop("n1", "n2")
     cluster.run("shop", "db", "n1")
     before = cluster.plan("n1")
@@ -324,7 +325,7 @@ def test_what_a_node_has_stays_while_others_think_it_is_down() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 5, 12, 13, 100, 240, 300])
-def test_what_does_not_divide_evens_out_over_the_nodes(count: int) -> None:
+def test_uneven_load_balancer_shares_even_out_across_nodes(count: int) -> None:
     names = [f"n{number}" for number in range(1, 11)]
     cluster = MeshCluster(*names)
     cluster.submit(job("shop", {"db": container()}))
@@ -338,14 +339,14 @@ def test_what_does_not_divide_evens_out_over_the_nodes(count: int) -> None:
     assert max(shares.values()) - min(shares.values()) <= 1
 
 
-def test_nobody_healthy_fills_no_slot() -> None:
+def test_service_without_endpoints_fills_no_load_balancer_slots() -> None:
     assert slots(()) == ()
 
 
-# -- again and again --------------------------------------------------------------------------
+# -- caching ---------------------------------------------------------------------------------------
 
 
-def test_the_same_value_comes_back_while_nothing_of_it_has_changed() -> None:
+def test_network_planner_reuses_its_plan_while_inputs_are_unchanged() -> None:
     cluster = shop("n1", "n2")
     (task,) = cluster.run("shop", "db", "n1")
     planner = Planner(NodeId("id-n1"))
@@ -362,11 +363,12 @@ def test_the_same_value_comes_back_while_nothing_of_it_has_changed() -> None:
     cluster.submit(job("blog"))
     third = planner.plan(cluster.state)
     assert third is not None
-    kept = {id(service) for service in second.services}  # names keep their records with these
-    assert [one.group for one in third.services if id(one) in kept] == ["db", "web"]
+    # The name table reuses its records for identical service objects.
+    service_ids = {id(service) for service in second.services}
+    assert [one.group for one in third.services if id(one) in service_ids] == ["db", "web"]
 
 
-def test_what_is_remembered_of_a_job_is_not_older_than_what_is_known_of_nodes() -> None:
+def test_cached_network_plan_is_invalidated_when_suspect_nodes_change() -> None:
     cluster = shop("n1", "n2", "n3")
     cluster.run("shop", "db", "n1", "n2")
     planner, silent = Planner(NodeId("id-n3")), frozenset({NodeId("id-n2")})
@@ -375,7 +377,7 @@ def test_what_is_remembered_of_a_job_is_not_older_than_what_is_known_of_nodes() 
         assert planner.plan(cluster.state, suspects) == fresh
 
 
-def test_a_node_that_loses_its_number_starts_from_nothing_when_it_has_one_again() -> None:
+def test_network_plan_is_rebuilt_when_a_node_leaves_and_rejoins_the_mesh() -> None:
     cluster = shop("n1", "n2")
     cluster.run("shop", "db", "n1")
     planner = Planner(NodeId("id-n1"))
@@ -387,7 +389,7 @@ def test_a_node_that_loses_its_number_starts_from_nothing_when_it_has_one_again(
     assert planner.plan(cluster.state) == first
 
 
-def test_a_renamed_group_serves_at_a_published_port_until_its_tasks_stop() -> None:
+def test_renamed_group_serves_its_published_port_until_its_tasks_stop() -> None:
     cluster = MeshCluster("n1")
     ports = {"sql": PortSpec(target=5432, publish=80)}
     cluster.submit(job("shop", {"web": container(ports=ports)}))
@@ -402,7 +404,7 @@ def test_a_renamed_group_serves_at_a_published_port_until_its_tasks_stop() -> No
     assert cluster.plan("n1").published[0].endpoints == (Endpoint(address(new, 1), 5432),)
 
 
-def test_a_renamed_group_is_found_until_its_tasks_stop() -> None:
+def test_renamed_group_stays_discoverable_until_its_tasks_stop() -> None:
     cluster = MeshCluster("n1")
     cluster.submit(job("shop", {"web": container(ports={"sql": SQL})}))
     [old] = cluster.run("shop", "web", "n1")
@@ -413,7 +415,7 @@ def test_a_renamed_group_is_found_until_its_tasks_stop() -> None:
     assert {one.group for one in services_of(cluster.state, 0)} == {"front"}
 
 
-def test_compromised_node_is_no_peer_after_its_removal() -> None:
+def test_compromised_node_is_not_a_peer_after_its_removal() -> None:
     cluster = MeshCluster("n1", "n2", "n3")
     cluster.do(c.RemoveNode(NodeId("id-n2"), compromised=True))
     assert [peer.public_key for peer in cluster.plan("n1").peers] == ["key-n3"]

@@ -1,4 +1,4 @@
-"""Names of tasks, and of everybody else: who answers, and what happens when nobody does."""
+"""Tests for the DNS resolver: local answers, upstream forwarding and failures."""
 
 from __future__ import annotations
 
@@ -20,8 +20,11 @@ def question(name: str) -> bytes:
 
 
 class Server:
-    """cube.network.core.dns_interface.NameServer. `refuses`: its port is another program's;
-    `silent`: who says nothing."""
+    """A fake cube.network.core.dns_interface.NameServer.
+
+    If `refuses` is set, its port is in use by another program. Upstream servers in `silent` do not
+    answer.
+    """
 
     def __init__(self) -> None:
         self.address = ""
@@ -47,7 +50,7 @@ class Server:
         self.address = ""
 
 
-class Resolving(World):
+class ResolverWorld(World):
     def __init__(self) -> None:
         super().__init__(networked("a", "b"))
         self.server = Server()
@@ -63,9 +66,9 @@ class Resolving(World):
         return next(iter(self.loop.real.clients))
 
 
-def test_a_task_gets_the_address_of_a_service() -> None:
+def test_resolver_answers_a_service_name_without_querying_upstream() -> None:
     async def main() -> None:
-        world = Resolving()
+        world = ResolverWorld()
         await asyncio.sleep(1)
         assert world.server.address == "10.212.1.1"
         reply = await world.resolver.answer(question("db"), world.asker(), False)
@@ -79,9 +82,9 @@ def test_a_task_gets_the_address_of_a_service() -> None:
     run_virtual(main())
 
 
-def test_other_names_are_asked_for_upstream_one_after_the_other() -> None:
+def test_external_name_is_forwarded_to_each_upstream_server_in_turn() -> None:
     async def main() -> None:
-        world = Resolving()
+        world = ResolverWorld()
         await asyncio.sleep(1)
         world.server.silent = {"10.0.0.53"}
         reply = await world.resolver.answer(question("example.org"), world.asker(), False)
@@ -89,14 +92,14 @@ def test_other_names_are_asked_for_upstream_one_after_the_other() -> None:
         world.server.silent.add("10.0.0.54")
         reply = await world.resolver.answer(question("example.org"), world.asker(), False)
         assert reply is not None
-        assert reply[3] & 15 == 2  # SERVFAIL: ask again
+        assert reply[3] & 15 == 2  # SERVFAIL, so the client retries
 
     run_virtual(main())
 
 
-def test_a_port_that_is_taken_is_tried_again() -> None:
+def test_resolver_retries_listening_while_its_port_is_in_use() -> None:
     async def main() -> None:
-        world = Resolving()
+        world = ResolverWorld()
         world.server.refuses = True
         await asyncio.sleep(30)
         assert (world.server.address, world.resolver.obstacle) == ("", "port 53 is taken")

@@ -1,4 +1,4 @@
-"""Which address of a service a task is told, and who is told why there is none."""
+"""Tests for choosing the service address given to a task, and for explaining a missing one."""
 
 from __future__ import annotations
 
@@ -26,15 +26,17 @@ def node_of(state: ClusterState) -> Node:
     return next(iter(state.nodes.values()))
 
 
-def ask(machine: Machine, text: str, asker: GroupSpec, own_job: str = "shop") -> str:
+def resolve_service(machine: Machine, text: str, client: GroupSpec, own_job: str = "shop") -> str:
     found = machine.state.service_named(text, own_job)
     assert not isinstance(found, NoAddress), found.text
-    answer = address_of(machine.state, node_of(machine.state), client_of(asker, own_job, {}), found)
+    answer = address_of(
+        machine.state, node_of(machine.state), client_of(client, own_job, {}), found
+    )
     return answer.text if isinstance(answer, NoAddress) else f"{answer[0]}:{answer[1]}"
 
 
-def outside(*hosts: str) -> Machine:
-    """Nodes of these hosts, which have networks of their engines alone."""
+def cluster_without_mesh(*hosts: str) -> Machine:
+    """Return a cluster with a node on each host, each limited to its Docker Engine's networks."""
     machine = Machine()
     machine.do(c.ChangeSettings(network=NetworkSettings(enabled=True, range=RANGES[0])))
     for number, host in enumerate(hosts):
@@ -42,35 +44,40 @@ def outside(*hosts: str) -> Machine:
     return machine
 
 
-def test_in_the_network_everybody_is_told_the_services_own_address() -> None:
+def test_containers_and_processes_on_the_mesh_get_the_service_address() -> None:
     machine = MeshCluster("a")
     machine.submit(job("shop", shop(api=container(networks=("front", "shop")))))
     number = machine.state.job_named("shop").addresses["db"]  # type: ignore[union-attr]
     expected = f"{service_address(RANGES[0], number)}:5432"
-    for asker in (container(), group(), container(networks=("shop", "x"))):
+    for client in (container(), group(), container(networks=("shop", "x"))):
         for text in ("db.sql", "db.5432", "shop.db.sql"):
-            assert ask(machine, text, asker) == expected
-    assert ask(machine, "shop.db.sql", group(), "other") == expected
-    assert "in no network with shop.db" in ask(machine, "shop.db.sql", container(), "other")
-    assert ask(machine, "cron-jobs.8080", container()).endswith(":8080")  # it lists no ports
+            assert resolve_service(machine, text, client) == expected
+    assert resolve_service(machine, "shop.db.sql", group(), "other") == expected
+    assert "in no network with shop.db" in resolve_service(
+        machine, "shop.db.sql", container(), "other"
+    )
+    # the group declares no ports
+    assert resolve_service(machine, "cron-jobs.8080", container()).endswith(":8080")
 
 
-def test_on_an_engines_own_network_containers_are_told_the_name_there() -> None:
-    machine = outside("10.0.0.1")
+def test_container_on_a_docker_network_gets_the_service_dns_name() -> None:
+    machine = cluster_without_mesh("10.0.0.1")
     machine.submit(job("shop", shop(p=group(ports={"http": PortSpec(target=80)}))))
-    assert ask(machine, "db.sql", container()) == "db.shop:5432"
-    assert "not on a network of its engine" in ask(machine, "p.http", container())
+    assert resolve_service(machine, "db.sql", container()) == "db.shop:5432"
+    assert "not on a network of its engine" in resolve_service(machine, "p.http", container())
 
 
-def test_without_the_network_a_process_is_told_a_fixed_port_of_the_only_host() -> None:
+def test_without_mesh_a_process_gets_a_fixed_host_port_only_on_a_single_host() -> None:
     fixed = container(ports={"sql": PortSpec(target=5432, host=6000)})
-    machine = outside("10.0.0.1", "10.0.0.1")
+    machine = cluster_without_mesh("10.0.0.1", "10.0.0.1")
     machine.submit(job("shop", shop(fixed=fixed)))
-    assert ask(machine, "fixed.sql", group()) == "10.0.0.1:6000"
-    assert "has no port of the host: write host = NUMBER" in ask(machine, "db.sql", group())
-    machine = outside("10.0.0.1", "10.0.0.2")
+    assert resolve_service(machine, "fixed.sql", group()) == "10.0.0.1:6000"
+    assert "has no port of the host: write host = NUMBER" in resolve_service(
+        machine, "db.sql", group()
+    )
+    machine = cluster_without_mesh("10.0.0.1", "10.0.0.2")
     machine.submit(job("shop", shop(fixed=fixed)))
-    assert "(it is a test), and tasks of shop.fixed may be on other hosts" in ask(
+    assert "(it is a test), and tasks of shop.fixed may be on other hosts" in resolve_service(
         machine, "fixed.sql", group()
     )
 
@@ -85,19 +92,21 @@ def test_without_the_network_a_process_is_told_a_fixed_port_of_the_only_host() -
         ("p.80", "group p of job shop has no port 80"),
     ],
 )
-def test_a_service_that_is_not_there(text: str, problem: str) -> None:
+def test_reference_to_a_missing_job_group_or_port_is_explained(text: str, problem: str) -> None:
     machine = MeshCluster("a")
     machine.submit(job("shop", shop(p=group(ports={"http": PortSpec()}))))
     assert machine.state.service_named(text, "shop") == NoAddress(problem)
 
 
-def test_an_alias_names_its_group() -> None:
+def test_service_reference_accepts_a_group_alias() -> None:
     machine = MeshCluster("a")
     machine.submit(job("shop", shop(db=container(aliases=("My_DB",)))))
-    assert ask(machine, "my_db.5432", group()) == ask(machine, "db.5432", group())
+    assert resolve_service(machine, "my_db.5432", group()) == resolve_service(
+        machine, "db.5432", group()
+    )
 
 
-def test_a_process_is_told_of_its_whole_job() -> None:
+def test_process_gets_service_variables_for_every_group_of_its_job() -> None:
     machine = MeshCluster("a")
     machine.submit(job("shop", shop(p=group(ports={"http": PortSpec()}))))
     found = machine.state.job_named("shop")
@@ -107,16 +116,16 @@ def test_a_process_is_told_of_its_whole_job() -> None:
         "CUBE_SERVICE_DB_HOST": host["db"],
         "CUBE_SERVICE_DB_SQL": f"{host['db']}:5432",
         "CUBE_SERVICE_CRON_JOBS_HOST": host["cron-jobs"],
-        "CUBE_SERVICE_P_HOST": host["p"],  # its port has no number that holds
+        "CUBE_SERVICE_P_HOST": host["p"],  # its port has no fixed number
     }
 
 
-def test_who_submits_is_told_when_no_node_has_such_an_address() -> None:
-    asking = msgspec.structs.replace(group(), env_services={"DB": "db.sql"})
-    spec = job("shop", shop(web=asking))
-    [told] = warnings(outside("10.0.0.1").state, spec)
-    assert told.startswith(
+def test_submit_warns_when_no_node_can_provide_a_service_address() -> None:
+    client_group = msgspec.structs.replace(group(), env_services={"DB": "db.sql"})
+    spec = job("shop", shop(web=client_group))
+    [warning] = warnings(cluster_without_mesh("10.0.0.1").state, spec)
+    assert warning.startswith(
         "groups.web.env.DB: no address of db.sql holds: n0 is not in the network"
     )
     assert warnings(MeshCluster("a").state, spec) == []
-    assert asking.driver is not DriverName.DOCKER
+    assert client_group.driver is not DriverName.DOCKER

@@ -1,4 +1,4 @@
-"""The bytes on disk: this version's checksum, and files that the version before it left behind."""
+"""Tests for the on-disk Raft formats: the checksum, and files from the previous version."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from cube.raft.storage.files import crc32c
 from cube.raft.storage.journal import FileJournal
 from cube.raft.storage.snapshots import SnapshotHeader, SnapshotStore
 
-# Written by the last build whose checksum was CRC-32: three entries of term 3, a vote, and the
-# commit index 3; a snapshot of index 7.
+# These files were written by the last build that used CRC-32. The segment holds three entries of
+# term 3, a vote and commit index 3. The snapshot is at index 7.
 OLD_SEGMENT = bytes.fromhex(
     "435542454c4f47325456a958010000000000000061fcd3801a68c1d10000000000000000c5be4d6b590a6ad861fcd380"
     "1a68c1d124000000000000003200000011000000a83b1d34030100000000000000000000000000000011000000e3478f"
@@ -36,7 +36,7 @@ ENTRIES = [(NO_OP, 1, 0), *((b"\x00entry-%d" % index, index, 3) for index in (2,
 
 @pytest.fixture
 def old(tmp_path: Path) -> Path:
-    """The old segment, in a journal's directory."""
+    """Write the old-format segment into a journal directory and return its path."""
     directory = tmp_path / "journal"
     directory.mkdir()
     path = directory / "0000000001.log"
@@ -44,14 +44,14 @@ def old(tmp_path: Path) -> Path:
     return path
 
 
-def test_the_checksum_is_the_one_of_the_standard() -> None:
-    """RFC 3720, B.4."""
+def test_crc32c_matches_the_standard_test_vectors() -> None:
+    """See RFC 3720, appendix B.4."""
     assert crc32c(0, b"123456789") == 0xE3069283
     assert crc32c(0, bytes(32)) == 0x8A9136AA
     assert crc32c(crc32c(0, b"1234"), b"56789") == 0xE3069283
 
 
-def test_a_journal_of_the_version_before_is_read_and_goes_on_in_a_new_segment(old: Path) -> None:
+def test_old_format_journal_is_read_and_continued_in_a_new_segment(old: Path) -> None:
     journal = FileJournal(old.parent, fsync=True)
     assert journal.entries() == ENTRIES
     assert (journal.getCurrentTerm(), journal.getVotedForNodeId()) == (3, "127.0.0.1:2")
@@ -63,13 +63,13 @@ def test_a_journal_of_the_version_before_is_read_and_goes_on_in_a_new_segment(ol
     journal.onOneSecondTimer()
     new = old.with_name("0000000002.log").read_bytes()
     assert (old.read_bytes(), new[:8]) == (OLD_SEGMENT, records.MAGIC)
-    again = FileJournal(old.parent, fsync=False)
-    assert again.entries() == [*ENTRIES, (b"\x00new-5", 5, 4), (b"\x00new-6", 6, 4)]
-    assert (again.getCurrentTerm(), again.getVotedForNodeId()) == (3, "127.0.0.1:2")
+    reopened = FileJournal(old.parent, fsync=False)
+    assert reopened.entries() == [*ENTRIES, (b"\x00new-5", 5, 4), (b"\x00new-6", 6, 4)]
+    assert (reopened.getCurrentTerm(), reopened.getVotedForNodeId()) == (3, "127.0.0.1:2")
 
 
 @pytest.mark.parametrize("torn_bytes", [1, 20, 60])
-def test_a_torn_tail_of_the_version_before_is_cut(old: Path, torn_bytes: int) -> None:
+def test_torn_tail_of_an_old_format_journal_is_truncated(old: Path, torn_bytes: int) -> None:
     end = OLD_SEGMENT.rindex(b"\xc5\xbeMk")  # the last batch has no records
     old.write_bytes(OLD_SEGMENT[: end - torn_bytes])
     journal = FileJournal(old.parent, fsync=False)
@@ -79,7 +79,7 @@ def test_a_torn_tail_of_the_version_before_is_cut(old: Path, torn_bytes: int) ->
     assert FileJournal(old.parent, fsync=False).entries() == [(NO_OP, 1, 0), (b"\x00new-2", 2, 4)]
 
 
-def test_damage_of_the_version_before_is_refused_at_every_byte(old: Path) -> None:
+def test_corruption_at_any_byte_of_an_old_format_journal_is_rejected(old: Path) -> None:
     for position in range(OLD_SEGMENT.rindex(b"\xc5\xbeMk")):
         damaged = bytearray(OLD_SEGMENT)
         damaged[position] ^= 0x55
@@ -88,7 +88,7 @@ def test_damage_of_the_version_before_is_refused_at_every_byte(old: Path) -> Non
             FileJournal(old.parent, fsync=False)
 
 
-def test_a_disk_that_is_full_at_the_change_of_versions_is_weather(
+def test_full_disk_during_journal_format_upgrade_is_recoverable(
     old: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: object) -> None:
@@ -104,13 +104,13 @@ def test_a_disk_that_is_full_at_the_change_of_versions_is_weather(
     assert FileJournal(old.parent, fsync=False).entries() == [*ENTRIES, (b"\x00new", 5, 3)]
 
 
-def test_a_journal_of_any_other_version_is_refused_and_says_so(old: Path) -> None:
+def test_journal_in_an_unsupported_format_is_rejected_with_a_clear_error(old: Path) -> None:
     old.write_bytes(OLD_SEGMENT.replace(b"CUBELOG2", b"CUBELOG1"))
     with pytest.raises(BadPacket, match="does not begin like a segment of this version"):
         FileJournal(old.parent, fsync=False)
 
 
-def test_a_snapshot_of_the_version_before_is_read(tmp_path: Path) -> None:
+def test_old_format_snapshot_is_read_and_its_checksum_is_verified(tmp_path: Path) -> None:
     path = tmp_path / "snapshot"
     path.write_bytes(OLD_SNAPSHOT)
     store = SnapshotStore(tmp_path)

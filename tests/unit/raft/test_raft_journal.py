@@ -1,4 +1,4 @@
-"""The log on disk: what a kill, a power cut, a damaged or a full disk leave of it."""
+"""Tests for how the Raft journal survives kills, power loss, corruption and a full disk."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ def journal_at(path: Path, *, fsync: bool = False, segment_bytes: int = 8 << 20)
     return journal
 
 
-def bury() -> None:
-    """The processes that had journals open are gone: the kernel closes their files, and writes nothing."""
+def abandon_open_journals() -> None:
+    """Close every open journal's file without flushing, as the kernel does when a process dies."""
     for journal in _open:
         if journal._fd >= 0:
             os.close(journal._fd)
@@ -41,7 +41,7 @@ def bury() -> None:
 def _no_file_stays_open() -> Iterator[None]:
     before = len(os.listdir("/proc/self/fd"))
     yield
-    bury()
+    abandon_open_journals()
     assert len(os.listdir("/proc/self/fd")) <= before
 
 
@@ -55,7 +55,7 @@ def write(
 
 
 def append(journal: FileJournal, term: int = 1) -> None:
-    """One entry, one batch."""
+    """Append one entry and sync it as its own batch."""
     index = journal.last_index + 1
     journal.add(b"\x00entry-%d" % index, index, term)
     journal.sync()
@@ -77,39 +77,42 @@ def commands(journal: FileJournal) -> list[bytes]:
     return [command for command, _, _ in journal.entries()]
 
 
-def test_a_new_journal_holds_the_entry_before_the_first(tmp_path: Path) -> None:
+def test_new_journal_contains_only_the_initial_no_op_entry(tmp_path: Path) -> None:
     journal = journal_at(tmp_path, fsync=True)
     assert journal.entries() == [(NO_OP, 1, 0)]
     assert (journal.getCurrentTerm(), journal.getVotedForNodeId()) == (0, None)
 
 
 @pytest.mark.parametrize("fsync", [True, False])
-def test_what_was_synced_is_there_after_a_kill(tmp_path: Path, fsync: bool) -> None:
+def test_synced_journal_entries_survive_a_kill(tmp_path: Path, fsync: bool) -> None:
     journal = write(tmp_path, 5, fsync=fsync)
     journal.setCurrentTerm(7, "127.0.0.1:1")
     journal.add(b"\x00not synced", 7, 7)
     assert journal.synced_index == 6
-    # No close: the process is gone.
-    again = journal_at(tmp_path, fsync=fsync)
-    assert commands(again) == [NO_OP, *(b"\x00entry-%d" % index for index in range(2, 7))]
-    assert (again.getCurrentTerm(), again.getVotedForNodeId()) == (7, "127.0.0.1:1")
-    assert again.torn_bytes == 0
-    append(again)
+    # Reopen without closing, as if the process had been killed.
+    reopened = journal_at(tmp_path, fsync=fsync)
+    assert commands(reopened) == [NO_OP, *(b"\x00entry-%d" % index for index in range(2, 7))]
+    assert (reopened.getCurrentTerm(), reopened.getVotedForNodeId()) == (7, "127.0.0.1:1")
+    assert reopened.torn_bytes == 0
+    append(reopened)
     assert journal_at(tmp_path).last_index == 7
 
 
-def test_a_conflict_cut_stays_cut(tmp_path: Path) -> None:
+def test_truncation_of_conflicting_entries_survives_a_restart(tmp_path: Path) -> None:
     journal = write(tmp_path, 5)
     journal.truncate_from(4)
     assert journal.synced_index == 3
     journal.add(b"\x00other", 4, 2)
     journal._destroy()
-    again = journal_at(tmp_path)
-    assert [(i, t) for _, i, t in again.entries()] == [(1, 0), (2, 1), (3, 1), (4, 2)]
+    reopened = journal_at(tmp_path)
+    assert [(i, t) for _, i, t in reopened.entries()] == [(1, 0), (2, 1), (3, 1), (4, 2)]
 
 
-def test_segments_that_a_snapshot_covers_are_gone_and_the_rest_stays(tmp_path: Path) -> None:
-    """The library's file never shrinks. Term and vote live in every segment."""
+def test_trimming_deletes_only_the_segments_covered_by_a_snapshot(tmp_path: Path) -> None:
+    """The Raft library's own journal file never shrinks.
+
+    Every segment records the term and vote, so deleting old segments does not lose them.
+    """
     journal = write(tmp_path, 2, segment_bytes=400)
     journal.setCurrentTerm(3, "127.0.0.1:2")
     for _ in range(40):
@@ -122,14 +125,14 @@ def test_segments_that_a_snapshot_covers_are_gone_and_the_rest_stays(tmp_path: P
     assert len(list((tmp_path / "journal").iterdir())) < files - 2
     append(journal, term=3)
     journal._destroy()
-    again = journal_at(tmp_path)
-    assert again.first_index <= 38
-    assert again.last_index == 44
-    assert (again.getCurrentTerm(), again.getVotedForNodeId()) == (3, "127.0.0.1:2")
-    assert again.getRaftCommitIndex() == 40
+    reopened = journal_at(tmp_path)
+    assert reopened.first_index <= 38
+    assert reopened.last_index == 44
+    assert (reopened.getCurrentTerm(), reopened.getVotedForNodeId()) == (3, "127.0.0.1:2")
+    assert reopened.getRaftCommitIndex() == 40
 
 
-def test_disk_use_is_bounded_by_what_is_kept(tmp_path: Path) -> None:
+def test_journal_disk_usage_stays_bounded_with_regular_trimming(tmp_path: Path) -> None:
     journal = journal_at(tmp_path, segment_bytes=4_000)
     for _ in range(60):
         for _ in range(20):
@@ -140,8 +143,8 @@ def test_disk_use_is_bounded_by_what_is_kept(tmp_path: Path) -> None:
     assert journal.bytes_on_disk < 3 * 4_000
 
 
-def test_a_kill_while_a_segment_is_made_leaves_the_old_ones(tmp_path: Path) -> None:
-    """The library rewrote in place, and kept 999 of 4,000 entries."""
+def test_kill_during_segment_creation_preserves_existing_segments(tmp_path: Path) -> None:
+    """The Raft library rewrote its journal in place, and a kill left only 999 of 4,000 entries."""
     before = commands(write(tmp_path, 20))
     half = tmp_path / "journal" / "0000000002.new"
     half.write_bytes(segment(tmp_path).read_bytes()[:100])
@@ -149,105 +152,105 @@ def test_a_kill_while_a_segment_is_made_leaves_the_old_ones(tmp_path: Path) -> N
     assert not half.exists()
 
 
-def test_a_reset_leaves_nothing_of_before(tmp_path: Path) -> None:
+def test_journal_reset_discards_all_entries_but_keeps_term_and_vote(tmp_path: Path) -> None:
     journal = write(tmp_path, 20, segment_bytes=400)
     journal.setCurrentTerm(4, "127.0.0.1:2")
     journal.reset(90, 3)
     append(journal, term=4)
-    again = journal_at(tmp_path)
-    assert [(i, t) for _, i, t in again.entries()] == [(90, 3), (91, 4)]
-    assert (again.getCurrentTerm(), again.getVotedForNodeId()) == (4, "127.0.0.1:2")
+    reopened = journal_at(tmp_path)
+    assert [(i, t) for _, i, t in reopened.entries()] == [(90, 3), (91, 4)]
+    assert (reopened.getCurrentTerm(), reopened.getVotedForNodeId()) == (4, "127.0.0.1:2")
     assert len(list((tmp_path / "journal").iterdir())) == 1
 
 
-def test_older_segments_that_come_back_do_no_harm(tmp_path: Path) -> None:
-    """A power cut may undo a removal that was not synced."""
+def test_deleted_segment_that_reappears_is_ignored(tmp_path: Path) -> None:
+    """A power failure can undo a file deletion that was not synced."""
     journal = write(tmp_path, 20, segment_bytes=400)
     old = segment(tmp_path).read_bytes()
     journal.trim_to(15)
-    kept = journal_at(tmp_path).entries()
+    entries = journal_at(tmp_path).entries()
     segment(tmp_path).write_bytes(old)
-    assert journal_at(tmp_path).entries() == kept
+    assert journal_at(tmp_path).entries() == entries
 
 
-def test_the_commit_index_is_clamped_to_the_last_entry(tmp_path: Path) -> None:
-    """Beyond it, a leader would commit with no quorum."""
+def test_commit_index_is_clamped_to_the_last_entry_on_load(tmp_path: Path) -> None:
+    """With a commit index beyond the last entry, a leader would commit without a quorum."""
     journal = write(tmp_path, 3)
     journal.setRaftCommitIndex(50)
     journal._destroy()
     assert journal_at(tmp_path).getRaftCommitIndex() == 4
 
 
-def test_a_torn_tail_is_cut_at_every_byte(tmp_path: Path) -> None:
-    """The library loads a truncated tail as a corrupt command."""
+def test_journal_tail_torn_at_any_byte_is_truncated(tmp_path: Path) -> None:
+    """The Raft library's own journal loads a truncated tail as a corrupt command."""
     journal = write(tmp_path, 2)
     start = len(content(journal))
     append(journal)
-    whole = content(journal)
-    for length in range(start, len(whole)):
-        segment(tmp_path).write_bytes(whole[:length])
+    intact = content(journal)
+    for length in range(start, len(intact)):
+        segment(tmp_path).write_bytes(intact[:length])
         journal = journal_at(tmp_path)
         assert journal.last_index == 3
-        assert journal.torn_bytes == len(whole[start:length].rstrip(b"\0"))
+        assert journal.torn_bytes == len(intact[start:length].rstrip(b"\0"))
         append(journal)
         assert journal_at(tmp_path).last_index == 4
-        segment(tmp_path).write_bytes(whole[:length] + bytes(len(whole) - length))
+        segment(tmp_path).write_bytes(intact[:length] + bytes(len(intact) - length))
         assert journal_at(tmp_path).last_index == 3
-        bury()
-    segment(tmp_path).write_bytes(whole)
+        abandon_open_journals()
+    segment(tmp_path).write_bytes(intact)
     assert journal_at(tmp_path).last_index == 4
 
 
-def test_a_batch_torn_out_of_order_is_cut_as_a_whole(tmp_path: Path) -> None:
-    """The disk wrote its later blocks, and not the earlier ones, when the power went."""
+def test_last_batch_with_a_hole_is_discarded_entirely(tmp_path: Path) -> None:
+    """When power fails, a disk may have written a batch's later blocks but not its earlier ones."""
     journal = write(tmp_path, 3)
     start = len(content(journal))
     for index in range(5, 105):
         journal.add(bytes([0, index]) * 50, index, 1)
     journal.sync()
-    whole = content(journal)
-    for hole in range(start, len(whole) - 512, 512):
-        segment(tmp_path).write_bytes(whole[:hole] + bytes(512) + whole[hole + 512 :])
-        again = journal_at(tmp_path)
-        assert again.last_index == 4
-        assert again.torn_bytes > 0
-        append(again)
+    intact = content(journal)
+    for hole in range(start, len(intact) - 512, 512):
+        segment(tmp_path).write_bytes(intact[:hole] + bytes(512) + intact[hole + 512 :])
+        reopened = journal_at(tmp_path)
+        assert reopened.last_index == 4
+        assert reopened.torn_bytes > 0
+        append(reopened)
         assert journal_at(tmp_path).last_index == 5
-        bury()
+        abandon_open_journals()
 
 
-def test_damage_before_a_later_batch_is_refused_at_every_byte(tmp_path: Path) -> None:
-    """What was synced is never cut silently: it may have been acknowledged."""
+def test_corruption_at_any_byte_before_the_last_batch_is_rejected(tmp_path: Path) -> None:
+    """Synced entries may have been acknowledged, so they must never be dropped silently."""
     journal = write(tmp_path, 4)
     start_of_last = len(content(journal))
     append(journal)
-    whole = content(journal)
+    intact = content(journal)
     for position in range(start_of_last):
-        damaged = bytearray(whole)
+        damaged = bytearray(intact)
         damaged[position] ^= 0x55
         segment(tmp_path).write_bytes(damaged)
         with pytest.raises(BadPacket):
             journal_at(tmp_path)
-    segment(tmp_path).write_bytes(whole)
+    segment(tmp_path).write_bytes(intact)
     assert journal_at(tmp_path).last_index == 6
 
 
-def test_a_quiet_journal_covers_its_last_batch_too(tmp_path: Path) -> None:
+def test_idle_journal_seals_its_last_batch_so_corruption_is_detected(tmp_path: Path) -> None:
     journal = write(tmp_path, 4)
-    whole = content(journal)
+    intact = content(journal)
     journal.onOneSecondTimer()
     marked = content(journal)
-    assert len(marked) > len(whole)
+    assert len(marked) > len(intact)
     journal.onOneSecondTimer()
     assert content(journal) == marked
     damaged = bytearray(marked)
-    damaged[len(whole) - 3] ^= 1
+    damaged[len(intact) - 3] ^= 1
     segment(tmp_path).write_bytes(damaged)
     with pytest.raises(BadPacket):
         journal_at(tmp_path)
 
 
-def test_the_refusal_says_which_file_where_and_what_to_do(tmp_path: Path) -> None:
+def test_journal_corruption_error_names_the_file_offset_and_remedy(tmp_path: Path) -> None:
     write(tmp_path, 40, segment_bytes=400)
     path = segment(tmp_path, 2)
     damaged = bytearray(path.read_bytes())
@@ -263,17 +266,17 @@ def test_the_refusal_says_which_file_where_and_what_to_do(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("lost", ["first byte", "end", "all"])
-def test_an_older_segment_must_be_whole(tmp_path: Path, lost: str) -> None:
+def test_damaged_or_truncated_older_segment_is_rejected(tmp_path: Path, lost: str) -> None:
     write(tmp_path, 40, segment_bytes=400)
     path = segment(tmp_path, 2)
-    whole = path.read_bytes()
-    path.write_bytes({"first byte": b"x" + whole[1:], "end": whole[:-1], "all": b""}[lost])
+    intact = path.read_bytes()
+    path.write_bytes({"first byte": b"x" + intact[1:], "end": intact[:-1], "all": b""}[lost])
     with pytest.raises(BadPacket):
         journal_at(tmp_path)
 
 
-def test_a_command_that_looks_like_a_mark_is_none(tmp_path: Path) -> None:
-    """Else a client could make a torn tail look like damage."""
+def test_command_that_imitates_a_batch_marker_is_not_mistaken_for_one(tmp_path: Path) -> None:
+    """Otherwise a client could make a torn tail look like corruption."""
     journal = write(tmp_path, 2)
     start = len(content(journal))
     for salt in (0, 1, journal._salt ^ 1):
@@ -289,7 +292,7 @@ def test_a_command_that_looks_like_a_mark_is_none(tmp_path: Path) -> None:
 
 
 class FailingDisk:
-    """pwrite or fdatasync fail while `error` is set."""
+    """A patch that makes os.pwrite or os.fdatasync fail while `error` is set."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, call: str, code: int) -> None:
         self.error: int | None = code
@@ -309,10 +312,10 @@ class FailingDisk:
     ("call", "code"),
     [("pwrite", errno.ENOSPC), ("pwrite", errno.EIO), ("fdatasync", errno.EIO)],
 )
-def test_a_disk_that_fails_is_reported_and_used_again_when_it_is_back(
+def test_journal_reports_a_disk_failure_and_resumes_when_the_disk_recovers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, code: int
 ) -> None:
-    """What was synced stays, what was not is not lost either, and nothing counts before."""
+    """No entry is lost, but an unsynced entry counts as durable only after a successful retry."""
     journal = write(tmp_path, 3, fsync=True)
     faults: list[str] = []
     journal.on_fault = lambda: faults.append(journal.fault)
@@ -324,7 +327,7 @@ def test_a_disk_that_fails_is_reported_and_used_again_when_it_is_back(
     if call == "pwrite":
         assert not journal.retry()
         assert journal.fault
-        # A restart meanwhile: as if nothing had been tried.
+        # After a restart at this point, the failed writes have left no trace.
         monkeypatch.undo()
         killed = journal_at(tmp_path)
         assert (killed.last_index, killed.getCurrentTerm()) == (4, 0)
@@ -336,12 +339,12 @@ def test_a_disk_that_fails_is_reported_and_used_again_when_it_is_back(
         assert disk.calls == calls, "a file that failed once is not synced again"
     assert (journal.fault, journal.synced_index) == ("", 5)
     append(journal, term=9)
-    again = journal_at(tmp_path)
-    assert indexes(again) == [1, 2, 3, 4, 5, 6]
-    assert (again.getCurrentTerm(), again.getVotedForNodeId()) == (9, "127.0.0.1:7")
+    reopened = journal_at(tmp_path)
+    assert indexes(reopened) == [1, 2, 3, 4, 5, 6]
+    assert (reopened.getCurrentTerm(), reopened.getVotedForNodeId()) == (9, "127.0.0.1:7")
 
 
-def test_what_a_failed_write_left_behind_does_not_count(
+def test_partial_data_from_a_failed_journal_write_is_discarded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     journal = write(tmp_path, 3, fsync=True)
@@ -361,13 +364,13 @@ def test_what_a_failed_write_left_behind_does_not_count(
 
 @settings(max_examples=examples(100))
 @given(st.binary(max_size=300))
-def test_any_file_is_a_journal_or_bad(data: bytes) -> None:
+def test_arbitrary_segment_file_loads_or_raises_bad_packet(data: bytes) -> None:
     with tempfile.TemporaryDirectory() as name:
         path = Path(name)
         journal = journal_at(path)
         journal._destroy()
-        whole = segment(path).read_bytes()
-        for damaged in (data, records.MAGIC + data, whole + data, whole[: len(data)] + data):
+        intact = segment(path).read_bytes()
+        for damaged in (data, records.MAGIC + data, intact + data, intact[: len(data)] + data):
             segment(path).write_bytes(damaged)
             with contextlib.suppress(BadPacket):
                 journal_at(path)._destroy()

@@ -1,5 +1,7 @@
-"""A member's files while no agent runs: read without a change, and made a cluster's of one, whole or
-not at all."""
+"""Tests for working on a Raft member's files while no agent is running.
+
+Reading must change nothing, and recovery to a single-voter cluster must be atomic.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ from cube.model.errors import BadPacket, Unavailable
 from cube.raft import offline
 from cube.raft.commands import encode_members, stamped, unstamped
 from cube.raft.directory import MemberFile, lock, write_member
-from cube.raft.offline import ORDER, Order, carry_out, give_order, read_contents
+from cube.raft.offline import ORDER, Order, apply_recovery_order, read_contents, start_recovery
 from cube.raft.settings import RaftSettings
 from cube.raft.storage.journal import FileJournal
 from cube.raft.storage.snapshots import SnapshotHeader, write_snapshot
@@ -31,8 +33,10 @@ def _no_wait_for_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(os, name, lambda _: None)
 
 
-def make(path: Path, count: int = 6, *, snapshot: int = 0, committed: int = 5) -> Path:
-    """A voter of three with `count` entries, of which the first `committed` are noted as such."""
+def make_raft_directory(
+    path: Path, count: int = 6, *, snapshot: int = 0, committed: int = 5
+) -> Path:
+    """Create the directory of one of three voters, with `count` entries and the given commit index."""
     directory = path / "raft"
     directory.mkdir()
     write_member(directory / "member", MemberFile(ME, (ME,), joining=False))
@@ -57,43 +61,45 @@ def files(directory: Path) -> dict[str, bytes]:
     }
 
 
-def datas(directory: Path) -> list[bytes]:
+def entry_payloads(directory: Path) -> list[bytes]:
     return [e.data for e in read_contents(directory).entries if e.data is not None]
 
 
-def test_reading_tells_what_there_is_and_changes_nothing(tmp_path: Path) -> None:
-    directory = make(tmp_path)
+def test_offline_read_reports_raft_contents_without_modifying_files(tmp_path: Path) -> None:
+    directory = make_raft_directory(tmp_path)
     segment = directory / "journal" / "0000000001.log"
     torn = b"\xc5\xbeMk half a batch"
     segment.write_bytes(segment.read_bytes() + torn)
     (directory / "journal" / "0000000002.new").write_bytes(b"half made")
     before = files(directory)
-    found = read_contents(directory)
+    contents = read_contents(directory)
     assert files(directory) == before
-    assert (found.address, found.lineage, found.is_joining) == (ME, "", False)
-    assert (found.last_index, found.last_term, found.term) == (6, TERM, TERM)
-    assert found.voters == (ME, OTHER, THIRD)
-    assert found.commit_index == 5
-    assert [(entry.index, entry.data) for entry in found.unproved] == [(6, b"entry 6")]
-    assert found.torn_bytes == len(torn)
-    assert found.snapshot is None
+    assert (contents.address, contents.lineage, contents.is_joining) == (ME, "", False)
+    assert (contents.last_index, contents.last_term, contents.term) == (6, TERM, TERM)
+    assert contents.voters == (ME, OTHER, THIRD)
+    assert contents.commit_index == 5
+    assert [(entry.index, entry.data) for entry in contents.unproved] == [(6, b"entry 6")]
+    assert contents.torn_bytes == len(torn)
+    assert contents.snapshot is None
 
 
-def test_entries_that_a_snapshot_covers_are_its(tmp_path: Path) -> None:
-    found = read_contents(make(tmp_path, snapshot=4, committed=2))
-    assert found.snapshot is not None and found.snapshot.index == 4
-    assert found.snapshot_data == b"the state"
-    assert [entry.index for entry in found.entries] == [5, 6]
-    assert found.commit_index == 4  # a snapshot is of committed entries
+def test_offline_read_omits_entries_covered_by_the_snapshot(tmp_path: Path) -> None:
+    contents = read_contents(make_raft_directory(tmp_path, snapshot=4, committed=2))
+    assert contents.snapshot is not None and contents.snapshot.index == 4
+    assert contents.snapshot_data == b"the state"
+    assert [entry.index for entry in contents.entries] == [5, 6]
+    assert contents.commit_index == 4  # a snapshot covers only committed entries
 
 
 @pytest.mark.parametrize(
     ("name", "at"),
-    # Of the log, in a batch that a later mark proves.
+    # The journal offset lies in a batch that a later marker confirms as synced.
     [("journal/0000000001.log", 90), ("snapshot", 30), ("member", 0)],
 )
-def test_damage_is_told_with_the_file(tmp_path: Path, name: str, at: int) -> None:
-    directory = make(tmp_path, snapshot=4)
+def test_offline_read_names_the_corrupt_file_and_changes_nothing(
+    tmp_path: Path, name: str, at: int
+) -> None:
+    directory = make_raft_directory(tmp_path, snapshot=4)
     path = directory / name
     data = bytearray(path.read_bytes())
     data[at] ^= 0x40
@@ -105,8 +111,8 @@ def test_damage_is_told_with_the_file(tmp_path: Path, name: str, at: int) -> Non
 
 
 @pytest.mark.parametrize("missing", ["member", "journal"])
-def test_a_directory_of_something_else_is_refused(tmp_path: Path, missing: str) -> None:
-    directory = make(tmp_path)
+def test_directory_without_member_file_or_journal_is_rejected(tmp_path: Path, missing: str) -> None:
+    directory = make_raft_directory(tmp_path)
     for path in (directory / missing).rglob("*") if missing == "journal" else ():
         path.unlink()
     if missing == "member":
@@ -115,38 +121,46 @@ def test_a_directory_of_something_else_is_refused(tmp_path: Path, missing: str) 
         read_contents(directory)
 
 
-def test_an_order_makes_a_cluster_of_one_from_all_that_is_there(tmp_path: Path) -> None:
-    directory = make(tmp_path)
+def test_recovery_creates_a_single_voter_cluster_from_all_log_entries(tmp_path: Path) -> None:
+    directory = make_raft_directory(tmp_path)
     before = files(directory)
-    give_order(directory, THE_ORDER, tmp_path / "copy")
-    found = read_contents(directory)
-    assert found.voters == (ME,)
-    assert (found.lineage, found.term, found.last_term) == ("abc", TERM + 1000, TERM + 1000)
-    assert found.unproved == ()
-    assert not found.has_order
-    assert datas(directory) == [*(b"entry %d" % i for i in range(3, 7)), b"bye 2", b"bye 3"]
-    assert [entry.at_ms for entry in found.entries[-2:]] == [77, 77]
+    start_recovery(directory, THE_ORDER, tmp_path / "copy")
+    contents = read_contents(directory)
+    assert contents.voters == (ME,)
+    assert (contents.lineage, contents.term, contents.last_term) == (
+        "abc",
+        TERM + 1000,
+        TERM + 1000,
+    )
+    assert contents.unproved == ()
+    assert not contents.has_order
+    assert entry_payloads(directory) == [
+        *(b"entry %d" % i for i in range(3, 7)),
+        b"bye 2",
+        b"bye 3",
+    ]
+    assert [entry.at_ms for entry in contents.entries[-2:]] == [77, 77]
     assert files(tmp_path / "copy") == before
-    again = files(directory)
-    carry_out(directory, RaftSettings())  # there is none: nothing happens
-    assert files(directory) == again
+    after = files(directory)
+    apply_recovery_order(directory, RaftSettings())  # No recovery is pending, so this does nothing.
+    assert files(directory) == after
 
 
-def test_an_order_over_a_snapshot_whose_log_is_covered(tmp_path: Path) -> None:
-    directory = make(tmp_path, snapshot=6, committed=6)
-    give_order(directory, THE_ORDER, tmp_path / "copy")
-    found = read_contents(directory)
-    assert found.voters == (ME,)
-    assert [entry.index for entry in found.entries] == [7, 8, 9]
-    assert found.snapshot_data == b"the state"
+def test_recovery_works_when_the_snapshot_covers_the_whole_log(tmp_path: Path) -> None:
+    directory = make_raft_directory(tmp_path, snapshot=6, committed=6)
+    start_recovery(directory, THE_ORDER, tmp_path / "copy")
+    contents = read_contents(directory)
+    assert contents.voters == (ME,)
+    assert [entry.index for entry in contents.entries] == [7, 8, 9]
+    assert contents.snapshot_data == b"the state"
 
 
-def test_a_directory_in_use_is_left_alone(tmp_path: Path) -> None:
-    directory = make(tmp_path)
+def test_recovery_does_not_touch_a_locked_raft_directory(tmp_path: Path) -> None:
+    directory = make_raft_directory(tmp_path)
     held = lock(directory)
     before = files(directory)
     with pytest.raises(Unavailable):
-        give_order(directory, THE_ORDER, tmp_path / "copy")
+        start_recovery(directory, THE_ORDER, tmp_path / "copy")
     assert files(directory) == before
     os.close(held)
 
@@ -155,12 +169,15 @@ def test_a_directory_in_use_is_left_alone(tmp_path: Path) -> None:
 
 
 class Killed(BaseException):
-    """The process is gone."""
+    """Raised to simulate the death of the process."""
 
 
-class Step:
-    """The step'th call that changes a file ends the process, or fails, before or after it took
-    place; a process that ended does nothing more."""
+class FaultInjector:
+    """A fault injector that kills the process or fails at the nth file-changing call.
+
+    The fault occurs either before or after the call takes effect. After a kill, every further call
+    raises.
+    """
 
     def __init__(self, step: int, *, is_kill: bool, is_after: bool) -> None:
         self.left = step
@@ -191,52 +208,52 @@ CHANGING = ("pwrite", "fsync", "fdatasync", "rename", "unlink", "ftruncate", "mk
 @pytest.mark.parametrize("is_kill", [True, False])
 @pytest.mark.parametrize("is_after", [True, False])
 @pytest.mark.parametrize("snapshot", [0, 4])
-def test_whatever_ends_it_the_directory_is_the_old_one_or_becomes_the_new(
+def test_interrupted_recovery_leaves_the_old_state_or_completes_on_restart(
     tmp_path: Path, is_kill: bool, is_after: bool, snapshot: int
 ) -> None:
-    olds = news = 0
+    unchanged_count = recovered_count = 0
     for step in range(1, 200):
         place = tmp_path / str(step)
         place.mkdir()
-        directory = make(place, snapshot=snapshot)
+        directory = make_raft_directory(place, snapshot=snapshot)
         before = read_contents(directory)
-        what = Step(step, is_kill=is_kill, is_after=is_after)
+        injector = FaultInjector(step, is_kill=is_kill, is_after=is_after)
         with pytest.MonkeyPatch.context() as patch:
             for name in CHANGING:
-                patch.setattr(os, name, what.around(getattr(os, name)))
+                patch.setattr(os, name, injector.around(getattr(os, name)))
             try:
-                give_order(directory, THE_ORDER, place / "copy")
+                start_recovery(directory, THE_ORDER, place / "copy")
             except (Killed, OSError):
                 pass
             else:
-                if what.left > 0:
-                    break  # it has no more steps than this
+                if injector.left > 0:
+                    break  # recovery finished before reaching the fault
         if not (directory / ORDER).exists() and read_contents(directory).lineage == "":
             assert read_contents(directory) == before
-            olds += 1
+            unchanged_count += 1
             copy = place / "another"
-            give_order(directory, THE_ORDER, copy)  # again, from the start
+            start_recovery(directory, THE_ORDER, copy)  # retry from the beginning
         else:
-            carry_out(directory, RaftSettings())  # what the next start of the agent does
+            apply_recovery_order(directory, RaftSettings())  # as the agent does on its next start
             copy = place / "copy"
-            news += 1
-        found = read_contents(directory)
-        assert (found.voters, found.lineage, found.term) == ((ME,), "abc", TERM + 1000)
-        assert datas(directory)[-2:] == [b"bye 2", b"bye 3"]
-        assert datas(directory).count(b"bye 2") == 1
+            recovered_count += 1
+        contents = read_contents(directory)
+        assert (contents.voters, contents.lineage, contents.term) == ((ME,), "abc", TERM + 1000)
+        assert entry_payloads(directory)[-2:] == [b"bye 2", b"bye 3"]
+        assert entry_payloads(directory).count(b"bye 2") == 1
         copied = read_contents(copy)
         assert (copied.voters, copied.last_index) == (before.voters, before.last_index)
     else:
         raise AssertionError("it has no end")
-    assert olds > 5 and news > 5, (olds, news)
+    assert unchanged_count > 5 and recovered_count > 5, (unchanged_count, recovered_count)
 
 
-def test_a_member_made_from_a_state_is_the_only_voter(tmp_path: Path) -> None:
+def test_member_restored_from_a_saved_state_is_the_only_voter(tmp_path: Path) -> None:
     order = Order(term=TERM + 1, lineage="new", at_ms=5, commands=(b"bye",))
     offline.make_member(tmp_path / "raft", ME, 40, TERM, [b"the ", b"state"], order)
-    found = read_contents(tmp_path / "raft")
-    assert (found.voters, found.lineage) == ((ME,), "new")
-    assert found.snapshot is not None
-    assert (found.snapshot.index, found.snapshot.term) == (40, TERM)
-    assert found.snapshot_data == b"the state"
-    assert [(entry.index, entry.data) for entry in found.entries] == [(41, None), (42, b"bye")]
+    contents = read_contents(tmp_path / "raft")
+    assert (contents.voters, contents.lineage) == ((ME,), "new")
+    assert contents.snapshot is not None
+    assert (contents.snapshot.index, contents.snapshot.term) == (40, TERM)
+    assert contents.snapshot_data == b"the state"
+    assert [(entry.index, entry.data) for entry in contents.entries] == [(41, None), (42, b"bye")]

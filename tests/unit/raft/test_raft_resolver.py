@@ -1,4 +1,4 @@
-"""Host names are looked up without anybody waiting for them."""
+"""Tests for resolving Raft peers' host names without blocking."""
 
 from __future__ import annotations
 
@@ -9,28 +9,28 @@ import pytest
 
 from cube.raft.library import monotonic
 from cube.raft.transport import sockets
-from cube.raft.transport.sockets import ANSWER_S_MAX, LOOKUPS_MAX, Found, Resolver
+from cube.raft.transport.sockets import LOOKUP_RESULT_TTL_S, LOOKUPS_MAX, ResolvedAddress, Resolver
 from tests.support.waiting import until
 
-PLACE: Found = (socket.AF_INET, ("10.0.0.1", 7701))
+RESOLVED: ResolvedAddress = (socket.AF_INET, ("10.0.0.1", 7701))
 
 
 class Server:
-    """Answers when it is let."""
+    """A fake name lookup that blocks until its `answers` event is set."""
 
     def __init__(self) -> None:
         self.asked: list[str] = []
         self.answers = threading.Event()
 
-    def __call__(self, address: str) -> Found:
+    def __call__(self, address: str) -> ResolvedAddress:
         self.asked.append(address)
         assert self.answers.wait(20)
         if address.startswith("nowhere"):
             raise socket.gaierror("not known")
-        return PLACE
+        return RESOLVED
 
 
-def test_numbers_are_asked_of_nobody() -> None:
+def test_ip_addresses_are_parsed_without_a_dns_lookup() -> None:
     server = Server()
     resolver = Resolver(server)
     assert resolver.find("127.0.0.1:7701") == (socket.AF_INET, ("127.0.0.1", 7701))
@@ -41,7 +41,7 @@ def test_numbers_are_asked_of_nobody() -> None:
     assert server.asked == []
 
 
-async def test_a_silent_name_server_holds_up_nobody() -> None:
+async def test_unresponsive_name_server_does_not_block_the_caller() -> None:
     server = Server()
     resolver = Resolver(server)
     for _ in range(3):
@@ -50,7 +50,7 @@ async def test_a_silent_name_server_holds_up_nobody() -> None:
         assert resolver.find(f"nowhere-{number}:7701") is None
     await until(lambda: len(server.asked) == LOOKUPS_MAX)
     server.answers.set()
-    found: list[Found] = []
+    found: list[ResolvedAddress] = []
 
     def is_found() -> bool:
         if (place := resolver.find("node:7701")) is not None:
@@ -58,10 +58,10 @@ async def test_a_silent_name_server_holds_up_nobody() -> None:
         return bool(found)
 
     await until(is_found)
-    assert found == [PLACE]
+    assert found == [RESOLVED]
 
 
-async def test_answers_that_nobody_comes_back_for_take_no_place(
+async def test_uncollected_lookup_results_expire_and_free_their_slots(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     server = Server()
@@ -72,13 +72,13 @@ async def test_answers_that_nobody_comes_back_for_take_no_place(
     await until(lambda: all(resolver._asking.values()))
     assert resolver.find("node:7701") is None
     assert "node:7701" not in server.asked
-    later = monotonic() + ANSWER_S_MAX + 1
+    later = monotonic() + LOOKUP_RESULT_TTL_S + 1
     monkeypatch.setattr(sockets, "monotonic", lambda: later)
     assert resolver.find("node:7701") is None
     await until(lambda: "node:7701" in server.asked)
 
 
-async def test_a_name_that_nobody_knows_is_said_once_and_asked_again() -> None:
+async def test_failed_host_lookup_raises_once_and_is_then_retried() -> None:
     server = Server()
     server.answers.set()
     resolver = Resolver(server)

@@ -1,4 +1,4 @@
-"""Configuration, commands and messages: the parts of the adapter that only compute."""
+"""Tests for the pure parts of the Raft adapter: membership, commands and messages."""
 
 from __future__ import annotations
 
@@ -51,26 +51,30 @@ MESSAGES: list[dict[str, Any]] = [
 
 
 @pytest.mark.parametrize("message", MESSAGES)
-def test_every_message_survives_the_wire(message: dict[str, object]) -> None:
+def test_every_raft_message_round_trips_through_the_wire_format(message: dict[str, object]) -> None:
     frame = wire.encode(message)
     assert wire.LENGTH.unpack(frame[:4]) == (len(frame) - 4,)
     assert wire.decode(frame[4:]) == message
 
 
 @pytest.mark.parametrize("message", MESSAGES)
-def test_a_missing_or_wrong_field_is_refused(message: dict[str, object]) -> None:
+def test_raft_message_with_a_missing_or_null_field_is_rejected(message: dict[str, object]) -> None:
     for name in message:
-        bent = [{k: v for k, v in message.items() if k != name}, {**message, name: None}]
-        for one in bent:
-            optional = name in ("request_id", "transfer", "node") and one.get(name, 0) is not None
+        variants = [{k: v for k, v in message.items() if k != name}, {**message, name: None}]
+        for variant in variants:
+            optional = (
+                name in ("request_id", "transfer", "node") and variant.get(name, 0) is not None
+            )
             if not optional:
                 with pytest.raises(BadPacket):
-                    wire.decode(wire.encode(one)[4:])
+                    wire.decode(wire.encode(variant)[4:])
 
 
 @pytest.mark.parametrize("message", MESSAGES)
-def test_what_a_newer_release_adds_is_passed_over(message: dict[str, object]) -> None:
-    """Or the upgrade of one node would cost the cluster its quorum."""
+def test_unknown_raft_message_fields_from_newer_releases_are_ignored(
+    message: dict[str, object],
+) -> None:
+    """Otherwise, upgrading one node would cost the cluster its quorum."""
     assert wire.decode(wire.encode({**message, "extra": 1})[4:]) == message
 
 
@@ -81,14 +85,14 @@ def entries(*parts: list[object], **fields: object) -> dict[str, object]:
 @pytest.mark.parametrize(
     "message",
     [
-        entries([commands.NO_OP, 4, 1], [commands.NO_OP, 6, 1]),  # a hole
-        entries([commands.NO_OP, 4, 2]),  # of a term to come
-        entries([commands.NO_OP, 4, 2], [commands.NO_OP, 5, 1], term=2),  # back in time
+        entries([commands.NO_OP, 4, 1], [commands.NO_OP, 6, 1]),  # a gap in the indexes
+        entries([commands.NO_OP, 4, 2]),  # an entry from a future term
+        entries([commands.NO_OP, 4, 2], [commands.NO_OP, 5, 1], term=2),  # terms go backwards
         entries([b"", 4, 1]),
-        entries([b"\x03", 4, 1]),  # a kind that is none
+        entries([b"\x03", 4, 1]),  # an unknown command kind
         entries([b"\x00short", 4, 1]),
         entries([b"\x02no members", 4, 1]),
-        entries([b"\x01" + bytes(2 << 20), 4, 1]),  # a record that no start would read
+        entries([b"\x01" + bytes(2 << 20), 4, 1]),  # too large to load after a restart
         entries(term=-1),
         entries(term=1 << 63, prevLogTerm=1 << 63),
         {**MESSAGES[-1], "error": 0},
@@ -97,24 +101,24 @@ def entries(*parts: list[object], **fields: object) -> dict[str, object]:
         {"type": "append_entries", "term": 1, "commit_index": 3, "serialized": [b"x", -1, True]},
     ],
 )
-def test_what_is_out_of_bounds_is_refused(message: dict[str, object]) -> None:
+def test_raft_message_with_out_of_range_values_is_rejected(message: dict[str, object]) -> None:
     with pytest.raises(BadPacket):
         wire.decode(wire.encode(message)[4:])
 
 
 @given(st.binary(max_size=400))
-def test_any_bytes_are_a_message_or_bad(body: bytes) -> None:
+def test_arbitrary_bytes_decode_to_a_raft_message_or_raise_bad_packet(body: bytes) -> None:
     with contextlib.suppress(BadPacket):
         assert isinstance(wire.decode(body), dict)
 
 
-def test_a_pickle_is_bytes_like_any_other() -> None:
-    """The library would run it."""
+def test_pickle_payload_is_rejected_without_being_executed() -> None:
+    """The Raft library's own transport would unpickle and run this payload."""
     with pytest.raises(BadPacket):
         wire.decode(b"cos\nsystem\n(S'true'\ntR.")
 
 
-def test_the_leaders_stamp_travels_in_the_entry() -> None:
+def test_log_entry_carries_the_leaders_timestamp() -> None:
     command = commands.stamped(commands.unstamped(b"data"), 1_700_000_000_123)
     assert commands.kind_of(command) == commands.KIND_DATA
     assert commands.split(command) == (1_700_000_000_123, b"data")
@@ -123,7 +127,7 @@ def test_the_leaders_stamp_travels_in_the_entry() -> None:
 
 
 @given(st.binary(max_size=60))
-def test_any_bytes_are_members_or_bad(data: bytes) -> None:
+def test_arbitrary_bytes_decode_to_a_member_set_or_raise_bad_packet(data: bytes) -> None:
     try:
         members = commands.decode_members(b"\x02" + data)
     except BadPacket:
@@ -131,7 +135,7 @@ def test_any_bytes_are_members_or_bad(data: bytes) -> None:
     assert commands.decode_members(commands.encode_members(members)) == members
 
 
-def test_a_change_counts_from_its_own_index_and_can_be_taken_back() -> None:
+def test_membership_change_applies_from_its_index_and_is_undone_by_truncation() -> None:
     founded = Configuration(frozenset({A}))
     grown = founded.appended(5, frozenset({A, B})).appended(9, frozenset({A, B, C}))
     assert [grown.at(index) for index in (4, 5, 8, 9, 10)] == [
@@ -147,7 +151,9 @@ def test_a_change_counts_from_its_own_index_and_can_be_taken_back() -> None:
 
 
 @given(st.lists(st.sets(st.sampled_from([A, B, C]), min_size=1), max_size=8), st.integers(0, 20))
-def test_forgetting_the_past_changes_nothing_after_it(sets: list[set[str]], index: int) -> None:
+def test_compacting_membership_history_preserves_later_configurations(
+    sets: list[set[str]], index: int
+) -> None:
     configuration = Configuration(frozenset({A}))
     for number, members in enumerate(sets):
         configuration = configuration.appended(2 * number + 1, frozenset(members))
@@ -168,6 +174,6 @@ def test_forgetting_the_past_changes_nothing_after_it(sets: list[set[str]], inde
         {"snapshot_tail": 0},
     ],
 )
-def test_settings_that_cannot_work_are_refused(wrong: dict[str, Any]) -> None:
+def test_unworkable_raft_settings_are_rejected(wrong: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match="need"):
         RaftSettings(**wrong)

@@ -1,5 +1,7 @@
-"""A task that crashes at once, for ever, must not busy the leader or the log: the real scheduler, the
-real worker, real apply, in virtual time."""
+"""Tests that a task in a crash loop does not overload the leader or the log.
+
+The tests run the real scheduler, worker and state machine in virtual time.
+"""
 
 from __future__ import annotations
 
@@ -24,20 +26,21 @@ from tests.support.builders import group, job
 from tests.support.virtual_time import VirtualClock, run_virtual
 
 MINUTE_MS = 60_000
-# Entries of the log in the worst minute, plans and reports together, on one node. Tasks of a group
-# share them: twenty that crash need as many as one.
-ENTRIES = 30  # 25 in the first minute, 21 for one that ends at once; 55 in ten minutes
-WILD_ENTRIES = 50  # with the worst that a job file can say: 43
+# Limits on log entries (plans and reports) in the busiest minute, on one node. A group's tasks
+# share entries, so twenty crashing tasks need no more than one does.
+# Measured: 25 in the first minute (21 if the task exits at once), and 55 in ten minutes.
+ENTRIES_MAX = 30
+AGGRESSIVE_ENTRIES_MAX = 50  # measured: 43 with the most aggressive job file
 S = TaskState
 
 
 class LedWorld(World):
-    """With a leader that plans whenever the state has moved or a timer of its plan is due."""
+    """A world whose leader plans whenever the state changes or a plan's timer expires."""
 
-    entries_ms: list[int]  # when, since a job was run
+    entries_ms: list[int]  # times of the log entries since the job was submitted
 
     async def crash(self, minutes: int, **shape: Any) -> None:
-        """A job of this shape runs for so long."""
+        """Run a job with the given group settings for `minutes` and record its log entries."""
         before = len(self.states.steps)
         self.states.do(c.SetEligibility(NodeId("id-b"), False))
         self.states.submit(job("crash", {"g": group(driver=DriverName.FAKE, **shape)}))
@@ -60,7 +63,7 @@ class LedWorld(World):
 
 
 def worst_minute(entries_ms: list[int]) -> int:
-    """The most entries within any span of a minute."""
+    """Return the largest number of entries in any one-minute window."""
     most = first = 0
     for last, at_ms in enumerate(entries_ms):
         while entries_ms[first] <= at_ms - MINUTE_MS:
@@ -69,7 +72,7 @@ def worst_minute(entries_ms: list[int]) -> int:
     return most
 
 
-WILD: dict[str, dict[str, Any]] = {
+AGGRESSIVE_POLICIES: dict[str, dict[str, Any]] = {
     "given up at once, and no pause": {
         "restart": RestartPolicy(attempts=0),
         "reschedule": ReschedulePolicy(delay_ms=0, max_delay_ms=0),
@@ -86,31 +89,33 @@ WILD: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("count", [1, 20])
 @pytest.mark.parametrize("run_ms", [0, 300])
-def test_entries_of_a_crash_loop_are_bounded(run_ms: int, count: int) -> None:
+def test_crash_loop_writes_a_bounded_number_of_log_entries(run_ms: int, count: int) -> None:
     async def scenario(world: LedWorld) -> None:
         env = {"FAKE_RUN_FOR_MS": str(run_ms), "FAKE_EXIT_CODE": "3"}
         await world.crash(10, count=count, env=env)
         assert len(world.host.starts) >= 20 * count, "it is a loop"
-        assert worst_minute(world.entries_ms) <= ENTRIES
-        assert len(world.entries_ms) <= 3 * ENTRIES, "it calms down"
+        assert worst_minute(world.entries_ms) <= ENTRIES_MAX
+        assert len(world.entries_ms) <= 3 * ENTRIES_MAX, "it calms down"
         assert len(world.states.state.tasks) <= count * (ClusterSettings().finished_per_slot + 2)
 
     in_led_world(scenario)
 
 
 @pytest.mark.parametrize(("count", "minutes"), [(1, 3), (10, 1)])
-@pytest.mark.parametrize("policy", list(WILD))
-def test_no_policy_of_a_job_undoes_the_bound(policy: str, count: int, minutes: int) -> None:
+@pytest.mark.parametrize("policy", list(AGGRESSIVE_POLICIES))
+def test_aggressive_restart_policy_cannot_exceed_the_log_entry_limit(
+    policy: str, count: int, minutes: int
+) -> None:
     async def scenario(world: LedWorld) -> None:
         env = {"FAKE_RUN_FOR_MS": "300", "FAKE_EXIT_CODE": "3"}
-        await world.crash(minutes, count=count, env=env, **WILD[policy])
-        assert worst_minute(world.entries_ms) <= WILD_ENTRIES
+        await world.crash(minutes, count=count, env=env, **AGGRESSIVE_POLICIES[policy])
+        assert worst_minute(world.entries_ms) <= AGGRESSIVE_ENTRIES_MAX
 
     in_led_world(scenario)
 
 
-def test_a_rejection_on_every_one_of_many_nodes_is_not_run_round_and_round() -> None:
-    """Each node refuses at once: a host port that something else holds, say."""
+def test_task_rejected_by_every_node_is_rescheduled_at_a_bounded_rate() -> None:
+    """Every node rejects the task immediately, as when another program holds its host port."""
     cluster = Cluster(*(f"n{number:02}" for number in range(30)))
     cluster.submit(web(1))
     before, end_ms = cluster.state.index, cluster.now_ms + 10 * MINUTE_MS
@@ -123,7 +128,7 @@ def test_a_rejection_on_every_one_of_many_nodes_is_not_run_round_and_round() -> 
         else:
             assert wake_ms is not None
             cluster.now_ms = max(cluster.now_ms + 1, wake_ms)
-        assert cluster.state.index - before <= 10 * WILD_ENTRIES
+        assert cluster.state.index - before <= 10 * AGGRESSIVE_ENTRIES_MAX
     assert cluster.state.index - before > 20
 
 
@@ -135,7 +140,7 @@ def test_a_rejection_on_every_one_of_many_nodes_is_not_run_round_and_round() -> 
         ({"FAKE_OOM": "1"}, 137, True, "out of memory"),
     ],
 )
-def test_what_it_died_of_is_in_the_record_the_history_and_why(
+def test_crash_cause_appears_in_the_task_record_history_and_explanation(
     env: dict[str, str], exit_code: int, oom_killed: bool, said: str
 ) -> None:
     async def scenario(world: LedWorld) -> None:
@@ -152,9 +157,9 @@ def test_what_it_died_of_is_in_the_record_the_history_and_why(
         assert (shown.exit_code, shown.oom_killed, said in shown.message) == (
             exit_code, oom_killed, True
         )  # fmt: skip
-        [one] = explain(state, VirtualClock().now_ms(), "crash")
-        assert said in one.summary
-        assert any(reason.have == f"exit code {exit_code}" for reason in one.reasons)
+        [explanation] = explain(state, VirtualClock().now_ms(), "crash")
+        assert said in explanation.summary
+        assert any(reason.have == f"exit code {exit_code}" for reason in explanation.reasons)
 
     in_led_world(scenario)
 

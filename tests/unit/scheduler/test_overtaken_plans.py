@@ -1,4 +1,4 @@
-"""What people change while a plan is on its way: no task stops for what was wanted before."""
+"""Tests that an in-flight plan does not stop tasks for a change that has been reverted."""
 
 from __future__ import annotations
 
@@ -31,7 +31,9 @@ def web(**changes: object) -> c.SubmitJob:
     ],
 )
 @pytest.mark.parametrize("is_overtaken", [True, False])
-def test_a_stop_is_for_what_is_wanted_now(change: c.Body, back: c.Body, is_overtaken: bool) -> None:
+def test_planned_stop_is_dropped_if_its_cause_is_reverted_before_commit(
+    change: c.Body, back: c.Body, is_overtaken: bool
+) -> None:
     machine = Machine("n1", "n2")
     machine.do(web())
     machine.place("web", "g", (0, "n1", ()), (1, "n1", ()))
@@ -43,12 +45,12 @@ def test_a_stop_is_for_what_is_wanted_now(change: c.Body, back: c.Body, is_overt
     if is_overtaken:
         machine.do(back)
     machine.do(plan)
-    stopping = [one for one in machine.state.tasks.values() if one.desired is Desired.STOP]
+    stopping = [task for task in machine.state.tasks.values() if task.desired is Desired.STOP]
     assert bool(stopping) is not is_overtaken
 
 
-def test_who_made_way_for_a_drain_that_was_taken_back_goes_all_the_same() -> None:
-    """Its replacement runs: one of the two has to go, and the scheduler comes to rest."""
+def test_replaced_task_still_stops_after_the_drain_is_cancelled() -> None:
+    """The replacement is already running, so one of the two tasks must stop for the job to settle."""
     cluster = Cluster("n1", "n2")
     start_first = UpdatePolicy(min_healthy_ms=0, order=UpdateOrder.START_FIRST)
     cluster.submit(job("web", {"g": group(update=start_first)}))

@@ -1,4 +1,4 @@
-"""Constraint operators: numbers as numbers, versions as versions, else text."""
+"""Tests for node attributes and for constraint operators on numbers, versions and text."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ from tests.support.builders import facts
         ("20.10.24+dfsg1", "==", "20.10.24", True),
         ("v3", "<", "3.0.1", True),
         ("-3", "<", "2", True),
-        ("9" * 5000 + ".1", ">", "1.2", True),  # text
+        ("9" * 5000 + ".1", ">", "1.2", True),  # compared as text
         ("b", ">", "a", True),
-        ("9", "<", "a", True),  # text, as one of them is no number
+        ("9", "<", "a", True),  # compared as text, because "a" is not a number
         (None, "<", "10", False),
         (None, ">=", "10", False),
         ("a", "in", ("a", "b"), True),
@@ -56,21 +56,21 @@ from tests.support.builders import facts
         ("x", "not_exists", "", False),
     ],
 )
-def test_operators(
+def test_constraint_operators_compare_numbers_versions_and_text(
     have: str | None, operator: str, value: str | tuple[str, ...], expected: bool
 ) -> None:
     assert matches(have, Operator(operator), value) is expected
 
 
-def test_attributes() -> None:
+def test_node_attributes_are_looked_up_by_dotted_name() -> None:
     docker = DriverInfo("docker", True, "", {"version": "20.10.24"})
-    one = facts(
+    node_facts = facts(
         "n",
         labels={"disk": "ssd", "zone": "a"},
         attributes={"node.os": "linux", "node.arch": "x86_64"},
         drivers={"docker": docker, "process": DriverInfo("process", False, "off")},
     )
-    node = Node(id=one.id, name="named", facts=one, labels={"zone": "b"})
+    node = Node(id=node_facts.id, name="named", facts=node_facts, labels={"zone": "b"})
     table = {
         "node.id": "id-n",
         "node.name": "named",
@@ -103,17 +103,17 @@ def test_attributes() -> None:
         ("000:1", "", True),
         ("1:0", "", True),
         ("root", "root", False),
-        ("root", None, False),  # an agent that is not root itself, or of an older release
+        ("root", None, False),  # a non-root agent, or an older release
     ],
 )
-def test_root_is_placed_where_the_node_allows_it(
+def test_task_running_as_root_is_placed_only_on_nodes_that_allow_it(
     user: str, allow: str | None, is_refused: bool
 ) -> None:
     attributes = {} if allow is None else {"allow": allow}
     info = DriverInfo("process", True, attributes=attributes)
-    one = facts("n", drivers={"process": info})
+    node_facts = facts("n", drivers={"process": info})
     group = GroupSpec(driver=DriverName.PROCESS, command=("x",), user=user)
-    node = Node(id=one.id, name="n", facts=one)
+    node = Node(id=node_facts.id, name="n", facts=node_facts)
     reason = allowed(selector_of(group), node)
     assert (reason is not None and "root" in reason.message) is is_refused
     wanted = GroupSpec(driver=DriverName.PROCESS, command=("x",), user="alice")

@@ -1,4 +1,4 @@
-"""Batch jobs from their first task to their last: what is placed, stopped and kept, and one word for it."""
+"""Tests for scheduling batch jobs: placing, stopping and keeping tasks, and the job's status."""
 
 from __future__ import annotations
 
@@ -34,18 +34,18 @@ def complete(cluster: Cluster, *slots: int) -> None:
         cluster.report(task.id, "completed", exit_code=0, reason="exited", released=True)
 
 
-def seen(cluster: Cluster) -> tuple[str, GroupCounts]:
+def job_status(cluster: Cluster) -> tuple[str, GroupCounts]:
     found = cluster.state.job_named("work")
     assert found is not None
     slots = slots_of_job(cluster.state, found)
     return slots.status.value, slots.groups["g"]
 
 
-def test_a_batch_that_has_completed_keeps_its_records_and_is_left_alone_when_sent_again() -> None:
+def test_completed_batch_job_keeps_its_tasks_and_is_not_rerun_on_resubmit() -> None:
     cluster = running()
     complete(cluster, 0, 1, 2)
     cluster.settle()
-    assert seen(cluster) == ("completed", GroupCounts(3, completed=3))
+    assert job_status(cluster) == ("completed", GroupCounts(3, completed=3))
     cluster.now_ms += 30 * 24 * 3_600_000
     assert cluster.plan() == Plan(None)
     assert len(cluster.state.tasks) == 3
@@ -55,23 +55,26 @@ def test_a_batch_that_has_completed_keeps_its_records_and_is_left_alone_when_sen
     assert cluster.plan() == Plan(None)
 
 
-def test_it_fails_when_a_slot_was_given_up_and_nothing_is_left_to_run() -> None:
+def test_batch_job_fails_once_a_slot_is_exhausted_and_the_rest_have_finished() -> None:
     cluster = running()
     for _ in range(2):
         cluster.fail(cluster.live("work")[1], exit_code=3)
-        assert seen(cluster)[0] == "running"
+        assert job_status(cluster)[0] == "running"
         cluster.now_ms += 2_000
         cluster.settle()
     assert 1 not in cluster.live("work")
     complete(cluster, 0)
-    assert seen(cluster) == ("running", GroupCounts(3, running=1, healthy=1, failed=1, completed=1))
+    assert job_status(cluster) == (
+        "running",
+        GroupCounts(3, running=1, healthy=1, failed=1, completed=1),
+    )
     complete(cluster, 2)
-    assert seen(cluster) == ("failed", GroupCounts(3, failed=1, completed=2))
+    assert job_status(cluster) == ("failed", GroupCounts(3, failed=1, completed=2))
     cluster.now_ms += 24 * 3_600_000
     assert cluster.plan().command is None
 
 
-def test_it_fails_when_what_is_left_waits_for_a_group_that_was_given_up() -> None:
+def test_batch_job_fails_when_remaining_groups_depend_on_a_failed_group() -> None:
     cluster = Cluster("a")
     groups = {
         "g": group(reschedule=ONCE_MORE),
@@ -81,11 +84,11 @@ def test_it_fails_when_what_is_left_waits_for_a_group_that_was_given_up() -> Non
     cluster.submit(job("work", groups, type=JobType.BATCH))
     cluster.settle()
     for _ in range(2):
-        assert seen(cluster)[0] != "failed"
+        assert job_status(cluster)[0] != "failed"
         cluster.fail(cluster.live("work")[0])
         cluster.now_ms += 2_000
         cluster.settle()
-    assert seen(cluster)[0] == "failed"
+    assert job_status(cluster)[0] == "failed"
     cluster.submit(job("work", {**groups, "g": group(command=("right",))}, type=JobType.BATCH))
     cluster.settle()
     complete(cluster, 0)
@@ -93,20 +96,20 @@ def test_it_fails_when_what_is_left_waits_for_a_group_that_was_given_up() -> Non
     assert sorted(cluster.live("work", "after")) == [0, 1]
 
 
-def test_an_update_stops_what_runs_and_runs_all_again_that_needs_another_container() -> None:
+def test_batch_job_command_change_stops_running_tasks_and_reruns_every_slot() -> None:
     cluster = running()
     complete(cluster, 0)
     cluster.submit(work(command=("other",)))
     plan = cluster.plan()
     assert plan.command is not None
     assert [stop.reason for stop in plan.command.stops] == ["update", "update"]
-    assert sorted(cluster.live("work")) == [0]  # the others when they have ended
+    assert sorted(cluster.live("work")) == [0]  # the other slots wait for their old tasks to stop
     cluster.settle()
     assert {task.version for task in cluster.live("work").values()} == {2}
     assert sorted(cluster.live("work")) == [0, 1, 2]
 
 
-def test_an_update_in_place_neither_stops_nor_repeats_anything() -> None:
+def test_in_place_batch_update_neither_stops_nor_reruns_tasks() -> None:
     cluster = running()
     complete(cluster, 0)
     before = {task.id for task in cluster.live("work").values()}
@@ -115,22 +118,22 @@ def test_an_update_in_place_neither_stops_nor_repeats_anything() -> None:
     live = cluster.live("work")
     assert sorted(live) == [1, 2, 3]
     assert before < {task.id for task in live.values()}
-    assert seen(cluster) == ("running", GroupCounts(4, running=3, healthy=3, completed=1))
+    assert job_status(cluster) == ("running", GroupCounts(4, running=3, healthy=3, completed=1))
 
 
-def test_stop_and_start_go_on_with_what_has_not_completed() -> None:
+def test_stopped_and_restarted_batch_job_reruns_only_incomplete_slots() -> None:
     cluster = running()
     complete(cluster, 2)
     cluster.do(c.StopJob("work"))
-    assert seen(cluster)[0] == "stopping"
+    assert job_status(cluster)[0] == "stopping"
     cluster.settle()
-    assert seen(cluster)[0] == "stopped"
+    assert job_status(cluster)[0] == "stopped"
     cluster.do(c.StartJob("work"))
     cluster.settle()
     assert sorted(cluster.live("work")) == [0, 1]
 
 
-def test_tasks_on_a_draining_node_may_finish_until_the_deadline() -> None:
+def test_batch_tasks_on_a_draining_node_may_run_until_the_deadline() -> None:
     cluster = running("a", count=2)
     cluster.do(c.RegisterNode(facts("b")))
     cluster.do(c.SetDrain(cluster.node("a"), 60_000))
@@ -146,18 +149,18 @@ def test_tasks_on_a_draining_node_may_finish_until_the_deadline() -> None:
     cluster.settle()
     assert cluster.where("work") == {1: "b"}
     complete(cluster, 1)
-    assert seen(cluster)[0] == "completed"
+    assert job_status(cluster)[0] == "completed"
 
 
-def test_what_was_done_on_a_node_stays_done_when_that_is_removed() -> None:
+def test_completed_batch_tasks_stay_completed_after_their_node_is_removed() -> None:
     cluster = running()
     complete(cluster, 0, 1, 2)
     cluster.settle()
     cluster.down("a")
     cluster.do(c.RemoveNode(cluster.node("a")))
-    kinds = {one.kind for one in cluster.published[-1].events if isinstance(one, TaskEvent)}
+    kinds = {event.kind for event in cluster.published[-1].events if isinstance(event, TaskEvent)}
     assert kinds == {"released"}, "nothing is completed a second time"
     assert cluster.plan() == Plan(None)
-    assert seen(cluster) == ("completed", GroupCounts(3, completed=3))
+    assert job_status(cluster) == ("completed", GroupCounts(3, completed=3))
     cluster.do(c.DeleteJob("work"))
     assert {task.node_id for task in cluster.state.tasks.values()} <= {cluster.node("b")}

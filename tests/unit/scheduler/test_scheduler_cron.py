@@ -1,4 +1,4 @@
-"""When cron jobs are due, and what their runs come to: tables, and a leader that plans by hand."""
+"""Tests for cron schedules and the lifecycle of cron runs, with manually triggered planning."""
 
 from __future__ import annotations
 
@@ -45,35 +45,38 @@ def times(spec: CronSpec, start: str, count: int) -> list[str]:
 @pytest.mark.parametrize(
     ("schedule", "start", "due"),
     [
-        # The clock goes forward, 2:00 → 3:00 (1:00 UTC): what was due in between is due at 3:00.
+        # Clocks go forward from 2:00 to 3:00 (1:00 UTC). Runs in the skipped hour are due at 3:00.
         (
             "30 2 * * *",
             "2025-03-29T00:00",
             ["2025-03-29T01:30", "2025-03-30T01:00", "2025-03-31T00:30"],
         ),
         ("*/20 * * * *", "2025-03-30T00:30", ["2025-03-30T00:40", "2025-03-30T01:00", "2025-03-30T01:20"]),
-        # The clock goes back, 3:00 → 2:00 (1:00 UTC): once for a time of day, each hour for hours.
+        # Clocks go back from 3:00 to 2:00 (1:00 UTC). A fixed time runs once; hourly jobs run each
+        # hour.
         (
             "30 2 * * *",
             "2025-10-25T00:00",
             ["2025-10-25T00:30", "2025-10-26T00:30", "2025-10-27T01:30"],
         ),
         ("0 * * * *", "2025-10-25T23:30", ["2025-10-26T00:00", "2025-10-26T01:00", "2025-10-26T02:00"]),
-        # Begun in the second of the two hours, when the time of day has been already.
+        # The search starts in the repeated hour, after 2:30 has already occurred once.
         ("30 2 * * *", "2025-10-26T01:10", ["2025-10-27T01:30"]),
     ],
 )  # fmt: skip
-def test_days_on_which_the_clock_is_changed(schedule: str, start: str, due: list[str]) -> None:
+def test_cron_schedule_handles_daylight_saving_transitions(
+    schedule: str, start: str, due: list[str]
+) -> None:
     assert times(CronSpec(schedule, "Europe/Berlin"), start, len(due)) == due
 
 
-def test_time_zones_count_and_local_time_is_told() -> None:
+def test_cron_schedule_is_evaluated_and_displayed_in_its_time_zone() -> None:
     spec = CronSpec("0 3 * * *", "Asia/Kolkata")
     assert times(spec, "2025-06-01T00:00", 1) == ["2025-06-01T21:30"]
     assert cron.local_time(spec, utc_ms("2025-06-01T21:30")) == "2025-06-02 03:00 IST"
 
 
-def test_due_times_are_later_than_after_and_not_later_than_now() -> None:
+def test_due_times_exclude_the_interval_start_and_include_now() -> None:
     spec, at = CronSpec("* * * * *"), utc_ms("2025-06-01T12:00")
     assert cron.due_since(spec, at, at) == cron.Due(0, 0, 0, at + MINUTE_MS)
     assert cron.due_since(spec, at - 1, at) == cron.Due(1, at, 0, at + MINUTE_MS)
@@ -85,16 +88,16 @@ def test_due_times_are_later_than_after_and_not_later_than_now() -> None:
 @pytest.mark.parametrize(
     ("schedule", "days"), [("* * * * *", 5), ("*/7 0-5 * * *", 50), ("* * 1 * *", 100)]
 )
-def test_a_long_outage_counts_up_to_a_bound_and_finds_the_last_times(
+def test_long_outage_caps_the_due_count_but_finds_the_latest_due_times(
     schedule: str, days: int
 ) -> None:
     spec, at = CronSpec(schedule, "Europe/Berlin"), utc_ms("2025-01-15T12:34")
     now_ms = at + days * 24 * HOUR_MS
-    every = _until(cron.times_after(spec, at), now_ms)
-    past = [ms for ms in every if ms <= now_ms]
+    due_times = _until(cron.times_after(spec, at), now_ms)
+    past = [ms for ms in due_times if ms <= now_ms]
     assert len(past) > DUE_COUNTED_MAX
     assert cron.due_since(spec, at, now_ms) == cron.Due(
-        DUE_COUNTED_MAX, past[-1], past[-2], every[len(past)]
+        DUE_COUNTED_MAX, past[-1], past[-2], due_times[len(past)]
     )
 
 
@@ -107,7 +110,7 @@ def _until(times: Any, end_ms: int) -> list[int]:
     return found
 
 
-def test_a_time_zone_that_this_node_does_not_know_is_a_problem_and_no_exception() -> None:
+def test_unknown_cron_time_zone_is_explained_instead_of_raising() -> None:
     cluster = Crontab()
     cluster.submit(nightly(zone="Mars/Olympus"))
     assert cluster.plan().command is None
@@ -117,7 +120,7 @@ def test_a_time_zone_that_this_node_does_not_know_is_a_problem_and_no_exception(
 # Runs
 
 
-def test_a_run_begins_when_it_is_due_and_its_end_is_written_down() -> None:
+def test_cron_run_starts_when_due_and_its_completion_is_recorded() -> None:
     cluster = Crontab()
     cluster.submit(nightly())
     plan = cluster.plan()
@@ -143,7 +146,7 @@ def test_a_run_begins_when_it_is_due_and_its_end_is_written_down() -> None:
     assert cluster.plan().command is None
 
 
-def test_a_run_whose_task_is_given_up_has_failed_and_why_says_of_what() -> None:
+def test_cron_run_fails_and_explains_why_when_its_task_runs_out_of_attempts() -> None:
     cluster = Crontab()
     cluster.submit(nightly("0 * * * *", count=2, reschedule=ReschedulePolicy(attempts=1)))
     cluster.after(HOUR_MS)
@@ -152,7 +155,7 @@ def test_a_run_whose_task_is_given_up_has_failed_and_why_says_of_what() -> None:
     cluster.report(first.id, "completed", exit_code=0, released=True)
     cluster.fail(second, exit_code=3)
     cluster.plan()
-    assert cluster.told() == [(1, "running", 1)]  # once more, after a delay
+    assert cluster.told() == [(1, "running", 1)]  # the task is retried once after a delay
     cluster.now_ms += 5_000
     cluster.settle()
     cluster.fail(cluster.state.tasks_under(cluster.job)[-1], exit_code=3)
@@ -168,7 +171,7 @@ def test_a_run_whose_task_is_given_up_has_failed_and_why_says_of_what() -> None:
     assert cluster.plan().command is None
 
 
-def test_a_run_of_no_tasks_is_complete() -> None:
+def test_cron_run_with_no_tasks_completes_immediately() -> None:
     cluster = Crontab()
     cluster.submit(nightly(count=0))
     cluster.after(MINUTE_MS)
@@ -176,7 +179,7 @@ def test_a_run_of_no_tasks_is_complete() -> None:
     assert cluster.told() == [(1, "completed", 1)]
 
 
-def test_groups_of_a_run_wait_for_each_other_also_by_the_name_of_their_job() -> None:
+def test_cron_run_honours_group_dependencies_qualified_with_the_job_name() -> None:
     cluster = Crontab()
     groups = {"a": group(), "b": group(depends_on=("nightly/a",))}
     cron_spec = CronSpec("0 * * * *")
@@ -194,7 +197,7 @@ def test_groups_of_a_run_wait_for_each_other_also_by_the_name_of_their_job() -> 
 # Overlap
 
 
-def test_forbid_skips_what_is_due_while_a_run_goes_on_and_says_so_in_one_entry() -> None:
+def test_overlap_forbid_skips_due_runs_and_records_them_in_one_entry() -> None:
     cluster = Crontab()
     cluster.submit(nightly(overlap=Overlap.FORBID))
     for _ in range(4):
@@ -211,7 +214,7 @@ def test_forbid_skips_what_is_due_while_a_run_goes_on_and_says_so_in_one_entry()
     assert cluster.told() == [(1, "completed", 1), (0, "skipped", 3), (2, "running", 1)]
 
 
-def test_allow_runs_them_beside_each_other_up_to_a_bound() -> None:
+def test_overlap_allow_runs_cron_runs_concurrently_up_to_a_limit() -> None:
     cluster = Crontab()
     cluster.submit(nightly(overlap=Overlap.ALLOW))
     for _ in range(RUNS_ACTIVE_MAX + 2):
@@ -224,7 +227,7 @@ def test_allow_runs_them_beside_each_other_up_to_a_bound() -> None:
     assert cluster.told()[-1] == (RUNS_ACTIVE_MAX + 1, "running", 1)
 
 
-def test_replace_stops_the_old_run_and_begins_when_it_has_ended() -> None:
+def test_overlap_replace_starts_new_tasks_only_after_the_old_run_has_stopped() -> None:
     cluster = Crontab()
     cluster.submit(nightly(overlap=Overlap.REPLACE))
     cluster.after(MINUTE_MS)
@@ -243,10 +246,10 @@ def test_replace_stops_the_old_run_and_begins_when_it_has_ended() -> None:
     assert not cluster.runs[0].active
 
 
-# What nobody ran
+# Missed runs
 
 
-def test_after_an_outage_the_latest_missed_run_runs_once_and_the_history_says_so() -> None:
+def test_after_an_outage_only_the_latest_due_run_starts_and_others_are_missed() -> None:
     cluster = Crontab()
     cluster.submit(nightly("*/10 * * * *"))
     cluster.now_ms += 3 * HOUR_MS + 5 * MINUTE_MS
@@ -263,7 +266,7 @@ def test_after_an_outage_the_latest_missed_run_runs_once_and_the_history_says_so
     assert cluster.plan().command is None
 
 
-def test_what_was_due_while_the_job_was_stopped_is_nobodys() -> None:
+def test_runs_due_while_a_cron_job_was_stopped_are_not_made_up() -> None:
     cluster = Crontab()
     cluster.submit(nightly())
     cluster.after(MINUTE_MS)
@@ -279,14 +282,14 @@ def test_what_was_due_while_the_job_was_stopped_is_nobodys() -> None:
     assert (plan.command, plan.wake_at_ms) == (None, cluster.now_ms - 1 + MINUTE_MS)
 
 
-def test_a_new_schedule_counts_from_the_change_and_another_spec_changes_no_due_time() -> None:
+def test_new_schedule_applies_from_the_change_and_other_edits_keep_due_times() -> None:
     cluster = Crontab()
     cluster.submit(nightly("0 0 1 1 *"))
     cluster.now_ms += 90_000
     cluster.submit(nightly("* * * * *"))
     plan = cluster.plan()
     assert (plan.command, plan.wake_at_ms) == (None, cluster.now_ms + MINUTE_MS // 2)
-    cluster.now_ms += MINUTE_MS  # one is due
+    cluster.now_ms += MINUTE_MS  # a run is now due
     cluster.submit(nightly("* * * * *", command=("other",)))
     cluster.plan()
     cluster.settle()
@@ -296,7 +299,7 @@ def test_a_new_schedule_counts_from_the_change_and_another_spec_changes_no_due_t
     assert (child.spec.type, child.spec.groups["g"].command) == (JobType.BATCH, ("other",))
 
 
-def test_a_clock_that_goes_back_repeats_nothing() -> None:
+def test_cron_run_is_not_repeated_when_the_clock_goes_backwards() -> None:
     cluster = Crontab()
     cluster.submit(nightly(overlap=Overlap.ALLOW))
     cluster.after(2 * MINUTE_MS)
@@ -314,7 +317,7 @@ def test_a_clock_that_goes_back_repeats_nothing() -> None:
 # History, stopping, deleting
 
 
-def test_the_last_runs_are_kept_with_their_tasks_and_no_more() -> None:
+def test_only_the_most_recent_cron_runs_and_their_tasks_are_kept() -> None:
     cluster = Crontab()
     cluster.submit(nightly())
     for run in range(1, RUNS_KEPT + 6):
@@ -327,28 +330,28 @@ def test_the_last_runs_are_kept_with_their_tasks_and_no_more() -> None:
     assert cluster.plan().command is None
 
 
-def test_a_forgotten_run_whose_node_is_away_goes_when_the_node_says_so() -> None:
+def test_expired_cron_run_is_removed_only_after_its_down_node_releases_the_task() -> None:
     cluster = Crontab("a", "b")
     cluster.submit(nightly())
     cluster.after(MINUTE_MS)
     cluster.settle()
     (task,) = cluster.state.tasks_under(cluster.job)
-    where = cluster.state.nodes[task.node_id].name
-    cluster.down(where)
+    node_name = cluster.state.nodes[task.node_id].name
+    cluster.down(node_name)
     cluster.settle()
     cluster.finish(1)
     for run in range(2, RUNS_KEPT + 2):
         cluster.after(MINUTE_MS)
         cluster.settle()
         cluster.finish(run)
-    assert task.job_id in cluster.state.jobs  # its node has not said that the task is gone
+    assert task.job_id in cluster.state.jobs  # its node has not released the task yet
     assert cluster.state.tasks[task.id].desired == "remove"
     cluster.report(task.id, "completed", released=True)
     assert task.job_id not in cluster.state.jobs
     assert cluster.plan().command is None
 
 
-def test_a_deleted_job_ends_its_runs_and_leaves_nothing() -> None:
+def test_deleting_a_cron_job_stops_and_removes_all_its_runs() -> None:
     cluster = Crontab()
     cluster.submit(nightly(overlap=Overlap.ALLOW))
     for _ in range(3):
@@ -357,13 +360,13 @@ def test_a_deleted_job_ends_its_runs_and_leaves_nothing() -> None:
     cluster.do(c.DeleteJob("nightly"))
     assert len(cluster.state.job_names) == 0
     assert {task.desired for task in cluster.state.tasks.values()} == {"remove"}
-    cluster.submit(nightly("0 0 1 1 *"))  # the name is free at once
+    cluster.submit(nightly("0 0 1 1 *"))  # the name can be reused immediately
     cluster.settle()
     assert [one.name for one in cluster.state.jobs.values()] == ["nightly"]
     assert dict(cluster.state.tasks) == {}
 
 
-def test_runs_do_not_count_as_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cron_runs_do_not_count_towards_the_job_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cube.statemachine.handlers.jobs.JOBS_MAX", 2)
     cluster = Crontab()
     cluster.submit(nightly(overlap=Overlap.ALLOW))
@@ -373,10 +376,10 @@ def test_runs_do_not_count_as_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
     assert isinstance(cluster.submit(job("more", one())), Rejected)
 
 
-# By hand
+# Manual runs
 
 
-def test_a_run_by_hand_leaves_the_schedule_as_it_is() -> None:
+def test_manual_cron_run_does_not_affect_the_schedule() -> None:
     cluster = Crontab()
     cluster.submit(nightly())
     cluster.now_ms += 30_000
@@ -390,31 +393,34 @@ def test_a_run_by_hand_leaves_the_schedule_as_it_is() -> None:
     assert [run.by_hand for run in cluster.runs] == [True, False]
 
 
-def test_overlap_binds_runs_by_hand_too() -> None:
+def test_overlap_policy_also_applies_to_manual_runs() -> None:
     cluster = Crontab()
     cluster.submit(nightly("0 0 1 1 *", overlap=Overlap.FORBID))
     cluster.do(c.TriggerJob("nightly"))
-    assert refusal(cluster, "nightly") == "nightly: run 1 has not ended, and overlap is forbid"
+    assert (
+        trigger_rejection(cluster, "nightly")
+        == "nightly: run 1 has not ended, and overlap is forbid"
+    )
     cluster.submit(nightly("0 0 1 1 *", overlap=Overlap.REPLACE))
     for _ in range(RUNS_ACTIVE_MAX - 1):
         cluster.do(c.TriggerJob("nightly"))
-    assert "the most there may be" in refusal(cluster, "nightly")
+    assert "the most there may be" in trigger_rejection(cluster, "nightly")
     cluster.settle()
     assert cluster.told()[-1] == (RUNS_ACTIVE_MAX, "running", 1)
     assert len([run for run in cluster.runs if run.active]) == 1
 
 
-def test_what_cannot_be_triggered() -> None:
+def test_triggering_a_missing_stopped_or_non_cron_job_is_rejected() -> None:
     cluster = Crontab()
     cluster.submit(job("web", one()))
     cluster.submit(nightly())
     cluster.do(c.StopJob("nightly"))
-    assert refusal(cluster, "nothing") == "there is no job nothing"
-    assert "only cron jobs have runs" in refusal(cluster, "web")
-    assert "cube start nightly" in refusal(cluster, "nightly")
+    assert trigger_rejection(cluster, "nothing") == "there is no job nothing"
+    assert "only cron jobs have runs" in trigger_rejection(cluster, "web")
+    assert "cube start nightly" in trigger_rejection(cluster, "nightly")
 
 
-def refusal(cluster: Crontab, name: str) -> str:
+def trigger_rejection(cluster: Crontab, name: str) -> str:
     outcome = cluster.do(c.TriggerJob(name))
     assert isinstance(outcome, Rejected)
     return outcome.message

@@ -1,4 +1,4 @@
-"""Runs of cron jobs: what apply makes of plans that came late, and what runs share with each other."""
+"""Tests for applying stale plans to cron jobs, and for state shared between their runs."""
 
 from __future__ import annotations
 
@@ -25,23 +25,23 @@ from tests.fakes.cron_cluster import HOUR_MS, MINUTE_MS, Crontab, nightly
 from tests.fakes.scheduler_cluster import one
 from tests.support.builders import START_MS, group, job
 
-# What apply makes of a plan that came late
+# Applying stale plans
 
 
 def step_of(cluster: Crontab, **changes: Any) -> c.ApplyPlan:
-    made = cluster.job
-    assert made.cron is not None
+    cron_job = cluster.job
+    assert cron_job.cron is not None
     values: dict[str, Any] = {
-        "job_id": made.id,
-        "version": made.version,
-        "after_ms": made.cron.after_ms,
-        "scheduled_at_ms": made.cron.after_ms + MINUTE_MS,
+        "job_id": cron_job.id,
+        "version": cron_job.version,
+        "after_ms": cron_job.cron.after_ms,
+        "scheduled_at_ms": cron_job.cron.after_ms + MINUTE_MS,
         "starts": True,
     }
     return c.ApplyPlan(cluster.term, "late", run_steps=(c.RunStep(**(values | changes)),))
 
 
-def test_a_step_happens_once_whoever_proposes_it_again() -> None:
+def test_cron_step_proposed_twice_is_applied_only_once() -> None:
     cluster = Crontab()
     cluster.submit(nightly(overlap=Overlap.ALLOW))
     cluster.now_ms += MINUTE_MS
@@ -60,7 +60,7 @@ def test_a_step_happens_once_whoever_proposes_it_again() -> None:
         {"scheduled_at_ms": START_MS * 2},
     ],
 )
-def test_a_step_that_does_not_fit_any_more_changes_nothing(changes: dict[str, Any]) -> None:
+def test_stale_cron_step_changes_nothing(changes: dict[str, Any]) -> None:
     cluster = Crontab()
     cluster.submit(nightly())
     cluster.now_ms += MINUTE_MS
@@ -69,7 +69,7 @@ def test_a_step_that_does_not_fit_any_more_changes_nothing(changes: dict[str, An
     assert cluster.job is before
 
 
-def test_a_step_of_a_stopped_or_deleted_job_changes_nothing() -> None:
+def test_cron_step_for_a_stopped_or_deleted_job_changes_nothing() -> None:
     cluster = Crontab()
     cluster.submit(nightly())
     cluster.now_ms += MINUTE_MS
@@ -78,24 +78,24 @@ def test_a_step_of_a_stopped_or_deleted_job_changes_nothing() -> None:
     cluster.do(step)
     assert cluster.runs == ()
     cluster.do(c.StartJob("nightly"))
-    cluster.do(step)  # it counts from the start
+    cluster.do(step)  # the schedule now counts from the job's restart
     assert cluster.runs == ()
     cluster.do(c.DeleteJob("nightly"))
     cluster.do(step)
     assert len(cluster.state.jobs) == 0
 
 
-def test_a_step_that_would_start_a_second_run_is_skipped_by_apply_itself() -> None:
+def test_state_machine_skips_a_cron_step_that_would_overlap_an_active_run() -> None:
     cluster = Crontab()
     cluster.submit(nightly())
     cluster.now_ms += MINUTE_MS
     cluster.do(step_of(cluster))
     cluster.now_ms += MINUTE_MS
-    cluster.do(step_of(cluster))  # planned as if the first had ended
+    cluster.do(step_of(cluster))  # planned as if the first run had finished
     assert cluster.told() == [(1, "running", 1), (0, "skipped", 1)]
 
 
-def test_the_end_of_a_run_that_goes_on_is_not_believed() -> None:
+def test_run_end_is_ignored_while_the_run_is_active_or_already_finished() -> None:
     cluster = Crontab()
     cluster.submit(nightly())
     cluster.after(MINUTE_MS)
@@ -105,17 +105,17 @@ def test_the_end_of_a_run_that_goes_on_is_not_believed() -> None:
     cluster.do(c.ApplyPlan(cluster.term, "early", run_ends=(end,)))
     assert cluster.runs == (run,)
     cluster.finish(1)
-    over = cluster.runs
+    finished_runs = cluster.runs
     cluster.now_ms += 1_000
     cluster.do(c.ApplyPlan(cluster.term, "again", run_ends=(end,)))
-    assert cluster.runs == over
+    assert cluster.runs == finished_runs
 
 
-def test_entries_without_a_run_are_bounded_too() -> None:
+def test_history_of_missed_cron_runs_is_bounded() -> None:
     cluster = Crontab()
     cluster.submit(nightly(overlap=Overlap.ALLOW))
     for number in range(RUNS_ACTIVE_MAX + RUNS_KEPT + 3):
-        cluster.after(2 * MINUTE_MS)  # one is missed each time
+        cluster.after(2 * MINUTE_MS)  # one run is missed each time
         if number >= RUNS_ACTIVE_MAX - 1:
             cluster.settle()
             cluster.finish(number - RUNS_ACTIVE_MAX + 2)
@@ -124,27 +124,28 @@ def test_entries_without_a_run_are_bounded_too() -> None:
     assert notes[-1].scheduled_at_ms == cluster.now_ms - MINUTE_MS
 
 
-def test_the_volumes_of_a_cron_job_are_those_of_all_its_runs() -> None:
+def test_all_runs_of_a_cron_job_share_its_volumes() -> None:
     cluster = Crontab("a", "b", "c")
     mount = MountSpec(MountType.VOLUME, "/data", "backups")
     cluster.submit(nightly(mounts=(mount,)))
-    where = set()
+    node_ids = set()
     for run in range(1, 5):
         cluster.after(MINUTE_MS)
         cluster.settle()
-        where.add(cluster.state.tasks_under(cluster.job)[-1].node_id)
+        node_ids.add(cluster.state.tasks_under(cluster.job)[-1].node_id)
         if run == 1:
             cluster.do(c.SetEligibility(cluster.node("c"), False))
         if run == 4:
-            cluster.submit(nightly())  # the run goes on with its own spec, and its volume is known
+            # The active run keeps its own spec, so its volume stays registered.
+            cluster.submit(nightly())
             assert cluster.job.id in cluster.state.volumes
         cluster.finish(run)
-    assert len(where) == 1
+    assert len(node_ids) == 1
     cluster.do(c.DeleteJob("nightly"))
     assert list(cluster.state.volumes) == ["retired/nightly"]
 
 
-def test_what_waits_for_other_jobs_in_vain_is_warned_about() -> None:
+def test_dependencies_that_may_never_be_satisfied_produce_warnings() -> None:
     cluster = Crontab()
     cluster.submit(nightly())
     cluster.submit(job("seed", {"load": group()}))
@@ -160,8 +161,8 @@ def test_what_waits_for_other_jobs_in_vain_is_warned_about() -> None:
     assert "job seed is stopped" in dependencies.warnings(cluster.state, spec)[2]
 
 
-def test_a_singleton_is_one_in_all_runs() -> None:
-    """A run that replaces one whose node is out of reach waits as its own replacement would."""
+def test_at_most_one_applies_across_runs_of_a_cron_job() -> None:
+    """If the old run's node is unreachable, the new run waits like any replacement task."""
     cluster = Crontab("a", "b")
     cluster.submit(
         nightly(overlap=Overlap.REPLACE, at_most_one=True, on_partition=OnPartition.STOP)
@@ -184,8 +185,8 @@ def test_a_singleton_is_one_in_all_runs() -> None:
     assert len({task.node_id for task in cluster.state.tasks.values()}) == 2
 
 
-def test_what_waits_for_a_group_that_was_given_up_ends_the_run_with_it() -> None:
-    """Else a job with overlap = forbid would never run again."""
+def test_cron_run_fails_when_remaining_groups_depend_on_a_failed_group() -> None:
+    """Otherwise a job with overlap = forbid would never run again."""
     cluster = Crontab()
     groups = {
         "a": group(reschedule=ReschedulePolicy(attempts=1)),
@@ -201,7 +202,7 @@ def test_what_waits_for_a_group_that_was_given_up_ends_the_run_with_it() -> None
         cluster.fail(task, exit_code=7)
         cluster.now_ms += 6_000
         cluster.settle()
-    assert cluster.told() == [(1, "running", 1)]  # d is left
+    assert cluster.told() == [(1, "running", 1)]  # group d is still running
     cluster.finish(1)
     assert cluster.told() == [(1, "failed", 1)]
     run = cluster.runs[0]
@@ -209,29 +210,30 @@ def test_what_waits_for_a_group_that_was_given_up_ends_the_run_with_it() -> None
     assert run.message == "nightly.a.0: exit code 7, b: never started, c: never started"
 
 
-def test_many_schedules_are_read_a_part_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cron_schedules_are_evaluated_in_bounded_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cube.scheduler.agenda.SCHEDULES_MAX", 2)
     cluster = Crontab()
     for number in range(5):
         spec = CronSpec("* * * * *")
         cluster.submit(job(f"j{number}", one(count=0), type=JobType.CRON, cron=spec))
-    for left in (True, True, False):
+    for has_more in (True, True, False):
         plan = cluster.plan()
         assert plan.command is None
-        assert plan.wake_at_ms == cluster.now_ms + (0 if left else MINUTE_MS)
+        assert plan.wake_at_ms == cluster.now_ms + (0 if has_more else MINUTE_MS)
     cluster.now_ms += MINUTE_MS
-    begun = 0
-    for _ in range(12):  # what has begun and ended is read once more, each time
-        before, begun = begun, 0
+    started = 0
+    # A schedule is evaluated again whenever one of its runs starts or finishes.
+    for _ in range(12):
+        before, started = started, 0
         cluster.plan()
-        begun = sum(bool(one.parent) for one in cluster.state.jobs.values())
-        assert begun - before <= 2
-    assert begun == 5
+        started = sum(bool(one.parent) for one in cluster.state.jobs.values())
+        assert started - before <= 2
+    assert started == 5
     cluster.plan()
     assert cluster.plan().wake_at_ms == cluster.now_ms + MINUTE_MS
 
 
-def test_nothing_is_placed_for_a_cron_job_itself() -> None:
+def test_placement_for_a_cron_job_rather_than_its_run_is_rejected() -> None:
     cluster = Crontab()
     cluster.submit(nightly())
     outcome = cluster.place("nightly", "g", (0, "a", ()))
@@ -242,7 +244,7 @@ def test_nothing_is_placed_for_a_cron_job_itself() -> None:
 @pytest.mark.parametrize(
     "status", [s for s in RunStatus if s not in (RunStatus.COMPLETED, RunStatus.FAILED)]
 )
-def test_what_is_no_end_of_a_run_ends_none(status: RunStatus) -> None:
+def test_run_end_with_a_status_other_than_completed_or_failed_is_ignored(status: RunStatus) -> None:
     cluster = Crontab()
     cluster.submit(nightly())
     cluster.do(c.TriggerJob("nightly"))

@@ -1,4 +1,4 @@
-"""The deadline of a rollout is for its new tasks: what is planned to take longer does not fail it."""
+"""Tests that a rollout's deadline applies to its new tasks and excludes expected waits."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ DEADLINE_MS = 10_000
 UPDATE = UpdatePolicy(min_healthy_ms=1_000, deadline_ms=DEADLINE_MS)
 
 
-def updated(**changes: Any) -> Cluster:
-    """`web` of two tasks ran, and its second version has just been submitted."""
+def cluster_during_update(**changes: Any) -> Cluster:
+    """Return a cluster in which version 2 of the two-task job "web" has just been submitted."""
     cluster = Cluster("a", "b")
     cluster.submit(web(2, **({"update": UPDATE} | changes)))
     cluster.roll()
@@ -40,39 +40,39 @@ def updated(**changes: Any) -> Cluster:
 
 
 def pass_ms(cluster: Cluster, ms: int) -> None:
-    """With a plan each second, as there are other jobs."""
+    """Advance the clock, planning every second as a cluster with other jobs would."""
     for _ in range(ms // 1_000):
         cluster.now_ms += 1_000
         cluster.plan()
 
 
-def going(cluster: Cluster) -> list[Task]:
+def stopping_tasks(cluster: Cluster) -> list[Task]:
     return [task for task in cluster.state.tasks.values() if not (task.ended or task.live)]
 
 
-def starting(cluster: Cluster) -> Task:
+def starting_task(cluster: Cluster) -> Task:
     [task] = [task for task in cluster.state.tasks.values() if task.live and not task.serving]
     return task
 
 
-def test_an_old_task_may_take_its_stop_timeout_to_end() -> None:
-    cluster = updated(stop_timeout_ms=60_000)
+def test_stop_timeout_of_old_task_does_not_count_towards_rollout_deadline() -> None:
+    cluster = cluster_during_update(stop_timeout_ms=60_000)
     for _ in range(2):
-        [old] = going(cluster)
+        [old] = stopping_tasks(cluster)
         cluster.report(old.id, "stopping")
         pass_ms(cluster, 50_000)
         cluster.report(old.id, "completed", released=True)
         cluster.plan()
         pass_ms(cluster, DEADLINE_MS - 1_000)
-        cluster.obey_one(starting(cluster))
+        cluster.obey_one(starting_task(cluster))
         pass_ms(cluster, 2_000)
     assert cluster.deployment().version == 2
     assert cluster.deployment().status is DeploymentStatus.SUCCESSFUL
 
 
-def test_one_that_does_not_end_at_all_fails_the_rollout() -> None:
-    cluster = updated(stop_timeout_ms=60_000)
-    [old] = going(cluster)
+def test_rollout_fails_when_an_old_task_never_stops() -> None:
+    cluster = cluster_during_update(stop_timeout_ms=60_000)
+    [old] = stopping_tasks(cluster)
     cluster.report(old.id, "stopping")
     pass_ms(cluster, 60_000 + DEADLINE_MS - 1_000)
     assert cluster.deployment().version == 2
@@ -80,23 +80,23 @@ def test_one_that_does_not_end_at_all_fails_the_rollout() -> None:
     assert cluster.deployment().rolls_back == 2
 
 
-def test_a_new_task_that_does_not_come_up_fails_it_at_the_deadline_after_its_start() -> None:
-    cluster = updated(stop_timeout_ms=60_000)
+def test_rollout_deadline_is_measured_from_the_start_of_the_new_task() -> None:
+    cluster = cluster_during_update(stop_timeout_ms=60_000)
     pass_ms(cluster, DEADLINE_MS - 1_000)
     cluster.obey()
     cluster.plan()
-    new = starting(cluster)
+    new = starting_task(cluster)
     cluster.report(new.id, "running", health=Health.UNKNOWN)
     pass_ms(cluster, DEADLINE_MS - 1_000)
     assert cluster.deployment().version == 2
 
 
-def test_a_new_task_whose_checks_never_pass_fails_it_though_it_restarts() -> None:
+def test_restarts_of_a_never_healthy_task_do_not_extend_the_rollout_deadline() -> None:
     check = CheckSpec("c", CheckType.TCP, "http")
-    cluster = updated(ports={"http": PortSpec(80)}, checks=(check,))
+    cluster = cluster_during_update(ports={"http": PortSpec(80)}, checks=(check,))
     cluster.obey()
     cluster.plan()
-    new = starting(cluster)
+    new = starting_task(cluster)
     for attempt in range(1, 10):
         cluster.report(new.id, "running", attempt, health=Health.UNKNOWN)
         pass_ms(cluster, 2_000)
@@ -107,18 +107,20 @@ def test_a_new_task_whose_checks_never_pass_fails_it_though_it_restarts() -> Non
     assert attempt <= 6
 
 
-def test_a_long_pull_is_waited_for_and_one_that_fails_is_not() -> None:
+def test_rollout_waits_for_a_slow_image_pull_but_not_a_failing_one() -> None:
     for message, version in (("", 2), ("cannot pull x; retrying", 3)):
-        cluster = updated(update=UpdatePolicy(order=UpdateOrder.START_FIRST, deadline_ms=60_000))
-        cluster.report(starting(cluster).id, "preparing", message=message)
+        cluster = cluster_during_update(
+            update=UpdatePolicy(order=UpdateOrder.START_FIRST, deadline_ms=60_000)
+        )
+        cluster.report(starting_task(cluster).id, "preparing", message=message)
         pass_ms(cluster, 900_000)
         assert cluster.deployment().version == version
 
 
-def test_groups_wait_for_one_that_runs_once_as_long_as_it_takes() -> None:
+def test_rollout_does_not_time_out_while_waiting_for_a_one_shot_group() -> None:
     until_done = RestartPolicy(policy=RestartCondition.ON_FAILURE)
     once = group(one_shot=True, update=UPDATE, restart=until_done)
-    for command in ("one", "two"):  # first version and update
+    for command in ("one", "two"):  # the first version, then an update
         cluster = Cluster("a")
         both = {"migrate": once, "g": group(depends_on=("migrate",), update=UPDATE)}
         if command == "two":
@@ -127,7 +129,7 @@ def test_groups_wait_for_one_that_runs_once_as_long_as_it_takes() -> None:
             both["g"] = group(depends_on=("migrate",), update=UPDATE, command=("two",))
         cluster.submit(job("web", both))
         cluster.plan()
-        [migration] = [one for one in cluster.state.tasks.values() if one.group == "migrate"]
+        [migration] = [task for task in cluster.state.tasks.values() if task.group == "migrate"]
         cluster.report(migration.id, "running")
         pass_ms(cluster, 600_000)
         assert cluster.deployment().status is DeploymentStatus.RUNNING
@@ -137,7 +139,7 @@ def test_groups_wait_for_one_that_runs_once_as_long_as_it_takes() -> None:
         assert cluster.deployment().version == (1 if command == "one" else 2)
 
 
-def test_an_update_that_waits_for_another_job_is_not_taken_back() -> None:
+def test_update_is_not_rolled_back_while_it_waits_for_another_job() -> None:
     cluster = Cluster("a")
     cluster.submit(job("db"))
     cluster.submit(web(1, depends_on=("db/g",), update=UPDATE))
@@ -145,7 +147,7 @@ def test_an_update_that_waits_for_another_job_is_not_taken_back() -> None:
     cluster.submit(job("db", {"g": group(command=("slow",))}))
     cluster.plan()
     cluster.submit(web(1, depends_on=("db/g",), update=UPDATE, command=("two",)))
-    for task in going(cluster):
+    for task in stopping_tasks(cluster):
         cluster.obey_one(task)
     cluster.plan()
     pass_ms(cluster, 120_000)
@@ -160,16 +162,16 @@ DATA = (MountSpec(MountType.VOLUME, "/data", "data"),)
 
 @pytest.mark.parametrize("is_update", [False, True])
 @pytest.mark.parametrize("shared", [{"mounts": DATA}, {"at_most_one": True}])
-def test_a_removed_jobs_task_may_take_its_stop_timeout_to_end(
+def test_rollout_allows_for_the_stop_timeout_of_a_deleted_jobs_task(
     shared: dict[str, Any], is_update: bool
 ) -> None:
-    """Then the new one has its time, though nothing is left of who it waited for."""
+    """The new task then gets its full deadline, although the old task's record is gone."""
     for ends in (True, False):
         cluster = Cluster("a")
         cluster.submit(web(1, stop_timeout_ms=60_000, update=UPDATE, **shared))
         cluster.roll()
         cluster.do(c.DeleteJob("web"))
-        [old] = going(cluster)
+        [old] = stopping_tasks(cluster)
         if is_update:
             cluster.submit(web(0, update=UPDATE))
             cluster.plan()
@@ -190,7 +192,7 @@ def test_a_removed_jobs_task_may_take_its_stop_timeout_to_end(
             assert newest.rolls_back if is_update else newest.status is DeploymentStatus.FAILED
 
 
-def test_a_lease_may_last_longer_than_the_deadline() -> None:
+def test_waiting_for_a_lease_to_expire_does_not_fail_the_rollout() -> None:
     cluster = Cluster("a", "b")
     lasting = {"at_most_one": True, "lost_after_ms": 60_000, "update": UPDATE}
     cluster.submit(web(1, **lasting))

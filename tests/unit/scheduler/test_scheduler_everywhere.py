@@ -1,4 +1,4 @@
-"""Groups with a task on each node, beside groups with a count, in one job."""
+"""Tests for jobs that mix per-node groups with groups that have a fixed count."""
 
 from __future__ import annotations
 
@@ -36,93 +36,93 @@ DATA = (MountSpec(MountType.VOLUME, "/data", "data"),)
 
 
 def stack(**changes: Any) -> JobSpec:
-    """As each monitoring stack: an agent everywhere, and two that collect."""
+    """Return a typical monitoring job, with an agent on every node and two collectors."""
     return job("stack", {"agent": group(everywhere=True, **changes), "collector": group(count=2)})
 
 
-def where(cluster: Cluster, name: str = "agent") -> list[str]:
+def node_names(cluster: Cluster, name: str = "agent") -> list[str]:
     tasks = cluster.live("stack", name).values()
     return sorted(cluster.state.nodes[task.node_id].name for task in tasks)
 
 
-def found(cluster: Cluster) -> Job:
+def stack_job(cluster: Cluster) -> Job:
     known = cluster.state.job_named("stack")
     assert known is not None
     return known
 
 
 def status(cluster: Cluster) -> tuple[str, int, int]:
-    """Of the job; and how many tasks the two groups are to have."""
-    slots = slots_of_job(cluster.state, found(cluster))
+    """Return the job's status and the desired task counts of its two groups."""
+    slots = slots_of_job(cluster.state, stack_job(cluster))
     groups = slots.groups
     return slots.status.value, groups["agent"].count, groups["collector"].count
 
 
-def test_each_group_is_where_it_says_as_nodes_come_and_go() -> None:
+def test_per_node_and_counted_groups_adapt_as_nodes_join_and_fail() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(stack())
     cluster.settle()
-    assert where(cluster) == ["a", "b"]
+    assert node_names(cluster) == ["a", "b"]
     assert status(cluster) == ("running", 2, 2)
     cluster.roll()
     assert cluster.deployment("stack").status is DeploymentStatus.SUCCESSFUL
     before = set(cluster.state.tasks)
     cluster.do(c.RegisterNode(facts("c")))
     cluster.settle()
-    assert where(cluster) == ["a", "b", "c"]
+    assert node_names(cluster) == ["a", "b", "c"]
     assert len(set(cluster.state.tasks) - before) == 1
     cluster.down("a")
     cluster.settle()
-    assert where(cluster) == ["b", "c"]
+    assert node_names(cluster) == ["b", "c"]
     assert len(cluster.live("stack", "collector")) == 2
     assert status(cluster) == ("running", 2, 2)
     cluster.now_ms += 60_000
     cluster.down("a", NodeStatus.READY)
     cluster.now_ms += 60_000
     cluster.settle()
-    assert where(cluster) == ["a", "b", "c"]
+    assert node_names(cluster) == ["a", "b", "c"]
     assert load(dump(cluster.state)) == cluster.state
 
 
-def test_a_drain_moves_what_has_a_count_and_leaves_the_other_until_its_deadline() -> None:
+def test_drain_moves_counted_tasks_and_keeps_per_node_tasks_until_the_deadline() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(stack())
     cluster.roll()
     cluster.do(c.SetDrain(cluster.node("a"), 600_000))
     cluster.roll(300_000)
-    assert (where(cluster), where(cluster, "collector")) == (["a", "b"], ["b", "b"])
+    assert (node_names(cluster), node_names(cluster, "collector")) == (["a", "b"], ["b", "b"])
     cluster.roll()
-    assert where(cluster) == ["b"]
+    assert node_names(cluster) == ["b"]
     cluster.do(c.SetDrain(cluster.node("a"), None))
     cluster.settle()
-    assert where(cluster) == ["a", "b"]
+    assert node_names(cluster) == ["a", "b"]
 
 
-def test_constraints_choose_its_nodes() -> None:
+def test_per_node_group_runs_only_on_nodes_that_meet_its_constraints() -> None:
     cluster = Cluster("a", "b")
     cluster.do(c.SetLabels(cluster.node("a"), {"disk": "ssd"}))
     cluster.submit(stack(placement=SSD))
     cluster.settle()
-    assert where(cluster) == ["a"]
+    assert node_names(cluster) == ["a"]
     cluster.do(c.SetLabels(cluster.node("b"), {"disk": "ssd"}))
     cluster.do(c.SetLabels(cluster.node("a"), {}))
     cluster.settle()
-    assert where(cluster) == ["b"]
+    assert node_names(cluster) == ["b"]
 
 
-def test_that_it_suits_no_node_is_told_with_what_would_help() -> None:
+def test_per_node_group_matching_no_node_is_explained_with_a_suggestion() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(stack(placement=SSD))
     cluster.settle()
     assert status(cluster) == ("degraded", 1, 2)
-    [one] = explain(cluster.state, cluster.now_ms, "stack")
-    assert (one.group, one.kind) == ("agent", "unplaced")
-    assert "and none does: constraint not met on 2 of 2 nodes" in one.summary
-    [one] = suggestions.why(cluster.state, cluster.now_ms, "stack")
-    assert "cube node label a disk=ssd" in one.suggestions
+    [explanation] = explain(cluster.state, cluster.now_ms, "stack")
+    assert (explanation.group, explanation.kind) == ("agent", "unplaced")
+    assert "and none does: constraint not met on 2 of 2 nodes" in explanation.summary
+    [explanation] = suggestions.why(cluster.state, cluster.now_ms, "stack")
+    assert "cube node label a disk=ssd" in explanation.suggestions
 
 
-def test_it_has_no_count_to_set() -> None:
+def test_per_node_group_cannot_be_scaled() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(stack())
     refused = cluster.do(c.ScaleJob("stack", {"agent": 5}))
@@ -132,7 +132,7 @@ def test_it_has_no_count_to_set() -> None:
 
 
 @pytest.mark.parametrize("is_waiting", ["agent", "collector"])
-def test_either_kind_waits_for_the_other(is_waiting: str) -> None:
+def test_per_node_and_counted_groups_can_depend_on_each_other(is_waiting: str) -> None:
     cluster = Cluster("a", "b")
     needed = "agent" if is_waiting == "collector" else "collector"
     groups = {"agent": group(everywhere=True), "collector": group(count=2)}
@@ -148,7 +148,7 @@ def test_either_kind_waits_for_the_other(is_waiting: str) -> None:
     assert len(cluster.live("stack", is_waiting)) == 2
 
 
-def test_one_that_ends_runs_once_on_each_node_and_others_wait_for_all_of_them() -> None:
+def test_one_shot_per_node_group_must_finish_everywhere_before_dependents_start() -> None:
     cluster = Cluster("a", "b")
     once = RestartPolicy(RestartCondition.ON_FAILURE)
     prepare = group(everywhere=True, one_shot=True, restart=once)
@@ -165,10 +165,10 @@ def test_one_that_ends_runs_once_on_each_node_and_others_wait_for_all_of_them() 
     assert cluster.live("stack", "prepare") == {}
     cluster.do(c.RegisterNode(facts("c")))
     cluster.settle()
-    assert where(cluster, "prepare") == ["c"]
+    assert node_names(cluster, "prepare") == ["c"]
 
 
-def test_a_group_may_come_to_run_everywhere_and_go_back_to_a_count() -> None:
+def test_group_can_switch_between_per_node_and_a_fixed_count() -> None:
     cluster = Cluster("a", "b", "c")
 
     def submit(agent: GroupSpec) -> None:
@@ -179,16 +179,16 @@ def test_a_group_may_come_to_run_everywhere_and_go_back_to_a_count() -> None:
     submit(group(count=5))
     before = set(cluster.live("stack", "agent").values())
     submit(group(everywhere=True))
-    assert where(cluster) == ["a", "b", "c"]
+    assert node_names(cluster) == ["a", "b", "c"]
     ids = {task.id for task in cluster.live("stack", "agent").values()}
     assert ids < {task.id for task in before}, "the same container suits"
     submit(group(count=2))
     assert sorted(cluster.live("stack", "agent")) == [0, 1]
     submit(group(everywhere=True, command=("other",)))
-    assert where(cluster) == ["a", "b", "c"]
+    assert node_names(cluster) == ["a", "b", "c"]
 
 
-def test_data_is_not_lost_sight_of_by_such_a_change() -> None:
+def test_per_node_group_with_a_volume_cannot_switch_to_a_fixed_count() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(stack(mounts=DATA))
     cluster.roll()
@@ -198,11 +198,11 @@ def test_data_is_not_lost_sight_of_by_such_a_change() -> None:
     assert "volume data" in refused.message
     cluster.submit(
         job("stack", {"collector": group(count=2)})
-    )  # never healthy: a failure goes behind it
+    )  # this version never becomes healthy, so a rollback would skip it
     assert isinstance(cluster.submit(counted), Rejected)
 
 
-def test_canaries_are_the_first_nodes_and_the_others_wait_for_a_person() -> None:
+def test_per_node_canaries_run_on_the_first_nodes_until_promoted() -> None:
     cluster = Cluster("a", "b", "c")
     update = UpdatePolicy(canaries=2, min_healthy_ms=0)
     cluster.submit(stack(update=update))
@@ -221,7 +221,7 @@ def test_canaries_are_the_first_nodes_and_the_others_wait_for_a_person() -> None
 
 
 @pytest.mark.parametrize("type_", [JobType.SERVICE, JobType.SYSTEM])
-def test_a_paused_rollout_leaves_no_node_without_the_old_version(type_: JobType) -> None:
+def test_paused_rollout_keeps_the_old_version_running_on_every_node(type_: JobType) -> None:
     cluster = Cluster("a", "b", "c")
 
     def spec(command: str) -> JobSpec:
@@ -239,13 +239,13 @@ def test_a_paused_rollout_leaves_no_node_without_the_old_version(type_: JobType)
     }  # fmt: skip
 
 
-def test_a_version_that_fails_on_a_node_is_taken_back() -> None:
+def test_per_node_update_that_fails_on_a_node_is_rolled_back() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(stack())
     cluster.roll()
     cluster.submit(stack(command=("broken",)))
     cluster.roll()
-    assert found(cluster).spec.groups["agent"].command != ("broken",)
-    assert where(cluster) == ["a", "b", "c"]
+    assert stack_job(cluster).spec.groups["agent"].command != ("broken",)
+    assert node_names(cluster) == ["a", "b", "c"]
     running = [t for t in cluster.state.tasks.values() if t.state is TaskState.RUNNING]
     assert len(running) == 5

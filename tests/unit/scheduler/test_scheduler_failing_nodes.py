@@ -1,4 +1,4 @@
-"""Nodes on which a group keeps failing are taken for it only when no other node will do."""
+"""Tests for avoiding nodes where a group keeps failing, unless no other node fits."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from cube.model.cluster import ClusterSettings
 from cube.model.job import Placement, PlacementPolicy, ReschedulePolicy
 from cube.model.resources import Resources
 from cube.model.task import Task
-from cube.scheduler.failures import FAILING_MIN, FAILING_MS, failing_nodes
+from cube.scheduler.failures import FAILING_MIN, FAILING_WINDOW_MS, failing_nodes
 from cube.scheduler.restart import LOOP_DELAY_MAX_MS, LOOP_GRID_MS
 from cube.scheduler.slots import FAILED_PER_SLOT_MAX
 from cube.scheduler.why.explain import explain
 from tests.fakes.scheduler_cluster import Cluster, web
 from tests.support.builders import facts, group, job
 
-SOON = ReschedulePolicy(delay_ms=1, max_delay_ms=1)  # but for the loop's own delay
+SOON = ReschedulePolicy(delay_ms=1, max_delay_ms=1)  # the crash-loop delay still applies
 
 
-def counted(cluster: Cluster) -> dict[str, int]:
+def failure_counts(cluster: Cluster) -> dict[str, int]:
     web_job = cluster.state.job_named("web")
     assert web_job is not None
     tasks = cluster.state.tasks_of_job(web_job.id)
@@ -28,14 +28,14 @@ def counted(cluster: Cluster) -> dict[str, int]:
 
 
 def crash(cluster: Cluster, task: Task, attempts: int) -> None:
-    """It is restarted in place so often, and then given up."""
+    """Report that the task restarts in place and fails after `attempts` attempts."""
     for attempt in range(2, attempts + 1):
         cluster.report(task.id, "pending", attempt, reason="exited", exit_code=1)
         cluster.report(task.id, "running", attempt)
     cluster.report(task.id, "failed", attempts, exit_code=1, reason="exited", released=True)
 
 
-def test_five_failures_within_five_minutes_close_a_node_until_they_are_old() -> None:
+def test_node_with_five_failures_in_five_minutes_is_avoided_until_they_expire() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(web(9, reschedule=SOON))
     cluster.settle()
@@ -43,22 +43,22 @@ def test_five_failures_within_five_minutes_close_a_node_until_they_are_old() -> 
     assert len(bad) == 3
     for task in bad[:2]:
         crash(cluster, task, 2)
-    assert counted(cluster) == {}
+    assert failure_counts(cluster) == {}
     cluster.now_ms += 1000
     crash(cluster, bad[2], 1)
-    assert counted(cluster) == {"a": FAILING_MIN}
+    assert failure_counts(cluster) == {"a": FAILING_MIN}
     cluster.now_ms += 1000
     cluster.settle()
-    # `a` is empty and the others are not: still nothing goes there.
+    # Node "a" gets no tasks, although it is the only empty node.
     assert set(cluster.where("web").values()) == {"b", "c"}
-    cluster.now_ms += FAILING_MS - 2000  # the first four are old now
+    cluster.now_ms += FAILING_WINDOW_MS - 2000  # the first four failures have now expired
     cluster.fail(cluster.live("web")[8])
     cluster.now_ms += 1000
     cluster.settle()
     assert list(cluster.where("web").values()).count("a") == 1
 
 
-def test_an_avoided_node_is_taken_for_what_fits_nowhere_else() -> None:
+def test_avoided_node_is_used_for_tasks_that_fit_nowhere_else() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(4, resources=Resources(1000, 1, 0), reschedule=SOON))
     cluster.settle()
@@ -68,12 +68,14 @@ def test_an_avoided_node_is_taken_for_what_fits_nowhere_else() -> None:
     cluster.submit(web(7, resources=Resources(1000, 1, 0), reschedule=SOON))
     cluster.now_ms += 1000
     cluster.settle()
-    where = list(cluster.where("web").values())
-    assert (where.count("a"), where.count("b")) == (3, 4)  # b is full
+    node_names = list(cluster.where("web").values())
+    assert (node_names.count("a"), node_names.count("b")) == (3, 4)  # b is full
 
 
 @pytest.mark.parametrize("policy", list(PlacementPolicy))
-def test_even_a_zone_without_tasks_is_no_reason_to_go_there(policy: PlacementPolicy) -> None:
+def test_failing_node_is_avoided_even_if_that_leaves_its_zone_empty(
+    policy: PlacementPolicy,
+) -> None:
     cluster = Cluster()
     for name in ("a", "b", "c"):
         zone = "1" if name == "a" else "2"
@@ -88,22 +90,22 @@ def test_even_a_zone_without_tasks_is_no_reason_to_go_there(policy: PlacementPol
     assert set(cluster.where("web").values()) <= {"b", "c"}
 
 
-def test_a_new_container_begins_without_a_past_there_and_other_groups_have_none() -> None:
+def test_node_failure_counts_reset_only_when_the_container_changes() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(2, reschedule=SOON))
     cluster.settle()
     [bad] = [task for task in cluster.live("web").values() if task.node_id == cluster.node("a")]
     crash(cluster, bad, 6)
-    assert counted(cluster) == {"a": 6}
+    assert failure_counts(cluster) == {"a": 6}
     cluster.submit(web(2, reschedule=SOON, stop_timeout_ms=1))
     cluster.plan()
-    assert counted(cluster) == {"a": 6}  # the same container
+    assert failure_counts(cluster) == {"a": 6}  # the container is unchanged
     cluster.submit(web(2, reschedule=SOON, command=("another",)))
-    assert counted(cluster) == {}
+    assert failure_counts(cluster) == {}
 
 
-def test_reaping_leaves_what_counts() -> None:
-    """One slot that alternates between two nodes: each failure is remembered until it is old."""
+def test_reaping_keeps_failed_tasks_that_still_count_against_a_node() -> None:
+    """A single slot alternates between two nodes, and each failure must be kept until it expires."""
     cluster = Cluster("a", "b")
     cluster.submit(web(1, reschedule=SOON))
     most = 0
@@ -112,9 +114,9 @@ def test_reaping_leaves_what_counts() -> None:
         crash(cluster, cluster.live("web")[0], 1)
         cluster.now_ms += LOOP_DELAY_MAX_MS + LOOP_GRID_MS
         most = max(most, len(cluster.state.tasks))
-    assert sum(counted(cluster).values()) >= 2 * FAILING_MIN
+    assert sum(failure_counts(cluster).values()) >= 2 * FAILING_MIN
     assert most <= FAILED_PER_SLOT_MAX + 2
-    cluster.now_ms += FAILING_MS
+    cluster.now_ms += FAILING_WINDOW_MS
     for _ in range(3):
         cluster.settle()
         crash(cluster, cluster.live("web")[0], 1)
@@ -123,17 +125,17 @@ def test_reaping_leaves_what_counts() -> None:
     assert len(cluster.state.tasks) <= ClusterSettings().finished_per_slot + 1
 
 
-def test_why_names_the_node_and_the_count() -> None:
+def test_why_names_the_avoided_node_and_its_failure_count() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(2))
     cluster.settle()
     [bad] = [task for task in cluster.live("web").values() if task.node_id == cluster.node("a")]
     crash(cluster, bad, 5)
-    [one] = explain(cluster.state, cluster.now_ms, "web")
-    assert "a is avoided: g failed there 5 times in 5m" in [r.message for r in one.reasons]
+    [explanation] = explain(cluster.state, cluster.now_ms, "web")
+    assert "a is avoided: g failed there 5 times in 5m" in [r.message for r in explanation.reasons]
 
 
-def test_the_trouble_of_one_group_is_not_anothers() -> None:
+def test_failures_of_one_group_do_not_make_another_avoid_the_node() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(job("web", {"g": group(reschedule=SOON), "h": group()}))
     cluster.settle()

@@ -1,4 +1,4 @@
-"""A new task waits for the end of whatever writes where it is to write, whoever that belongs to."""
+"""Tests that a new task waits until stopping tasks of any job release the data it writes to."""
 
 from __future__ import annotations
 
@@ -32,23 +32,27 @@ from tests.support.builders import facts, group, job
 VOLUME: dict[str, Any] = {"mounts": (MountSpec(MountType.VOLUME, "/data", "data"),)}
 SHARED: dict[str, Any] = {"mounts": (MountSpec(MountType.VOLUME, "/data", "data", shared=True),)}
 FOLDER: dict[str, Any] = {"mounts": (MountSpec(MountType.BIND, "/data", "/srv/data"),)}
-SLASHED: dict[str, Any] = {"mounts": (MountSpec(MountType.BIND, "/data", "/srv//data/"),)}
-MADE: dict[str, Any] = {"mounts": (MountSpec(MountType.BIND, "/data", "/srv/data", create=True),)}
-READS: dict[str, Any] = {
+UNNORMALISED_FOLDER: dict[str, Any] = {
+    "mounts": (MountSpec(MountType.BIND, "/data", "/srv//data/"),)
+}
+CREATED_FOLDER: dict[str, Any] = {
+    "mounts": (MountSpec(MountType.BIND, "/data", "/srv/data", create=True),)
+}
+READ_ONLY_FOLDER: dict[str, Any] = {
     "mounts": (MountSpec(MountType.BIND, "/data", "/srv/data", read_only=True),)
 }
 SOCKET: dict[str, Any] = {
     "mounts": (MountSpec(MountType.BIND, "/run/d.sock", "/var/run/docker.sock"),)
 }
-WORKS_IN: dict[str, Any] = {"driver": DriverName.PROCESS, "working_dir": "/srv/data"}
+WORKING_DIR: dict[str, Any] = {"driver": DriverName.PROCESS, "working_dir": "/srv/data"}
 
 
-def its(**changes: Any) -> GroupSpec:
+def docker_group(**changes: Any) -> GroupSpec:
     return group(**{"driver": DriverName.DOCKER, "image": "i", "command": ()} | changes)
 
 
 def shop(name: str = "shop", type_: JobType = JobType.SERVICE, **changes: Any) -> JobSpec:
-    return job(name, {"db": its(**changes)}, type=type_)
+    return job(name, {"db": docker_group(**changes)}, type=type_)
 
 
 def stopping(cluster: Cluster) -> list[Task]:
@@ -56,7 +60,10 @@ def stopping(cluster: Cluster) -> list[Task]:
 
 
 def check_waits(cluster: Cluster, name: str, is_waiting: bool = True, of: str = "db") -> None:
-    """For the end of what stops now, and for nothing else."""
+    """Assert that the new task starts only after the stopping tasks have exited.
+
+    If `is_waiting` is false, assert that it starts immediately instead.
+    """
     old = stopping(cluster)
     assert old
     cluster.plan()
@@ -76,18 +83,18 @@ def check_waits(cluster: Cluster, name: str, is_waiting: bool = True, of: str = 
         (VOLUME, VOLUME, True),
         (SHARED, SHARED, True),
         (FOLDER, FOLDER, True),
-        (SLASHED, FOLDER, True),
-        (MADE, FOLDER, True),
-        (WORKS_IN, WORKS_IN, True),
-        (WORKS_IN, FOLDER, True),
-        (READS, FOLDER, False),
-        (FOLDER, READS, False),
+        (UNNORMALISED_FOLDER, FOLDER, True),
+        (CREATED_FOLDER, FOLDER, True),
+        (WORKING_DIR, WORKING_DIR, True),
+        (WORKING_DIR, FOLDER, True),
+        (READ_ONLY_FOLDER, FOLDER, False),
+        (FOLDER, READ_ONLY_FOLDER, False),
         (SOCKET, SOCKET, False),
         (VOLUME, FOLDER, False),
         ({}, VOLUME, False),
     ],
 )
-def test_a_removed_job_that_is_run_again_has_one_writer(
+def test_recreated_job_waits_for_old_task_only_if_both_write_the_same_data(
     old: dict[str, Any], new: dict[str, Any], is_waiting: bool, type_: JobType
 ) -> None:
     cluster = Cluster("a")
@@ -99,24 +106,24 @@ def test_a_removed_job_that_is_run_again_has_one_writer(
 
 
 @pytest.mark.parametrize("command", [c.StopJob("shop"), c.DeleteJob("shop")])
-def test_another_job_waits_as_well(command: c.Body) -> None:
+def test_new_job_waits_for_another_jobs_stopping_task_to_release_a_volume(command: c.Body) -> None:
     cluster = Cluster("a")
     cluster.submit(shop(**VOLUME))
     cluster.settle()
     cluster.do(command)
     cluster.submit(shop("other", **VOLUME))
     cluster.plan()
-    [why] = explain(cluster.state, cluster.now_ms, "other")
-    assert why.kind is ExplanationKind.WAITING
+    [explanation] = explain(cluster.state, cluster.now_ms, "other")
+    assert explanation.kind is ExplanationKind.WAITING
     [old] = stopping(cluster)
-    assert why.summary == (
+    assert explanation.summary == (
         f"1 task is waiting: volume data is in use until shop.db.0 ({old.id}) has stopped"
     )
     check_waits(cluster, "other")
 
 
-@pytest.mark.parametrize("shared", [VOLUME, FOLDER, WORKS_IN])
-def test_jobs_that_live_share_what_they_like(shared: dict[str, Any]) -> None:
+@pytest.mark.parametrize("shared", [VOLUME, FOLDER, WORKING_DIR])
+def test_running_jobs_may_share_a_volume_or_directory(shared: dict[str, Any]) -> None:
     cluster = Cluster("a")
     for name in ("one", "two", "three"):
         cluster.submit(shop(name, **shared))
@@ -124,7 +131,7 @@ def test_jobs_that_live_share_what_they_like(shared: dict[str, Any]) -> None:
     assert [len(cluster.live(name, "db")) for name in ("one", "two", "three")] == [1, 1, 1]
 
 
-def test_a_group_of_one_job_does_not_wait_for_its_own_slots() -> None:
+def test_group_does_not_wait_for_its_own_stopping_slots_to_release_a_directory() -> None:
     cluster = Cluster("a")
     cluster.submit(shop(count=3, **FOLDER))
     cluster.settle()
@@ -134,7 +141,7 @@ def test_a_group_of_one_job_does_not_wait_for_its_own_slots() -> None:
     assert sorted(cluster.live("shop", "db")) == [1, 2, 3]
 
 
-def test_another_host_is_free_and_another_agent_of_the_same_host_is_not() -> None:
+def test_volume_handover_waits_only_for_tasks_on_the_same_host() -> None:
     for address, is_waiting in (("host-a", True), ("host-b", False)):
         cluster = Cluster("a")
         cluster.submit(shop(**VOLUME))
@@ -145,7 +152,7 @@ def test_another_host_is_free_and_another_agent_of_the_same_host_is_not() -> Non
         check_waits(cluster, "other", is_waiting)
 
 
-def test_loopback_addresses_are_all_of_one_host() -> None:
+def test_all_loopback_addresses_count_as_one_host_for_volume_handover() -> None:
     cluster = Cluster()
     for number, name in enumerate("ab"):
         cluster.do(c.RegisterNode(facts(name, advertise=f"127.0.0.{number + 1}")))
@@ -157,7 +164,7 @@ def test_loopback_addresses_are_all_of_one_host() -> None:
 
 
 @pytest.mark.parametrize("is_leased", [False, True])
-def test_what_a_dead_agent_left_on_the_host_is_waited_for_as_long_as_its_lease(
+def test_volume_of_a_dead_agents_task_is_blocked_only_until_its_lease_expires(
     is_leased: bool,
 ) -> None:
     cluster = Cluster("a")
@@ -174,7 +181,7 @@ def test_what_a_dead_agent_left_on_the_host_is_waited_for_as_long_as_its_lease(
     assert len(cluster.live("other", "db")) == 1
 
 
-def test_a_node_that_is_back_ends_what_it_has_before_it_gets_more() -> None:
+def test_returning_node_stops_its_old_task_before_the_volume_is_reused() -> None:
     cluster = Cluster("a")
     cluster.submit(shop(**VOLUME))
     cluster.settle()
@@ -192,10 +199,10 @@ def test_a_node_that_is_back_ends_what_it_has_before_it_gets_more() -> None:
     assert len(cluster.live("shop", "db")) == 1
 
 
-def test_the_run_of_a_cron_job_waits_for_one_of_a_removed_job() -> None:
+def test_cron_run_waits_for_a_deleted_jobs_run_to_release_its_directory() -> None:
     cluster = Cluster("a")
     cron = CronSpec("0 0 1 1 *", overlap=Overlap.ALLOW)
-    nightly = job("nightly", {"db": its(**FOLDER)}, type=JobType.CRON, cron=cron)
+    nightly = job("nightly", {"db": docker_group(**FOLDER)}, type=JobType.CRON, cron=cron)
     cluster.submit(nightly)
     cluster.do(c.TriggerJob("nightly"))
     cluster.settle()
@@ -210,7 +217,7 @@ def test_the_run_of_a_cron_job_waits_for_one_of_a_removed_job() -> None:
 
 
 @pytest.mark.parametrize("overlap", list(Overlap))
-def test_runs_of_a_removed_cron_job_do_not_overlap_with_the_next_ones(overlap: Overlap) -> None:
+def test_overlap_policy_also_covers_runs_of_a_deleted_cron_job(overlap: Overlap) -> None:
     cluster = Cluster("a")
     nightly = job("nightly", type=JobType.CRON, cron=CronSpec("0 0 1 1 *", overlap=overlap))
     cluster.submit(nightly)
@@ -225,19 +232,19 @@ def test_runs_of_a_removed_cron_job_do_not_overlap_with_the_next_ones(overlap: O
     assert [task.serving for task in cluster.state.tasks.values()] == [True]
 
 
-def test_nobody_is_preempted_for_what_only_has_to_wait() -> None:
+def test_task_waiting_for_a_volume_does_not_preempt_others() -> None:
     cluster = Cluster("a")
     cluster.do(c.ChangeSettings(preemption=True))
     cluster.submit(shop(**VOLUME))
     cluster.submit(job("small", priority=1))
     cluster.settle()
     cluster.do(c.DeleteJob("shop"))
-    cluster.submit(job("shop", {"db": its(**VOLUME)}, priority=90))
+    cluster.submit(job("shop", {"db": docker_group(**VOLUME)}, priority=90))
     check_waits(cluster, "shop")
     assert len(cluster.live("small")) == 1
 
 
-def test_a_snapshot_knows_who_is_to_end() -> None:
+def test_snapshot_preserves_the_indexes_of_stopping_tasks_and_removed_jobs() -> None:
     cluster = Cluster("a")
     cluster.submit(shop(**VOLUME))
     cluster.submit(shop("other", **FOLDER))
@@ -251,27 +258,27 @@ def test_a_snapshot_knows_who_is_to_end() -> None:
     assert (len(cluster.state.ending), len(cluster.state.removed)) == (0, 0)
 
 
-# Groups with new names
+# Renamed groups
 
 
 @pytest.mark.parametrize(
     ("shared", "order", "is_alone"),
     [
         (FOLDER, UpdateOrder.STOP_FIRST, True),
-        (WORKS_IN, UpdateOrder.STOP_FIRST, True),
+        (WORKING_DIR, UpdateOrder.STOP_FIRST, True),
         (FOLDER, UpdateOrder.START_FIRST, False),
-        (READS, UpdateOrder.STOP_FIRST, False),
+        (READ_ONLY_FOLDER, UpdateOrder.STOP_FIRST, False),
         (SOCKET, UpdateOrder.STOP_FIRST, False),
     ],
 )
-def test_a_renamed_group_has_its_directory_alone(
+def test_renamed_stop_first_group_never_shares_a_writable_directory(
     shared: dict[str, Any], order: UpdateOrder, is_alone: bool
 ) -> None:
     update = UpdatePolicy(min_healthy_ms=10_000, order=order)
     cluster = Cluster("a")
     cluster.submit(shop(update=update, **shared))
     cluster.roll()
-    cluster.submit(job("shop", {"store": its(update=update, **shared)}))
+    cluster.submit(job("shop", {"store": docker_group(update=update, **shared)}))
     most = 0
     for _ in range(10):
         cluster.plan()
@@ -286,22 +293,22 @@ def test_a_renamed_group_has_its_directory_alone(
 
 
 @pytest.mark.parametrize("name", ["db", "renamed"])
-def test_a_singleton_that_is_removed_and_run_again_is_one(name: str) -> None:
+def test_recreated_singleton_waits_for_its_old_task_to_stop(name: str) -> None:
     cluster = Cluster("a", "b")
     cluster.submit(shop(at_most_one=True))
     cluster.settle()
     cluster.do(c.DeleteJob("shop"))
-    cluster.submit(job("shop", {name: its(at_most_one=True)}))
+    cluster.submit(job("shop", {name: docker_group(at_most_one=True)}))
     cluster.plan()
-    [why] = explain(cluster.state, cluster.now_ms, "shop")
+    [explanation] = explain(cluster.state, cluster.now_ms, "shop")
     [old] = stopping(cluster)
-    assert old.id in why.summary
+    assert old.id in explanation.summary
     check_waits(cluster, "shop", of=name)
 
 
 @pytest.mark.parametrize("is_removed", [True, False])
 @pytest.mark.parametrize("name", ["db", "renamed"])
-def test_the_lease_of_a_singleton_outlives_its_job_and_its_name(
+def test_singleton_lease_still_applies_after_job_deletion_or_group_rename(
     name: str, is_removed: bool
 ) -> None:
     cluster = Cluster("a", "b")
@@ -311,11 +318,11 @@ def test_the_lease_of_a_singleton_outlives_its_job_and_its_name(
     cluster.down(cluster.state.nodes[old.node_id].name)
     if is_removed:
         cluster.do(c.DeleteJob("shop"))
-    cluster.submit(job("shop", {name: its(at_most_one=True)}))
+    cluster.submit(job("shop", {name: docker_group(at_most_one=True)}))
     cluster.plan()
     assert cluster.live("shop", name) == {}
-    [why] = explain(cluster.state, cluster.now_ms, "shop")
-    assert old.id in why.summary
+    [explanation] = explain(cluster.state, cluster.now_ms, "shop")
+    assert old.id in explanation.summary
     cluster.now_ms += 60_000
     cluster.plan()
     [new] = cluster.live("shop", name).values()
@@ -325,8 +332,10 @@ def test_the_lease_of_a_singleton_outlives_its_job_and_its_name(
 @pytest.mark.parametrize(
     ("type_", "changes"), [(JobType.SYSTEM, {}), (JobType.SERVICE, {}), (JobType.SERVICE, VOLUME)]
 )
-def test_a_published_port_passes_to_the_next_job(type_: JobType, changes: dict[str, Any]) -> None:
-    """Also where a task has one node only, and would run there without the port."""
+def test_recreated_job_waits_for_its_published_port_to_be_released(
+    type_: JobType, changes: dict[str, Any]
+) -> None:
+    """This also applies to a task that is tied to one node, where it could start without the port."""
     ports = {"http": PortSpec(80, publish=80)}
     cluster = Cluster("a")
     cluster.submit(shop(type_=type_, ports=ports, **changes))

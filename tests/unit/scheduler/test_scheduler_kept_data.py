@@ -1,4 +1,4 @@
-"""A task never starts on an empty volume by accident, and a migration runs once."""
+"""Tests that tasks never start on an empty volume by accident and that migrations run once."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ DIRECTORY = MountSpec(MountType.BIND, "/data", "/srv/data", create=True)
 
 
 def on_node_c(spec: JobSpec) -> Cluster:
-    """Return a cluster in which the job runs on c, although a and b are preferable now."""
+    """Return a cluster where the job runs on node "c", although "a" and "b" are now better choices."""
     cluster = Cluster("a", "b", "c")
     for name in "ab":
         cluster.do(c.SetEligibility(cluster.node(name), False))
@@ -62,8 +62,8 @@ def test_task_waits_for_a_lost_volume_until_it_is_recovered(mount: MountSpec, to
     cluster = on_node_c(web(1, mounts=(mount,)))
     node_id = remove_node_c(cluster)
     assert cluster.where("web") == {}
-    [why] = explain(cluster.state, cluster.now_ms, "web")
-    assert why.summary == f"1 task cannot start: volume {mount.source} was lost with node c"
+    [explanation] = explain(cluster.state, cluster.now_ms, "web")
+    assert explanation.summary == f"1 task cannot start: volume {mount.source} was lost with node c"
     assert len(lost_volume_warnings(load(dump(cluster.state)).volumes)) == 1
 
     cluster.do(RelocateVolume(mount.source, node_id, *([cluster.node(to)] if to else [])))
@@ -94,7 +94,9 @@ def test_volume_in_use_cannot_be_relocated() -> None:
 @pytest.mark.parametrize("mount", [DATA, SHARED, DIRECTORY])
 @pytest.mark.parametrize("name", ["g", "renamed"])
 @pytest.mark.parametrize("between", ["nothing", "removal", "many versions"])
-def test_job_finds_its_volume_again(mount: MountSpec, name: str, between: str) -> None:
+def test_job_returns_to_its_volumes_node_after_rename_removal_or_updates(
+    mount: MountSpec, name: str, between: str
+) -> None:
     cluster = on_node_c(web(1, mounts=(mount,)))
     if between == "removal":
         cluster.do(c.DeleteJob("web"))
@@ -137,7 +139,7 @@ def test_rollback_after_a_failed_migration_does_not_repeat_the_previous_one() ->
     assert migrations(cluster) == [TaskState.COMPLETED, TaskState.FAILED]
 
 
-def test_rollback_past_a_successful_migration_waits_for_the_one_it_starts() -> None:
+def test_rollback_past_a_successful_migration_waits_for_the_older_one_to_rerun() -> None:
     cluster = Cluster("a")
     deploy(cluster, "first")
     deploy(cluster, "second")
@@ -166,7 +168,7 @@ def test_update_is_rolled_back_if_a_new_task_stays_unhealthy() -> None:
 
 
 @pytest.mark.parametrize("depends_on", [(), ("first",)])
-def test_volumes_that_a_later_group_mounts_together_start_on_one_node(
+def test_groups_whose_volumes_a_later_group_combines_start_on_the_same_node(
     depends_on: tuple[str, ...],
 ) -> None:
     def mounting(*names: str, **changes: Any) -> GroupSpec:

@@ -1,4 +1,7 @@
-"""Which nodes are up, by heartbeats and gossip: docs/architecture.md#when-a-node-fails."""
+"""Tests for deciding node status from heartbeats and gossip.
+
+See docs/architecture.md#when-a-node-fails.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from cube.scheduler.liveness import (
     HEARD_BY_GOSSIP_ONLY_MS,
     Liveness,
     Verdict,
-    brake_of,
+    brake_warning,
 )
 from tests.support.builders import facts
 
@@ -23,7 +26,7 @@ LEADER = NodeId("id-n0")
 
 
 class World:
-    """A leader, n0, and others; statuses follow the verdicts."""
+    """A cluster led by n0, whose node statuses are updated from each liveness verdict."""
 
     def __init__(self, count: int) -> None:
         self.liveness = Liveness()
@@ -31,8 +34,10 @@ class World:
         self.liveness.leader_since(self.now_ms, LEADER)
         self.nodes = {}
         for number in range(count):
-            one = facts(f"n{number}")
-            self.nodes[one.id] = Node(id=one.id, name=one.name, facts=one)
+            node_facts = facts(f"n{number}")
+            self.nodes[node_facts.id] = Node(
+                id=node_facts.id, name=node_facts.name, facts=node_facts
+            )
         self.gossip = dict.fromkeys(self.nodes, GossipStatus.ALIVE)
         self.beating = set(self.nodes)
         self.brakes: list[str] = []
@@ -56,7 +61,7 @@ class World:
         return verdict
 
     def run(self, ms: int) -> None:
-        """Heartbeats each second, a decision each quarter."""
+        """Advance the clock, sending heartbeats every second and deciding every 250 ms."""
         for _ in range(ms // 250):
             self.now_ms += 250
             if self.now_ms % 1000 == 0:
@@ -70,14 +75,14 @@ class World:
             self.gossip[NodeId(f"id-n{number}")] = gossip
 
 
-def test_a_calm_cluster_stays_ready() -> None:
+def test_nodes_of_a_healthy_cluster_stay_ready() -> None:
     world = World(3)
     world.run(60_000)
     assert [world.status(n) for n in range(3)] == [READY] * 3
     assert world.decide().changes == ()
 
 
-def test_a_dead_node_is_suspect_at_once_and_down_after_the_grace() -> None:
+def test_dead_node_becomes_suspect_and_then_down_after_the_grace_period() -> None:
     world = World(3)
     world.run(10_000)
     world.kill(1)
@@ -90,7 +95,7 @@ def test_a_dead_node_is_suspect_at_once_and_down_after_the_grace() -> None:
     assert world.status(0) is READY
 
 
-def test_missing_heartbeats_alone_take_a_node_down_after_minutes_only() -> None:
+def test_node_alive_in_gossip_is_marked_down_only_after_minutes_without_heartbeats() -> None:
     world = World(3)
     world.run(5_000)
     world.kill(1, gossip=GossipStatus.ALIVE)
@@ -105,8 +110,8 @@ def test_missing_heartbeats_alone_take_a_node_down_after_minutes_only() -> None:
     assert world.status(1) is READY
 
 
-def test_a_node_that_is_heard_through_the_log_stays() -> None:
-    """Its heartbeats are blocked. When it was down, it reported what it runs: once is enough."""
+def test_node_revived_by_a_task_report_is_not_marked_down_while_alive_in_gossip() -> None:
+    """The node's heartbeats are blocked, but it reported its tasks once while it was marked down."""
     world = World(3)
     world.run(5_000)
     world.kill(1, gossip=GossipStatus.ALIVE)
@@ -119,7 +124,7 @@ def test_a_node_that_is_heard_through_the_log_stays() -> None:
     assert world.status(1) is DOWN
 
 
-def test_a_suspicion_of_gossip_alone_makes_suspect_and_passes() -> None:
+def test_gossip_suspicion_alone_makes_a_node_suspect_until_it_clears() -> None:
     world = World(3)
     world.run(5_000)
     world.gossip[NodeId("id-n1")] = GossipStatus.SUSPECT
@@ -130,7 +135,7 @@ def test_a_suspicion_of_gossip_alone_makes_suspect_and_passes() -> None:
     assert world.status(1) is READY
 
 
-def test_a_node_that_gossip_cannot_see_is_ready_by_steady_heartbeats() -> None:
+def test_node_dead_in_gossip_becomes_ready_after_steady_heartbeats() -> None:
     world = World(3)
     world.gossip[NodeId("id-n1")] = GossipStatus.DEAD
     world.run(5_000)
@@ -139,7 +144,7 @@ def test_a_node_that_gossip_cannot_see_is_ready_by_steady_heartbeats() -> None:
     assert world.status(1) is READY
 
 
-def test_down_becomes_ready_when_both_see_it_again() -> None:
+def test_down_node_becomes_ready_once_gossip_and_heartbeats_both_return() -> None:
     world = World(3)
     world.run(5_000)
     world.kill(1)
@@ -153,7 +158,7 @@ def test_down_becomes_ready_when_both_see_it_again() -> None:
     assert world.status(1) is READY
 
 
-def test_a_new_leader_counts_silence_from_its_own_start() -> None:
+def test_new_leader_measures_node_silence_from_its_own_election() -> None:
     world = World(3)
     world.run(60_000)
     world.kill(1)
@@ -164,19 +169,19 @@ def test_a_new_leader_counts_silence_from_its_own_start() -> None:
     assert world.status(1) is DOWN
 
 
-def test_a_newcomer_is_given_time_for_its_first_heartbeat() -> None:
+def test_new_node_gets_a_grace_period_for_its_first_heartbeat() -> None:
     world = World(1)
     world.run(60_000)
-    one = facts("n1")
-    world.nodes[one.id] = Node(id=one.id, name=one.name, facts=one)
-    world.gossip[one.id] = GossipStatus.ALIVE
+    node_facts = facts("n1")
+    world.nodes[node_facts.id] = Node(id=node_facts.id, name=node_facts.name, facts=node_facts)
+    world.gossip[node_facts.id] = GossipStatus.ALIVE
     world.run(1_000)
     assert world.status(1) is READY
-    world.run(5_000)  # but not for ever
+    world.run(5_000)  # the grace period expires
     assert world.status(1) is SUSPECT
 
 
-def test_the_leader_is_always_ready() -> None:
+def test_leader_always_marks_itself_ready() -> None:
     world = World(3)
     world.set(0, DOWN)
     world.gossip.clear()
@@ -185,14 +190,14 @@ def test_the_leader_is_always_ready() -> None:
     assert world.status(0) is READY
 
 
-def test_a_node_that_gossip_has_not_met_yet_stays_as_it_is() -> None:
+def test_node_not_yet_known_to_gossip_keeps_its_status() -> None:
     world = World(2)
     del world.gossip[NodeId("id-n1")]
     world.run(5_000)
     assert world.status(1) is READY
 
 
-def test_left_in_gossip_is_no_more_than_dead() -> None:
+def test_node_that_left_gossip_is_treated_like_a_dead_node() -> None:
     world = World(3)
     world.run(5_000)
     world.kill(1, gossip=GossipStatus.LEFT)
@@ -214,7 +219,9 @@ def test_left_in_gossip_is_no_more_than_dead() -> None:
         (10, 6, True),
     ],
 )
-def test_the_brake(nodes: int, dead: int, braked: bool) -> None:
+def test_brake_stops_nodes_being_marked_down_when_more_than_half_fail(
+    nodes: int, dead: int, braked: bool
+) -> None:
     world = World(nodes)
     world.run(10_000)
     world.kill(*range(1, dead + 1))
@@ -224,14 +231,14 @@ def test_the_brake(nodes: int, dead: int, braked: bool) -> None:
     assert bool(world.brakes) is braked
     if braked:
         assert f"{dead} of {nodes} nodes" in world.brakes[-1]
-        assert (brake_of(world.nodes) or "").startswith(
+        assert (brake_warning(world.nodes) or "").startswith(
             f"{dead} of {nodes} nodes are not responding"
         )
     else:
-        assert brake_of(world.nodes) is None
+        assert brake_warning(world.nodes) is None
 
 
-def test_the_brake_counts_what_went_down_within_the_window() -> None:
+def test_brake_counts_nodes_that_went_down_recently() -> None:
     world = World(5)
     world.run(10_000)
     world.kill(1, 2)
@@ -245,7 +252,7 @@ def test_the_brake_counts_what_went_down_within_the_window() -> None:
     assert world.liveness.decide(world.nodes, world.gossip, world.now_ms).brake is None
 
 
-def test_the_brake_lets_go_when_enough_are_back() -> None:
+def test_brake_is_released_when_enough_nodes_return() -> None:
     world = World(5)
     world.run(10_000)
     world.kill(1, 2, 3)
@@ -255,29 +262,29 @@ def test_the_brake_lets_go_when_enough_are_back() -> None:
     world.beating.add(NodeId("id-n3"))
     world.run(2_000)
     assert [world.status(n) for n in (1, 2, 3)] == [DOWN, DOWN, READY]
-    assert brake_of(world.nodes) is None
+    assert brake_warning(world.nodes) is None
 
 
-def test_a_new_leader_keeps_the_brake_on_until_it_knows_better() -> None:
+def test_new_leader_keeps_the_brake_on_until_nodes_return() -> None:
     world = World(5)
     world.run(10_000)
     world.kill(1, 2, 3)
     world.run(20_000)
-    assert brake_of(world.nodes)
+    assert brake_warning(world.nodes)
     world.liveness = Liveness()
     world.liveness.leader_since(world.now_ms, LEADER)
     world.run(4_000)
-    assert brake_of(world.nodes)
+    assert brake_warning(world.nodes)
     world.run(20_000)
     assert [world.status(n) for n in (1, 2, 3)] == [SUSPECT] * 3
     world.beating |= {NodeId("id-n1"), NodeId("id-n2"), NodeId("id-n3")}
     world.gossip = dict.fromkeys(world.nodes, GossipStatus.ALIVE)
     world.run(5_000)
-    assert brake_of(world.nodes) is None
+    assert brake_warning(world.nodes) is None
     assert [world.status(n) for n in range(5)] == [READY] * 5
 
 
-def test_a_node_that_is_heard_again_is_not_held_by_the_brake_whatever_gossip_says() -> None:
+def test_node_sending_heartbeats_again_stops_counting_towards_the_brake() -> None:
     world = World(5)
     world.run(10_000)
     world.kill(1, 2, 3)

@@ -1,4 +1,7 @@
-"""Running tasks on nodes that no longer suit their group: they move as an update would move them."""
+"""Tests for moving running tasks off nodes that no longer suit their group.
+
+Such tasks move according to the group's update policy.
+"""
 
 from __future__ import annotations
 
@@ -35,20 +38,20 @@ from tests.support.builders import facts, group, job
 MIN_MS = 10_000
 
 
-def only(*wishes: tuple[str, str, str]) -> Placement:
+def constrained_to(*wishes: tuple[str, str, str]) -> Placement:
     return Placement(constraints=tuple(Constraint(a, Operator(o), v) for a, o, v in wishes))
 
 
-NOT_ON_A = only(("node.name", "!=", "a"))
-IN_ZONE = only(("node.labels.zone", "==", "east"))
+NOT_ON_A = constrained_to(("node.name", "!=", "a"))
+IN_ZONE = constrained_to(("node.labels.zone", "==", "east"))
 
 
 def label(cluster: Cluster, name: str, **labels: str) -> None:
     cluster.do(c.SetLabels(cluster.node(name), labels))
 
 
-def zoned(count: int = 3, nodes: str = "abc", **changes: Any) -> Cluster:
-    """`web` runs, and all nodes are in the zone that it asks for."""
+def zoned_cluster(count: int = 3, nodes: str = "abc", **changes: Any) -> Cluster:
+    """Return a cluster that runs job "web", with every node in the zone that the job requires."""
     cluster = Cluster(*nodes)
     for name in nodes:
         label(cluster, name, zone="east")
@@ -58,60 +61,60 @@ def zoned(count: int = 3, nodes: str = "abc", **changes: Any) -> Cluster:
     return cluster
 
 
-def told(cluster: Cluster) -> list[str]:
-    return [one.summary for one in explain(cluster.state, cluster.now_ms, "web")]
+def explanation_summaries(cluster: Cluster) -> list[str]:
+    return [explanation.summary for explanation in explain(cluster.state, cluster.now_ms, "web")]
 
 
 def serving(cluster: Cluster) -> list[Task]:
     return [task for task in cluster.state.tasks.values() if task.live and task.serving]
 
 
-def test_new_constraints_move_the_tasks_that_they_exclude_and_no_others() -> None:
+def test_new_constraints_move_only_the_tasks_they_exclude() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(web(3))
     cluster.roll()
-    kept = {slot: task.id for slot, task in cluster.live("web").items()}
+    original_ids = {slot: task.id for slot, task in cluster.live("web").items()}
     excluded = [slot for slot, name in cluster.where("web").items() if name == "a"]
     cluster.submit(web(3, placement=NOT_ON_A))
     cluster.roll()
     assert "a" not in cluster.where("web").values()
-    moved = [slot for slot, task in cluster.live("web").items() if task.id != kept[slot]]
+    moved = [slot for slot, task in cluster.live("web").items() if task.id != original_ids[slot]]
     assert moved == excluded
     assert cluster.deployment().status is DeploymentStatus.SUCCESSFUL
-    assert told(cluster) == []
+    assert explanation_summaries(cluster) == []
 
 
-def test_a_new_max_per_node_moves_the_tasks_beyond_it() -> None:
+def test_lowering_max_per_node_moves_the_excess_tasks() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(4))
     cluster.roll()
     cluster.do(c.RegisterNode(facts("c")))
-    kept = set(cluster.state.tasks)
+    original_ids = set(cluster.state.tasks)
     cluster.submit(web(4, placement=Placement(max_per_node=1)))
     cluster.roll()
     assert sorted(Counter(cluster.where("web").values()).values()) == [1, 1, 2]
-    assert len({task.id for task in serving(cluster)} & kept) == 3
-    [said] = told(cluster)
-    assert "which no longer fits: it runs 2 tasks of this group; no other node fits" in said
+    assert len({task.id for task in serving(cluster)} & original_ids) == 3
+    [summary] = explanation_summaries(cluster)
+    assert "which no longer fits: it runs 2 tasks of this group; no other node fits" in summary
     cluster.do(c.RegisterNode(facts("d")))
     cluster.roll()
     assert sorted(cluster.where("web").values()) == ["a", "b", "c", "d"]
 
 
 @pytest.mark.parametrize("change", ["label", "name", "allow", "attribute"])
-def test_what_a_node_is_no_more_moves_its_tasks(change: str) -> None:
+def test_tasks_move_when_their_nodes_label_name_or_driver_no_longer_matches(change: str) -> None:
     info = DriverInfo("docker", True, "", {"allow": "bind", "version": "27.0"})
     cluster = Cluster()
     for name in "ab":
         cluster.do(c.RegisterNode(facts(name, drivers={"docker": info}, labels={"zone": "east"})))
-    wishes = only(
+    placement = constrained_to(
         ("node.labels.zone", "==", "east"),
         ("node.name", "!=", "old"),
         ("driver.docker.version", ">=", "26"),
     )
     bind = MountSpec(MountType.BIND, "/srv", "/srv")
     cluster.submit(
-        web(1, placement=wishes, driver=DriverName.DOCKER, image="x", command=(), mounts=(bind,))
+        web(1, placement=placement, driver=DriverName.DOCKER, image="x", command=(), mounts=(bind,))
     )
     cluster.roll()
     [name] = cluster.where("web").values()
@@ -132,30 +135,32 @@ def test_what_a_node_is_no_more_moves_its_tasks(change: str) -> None:
     assert list(cluster.where("web").values()) == [other]
 
 
-def test_an_engine_that_is_unwell_for_a_while_moves_nothing() -> None:
-    """What it says of itself is unknown meanwhile, not gone."""
+def test_temporarily_unhealthy_docker_engine_causes_no_task_moves() -> None:
+    """An unhealthy driver's attributes are treated as unknown rather than missing."""
     info = DriverInfo("docker", True, "", {"version": "27.0"})
-    wish = only(("driver.docker.version", ">=", "26"))
+    placement = constrained_to(("driver.docker.version", ">=", "26"))
     for everywhere in (False, True):
         cluster = Cluster()
         for name in "ab":
             cluster.do(c.RegisterNode(facts(name, drivers={"docker": info})))
-        spec = web(1, placement=wish, driver=DriverName.DOCKER, image="x", everywhere=everywhere)
+        spec = web(
+            1, placement=placement, driver=DriverName.DOCKER, image="x", everywhere=everywhere
+        )
         cluster.submit(spec)
         cluster.roll()
         before = set(cluster.state.tasks)
         for name in "ab":
-            sick = {"docker": DriverInfo("docker", False, "not responding")}
-            cluster.do(c.RegisterNode(facts(name, drivers=sick)))
+            unhealthy = {"docker": DriverInfo("docker", False, "not responding")}
+            cluster.do(c.RegisterNode(facts(name, drivers=unhealthy)))
         cluster.roll()
         assert {task.id for task in serving(cluster)} == before
-        assert told(cluster) == []
+        assert explanation_summaries(cluster) == []
 
 
 @pytest.mark.parametrize("order", list(UpdateOrder))
-def test_they_move_by_the_rules_of_the_groups_updates(order: UpdateOrder) -> None:
+def test_misplaced_tasks_move_according_to_the_groups_update_policy(order: UpdateOrder) -> None:
     update = UpdatePolicy(parallelism=2, order=order, min_healthy_ms=MIN_MS)
-    cluster = zoned(4, "ab", update=update)
+    cluster = zoned_cluster(4, "ab", update=update)
     cluster.do(c.RegisterNode(facts("c", labels={"zone": "east"})))
     for name in "ab":
         label(cluster, name, zone="west")
@@ -173,8 +178,8 @@ def test_they_move_by_the_rules_of_the_groups_updates(order: UpdateOrder) -> Non
     assert len(cluster.where("web")) == 4
 
 
-def test_a_task_that_fits_nowhere_else_stays_and_why_says_so() -> None:
-    cluster = zoned(1, "ab")
+def test_misplaced_task_stays_with_an_explanation_if_no_other_node_fits() -> None:
+    cluster = zoned_cluster(1, "ab")
     [name] = cluster.where("web").values()
     [other] = {"a", "b"} - {name}
     label(cluster, other)
@@ -183,9 +188,9 @@ def test_a_task_that_fits_nowhere_else_stays_and_why_says_so() -> None:
     label(cluster, name)
     cluster.roll()
     assert cluster.live("web") == before
-    [said] = explain(cluster.state, cluster.now_ms, "web")
-    assert said.kind == "unplaced"
-    assert said.summary == (
+    [explanation] = explain(cluster.state, cluster.now_ms, "web")
+    assert explanation.kind == "unplaced"
+    assert explanation.summary == (
         f"1 task stays on {name}, which no longer fits: constraint node.labels.zone == east is not "
         "met; no other node fits"
     )
@@ -194,10 +199,12 @@ def test_a_task_that_fits_nowhere_else_stays_and_why_says_so() -> None:
     assert list(cluster.where("web").values()) == [other]
 
 
-def test_no_more_tasks_leave_than_find_room() -> None:
-    """Stop-first, three at a time, and there is room for two."""
+def test_only_as_many_misplaced_tasks_stop_as_fit_elsewhere() -> None:
+    """The policy is stop-first with a parallelism of three, but only two tasks fit elsewhere."""
     need = Resources(2000, 1 << 30, 0)
-    cluster = zoned(4, "ab", resources=need, update=UpdatePolicy(parallelism=3, min_healthy_ms=0))
+    cluster = zoned_cluster(
+        4, "ab", resources=need, update=UpdatePolicy(parallelism=3, min_healthy_ms=0)
+    )
     cluster.do(c.RegisterNode(facts("c", labels={"zone": "east"})))
     for name in "ab":
         label(cluster, name)
@@ -205,11 +212,11 @@ def test_no_more_tasks_leave_than_find_room() -> None:
     assert len(serving(cluster)) == 4
     assert list(cluster.where("web").values()).count("c") == 2
     stuck = explain(cluster.state, cluster.now_ms, "web")
-    assert sum(len(one.slots) for one in stuck) == 2
-    assert all("no other node fits" in one.summary for one in stuck)
+    assert sum(len(explanation.slots) for explanation in stuck) == 2
+    assert all("no other node fits" in explanation.summary for explanation in stuck)
 
 
-def test_new_constraints_that_no_node_meets_fail_the_version_and_stop_nothing() -> None:
+def test_unsatisfiable_new_constraints_fail_the_rollout_without_stopping_tasks() -> None:
     cluster = Cluster("a")
     cluster.submit(web(1))
     cluster.roll()
@@ -218,15 +225,15 @@ def test_new_constraints_that_no_node_meets_fail_the_version_and_stop_nothing() 
     cluster.roll()
     assert {task.id for task in serving(cluster)} == before
     assert cluster.deployment().status is DeploymentStatus.FAILED
-    assert "no other node fits" in told(cluster)[0]
+    assert "no other node fits" in explanation_summaries(cluster)[0]
     cluster.submit(web(1))
     cluster.roll()
     assert cluster.deployment().status is DeploymentStatus.SUCCESSFUL
     assert {task.id for task in serving(cluster)} == before
 
 
-def test_a_node_that_changes_is_no_fault_of_the_next_version() -> None:
-    """One group's task is stuck; the rollout of another one is not taken back for that."""
+def test_node_label_change_does_not_fail_an_unrelated_rollout() -> None:
+    """One group's task is stuck on an unsuitable node, which must not roll back another group's update."""
     cluster = Cluster("a")
     label(cluster, "a", zone="east")
     stuck, free = group(placement=IN_ZONE), group()
@@ -239,7 +246,7 @@ def test_a_node_that_changes_is_no_fault_of_the_next_version() -> None:
     assert cluster.deployment().status is DeploymentStatus.SUCCESSFUL
 
 
-def test_what_cannot_or_need_not_move_stays() -> None:
+def test_misplaced_volume_batch_and_one_shot_tasks_are_not_moved() -> None:
     data = MountSpec(MountType.VOLUME, "/data", "data")
     cases: list[tuple[dict[str, Any], JobType, str]] = [
         ({"mounts": (data,)}, JobType.SERVICE, "volume data cannot move"),
@@ -257,12 +264,12 @@ def test_what_cannot_or_need_not_move_stays() -> None:
         label(cluster, name)
         cluster.roll()
         assert cluster.live("web") == before
-        [said] = told(cluster)
-        assert said.startswith(f"1 task stays on {name}, which no longer fits: constraint")
-        assert reason in said
+        [summary] = explanation_summaries(cluster)
+        assert summary.startswith(f"1 task stays on {name}, which no longer fits: constraint")
+        assert reason in summary
 
 
-def test_who_has_the_network_of_another_group_follows_it() -> None:
+def test_task_sharing_another_groups_network_moves_with_that_group() -> None:
     cluster = Cluster("a", "b")
     for name in "ab":
         label(cluster, name, zone="east")
@@ -279,10 +286,10 @@ def test_who_has_the_network_of_another_group_follows_it() -> None:
     [now] = cluster.where("web").values()
     assert now != name
     assert {task.node_id for task in serving(cluster)} == {cluster.node(now)}
-    assert told(cluster) == []
+    assert explanation_summaries(cluster) == []
 
 
-def test_a_fixed_port_on_a_host_of_two_nodes_is_free_for_the_one_that_moves() -> None:
+def test_task_with_a_fixed_port_can_move_between_nodes_on_the_same_host() -> None:
     cluster = Cluster()
     for name in "ab":
         known = facts(name, advertise="host", labels={"zone": "east"})
@@ -295,8 +302,8 @@ def test_a_fixed_port_on_a_host_of_two_nodes_is_free_for_the_one_that_moves() ->
     assert cluster.where("web") not in ({}, {0: name})
 
 
-def test_a_label_that_flaps_does_not_keep_a_service_on_the_move() -> None:
-    cluster = zoned(1, "ab")
+def test_flapping_node_label_causes_only_a_few_task_moves() -> None:
+    cluster = zoned_cluster(1, "ab")
     for second in range(600):
         cluster.now_ms += 1_000
         east = "ab"[second % 2]
@@ -312,29 +319,33 @@ def test_a_label_that_flaps_does_not_keep_a_service_on_the_move() -> None:
     assert sum(getattr(event, "kind", "") == "placed" for event in events) <= 8
 
 
-def test_a_later_version_is_followed_at_once_after_a_move() -> None:
+def test_new_constraints_apply_immediately_even_right_after_a_move() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(web(1))
     cluster.settle()
-    left: list[str] = []
+    previous_nodes: list[str] = []
     for _ in range(2):
-        left += cluster.where("web").values()
+        previous_nodes += cluster.where("web").values()
         cluster.now_ms += 1_000
-        cluster.submit(web(1, placement=only(*(("node.name", "!=", name) for name in left))))
+        cluster.submit(
+            web(
+                1, placement=constrained_to(*(("node.name", "!=", name) for name in previous_nodes))
+            )
+        )
         cluster.settle()
-    assert not set(cluster.where("web").values()) & set(left)
+    assert not set(cluster.where("web").values()) & set(previous_nodes)
 
 
-def test_a_new_leader_finds_them() -> None:
-    """Also where a plan that was on its way has placed the task there after the change."""
-    cluster = zoned(40, "ab", resources=Resources(10, 1 << 20, 0))
+def test_new_leader_detects_and_moves_misplaced_tasks() -> None:
+    """This includes tasks that an in-flight plan placed on the node after it changed."""
+    cluster = zoned_cluster(40, "ab", resources=Resources(10, 1 << 20, 0))
     label(cluster, "a")
     cluster.change_leader()
     cluster.roll()
     assert set(cluster.where("web").values()) == {"b"}
 
 
-def test_a_task_that_was_placed_after_the_change_moves_too() -> None:
+def test_task_placed_on_an_unsuitable_node_by_a_stale_plan_is_moved() -> None:
     cluster = Cluster("a", "b")
     for name in "ab":
         label(cluster, name, zone="east")
@@ -348,8 +359,8 @@ def test_a_task_that_was_placed_after_the_change_moves_too() -> None:
     assert "c" not in cluster.where("web").values()
 
 
-def test_everywhere_a_task_leaves_a_node_that_no_longer_suits_and_comes_to_one_that_does() -> None:
-    cluster = zoned(1, "ab", everywhere=True)
+def test_per_node_group_follows_node_label_changes() -> None:
+    cluster = zoned_cluster(1, "ab", everywhere=True)
     cluster.do(c.RegisterNode(facts("c")))
     cluster.settle()
     assert set(cluster.where("web").values()) == {"a", "b"}
@@ -359,8 +370,8 @@ def test_everywhere_a_task_leaves_a_node_that_no_longer_suits_and_comes_to_one_t
     assert set(cluster.where("web").values()) == {"b", "c"}
 
 
-def test_a_paused_rollout_keeps_the_old_version_where_that_may_be() -> None:
-    cluster = zoned(2, "abc")
+def test_task_moved_during_a_paused_rollout_keeps_the_old_version() -> None:
+    cluster = zoned_cluster(2, "abc")
     cluster.submit(web(2, placement=IN_ZONE, command=("two",)))
     cluster.do(c.SteerDeployment("web", 2, DeploymentAction.PAUSE))
     [name, *_] = cluster.where("web").values()
@@ -370,8 +381,8 @@ def test_a_paused_rollout_keeps_the_old_version_where_that_may_be() -> None:
     assert {task.version for task in serving(cluster)} == {1}
 
 
-def test_what_is_free_is_not_promised_to_two_jobs() -> None:
-    """Four tasks leave their node at once, and there is room for one elsewhere."""
+def test_free_capacity_is_not_promised_to_misplaced_tasks_of_two_jobs() -> None:
+    """Four tasks need to leave their node at once, but only one fits elsewhere."""
     cluster = Cluster("a", "b")
     label(cluster, "a", zone="east")
     for number in range(4):
@@ -383,14 +394,14 @@ def test_what_is_free_is_not_promised_to_two_jobs() -> None:
     label(cluster, "a")
     label(cluster, "b", zone="east")
     cluster.plan()
-    cluster.plan()  # before anybody has heard of the first one
+    cluster.plan()  # plan again before any node has acted on the first plan
     assert len(serving(cluster)) == 4
     cluster.roll()
     assert len(serving(cluster)) == 5
     assert sum(task.node_id == cluster.node("b") for task in serving(cluster)) == 2
 
 
-def test_a_plan_that_is_on_its_way_has_promised_its_room_too() -> None:
+def test_capacity_promised_by_an_in_flight_plan_is_not_promised_again() -> None:
     cluster = Cluster("a", "b")
     label(cluster, "a", zone="east")
     for name in ("one", "two"):
@@ -404,19 +415,21 @@ def test_a_plan_that_is_on_its_way_has_promised_its_room_too() -> None:
     first = scheduler.plan(state, now_ms, cluster.term, "first").command
     assert first is not None
     assert len(first.stops) == 1
-    now_ms += 60_000  # the other one is looked at again
+    now_ms += 60_000  # the other job is now due to be checked again
     second = scheduler.plan(state, now_ms, cluster.term, "second", ahead=first).command
     assert second is None
 
 
-def test_none_leaves_for_a_node_where_it_would_have_to_wait() -> None:
-    """Its directory is still written there by a task of another job."""
+def test_task_does_not_move_to_a_node_where_it_would_have_to_wait() -> None:
+    """On the other node, a task of another job is still writing to the same directory."""
     folder = (MountSpec(MountType.BIND, "/data", "/srv/data"),)
-    cluster = zoned(1, "ab", mounts=folder)
+    cluster = zoned_cluster(1, "ab", mounts=folder)
     [name] = cluster.where("web").values()
     other = "a" if name == "b" else "b"
     cluster.submit(
-        job("old", {"g": group(mounts=folder, placement=only(("node.name", "==", other)))})
+        job(
+            "old", {"g": group(mounts=folder, placement=constrained_to(("node.name", "==", other)))}
+        )
     )
     cluster.settle()
     cluster.do(c.DeleteJob("old"))
@@ -427,8 +440,8 @@ def test_none_leaves_for_a_node_where_it_would_have_to_wait() -> None:
     assert cluster.where("web") == {0: other}
 
 
-def test_an_earlier_failure_keeps_no_task_on_a_node_that_drains() -> None:
-    """Though there were more than the group allows by now."""
+def test_earlier_failures_do_not_keep_a_task_on_a_draining_node() -> None:
+    """The slot has already failed more often than the group's new reschedule policy allows."""
     cluster = Cluster("a", "b")
     cluster.submit(web(1))
     cluster.settle()

@@ -1,4 +1,4 @@
-"""restart.policy = "never": a program that has ended is not started again, on no node."""
+"""Tests that with restart.policy = "never", a task that exits is not started on any node again."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from tests.support.builders import group, job
 NEVER = RestartPolicy(RestartCondition.NEVER)
 
 
-def ran(type_: JobType = JobType.SERVICE, **changes: Any) -> Cluster:
-    """Its one task runs, beside a group that goes on."""
+def running_cluster(type_: JobType = JobType.SERVICE, **changes: Any) -> Cluster:
+    """Return a cluster running one task that never restarts, alongside a regular group."""
     cluster = Cluster("a", "b")
     groups = {"once": group(restart=NEVER, **changes), "web": group()}
     cluster.submit(job("shop", groups, type=type_))
@@ -28,8 +28,8 @@ def ran(type_: JobType = JobType.SERVICE, **changes: Any) -> Cluster:
 
 
 @pytest.mark.parametrize("type_", [JobType.SERVICE, JobType.BATCH])
-def test_what_failed_stays_so_and_is_told(type_: JobType) -> None:
-    cluster = ran(type_)
+def test_failed_task_with_restart_never_stays_failed_and_is_explained(type_: JobType) -> None:
+    cluster = running_cluster(type_)
     cluster.fail(cluster.live("shop", "once")[0], exit_code=3)
     cluster.roll(24 * 3_600_000)
     assert cluster.live("shop", "once") == {}
@@ -37,15 +37,15 @@ def test_what_failed_stays_so_and_is_told(type_: JobType) -> None:
     found = cluster.state.job_named("shop")
     assert found is not None
     assert slots_of_job(cluster.state, found).groups["once"].failed == 1
-    [one] = explain(cluster.state, cluster.now_ms, "shop")
-    assert one.summary == "1 task failed, not started again: exited (exit code 3)"
+    [explanation] = explain(cluster.state, cluster.now_ms, "shop")
+    assert explanation.summary == "1 task failed, not started again: exited (exit code 3)"
     cluster.do(c.RestartJob("shop"))
     cluster.settle()
     assert len(cluster.live("shop", "once")) == 1, "somebody asked for it"
 
 
-def test_it_fails_a_first_rollout_at_once() -> None:
-    cluster = ran(update=UpdatePolicy(min_healthy_ms=10_000))
+def test_failed_task_with_restart_never_fails_the_first_rollout_immediately() -> None:
+    cluster = running_cluster(update=UpdatePolicy(min_healthy_ms=10_000))
     cluster.fail(cluster.live("shop", "once")[0], exit_code=3)
     cluster.plan()
     deployment = cluster.deployment("shop")
@@ -53,9 +53,9 @@ def test_it_fails_a_first_rollout_at_once() -> None:
     assert deployment.message == "shop.once.0 failed: exited (exit code 3)"
 
 
-def test_what_did_not_end_by_itself_is_replaced() -> None:
-    """Its node is lost; it never ran; its checks failed."""
-    cluster = ran()
+def test_task_with_restart_never_is_replaced_unless_it_exited_by_itself() -> None:
+    """The cases are a lost node, failed health checks and a task that never started."""
+    cluster = running_cluster()
     task = cluster.live("shop", "once")[0]
     cluster.down(cluster.state.nodes[task.node_id].name, NodeStatus.DOWN)
     cluster.settle()

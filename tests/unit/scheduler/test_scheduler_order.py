@@ -1,4 +1,4 @@
-"""Who gets the room, which ports and zones, and when the ended are forgotten."""
+"""Tests for placement order, port and zone assignment, and the reaping of finished tasks."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from cube.model.resources import Resources
 from tests.fakes.scheduler_cluster import Cluster, one, web
 from tests.support.builders import facts, job
 
-# order, bounds, ports
+# Placement order, limits and ports
 
 
-def test_priority_then_age_decides_who_gets_the_room() -> None:
+def test_jobs_get_free_capacity_in_order_of_priority_then_age() -> None:
     cluster = Cluster("a")
     large = one(resources=Resources(3000, 1, 0))
     cluster.submit(job("old", large))
@@ -32,7 +32,7 @@ def test_priority_then_age_decides_who_gets_the_room() -> None:
     assert [name for name in ("old", "young") if cluster.live(name)] == ["old"]
 
 
-def test_parked_groups_are_placed_as_soon_as_there_is_room() -> None:
+def test_waiting_tasks_are_placed_as_soon_as_capacity_appears() -> None:
     cluster = Cluster("a")
     cluster.submit(web(6, resources=Resources(1000, 1, 0)))
     cluster.settle()
@@ -45,7 +45,7 @@ def test_parked_groups_are_placed_as_soon_as_there_is_room() -> None:
     assert len(cluster.live("web")) == 6
 
 
-def test_a_plan_that_was_lost_is_made_again() -> None:
+def test_uncommitted_plan_is_recomputed_identically() -> None:
     cluster = Cluster("a")
     cluster.submit(web(4, resources=Resources(1000, 1, 0)))
     cluster.submit(job("more", one(resources=Resources(1000, 1, 0))))
@@ -55,7 +55,7 @@ def test_a_plan_that_was_lost_is_made_again() -> None:
     assert again == lost
 
 
-def test_ports_are_given_once_per_host() -> None:
+def test_each_port_is_assigned_only_once_per_host() -> None:
     cluster = Cluster()
     for name in ("a", "b"):
         cluster.do(
@@ -63,7 +63,7 @@ def test_ports_are_given_once_per_host() -> None:
         )
     cluster.submit(web(3, ports={"s": PortSpec(host=8080), "d": PortSpec()}))
     cluster.settle()
-    assert len(cluster.live("web")) == 1  # one host, one port 8080
+    assert len(cluster.live("web")) == 1  # both nodes share a host, so 8080 is available once
     cluster.submit(job("other", one(count=9, ports={"d": PortSpec()})))
     cluster.settle()
     hosts = [
@@ -76,31 +76,31 @@ def test_ports_are_given_once_per_host() -> None:
     assert sorted(hosts) == [20000, 20001, 20002, 20003, 20004]
 
 
-def test_dynamic_ports_do_not_come_back_at_once() -> None:
+def test_dynamic_ports_are_not_reused_immediately() -> None:
     cluster = Cluster("a")
-    seen = set()
+    ports = set()
     for _ in range(5):
         cluster.submit(web(1, ports={"d": PortSpec()}))
         cluster.settle()
-        seen.add(cluster.live("web")[0].ports[0].host)
+        ports.add(cluster.live("web")[0].ports[0].host)
         cluster.do(c.DeleteJob("web"))
         cluster.obey()
-    assert len(seen) == 5
+    assert len(ports) == 5
 
 
-def test_roundrobin_goes_round_across_jobs() -> None:
+def test_round_robin_placement_continues_across_jobs() -> None:
     cluster = Cluster("a", "b", "c")
-    where = []
+    node_names = []
     for number in range(6):
         name = f"job-{number}"
         placement = Placement(policy=PlacementPolicy.ROUNDROBIN)
         cluster.submit(job(name, one(placement=placement)))
         cluster.settle()
-        where.append(cluster.where(name)[0])
-    assert where == ["a", "b", "c", "a", "b", "c"]
+        node_names.append(cluster.where(name)[0])
+    assert node_names == ["a", "b", "c", "a", "b", "c"]
 
 
-def test_binpack_fills_and_spread_does_not() -> None:
+def test_binpack_uses_one_node_and_spread_uses_all() -> None:
     for policy, nodes in ((PlacementPolicy.BINPACK, 1), (PlacementPolicy.SPREAD, 3)):
         cluster = Cluster("a", "b", "c")
         cluster.submit(web(6, placement=Placement(policy=policy)))
@@ -108,7 +108,7 @@ def test_binpack_fills_and_spread_does_not() -> None:
         assert len(set(cluster.where("web").values())) == nodes
 
 
-def test_zones_come_before_room() -> None:
+def test_spreading_over_zones_takes_precedence_over_free_capacity() -> None:
     cluster = Cluster()
     for name, zone, cores in (("a1", "a", 64), ("a2", "a", 64), ("b1", "b", 2)):
         capacity = Resources(cores * 1000, 1 << 40, 0)
@@ -119,10 +119,10 @@ def test_zones_come_before_room() -> None:
     assert sorted(zones) == ["a"] * 4 + ["b"] * 4
 
 
-# reaping
+# Reaping finished tasks
 
 
-def test_ended_tasks_are_forgotten_beyond_the_newest_five() -> None:
+def test_only_the_five_newest_finished_tasks_of_a_slot_are_kept() -> None:
     cluster = Cluster("a")
     cluster.submit(web(1))
     cluster.settle()
@@ -133,7 +133,7 @@ def test_ended_tasks_are_forgotten_beyond_the_newest_five() -> None:
     assert sum(task.ended for task in cluster.state.tasks.values()) == 5
 
 
-def test_slots_beyond_the_count_are_forgotten_after_a_while() -> None:
+def test_tasks_of_scaled_down_slots_are_reaped_after_a_delay() -> None:
     cluster = Cluster("a")
     cluster.submit(web(3))
     cluster.settle()
@@ -154,29 +154,29 @@ def crash_and_wait(cluster: Cluster, times: int, pause_ms: int = 3_600_000) -> N
         cluster.settle()
 
 
-def ended_of(cluster: Cluster) -> list[str]:
-    """Ids, oldest first."""
+def finished_task_ids(cluster: Cluster) -> list[str]:
+    """Return the ids of finished tasks, oldest first."""
     ended = [task for task in cluster.state.tasks.values() if task.ended]
     return [task.id for task in sorted(ended, key=lambda task: task.created_at_ms)]
 
 
-def test_how_many_are_remembered_is_a_setting_that_holds_at_once() -> None:
+def test_changing_finished_per_slot_takes_effect_immediately() -> None:
     cluster = Cluster("a")
     cluster.submit(web(1))
     cluster.settle()
     crash_and_wait(cluster, 9)
-    remembered = ended_of(cluster)
+    remembered = finished_task_ids(cluster)
     assert len(remembered) == ClusterSettings().finished_per_slot
     cluster.do(c.ChangeSettings(finished_per_slot=2))
     cluster.settle()
-    assert ended_of(cluster) == remembered[-2:]
+    assert finished_task_ids(cluster) == remembered[-2:]
     cluster.do(c.ChangeSettings(finished_per_slot=20))
     crash_and_wait(cluster, 30)
-    assert len(ended_of(cluster)) == 20
+    assert len(finished_task_ids(cluster)) == 20
 
 
-def test_a_job_that_rests_is_looked_at_again_when_the_setting_changes() -> None:
-    """Also by a scheduler that was told of each entry, and took the job for idle."""
+def test_idle_job_is_rechecked_when_the_retention_setting_changes() -> None:
+    """This must also work when the scheduler tracks changes incrementally and considers the job idle."""
     cluster = Cluster("a")
     cluster.submit(web(1))
     cluster.settle()
@@ -186,34 +186,34 @@ def test_a_job_that_rests_is_looked_at_again_when_the_setting_changes() -> None:
     cluster.do(c.ChangeSettings(finished_per_slot=1))
     cluster.scheduler.note(before, cluster.state, ())
     cluster.plan()
-    assert len(ended_of(cluster)) == 1
+    assert len(finished_task_ids(cluster)) == 1
 
 
-def test_those_that_are_too_old_are_forgotten_when_they_are_but_the_newest_never() -> None:
+def test_finished_tasks_are_reaped_on_expiry_except_the_newest() -> None:
     cluster = Cluster("a")
     cluster.do(c.ChangeSettings(finished_for_ms=7_200_000))
     cluster.submit(web(1))
     cluster.settle()
     crash_and_wait(cluster, 2, 600_000)
-    older, newest = ended_of(cluster)
+    older, newest = finished_task_ids(cluster)
     wake_at_ms = cluster.plan().wake_at_ms
     assert wake_at_ms is not None and wake_at_ms > cluster.now_ms
     cluster.now_ms = wake_at_ms - 1
     cluster.settle()
-    assert ended_of(cluster) == [older, newest]
+    assert finished_task_ids(cluster) == [older, newest]
     cluster.now_ms = wake_at_ms
     cluster.settle()
-    assert ended_of(cluster) == [newest]
+    assert finished_task_ids(cluster) == [newest]
     cluster.now_ms += 10 * 7_200_000
     cluster.settle()
-    assert ended_of(cluster) == [newest]
+    assert finished_task_ids(cluster) == [newest]
     crash_and_wait(cluster, 2, 60_000)
     cluster.now_ms += 10 * 7_200_000
     cluster.settle()
-    assert len(ended_of(cluster)) == 1, "of several that are too old"
+    assert len(finished_task_ids(cluster)) == 1, "of several that are too old"
 
 
-def test_a_batch_that_is_done_stays_done_however_old_it_is() -> None:
+def test_completed_batch_job_is_not_rerun_after_the_retention_period() -> None:
     cluster = Cluster("a")
     cluster.do(c.ChangeSettings(finished_per_slot=1, finished_for_ms=300_000))
     cluster.submit(job("work", one(), type=JobType.BATCH))
@@ -222,10 +222,10 @@ def test_a_batch_that_is_done_stays_done_however_old_it_is() -> None:
     cluster.report(task.id, "completed", exit_code=0, released=True)
     cluster.now_ms += 100 * 86_400_000
     cluster.settle()
-    assert (cluster.live("work"), ended_of(cluster)) == ({}, [task.id])
+    assert (cluster.live("work"), finished_task_ids(cluster)) == ({}, [task.id])
 
 
-def test_a_stopped_job_keeps_each_slots_newest() -> None:
+def test_stopped_job_keeps_the_newest_task_of_each_slot() -> None:
     cluster = Cluster("a")
     cluster.do(c.ChangeSettings(finished_per_slot=1, finished_for_ms=300_000))
     cluster.submit(web(2))
@@ -234,17 +234,17 @@ def test_a_stopped_job_keeps_each_slots_newest() -> None:
     cluster.settle()
     cluster.now_ms += 100 * 86_400_000
     cluster.settle()
-    assert len(ended_of(cluster)) == 2
+    assert len(finished_task_ids(cluster)) == 2
 
 
-def test_how_long_slots_that_are_not_wanted_are_remembered_is_a_setting() -> None:
+def test_retention_of_tasks_in_scaled_down_slots_is_configurable() -> None:
     cluster = Cluster("a")
     cluster.do(c.ChangeSettings(finished_beyond_ms=1000))
     cluster.submit(web(3))
     cluster.settle()
     cluster.do(c.ScaleJob("web", {"g": 1}))
     cluster.settle()
-    assert len(ended_of(cluster)) == 2
+    assert len(finished_task_ids(cluster)) == 2
     cluster.now_ms += 1000
     cluster.settle()
-    assert ended_of(cluster) == []
+    assert finished_task_ids(cluster) == []

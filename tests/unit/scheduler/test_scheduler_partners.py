@@ -1,4 +1,4 @@
-"""Groups that have another group's network are where that one is, slot by slot."""
+"""Tests that a group sharing another group's network runs on the same nodes, slot by slot."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ def groups(count: int = 1, *mounts: MountSpec) -> dict[str, GroupSpec]:
     }
 
 
-def both(cluster: Cluster) -> list[tuple[str, str]]:
-    """By slot: the nodes of client and vpn."""
+def node_pairs(cluster: Cluster) -> list[tuple[str, str]]:
+    """Return the (client node, vpn node) pair for each slot."""
     client, vpn = cluster.live("j", "client"), cluster.live("j", "vpn")
     assert client.keys() == vpn.keys()
     nodes = cluster.state.nodes
@@ -32,53 +32,55 @@ def both(cluster: Cluster) -> list[tuple[str, str]]:
     ]
 
 
-def test_each_is_placed_beside_its_partner_once_that_runs() -> None:
+def test_task_is_placed_on_its_network_partners_node_once_the_partner_runs() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(job("j", groups(3)))
     cluster.plan()
     assert cluster.live("j", "client") == {}
     [waiting] = [
-        one for one in explain(cluster.state, cluster.now_ms, "j") if one.group == "client"
+        explanation
+        for explanation in explain(cluster.state, cluster.now_ms, "j")
+        if explanation.group == "client"
     ][:1]
     assert "j.vpn.0, whose network it uses, is not running yet" in waiting.summary
     cluster.settle()
-    found = both(cluster)
+    found = node_pairs(cluster)
     assert all(client == vpn for client, vpn in found)
     assert {vpn for _, vpn in found} == {"a", "b", "c"}
 
 
-def test_it_follows_its_partner_to_another_node() -> None:
+def test_task_follows_its_network_partner_to_another_node() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(job("j", groups()))
     cluster.settle()
-    [(node, _)] = both(cluster)
+    [(node, _)] = node_pairs(cluster)
     cluster.do(c.SetDrain(cluster.node(node), 3_600_000))
     cluster.roll()
-    [(client, vpn)] = both(cluster)
+    [(client, vpn)] = node_pairs(cluster)
     assert client == vpn != node
 
 
-def test_it_follows_though_nobody_saw_its_partner_move() -> None:
-    """A leader that is elected after the move finds both running, apart."""
+def test_task_follows_its_network_partner_even_if_the_move_was_not_observed() -> None:
+    """A leader elected after the move finds both tasks running on different nodes."""
     cluster = Cluster("a", "b")
     cluster.submit(job("j", groups()))
-    cluster.roll()  # the rollout is over: a job at rest is not looked at closely
-    [(node, _)] = both(cluster)
+    cluster.roll()  # Finish the rollout, because the scheduler checks settled jobs less closely.
+    [(node, _)] = node_pairs(cluster)
     old = cluster.live("j", "vpn")[0].id
     cluster.report(old, "completed", exit_code=0, released=True)
     cluster.place("j", "vpn", (0, "b" if node == "a" else "a", ()))
     cluster.report(cluster.live("j", "vpn")[0].id, "running")
-    cluster.do(c.ApplyPlan(cluster.term, "", reaps=(old,)))  # nothing tells of the move any more
+    cluster.do(c.ApplyPlan(cluster.term, "", reaps=(old,)))  # remove the last trace of the move
     cluster.roll()
-    [(client, vpn)] = both(cluster)
+    [(client, vpn)] = node_pairs(cluster)
     assert client == vpn != node
 
 
-def test_a_volume_of_either_keeps_both() -> None:
+def test_volume_of_one_network_partner_pins_both_to_its_node() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(job("j", groups(1, DATA)))
     cluster.settle()
-    [(node, _)] = both(cluster)
+    [(node, _)] = node_pairs(cluster)
     cluster.fail(cluster.live("j", "vpn")[0])
     cluster.do(c.SetEligibility(cluster.node(node), eligible=False))
     cluster.roll()
@@ -87,10 +89,10 @@ def test_a_volume_of_either_keeps_both() -> None:
     assert f"its volume data is on {node}, which is cordoned" in waiting.summary
     cluster.do(c.SetEligibility(cluster.node(node), eligible=True))
     cluster.roll()
-    assert both(cluster) == [(node, node)]
+    assert node_pairs(cluster) == [(node, node)]
 
 
-def test_who_has_no_partner_any_more_stops() -> None:
+def test_task_stops_when_its_network_partner_is_scaled_away() -> None:
     cluster = Cluster("a")
     cluster.submit(job("j", groups(2)))
     cluster.settle()
@@ -100,12 +102,13 @@ def test_who_has_no_partner_any_more_stops() -> None:
 
 
 @pytest.mark.parametrize("type_", [JobType.SYSTEM, JobType.SERVICE])
-def test_groups_that_run_everywhere_are_both_on_each_node(type_: JobType) -> None:
+def test_per_node_network_partners_both_run_on_every_node(type_: JobType) -> None:
     cluster = Cluster("a", "b")
     everywhere = type_ is JobType.SERVICE
-    both_of_them = {
-        name: msgspec.structs.replace(one, everywhere=everywhere) for name, one in groups().items()
+    per_node_groups = {
+        name: msgspec.structs.replace(spec, everywhere=everywhere)
+        for name, spec in groups().items()
     }
-    cluster.submit(job("j", both_of_them, type=type_))
+    cluster.submit(job("j", per_node_groups, type=type_))
     cluster.roll()
-    assert sorted(both(cluster)) == [("a", "a"), ("b", "b")]
+    assert sorted(node_pairs(cluster)) == [("a", "a"), ("b", "b")]

@@ -1,11 +1,14 @@
-"""Host ports: each once per domain, dynamic ones from an offset of the plan's seed."""
+"""Tests for allocating host ports.
+
+Each port is allocated once per host. Dynamic ports start at an offset derived from the plan's seed.
+"""
 
 from __future__ import annotations
 
 from cube.model.cluster import ClusterState, Node
 from cube.model.job import PortSpec, Protocol
 from cube.scheduler.filters import Context, dynamic_ports
-from cube.scheduler.ports import PortBook
+from cube.scheduler.ports import PortAllocator
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.builders import facts, group, job
 
@@ -15,14 +18,14 @@ def node(name: str, host: str, first: int = 20000, last: int = 20002) -> Node:
     return Node(id=one.id, name=name, facts=one)
 
 
-def book(seed: str = "seed") -> PortBook:
-    ports = PortBook()
+def book(seed: str = "seed") -> PortAllocator:
+    ports = PortAllocator()
     ports.sync(ClusterState())
     ports.begin(seed)
     return ports
 
 
-def test_in_order_of_name_and_once_per_host() -> None:
+def test_ports_are_allocated_in_name_order_and_once_per_host() -> None:
     ports = book()
     two = group(ports={"b": PortSpec(host=20001), "a": PortSpec()})
     first = ports.give(node("x", "h"), two)
@@ -33,7 +36,7 @@ def test_in_order_of_name_and_once_per_host() -> None:
     assert ports.give(node("z", "other"), two) is not None
 
 
-def test_what_is_not_given_whole_is_not_given() -> None:
+def test_failed_port_allocation_reserves_none_of_the_ports() -> None:
     ports = book()
     assert ports.give(node("x", "h"), group(ports={"a": PortSpec(host=81)})) == (81,)
     assert (
@@ -43,37 +46,37 @@ def test_what_is_not_given_whole_is_not_given() -> None:
     assert ports.give(node("x", "h"), group(ports={"a": PortSpec(host=80)})) == (80,)
 
 
-def test_taken_back() -> None:
+def test_released_port_can_be_allocated_again() -> None:
     ports = book()
-    one = group(ports={"a": PortSpec(host=80)})
-    assert ports.give(node("x", "h"), one) == (80,)
-    ports.take_back(node("x", "h"), one, (80,))
-    assert ports.give(node("x", "h"), one) == (80,)
+    spec = group(ports={"a": PortSpec(host=80)})
+    assert ports.give(node("x", "h"), spec) == (80,)
+    ports.take_back(node("x", "h"), spec, (80,))
+    assert ports.give(node("x", "h"), spec) == (80,)
 
 
-def test_a_range_is_used_up_and_protocols_are_apart() -> None:
+def test_tcp_and_udp_port_ranges_are_exhausted_independently() -> None:
     ports = book()
     tcp, udp = group(ports={"p": PortSpec()}), group(ports={"p": PortSpec(protocol=Protocol.UDP)})
     here = node("x", "h")
-    for one in (tcp, udp):
-        assert {ports.give(here, one) for _ in range(3)} == {(20000,), (20001,), (20002,)}
-        assert ports.give(here, one) is None
+    for spec in (tcp, udp):
+        assert {ports.give(here, spec) for _ in range(3)} == {(20000,), (20001,), (20002,)}
+        assert ports.give(here, spec) is None
     assert ports.give(node("y", "h2", first=5, last=4), tcp) is None
 
 
-def test_the_seed_moves_the_start() -> None:
-    one = group(ports={"p": PortSpec()})
+def test_first_dynamic_port_depends_on_the_plan_seed() -> None:
+    spec = group(ports={"p": PortSpec()})
     wide = node("x", "h", 20000, 29999)
-    assert len({book(f"seed-{n}").give(wide, one) for n in range(20)}) > 10
-    assert book("same").give(wide, one) == book("same").give(wide, one)
+    assert len({book(f"seed-{n}").give(wide, spec) for n in range(20)}) > 10
+    assert book("same").give(wide, spec) == book("same").give(wide, spec)
 
 
-def test_a_port_that_a_job_asks_for_by_number_is_given_to_others_last() -> None:
-    """Whatever the seed, so the job has its place."""
+def test_port_that_a_job_requests_by_number_is_allocated_dynamically_last() -> None:
+    """This holds for every seed, so that the job that needs the port can still be placed."""
     cluster = Cluster("a")
     cluster.submit(job("one", {"g": group(ports={"p": PortSpec(host=20001)})}))
     for number in range(20):
-        ports = PortBook()
+        ports = PortAllocator()
         ports.sync(cluster.state)
         ports.begin(f"seed-{number}")
         here, any_port = node("x", "h"), group(ports={"p": PortSpec()})
@@ -82,11 +85,11 @@ def test_a_port_that_a_job_asks_for_by_number_is_given_to_others_last() -> None:
         assert given[2:] == [(20001,), None]
 
 
-def test_a_port_that_a_job_has_published_is_given_to_nobody() -> None:
-    """And a node without others says that its range is used up."""
+def test_published_port_is_never_allocated_dynamically() -> None:
+    """A node whose range holds only published ports reports that the range is exhausted."""
     cluster = Cluster("a")
     cluster.submit(job("one", {"g": group(ports={"p": PortSpec(publish=20001)})}))
-    ports = PortBook()
+    ports = PortAllocator()
     ports.sync(cluster.state)
     ports.begin("seed")
     here, any_port = node("x", "h"), group(ports={"p": PortSpec()})

@@ -1,4 +1,4 @@
-"""Important tasks that fit nowhere take the place of less important ones, when the cluster allows it."""
+"""Tests for preempting low-priority tasks when a higher-priority task fits nowhere."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ HALF = Resources(2000, 1, 0)
 QUARTER = Resources(1000, 1, 0)
 
 
-def preempting(*nodes: str) -> Cluster:
+def preempting_cluster(*nodes: str) -> Cluster:
     cluster = Cluster(*nodes)
     cluster.do(c.ChangeSettings(preemption=True))
     return cluster
@@ -35,15 +35,15 @@ def victims(cluster: Cluster) -> list[Task]:
     return [task for task in cluster.state.tasks.values() if task.preempted_by]
 
 
-def names(cluster: Cluster) -> set[str]:
+def victim_names(cluster: Cluster) -> set[str]:
     return {task.name for task in victims(cluster)}
 
 
-def said(cluster: Cluster, name: str) -> str:
+def explanation_text(cluster: Cluster, name: str) -> str:
     return "\n".join(one.summary for one in explain(cluster.state, cluster.now_ms, name))
 
 
-def test_it_is_off_until_it_is_switched_on() -> None:
+def test_preemption_is_disabled_by_default() -> None:
     cluster = Cluster("a")
     cluster.submit(spec("low", 10, resources=BIG))
     cluster.settle()
@@ -55,8 +55,8 @@ def test_it_is_off_until_it_is_switched_on() -> None:
     assert cluster.where("high") == {0: "a"}
 
 
-def test_the_victim_goes_first_then_the_preemptor_comes_and_all_of_it_is_told() -> None:
-    cluster = preempting("a")
+def test_preempted_task_stops_before_the_new_one_starts_and_is_explained() -> None:
+    cluster = preempting_cluster("a")
     cluster.submit(spec("low", 10, count=2, resources=HALF))
     cluster.settle()
     cluster.now_ms += 1000
@@ -65,17 +65,17 @@ def test_the_victim_goes_first_then_the_preemptor_comes_and_all_of_it_is_told() 
     [victim] = victims(cluster)
     assert victim.desired_reason == "preempted by high.g"
     assert cluster.live("high") == {}
-    assert f"stopping {victim.name} on a to free resources" in said(cluster, "high")
-    assert cluster.plan().command is None  # nothing more is taken meanwhile
+    assert f"stopping {victim.name} on a to free resources" in explanation_text(cluster, "high")
+    assert cluster.plan().command is None  # no further task is preempted while the victim stops
     cluster.settle()
     assert cluster.where("high") == {0: "a"}
     assert len(cluster.live("low")) == 1
-    gone = cluster.state.tasks[victim.id]
-    assert (gone.state, gone.preempted_by) == (TaskState.COMPLETED, "high.g")
+    preempted = cluster.state.tasks[victim.id]
+    assert (preempted.state, preempted.preempted_by) == (TaskState.COMPLETED, "high.g")
 
 
-def test_a_difference_of_less_than_ten_is_none() -> None:
-    cluster = preempting("a")
+def test_preemption_requires_a_priority_difference_of_at_least_ten() -> None:
+    cluster = preempting_cluster("a")
     cluster.submit(spec("low", 41, resources=BIG))
     cluster.settle()
     cluster.submit(spec("high", 50))
@@ -83,11 +83,11 @@ def test_a_difference_of_less_than_ten_is_none() -> None:
     assert victims(cluster) == []
     cluster.submit(spec("higher", 51))
     cluster.settle()
-    assert names(cluster) == {"low.g.0"}
+    assert victim_names(cluster) == {"low.g.0"}
 
 
-def test_the_fewest_then_the_least_important_then_the_youngest() -> None:
-    cluster = preempting("a", "b")
+def test_preemption_prefers_fewest_victims_then_lowest_priority() -> None:
+    cluster = preempting_cluster("a", "b")
     cluster.do(c.SetEligibility(cluster.node("b"), False))
     cluster.submit(spec("many", 10, count=4, away=4))
     cluster.settle()
@@ -100,11 +100,12 @@ def test_the_fewest_then_the_least_important_then_the_youngest() -> None:
     assert set(cluster.where("middle").values()) | set(cluster.where("also").values()) == {"b"}
     cluster.submit(spec("high", 90, resources=HALF))
     cluster.plan()
-    assert names(cluster) == {"also.g.0"}  # one on b rather than two on a; 20 rather than 30
+    # One victim on b beats two on a, and priority 20 is preempted before 30.
+    assert victim_names(cluster) == {"also.g.0"}
 
 
-def test_no_group_falls_below_what_it_was_promised() -> None:
-    cluster = preempting("a")
+def test_preemption_takes_no_more_service_tasks_than_update_parallelism_allows() -> None:
+    cluster = preempting_cluster("a")
     cluster.submit(spec("low", 10, count=4, away=1))
     cluster.settle()
     cluster.submit(spec("high", 90, count=3))
@@ -114,8 +115,8 @@ def test_no_group_falls_below_what_it_was_promised() -> None:
     assert len(cluster.live("high")) == 1
 
 
-def test_batch_tasks_have_no_promise_and_run_again() -> None:
-    cluster = preempting("a")
+def test_batch_tasks_can_be_preempted_freely_and_run_again_later() -> None:
+    cluster = preempting_cluster("a")
     cluster.submit(spec("low", 10, count=4, type=JobType.BATCH))
     cluster.settle()
     cluster.submit(spec("high", 90, count=3))
@@ -126,8 +127,8 @@ def test_batch_tasks_have_no_promise_and_run_again() -> None:
     assert len(cluster.live("low")) == 4
 
 
-def test_system_tasks_are_left_alone() -> None:
-    cluster = preempting("a")
+def test_system_tasks_are_never_preempted() -> None:
+    cluster = preempting_cluster("a")
     cluster.submit(spec("agent", 10, type=JobType.SYSTEM, resources=BIG))
     cluster.settle()
     cluster.submit(spec("high", 90))
@@ -135,16 +136,16 @@ def test_system_tasks_are_left_alone() -> None:
     assert victims(cluster) == []
 
 
-def test_the_room_is_held_until_all_of_it_is_there() -> None:
-    """Victims end one after the other, and each one's replacement would take its old room."""
-    cluster = preempting("a")
+def test_freed_capacity_stays_reserved_until_all_victims_have_stopped() -> None:
+    """Victims stop one at a time, and each replacement would otherwise retake the freed capacity."""
+    cluster = preempting_cluster("a")
     cluster.submit(spec("low", 10, count=4, away=4))
     cluster.settle()
     cluster.submit(spec("high", 90, resources=BIG))
     cluster.plan()
-    going = victims(cluster)
-    assert len(going) == 4
-    for task in going:
+    stopping = victims(cluster)
+    assert len(stopping) == 4
+    for task in stopping:
         cluster.plan()
         assert cluster.live("low") == {}
         cluster.report(task.id, "completed", exit_code=143, released=True)
@@ -152,8 +153,8 @@ def test_the_room_is_held_until_all_of_it_is_there() -> None:
     assert cluster.where("high") == {0: "a"}
 
 
-def test_a_held_node_says_so() -> None:
-    cluster = preempting("a")
+def test_explanation_shows_that_a_node_is_reserved_for_a_preempting_task() -> None:
+    cluster = preempting_cluster("a")
     cluster.submit(spec("low", 10, count=2, away=2, resources=HALF))
     cluster.settle()
     cluster.submit(spec("high", 90, resources=BIG))
@@ -167,20 +168,20 @@ def test_a_held_node_says_so() -> None:
     ]
 
 
-def test_the_holder_of_a_host_port_has_to_go() -> None:
-    cluster = preempting("a")
+def test_task_holding_a_needed_host_port_is_preempted() -> None:
+    cluster = preempting_cluster("a")
     cluster.submit(spec("low", 10, ports={"p": PortSpec(host=80)}))
     cluster.submit(spec("other", 10))
     cluster.settle()
     cluster.submit(spec("high", 90, ports={"p": PortSpec(host=80)}))
     cluster.plan()
-    assert names(cluster) == {"low.g.0"}
+    assert victim_names(cluster) == {"low.g.0"}
     cluster.settle()
     assert cluster.where("high") == {0: "a"}
 
 
-def test_a_replacement_preempts_only_what_its_own_priority_allows() -> None:
-    cluster = preempting("a", "b")
+def test_preemption_does_not_cascade_to_higher_priority_tasks() -> None:
+    cluster = preempting_cluster("a", "b")
     cluster.submit(spec("low", 10, resources=BIG))
     cluster.submit(spec("middle", 50, resources=BIG))
     cluster.settle()
@@ -189,11 +190,11 @@ def test_a_replacement_preempts_only_what_its_own_priority_allows() -> None:
         cluster.settle()
     assert len(cluster.live("high")) == len(cluster.live("middle")) == 1
     assert cluster.live("low") == {}
-    assert names(cluster) == {"low.g.0"}
+    assert victim_names(cluster) == {"low.g.0"}
 
 
-def test_what_takes_too_many_is_not_done_and_a_plan_is_bounded() -> None:
-    cluster = preempting()
+def test_number_of_preemption_victims_is_limited_per_task_and_per_plan() -> None:
+    cluster = preempting_cluster()
     cluster.do(c.RegisterNode(facts("a", capacity=Resources(200_000, 1 << 30, 0))))
     small = Resources(1000, 1, 0)
     cluster.submit(spec("low", 10, count=200, type=JobType.BATCH, resources=small))
@@ -208,9 +209,9 @@ def test_what_takes_too_many_is_not_done_and_a_plan_is_bounded() -> None:
     assert len(cluster.live("high")) == 150
 
 
-def test_of_equals_on_two_nodes_the_younger_goes_and_nothing_more_meanwhile() -> None:
+def test_younger_of_two_equal_tasks_is_the_only_one_preempted() -> None:
     for first, second in (("a", "b"), ("b", "a")):
-        cluster = preempting("a", "b")
+        cluster = preempting_cluster("a", "b")
         cluster.do(c.SetEligibility(cluster.node(second), False))
         cluster.submit(spec("old", 10, resources=BIG))
         cluster.settle()
@@ -220,14 +221,14 @@ def test_of_equals_on_two_nodes_the_younger_goes_and_nothing_more_meanwhile() ->
         cluster.settle()
         cluster.submit(spec("high", 90, resources=HALF))
         cluster.plan()
-        assert (cluster.where("old"), names(cluster)) == ({0: first}, {"young.g.0"})
+        assert (cluster.where("old"), victim_names(cluster)) == ({0: first}, {"young.g.0"})
         cluster.now_ms += 1000
         cluster.plan()
-        assert names(cluster) == {"young.g.0"}
+        assert victim_names(cluster) == {"young.g.0"}
 
 
-def test_victims_on_a_node_that_goes_down_are_not_waited_for() -> None:
-    cluster = preempting("a", "b")
+def test_preemption_does_not_wait_for_victims_on_a_node_that_went_down() -> None:
+    cluster = preempting_cluster("a", "b")
     cluster.submit(spec("low", 10, count=2, away=2, resources=BIG))
     cluster.settle()
     cluster.submit(spec("high", 90, resources=BIG))

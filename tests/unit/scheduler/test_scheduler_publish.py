@@ -1,4 +1,4 @@
-"""Published ports where nodes have no network between tasks: a task has the port itself."""
+"""Tests for published ports without a mesh, where a task binds the host port itself."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ PORT = PortSpec(target=80, publish=8080)
 
 
 def one_host(*names: str, kind: MeshKind = MeshKind.ENGINE) -> Cluster:
-    """Nodes that share a host, and so its ports."""
+    """Return a cluster whose nodes share a host, and therefore its ports."""
     cluster = Cluster()
     cluster.do(c.ChangeSettings(network=NetworkSettings(enabled=True, range="10.212.0.0/14")))
     for name in names:
@@ -37,7 +37,7 @@ def ports(cluster: Cluster) -> list[int]:
     return sorted(task.ports[0].host for task in cluster.live("web").values())
 
 
-def test_the_first_task_of_a_host_has_the_port_and_the_others_run_without() -> None:
+def test_only_first_task_on_host_gets_the_published_port() -> None:
     cluster = one_host("a", "b", "c")
     cluster.submit(publishing(3))
     cluster.settle()
@@ -47,14 +47,14 @@ def test_the_first_task_of_a_host_has_the_port_and_the_others_run_without() -> N
     assert all(20_000 <= port <= 29_999 for port in others)
 
 
-def test_each_host_has_it() -> None:
+def test_published_port_is_bound_on_every_host_with_a_task() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(publishing(2))
     cluster.settle()
     assert ports(cluster) == [8080, 8080]
 
 
-def test_in_a_network_between_the_nodes_no_task_has_it() -> None:
+def test_no_task_binds_the_published_port_with_kernel_mesh() -> None:
     cluster = one_host("a", kind=MeshKind.KERNEL)
     cluster.submit(publishing())
     cluster.settle()
@@ -62,7 +62,7 @@ def test_in_a_network_between_the_nodes_no_task_has_it() -> None:
 
 
 @pytest.mark.parametrize("canaries", [0, 1])
-def test_an_update_stops_who_has_it_first_whatever_the_order(canaries: int) -> None:
+def test_update_stops_published_port_holder_first_despite_start_first(canaries: int) -> None:
     cluster = one_host("a", "b")
     cluster.submit(publishing(2, order="start-first", canaries=canaries))
     cluster.settle()
@@ -78,13 +78,13 @@ def test_an_update_stops_who_has_it_first_whatever_the_order(canaries: int) -> N
     assert ports(cluster)[0] == 8080
 
 
-def test_the_next_task_waits_for_a_port_that_is_about_to_be_free() -> None:
-    """Or it would run without, and nobody would have it."""
+def test_replacement_task_waits_for_published_port_to_be_released() -> None:
+    """If the replacement started without the published port, no task would listen on it."""
     cluster = one_host("a")
     cluster.submit(publishing())
     cluster.settle()
     [task] = cluster.live("web").values()
-    cluster.report(task.id, "failed", exit_code=1, reason="exited")  # its container is still there
+    cluster.report(task.id, "failed", exit_code=1, reason="exited")  # its container still exists
     cluster.now_ms += 3_600_000
     cluster.plan()
     assert cluster.live("web") == {}
@@ -93,12 +93,12 @@ def test_the_next_task_waits_for_a_port_that_is_about_to_be_free() -> None:
     assert ports(cluster) == [8080]
 
 
-def test_rebalancing_leaves_the_task_that_has_it() -> None:
+def test_rebalance_does_not_move_the_task_holding_the_published_port() -> None:
     cluster = one_host("a")
     cluster.submit(publishing(2))
     cluster.place("web", "g", (0, "a", (20_000,)))
     cluster.now_ms += 1000
-    cluster.place("web", "g", (1, "a", (8080,)))  # the youngest is moved, as a rule
+    cluster.place("web", "g", (1, "a", (8080,)))  # The youngest task is normally moved first.
     cluster.settle()
     cluster.do(c.RegisterNode(facts("b", advertise="host")))
     cluster.do(c.StartRebalance())
@@ -107,7 +107,7 @@ def test_rebalancing_leaves_the_task_that_has_it() -> None:
     assert ports(cluster)[0] == 8080
 
 
-def test_another_port_needs_another_container() -> None:
+def test_changing_the_published_port_replaces_the_container() -> None:
     cluster = one_host("a")
     cluster.submit(publishing())
     cluster.settle()
@@ -117,7 +117,7 @@ def test_another_port_needs_another_container() -> None:
 
 
 @pytest.mark.parametrize("field", ["aliases", "networks"])
-def test_another_name_or_network_needs_another_container(field: str) -> None:
+def test_changing_aliases_or_networks_replaces_the_container(field: str) -> None:
     cluster = one_host("a")
     cluster.submit(web(1))
     cluster.settle()
@@ -128,24 +128,24 @@ def test_another_name_or_network_needs_another_container(field: str) -> None:
     assert new.id != old.id
 
 
-def test_a_plan_cannot_give_it_where_it_is_led_to_tasks_anywhere() -> None:
+def test_plan_cannot_assign_published_port_to_task_with_kernel_mesh() -> None:
     cluster = one_host("a", kind=MeshKind.KERNEL)
     cluster.submit(publishing())
     cluster.place("web", "g", (0, "a", (8080,)))
     assert cluster.live("web") == {}
-    outside = one_host("a")
-    outside.submit(publishing())
-    outside.place("web", "g", (0, "a", (8080,)))
-    assert outside.live("web")[0].ports == (TaskPort("http", 8080, 80, Protocol.TCP),)
+    without_mesh = one_host("a")
+    without_mesh.submit(publishing())
+    without_mesh.place("web", "g", (0, "a", (8080,)))
+    assert without_mesh.live("web")[0].ports == (TaskPort("http", 8080, 80, Protocol.TCP),)
 
 
-def test_who_runs_the_job_is_told_what_the_port_does_not_do() -> None:
+def test_submit_warns_about_limits_of_published_port_without_mesh() -> None:
     here = one_host("a", "b")
     assert warnings(here.state, publishing(1)) == []
     assert warnings(here.state, publishing(2)) == [
         "groups.g.ports.http.publish: port 8080 leads to one of the 2 tasks; there is no network between "
         "the nodes"
     ]
-    [said] = warnings(Cluster("a", "b").state, publishing(1))
-    assert "only on hosts where a task of g runs" in said
+    [warning] = warnings(Cluster("a", "b").state, publishing(1))
+    assert "only on hosts where a task of g runs" in warning
     assert warnings(one_host("a", kind=MeshKind.KERNEL).state, publishing(2)) == []

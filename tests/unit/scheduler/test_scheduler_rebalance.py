@@ -1,4 +1,4 @@
-"""Tasks move to where they are better off: a few at a time, start-first, and then there is rest."""
+"""Tests for rebalancing, which moves a few tasks at a time, start-first, until it converges."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from cube.model.job import (
 )
 from cube.model.resources import Resources
 from cube.scheduler.placement.rebalance import (
-    AT_ONCE_MAX,
+    CONCURRENT_MOVES_MAX,
     COOLDOWN_MS,
     REASON,
     ROUND_MS,
@@ -44,18 +44,18 @@ def spec(name: str, count: int, **changes: Any) -> JobSpec:
     return job(name, one(count=count, **shape), type=type_)
 
 
-def joined(*specs: JobSpec) -> Cluster:
-    """These jobs run on a and b; c joins."""
+def cluster_with_new_node(*specs: JobSpec) -> Cluster:
+    """Return a cluster that runs the jobs on nodes a and b, and that node c has just joined."""
     cluster = Cluster("a", "b")
     for each in specs:
         cluster.submit(each)
-    calm(cluster)
+    run_until_stable(cluster)
     cluster.do(c.RegisterNode(facts("c")))
-    calm(cluster)
+    run_until_stable(cluster)
     return cluster
 
 
-def calm(cluster: Cluster) -> None:
+def run_until_stable(cluster: Cluster) -> None:
     for _ in range(80):
         before = cluster.state.index
         cluster.plan()
@@ -71,8 +71,8 @@ def counts(cluster: Cluster, name: str) -> list[int]:
     return [where.count(node) for node in ("a", "b", "c")]
 
 
-def under_way(state: ClusterState) -> dict[tuple[str, str], int]:
-    """Moves by group: slots with two live tasks."""
+def moves_in_progress(state: ClusterState) -> dict[tuple[str, str], int]:
+    """Count the moves in progress (slots with two live tasks) by group."""
     slots: dict[tuple[str, str, int], int] = {}
     for task in state.tasks.values():
         if task.live:
@@ -85,12 +85,12 @@ def under_way(state: ClusterState) -> dict[tuple[str, str], int]:
     return found
 
 
-def test_nothing_moves_until_it_is_asked_for_and_then_all_is_even() -> None:
-    cluster = joined(spec("web", 6))
+def test_rebalance_runs_only_on_request_and_spreads_tasks_evenly() -> None:
+    cluster = cluster_with_new_node(spec("web", 6))
     assert counts(cluster, "web") == [3, 3, 0]
     assert len(all_moves(cluster.state, cluster.now_ms)) == 2
     assert cluster.do(c.StartRebalance()).changed  # type: ignore[union-attr]
-    calm(cluster)
+    run_until_stable(cluster)
     assert counts(cluster, "web") == [2, 2, 2]
     assert cluster.state.rebalance_since_ms == 0
     moved = [task for task in cluster.live("web").values() if task.placed_reason == REASON]
@@ -100,18 +100,18 @@ def test_nothing_moves_until_it_is_asked_for_and_then_all_is_even() -> None:
     assert len(gone) == 2
 
 
-def test_switched_on_a_node_that_joins_begins_it() -> None:
+def test_joining_node_triggers_rebalance_when_enabled() -> None:
     cluster = Cluster("a", "b")
     cluster.do(c.ChangeSettings(rebalance=True))
     cluster.submit(spec("web", 6))
-    calm(cluster)
+    run_until_stable(cluster)
     cluster.do(c.RegisterNode(facts("c")))
-    calm(cluster)
+    run_until_stable(cluster)
     assert counts(cluster, "web") == [2, 2, 2]
 
 
-def test_one_move_in_a_group_a_few_in_the_cluster_and_never_below_the_count() -> None:
-    cluster = joined(
+def test_rebalance_limits_concurrent_moves_and_keeps_all_replicas_serving() -> None:
+    cluster = cluster_with_new_node(
         *(spec(f"web-{number}", 4, resources=Resources(100, 1, 0)) for number in range(6))
     )
     cluster.do(c.StartRebalance())
@@ -119,7 +119,7 @@ def test_one_move_in_a_group_a_few_in_the_cluster_and_never_below_the_count() ->
     for _ in range(200):
         before = cluster.state.index
         cluster.plan()
-        moving = under_way(cluster.state)
+        moving = moves_in_progress(cluster.state)
         assert all(count == 1 for count in moving.values())
         most = max(most, len(moving))
         for number in range(6):
@@ -131,26 +131,27 @@ def test_one_move_in_a_group_a_few_in_the_cluster_and_never_below_the_count() ->
         cluster.now_ms += 1000
         if cluster.state.index == before:
             break
-    assert most == AT_ONCE_MAX
+    assert most == CONCURRENT_MOVES_MAX
     assert all(sorted(counts(cluster, f"web-{number}")) == [1, 1, 2] for number in range(6))
 
 
-def test_use_counts_when_no_group_is_crowded() -> None:
-    cluster = joined(
+def test_rebalance_evens_out_node_usage_when_no_group_is_crowded() -> None:
+    cluster = cluster_with_new_node(
         *(spec(f"one-{number}", 1, resources=Resources(1000, 1, 0)) for number in range(8))
     )
     assert len(all_moves(cluster.state, cluster.now_ms)) == 2
     cluster.do(c.StartRebalance())
-    calm(cluster)
+    run_until_stable(cluster)
     where = [cluster.where(f"one-{number}")[0] for number in range(8)]
     assert sorted(where.count(node) for node in ("a", "b", "c")) == [2, 3, 3]
 
 
-def test_what_gains_too_little_stays() -> None:
-    cluster = joined(
+def test_rebalance_skips_moves_with_too_little_gain() -> None:
+    cluster = cluster_with_new_node(
         *(spec(f"one-{number}", 1, resources=Resources(100, 1, 0)) for number in range(8))
     )
-    assert all_moves(cluster.state, cluster.now_ms) == []  # a tenth of a node is not worth it
+    # A gain of a tenth of a node's capacity does not justify a move.
+    assert all_moves(cluster.state, cluster.now_ms) == []
 
 
 @pytest.mark.parametrize(
@@ -163,28 +164,28 @@ def test_what_gains_too_little_stays() -> None:
         {"placement": Placement(policy=PlacementPolicy.GREEDY)},
     ],
 )
-def test_what_cannot_or_should_not_live_side_by_side_stays(changes: dict[str, Any]) -> None:
-    cluster = joined(spec("web", changes.pop("count", 6), **changes))
+def test_rebalance_skips_batch_volume_fixed_port_and_packed_tasks(changes: dict[str, Any]) -> None:
+    cluster = cluster_with_new_node(spec("web", changes.pop("count", 6), **changes))
     assert all_moves(cluster.state, cluster.now_ms) == []
 
 
-def test_affinities_are_never_given_up() -> None:
-    wish = Placement(affinities=(Affinity("node.name", Operator.IN, ("a", "b"), 50),))
-    cluster = joined(spec("web", 6, placement=wish))
+def test_rebalance_never_moves_a_task_against_its_affinity() -> None:
+    preference = Placement(affinities=(Affinity("node.name", Operator.IN, ("a", "b"), 50),))
+    cluster = cluster_with_new_node(spec("web", 6, placement=preference))
     assert all_moves(cluster.state, cluster.now_ms) == []
 
 
-def test_what_was_moved_stays_for_a_while() -> None:
-    cluster = joined(spec("web", 6))
+def test_rebalanced_task_is_not_moved_again_during_cooldown() -> None:
+    cluster = cluster_with_new_node(spec("web", 6))
     cluster.do(c.StartRebalance())
-    calm(cluster)
+    run_until_stable(cluster)
     moved = {task.id for task in cluster.live("web").values() if task.placed_reason == REASON}
     for name in ("a", "b"):
         for task in list(cluster.live("web").values()):
             if task.node_id == cluster.node(name):
                 cluster.do(c.SetEligibility(task.node_id, False))
                 cluster.do(c.StopTask(task.id))
-    calm(cluster)
+    run_until_stable(cluster)
     for name in ("a", "b"):
         cluster.do(c.SetEligibility(cluster.node(name), True))
     assert counts(cluster, "web") == [0, 0, 6]
@@ -213,22 +214,22 @@ shapes = st.builds(
     st.lists(shapes, min_size=1, max_size=4),
     st.lists(st.sampled_from("xyz"), min_size=2, max_size=4),
 )
-def test_it_comes_to_rest_and_no_task_goes_back_and_forth(
+def test_rebalance_converges_without_moving_tasks_back_and_forth(
     groups: list[Any], zones: list[str]
 ) -> None:
     cluster = Cluster()
     cluster.do(c.RegisterNode(facts("n0", labels={"zone": zones[0]})))
     cluster.submit(job("web", {f"g{number}": each for number, each in enumerate(groups)}))
-    calm(cluster)
+    run_until_stable(cluster)
     for number, zone in enumerate(zones[1:], 1):
         cluster.do(c.RegisterNode(facts(f"n{number}", labels={"zone": zone})))
     cluster.do(c.StartRebalance())
-    for _ in range(3):  # and again when what was moved may be moved once more
-        calm(cluster)
-        cluster.now_ms += ROUND_MS  # a group that is not as wanted is waited for so long
-        calm(cluster)
+    for _ in range(3):  # Repeat, because moved tasks become movable again after a while.
+        run_until_stable(cluster)
+        cluster.now_ms += ROUND_MS  # A round waits this long for a group that has not converged.
+        run_until_stable(cluster)
         assert cluster.state.rebalance_since_ms == 0
         cluster.do(c.StartRebalance())
-    calm(cluster)
+    run_until_stable(cluster)
     cluster.now_ms += COOLDOWN_MS
     assert step(cluster.state, cluster.now_ms)[0] == []

@@ -1,4 +1,4 @@
-"""Wanted against actual, through whole plans that are applied."""
+"""Tests for reconciling desired and actual tasks by computing and applying whole plans."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ from cube.scheduler.why.explain import explain
 from tests.fakes.scheduler_cluster import Cluster, one, web
 from tests.support.builders import facts, group, job
 
-# service
+# Service jobs
 
 
-def test_replicas_are_spread_and_the_plan_is_at_rest_afterwards() -> None:
+def test_replicas_are_spread_and_next_plan_is_empty() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(web())
     cluster.settle()
@@ -38,7 +38,7 @@ def test_replicas_are_spread_and_the_plan_is_at_rest_afterwards() -> None:
     assert cluster.plan() == Plan(None)
 
 
-def test_scaling_up_and_down() -> None:
+def test_scaling_adds_slots_and_removes_the_highest_ones() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(2))
     cluster.settle()
@@ -55,7 +55,7 @@ def test_scaling_up_and_down() -> None:
     assert sorted(cluster.live("web")) == [0]
 
 
-def test_a_stopped_slot_is_filled_only_when_its_task_has_ended() -> None:
+def test_stopped_slot_is_refilled_only_after_its_task_exits() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(1))
     cluster.settle()
@@ -67,7 +67,7 @@ def test_a_stopped_slot_is_filled_only_when_its_task_has_ended() -> None:
     assert cluster.live("web")[0].id != task.id
 
 
-def test_a_stopped_job_places_nothing_and_a_started_one_again() -> None:
+def test_stopped_job_has_no_tasks_until_it_is_started_again() -> None:
     cluster = Cluster("a")
     cluster.submit(web(2))
     cluster.settle()
@@ -79,7 +79,7 @@ def test_a_stopped_job_places_nothing_and_a_started_one_again() -> None:
     assert sorted(cluster.live("web")) == [0, 1]
 
 
-def test_lost_tasks_are_replaced_at_once_elsewhere() -> None:
+def test_lost_tasks_are_replaced_immediately_on_other_nodes() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(web(3, reschedule=ReschedulePolicy(delay_ms=60_000)))
     cluster.settle()
@@ -92,7 +92,7 @@ def test_lost_tasks_are_replaced_at_once_elsewhere() -> None:
     assert "a" not in cluster.where("web").values()
 
 
-def test_a_lost_task_whose_node_is_back_may_go_on() -> None:
+def test_lost_task_keeps_running_when_its_node_returns() -> None:
     cluster = Cluster("a")
     cluster.submit(web(1))
     cluster.settle()
@@ -110,7 +110,7 @@ def test_a_lost_task_whose_node_is_back_may_go_on() -> None:
     assert cluster.live("web")[0].id == task.id
 
 
-def test_a_lost_task_of_a_node_that_is_back_and_says_nothing_is_replaced() -> None:
+def test_lost_task_is_replaced_when_returning_node_does_not_report_it() -> None:
     cluster = Cluster("a")
     cluster.submit(web(1))
     cluster.settle()
@@ -124,14 +124,14 @@ def test_a_lost_task_of_a_node_that_is_back_and_says_nothing_is_replaced() -> No
     assert cluster.plan().command is not None
 
 
-def test_failures_back_off_doubling_and_prefer_another_node() -> None:
+def test_failed_task_backs_off_exponentially_and_prefers_another_node() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(1, reschedule=ReschedulePolicy(delay_ms=1000, max_delay_ms=3000)))
     cluster.settle()
-    seen = []
+    node_ids = []
     for delay_ms in (1000, 2000, 3000, 3000):
         task = cluster.live("web")[0]
-        seen.append(task.node_id)
+        node_ids.append(task.node_id)
         cluster.fail(task)
         plan = cluster.plan()
         assert plan.command is None
@@ -140,11 +140,11 @@ def test_failures_back_off_doubling_and_prefer_another_node() -> None:
         assert cluster.plan().command is None
         cluster.now_ms += 1
         cluster.settle()
-    assert all(first != second for first, second in itertools.pairwise(seen))
+    assert all(first != second for first, second in itertools.pairwise(node_ids))
     assert cluster.live("web")[0].reschedules == 4
 
 
-def test_a_failure_after_a_good_run_is_a_first_failure() -> None:
+def test_reschedule_backoff_resets_after_a_long_successful_run() -> None:
     cluster = Cluster("a")
     cluster.submit(web(1, reschedule=ReschedulePolicy(delay_ms=1000)))
     cluster.settle()
@@ -157,7 +157,7 @@ def test_a_failure_after_a_good_run_is_a_first_failure() -> None:
     assert cluster.plan().wake_at_ms == cluster.now_ms + 1000
 
 
-def test_attempts_are_bounded_and_a_new_version_begins_anew() -> None:
+def test_reschedule_attempts_are_limited_and_reset_by_a_new_version() -> None:
     cluster = Cluster("a")
     limited = ReschedulePolicy(attempts=1, delay_ms=1000)
     cluster.submit(web(1, reschedule=limited))
@@ -173,7 +173,7 @@ def test_attempts_are_bounded_and_a_new_version_begins_anew() -> None:
     assert sorted(cluster.live("web")) == [0]
 
 
-def test_a_rejected_task_goes_elsewhere_at_once_and_back_only_later() -> None:
+def test_rejected_task_moves_immediately_and_retries_same_node_after_delay() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(1))
     cluster.plan()
@@ -191,7 +191,7 @@ def test_a_rejected_task_goes_elsewhere_at_once_and_back_only_later() -> None:
     assert sorted(cluster.live("web")) == [0]
 
 
-def test_a_completed_service_task_that_is_not_to_restart_is_done() -> None:
+def test_completed_service_task_is_not_replaced_with_on_failure_policy() -> None:
     cluster = Cluster("a")
     cluster.submit(web(1, restart=RestartPolicy(policy=RestartCondition.ON_FAILURE)))
     cluster.settle()
@@ -199,10 +199,10 @@ def test_a_completed_service_task_that_is_not_to_restart_is_done() -> None:
     assert cluster.plan() == Plan(None)
 
 
-# updates
+# Updates
 
 
-def test_a_change_that_needs_no_container_is_made_in_place() -> None:
+def test_update_is_applied_in_place_when_container_is_unaffected() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(2))
     cluster.settle()
@@ -216,7 +216,7 @@ def test_a_change_that_needs_no_container_is_made_in_place() -> None:
     assert cluster.plan() == Plan(None)
 
 
-def test_a_rollout_takes_one_at_a_time_and_never_below_its_count() -> None:
+def test_rollout_replaces_one_task_at_a_time_while_the_rest_serve() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(web(3))
     cluster.settle()
@@ -232,7 +232,7 @@ def test_a_rollout_takes_one_at_a_time_and_never_below_its_count() -> None:
     assert {task.version for task in cluster.live("web").values()} == {2}
 
 
-def test_a_rollout_of_more_at_a_time() -> None:
+def test_rollout_with_parallelism_two_stops_two_tasks_at_once() -> None:
     cluster = Cluster("a", "b", "c")
     two = UpdatePolicy(parallelism=2, min_healthy_ms=0)
     cluster.submit(web(5, update=two))
@@ -245,7 +245,7 @@ def test_a_rollout_of_more_at_a_time() -> None:
     assert {task.version for task in cluster.live("web").values()} == {2}
 
 
-def test_a_version_that_does_not_come_up_stops_the_rollout() -> None:
+def test_rollout_halts_when_new_version_keeps_failing() -> None:
     pause = UpdatePolicy(min_healthy_ms=0, on_failure=OnUpdateFailure.PAUSE)
     cluster = Cluster("a", "b", "c")
     cluster.submit(web(3, update=pause))
@@ -256,7 +256,7 @@ def test_a_version_that_does_not_come_up_stops_the_rollout() -> None:
         if task.desired is Desired.STOP:
             cluster.report(task.id, "completed", released=True)
     cluster.plan()
-    for _ in range(5):  # it is placed, and fails, and is placed again
+    for _ in range(5):  # The new task fails every time it is placed.
         for task in cluster.live("web").values():
             if task.version == 2:
                 cluster.fail(task)
@@ -266,7 +266,7 @@ def test_a_version_that_does_not_come_up_stops_the_rollout() -> None:
     assert sum(task.version == 1 for task in cluster.live("web").values()) == 2
 
 
-def test_a_version_that_fits_nowhere_stops_one_task_only() -> None:
+def test_rollout_stops_only_one_task_when_new_version_fits_on_no_node() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(web(3))
     cluster.settle()
@@ -275,7 +275,7 @@ def test_a_version_that_fits_nowhere_stops_one_task_only() -> None:
     assert len(cluster.live("web")) == 2
 
 
-def test_a_broken_version_is_replaced_task_by_task() -> None:
+def test_update_replaces_tasks_that_never_passed_their_checks() -> None:
     cluster = Cluster("a", "b", "c")
     checks = (CheckSpec("up", CheckType.EXEC, command=("true",)),)
     cluster.submit(web(3, checks=checks))
@@ -286,7 +286,7 @@ def test_a_broken_version_is_replaced_task_by_task() -> None:
     assert {task.version for task in cluster.live("web").values()} == {2}
 
 
-def test_a_group_that_is_gone_is_stopped() -> None:
+def test_tasks_are_stopped_when_their_group_is_removed() -> None:
     cluster = Cluster("a")
     cluster.submit(job("web", {"g": group(), "h": group(count=2)}))
     cluster.settle()
@@ -296,10 +296,10 @@ def test_a_group_that_is_gone_is_stopped() -> None:
     assert [stop.reason for stop in plan.command.stops] == ["group_removed"] * 2
 
 
-# batch, system
+# Batch and system jobs
 
 
-def test_batch_completes_once_and_never_again() -> None:
+def test_completed_batch_job_reruns_only_when_its_container_changes() -> None:
     cluster = Cluster("a")
     cluster.submit(job("work", one(count=2), type=JobType.BATCH))
     cluster.settle()
@@ -316,7 +316,7 @@ def test_batch_completes_once_and_never_again() -> None:
     assert sorted(cluster.live("work")) == [0, 1]
 
 
-def test_batch_that_was_stopped_on_the_way_runs_again() -> None:
+def test_interrupted_batch_job_runs_again_when_started() -> None:
     cluster = Cluster("a")
     cluster.submit(job("work", one(), type=JobType.BATCH))
     cluster.settle()
@@ -327,7 +327,7 @@ def test_batch_that_was_stopped_on_the_way_runs_again() -> None:
     assert sorted(cluster.live("work")) == [0]
 
 
-def test_batch_that_ends_while_it_is_told_to_stop_is_done() -> None:
+def test_batch_task_that_completes_while_being_stopped_is_not_rerun() -> None:
     cluster = Cluster("a")
     cluster.submit(job("work", one(), type=JobType.BATCH))
     cluster.settle()
@@ -338,7 +338,7 @@ def test_batch_that_ends_while_it_is_told_to_stop_is_done() -> None:
     assert cluster.plan() == Plan(None)
 
 
-def test_system_is_on_each_eligible_node_and_on_later_ones() -> None:
+def test_system_job_runs_on_every_eligible_node_including_new_ones() -> None:
     cluster = Cluster("a", "b")
     ssd = Placement(constraints=(Constraint("node.labels.disk", Operator.NE, "hdd"),))
     cluster.submit(job("everywhere", one(placement=ssd), type=JobType.SYSTEM))
@@ -359,7 +359,7 @@ def test_system_is_on_each_eligible_node_and_on_later_ones() -> None:
     assert set(cluster.where("everywhere").values()) == {"b", "c", "e"}
 
 
-def test_system_comes_back_in_its_slot_on_its_node() -> None:
+def test_system_task_keeps_its_slot_when_its_node_returns() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(job("everywhere", one(), type=JobType.SYSTEM))
     cluster.settle()
@@ -373,10 +373,10 @@ def test_system_comes_back_in_its_slot_on_its_node() -> None:
     assert cluster.where("everywhere") == {0: "a", 1: "b"}
 
 
-# nodes
+# Cordoning and draining nodes
 
 
-def test_cordon_keeps_and_drain_moves_one_at_a_time() -> None:
+def test_cordon_keeps_tasks_and_drain_moves_them_one_at_a_time() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(4))
     cluster.settle()
@@ -386,13 +386,13 @@ def test_cordon_keeps_and_drain_moves_one_at_a_time() -> None:
     plan = cluster.plan()
     assert plan.command is not None
     assert [stop.reason for stop in plan.command.stops] == ["drain"]
-    assert cluster.plan().command is None  # the first has not ended yet
+    assert cluster.plan().command is None  # the first task is still stopping
     cluster.obey()
     cluster.settle()
     assert set(cluster.where("web").values()) == {"b"}
 
 
-def test_at_the_deadline_of_a_drain_everything_stops() -> None:
+def test_drain_deadline_stops_system_and_batch_tasks() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(job("everywhere", one(), type=JobType.SYSTEM))
     cluster.submit(job("work", one(count=4), type=JobType.BATCH))
@@ -407,10 +407,10 @@ def test_at_the_deadline_of_a_drain_everything_stops() -> None:
     assert set(cluster.where("work").values()) == {"b"}
 
 
-# dependencies
+# Dependencies
 
 
-def test_depends_on_waits_at_the_first_start_only() -> None:
+def test_depends_on_delays_only_the_first_start() -> None:
     cluster = Cluster("a")
     cluster.submit(job("shop", {"db": group(), "web": group(count=2, depends_on=("db",))}))
     cluster.plan()
@@ -427,7 +427,7 @@ def test_depends_on_waits_at_the_first_start_only() -> None:
     assert sorted(cluster.live("shop", "web")) == [0, 1]
 
 
-def test_who_wants_the_address_of_a_service_waits_until_there_is_one() -> None:
+def test_task_with_env_services_waits_until_the_service_has_an_address() -> None:
     cluster = Cluster("a")
     sql = {"sql": PortSpec(target=5432)}
     cluster.submit(job("web", one(env_services={"DB": "shop.db.sql"})))
@@ -436,11 +436,11 @@ def test_who_wants_the_address_of_a_service_waits_until_there_is_one() -> None:
     [waiting] = explain(cluster.state, cluster.now_ms, "web")
     assert waiting.summary.endswith("waiting for shop.db.sql: there is no job shop")
     cluster.submit(job("shop", {"db": group(ports=sql, count=0)}))
-    cluster.plan()  # the address holds, whether something answers there or not
+    cluster.plan()  # The address is valid even if no task serves it.
     assert sorted(cluster.live("web")) == [0]
 
 
-def test_depends_on_another_jobs_batch_waits_for_its_end() -> None:
+def test_depends_on_batch_job_waits_for_its_completion() -> None:
     cluster = Cluster("a")
     cluster.submit(job("web", one(depends_on=("seed/g",))))
     cluster.plan()
@@ -453,7 +453,7 @@ def test_depends_on_another_jobs_batch_waits_for_its_end() -> None:
     assert sorted(cluster.live("web")) == [0]
 
 
-def test_what_depends_on_a_one_shot_group_waits_for_its_end_and_the_rollout_succeeds() -> None:
+def test_depends_on_one_shot_group_waits_for_completion_and_rollout_succeeds() -> None:
     once = RestartPolicy(policy=RestartCondition.ON_FAILURE)
     groups = {"migrate": group(one_shot=True, restart=once), "web": group(depends_on=("migrate",))}
     cluster = Cluster("a")
@@ -472,7 +472,7 @@ def test_what_depends_on_a_one_shot_group_waits_for_its_end_and_the_rollout_succ
     assert found.deployment.status is DeploymentStatus.SUCCESSFUL
 
 
-def test_at_most_one_waits_until_the_node_says_that_it_is_gone() -> None:
+def test_at_most_one_task_is_replaced_only_after_node_reports_its_exit() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(1, at_most_one=True))
     cluster.settle()

@@ -1,4 +1,4 @@
-"""Tasks of a group that the job's newest version does not have stop once that version is healthy."""
+"""Tests for removed groups, whose tasks stop once the job's new version is healthy."""
 
 from __future__ import annotations
 
@@ -24,12 +24,14 @@ from cube.model.task import Task
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.builders import group, job
 
-SETTLES_MS = 10_000
+MIN_HEALTHY_MS = 10_000
 CHECKS = (CheckSpec("up", CheckType.EXEC, command=("true",)),)
 
 
-def its(**changes: Any) -> GroupSpec:
-    return group(**{"checks": CHECKS, "update": UpdatePolicy(min_healthy_ms=SETTLES_MS)} | changes)
+def checked_group(**changes: Any) -> GroupSpec:
+    return group(
+        **{"checks": CHECKS, "update": UpdatePolicy(min_healthy_ms=MIN_HEALTHY_MS)} | changes
+    )
 
 
 def shop(**groups: GroupSpec) -> JobSpec:
@@ -47,8 +49,8 @@ def serving(cluster: Cluster, name: str) -> int:
     return sum(task.serving for task in cluster.live("shop", name).values())
 
 
-def check_one_by_one(cluster: Cluster) -> None:
-    """Three tasks of `front` take the place of three of `web`, and two serve at any time."""
+def assert_replaced_one_by_one(cluster: Cluster) -> None:
+    """Assert that three `front` tasks replace three `web` tasks with two always serving."""
     least = 3
     for _ in range(200):
         plan = cluster.plan()
@@ -60,9 +62,9 @@ def check_one_by_one(cluster: Cluster) -> None:
     assert (serving(cluster, "web"), serving(cluster, "front")) == (0, 3)
 
 
-def test_a_renamed_group_serves_until_the_new_one_is_healthy() -> None:
-    cluster = running("a", "b", web=its(count=3))
-    cluster.submit(shop(front=its(count=3)))
+def test_renamed_group_serves_until_its_replacement_is_healthy() -> None:
+    cluster = running("a", "b", web=checked_group(count=3))
+    cluster.submit(shop(front=checked_group(count=3)))
     cluster.settle()
     assert (serving(cluster, "web"), serving(cluster, "front")) == (3, 3), "not for long enough yet"
     cluster.roll()
@@ -70,24 +72,24 @@ def test_a_renamed_group_serves_until_the_new_one_is_healthy() -> None:
     assert cluster.deployment("shop").status is DeploymentStatus.SUCCESSFUL
 
 
-def test_it_comes_back_when_the_new_one_fails_and_never_stopped() -> None:
-    cluster = running("a", "b", web=its(count=3))
+def test_removed_group_keeps_its_tasks_when_new_version_is_rolled_back() -> None:
+    cluster = running("a", "b", web=checked_group(count=3))
     before = {task.id for task in cluster.live("shop", "web").values()}
-    cluster.submit(shop(front=its(count=3, command=("broken",))))
+    cluster.submit(shop(front=checked_group(count=3, command=("broken",))))
     cluster.roll()
     assert {task.id for task in cluster.live("shop", "web").values()} == before
     assert cluster.live("shop", "front") == {}
     found = cluster.state.job_named("shop")
     assert found is not None
-    assert [one.status.value for one in found.deployments] == [
+    assert [deployment.status.value for deployment in found.deployments] == [
         "successful", "rolled_back", "successful",
     ]  # fmt: skip
 
 
-def test_a_rollout_that_is_paused_keeps_both() -> None:
-    cluster = running("a", "b", web=its(count=2))
+def test_paused_rollout_keeps_the_removed_group_serving() -> None:
+    cluster = running("a", "b", web=checked_group(count=2))
     policy = UpdatePolicy(min_healthy_ms=0, on_failure=OnUpdateFailure.PAUSE)
-    cluster.submit(shop(front=its(count=2, command=("broken",), update=policy)))
+    cluster.submit(shop(front=checked_group(count=2, command=("broken",), update=policy)))
     cluster.roll(60_000)
     assert cluster.deployment("shop").status is DeploymentStatus.PAUSED
     assert serving(cluster, "web") == 2
@@ -96,35 +98,35 @@ def test_a_rollout_that_is_paused_keeps_both() -> None:
     assert (serving(cluster, "web"), len(cluster.live("shop", "front"))) == (2, 0)
 
 
-def test_what_never_served_is_not_waited_for() -> None:
+def test_removed_group_that_never_served_is_stopped_immediately() -> None:
     cluster = Cluster("a")
-    cluster.submit(shop(web=its()))
+    cluster.submit(shop(web=checked_group()))
     cluster.plan()  # placed, and not running yet
-    cluster.submit(shop(front=its()))
+    cluster.submit(shop(front=checked_group()))
     plan = cluster.plan()
     assert plan.command is not None
     assert [stop.reason for stop in plan.command.stops] == ["group_removed"]
 
 
-def test_a_group_that_is_only_removed_goes_when_the_others_are_healthy() -> None:
-    cluster = running("a", "b", web=its(), old=its())
-    cluster.submit(shop(web=its(command=("new",))))
+def test_removed_group_stops_once_the_remaining_groups_are_healthy() -> None:
+    cluster = running("a", "b", web=checked_group(), old=checked_group())
+    cluster.submit(shop(web=checked_group(command=("new",))))
     cluster.settle()
     assert serving(cluster, "old") == 1
     cluster.roll()
     assert cluster.live("shop", "old") == {}
 
 
-def test_a_job_that_is_stopped_or_removed_keeps_nothing() -> None:
-    cluster = running("a", web=its())
-    cluster.submit(shop(front=its()))
+def test_stopping_a_job_also_stops_tasks_of_removed_groups() -> None:
+    cluster = running("a", web=checked_group())
+    cluster.submit(shop(front=checked_group()))
     cluster.plan()
     cluster.do(c.StopJob("shop"))
     cluster.settle()
     assert all(task.ended for task in cluster.state.tasks.values())
 
 
-def unended(cluster: Cluster) -> dict[str, list[Task]]:
+def unfinished_tasks(cluster: Cluster) -> dict[str, list[Task]]:
     found: dict[str, list[Task]] = {"web": [], "front": []}
     for task in cluster.state.tasks.values():
         if not task.ended:
@@ -136,44 +138,50 @@ DATA = (MountSpec(MountType.VOLUME, "/data", "data"),)
 
 
 @pytest.mark.parametrize("changes", [{"mounts": DATA}, {"at_most_one": True}])
-def test_two_that_must_not_run_side_by_side_do_not(changes: dict[str, Any]) -> None:
-    cluster = running("a", "b", web=its(**changes))
-    cluster.submit(shop(front=its(**changes)))
+def test_renamed_group_with_volume_or_at_most_one_never_overlaps_the_old_one(
+    changes: dict[str, Any],
+) -> None:
+    cluster = running("a", "b", web=checked_group(**changes))
+    cluster.submit(shop(front=checked_group(**changes)))
     for _ in range(20):
         cluster.plan()
-        found = unended(cluster)
+        found = unfinished_tasks(cluster)
         assert not (found["web"] and found["front"])
         cluster.obey()
     cluster.roll()
     assert serving(cluster, "front") == 1
 
 
-def test_a_shared_volume_was_meant_for_several() -> None:
+def test_renamed_group_with_shared_volume_runs_alongside_the_old_one() -> None:
     shared = (MountSpec(MountType.VOLUME, "/data", "data", shared=True),)
-    cluster = running("a", web=its(mounts=shared))
-    cluster.submit(shop(front=its(mounts=shared)))
+    cluster = running("a", web=checked_group(mounts=shared))
+    cluster.submit(shop(front=checked_group(mounts=shared)))
     cluster.settle()
     assert (serving(cluster, "web"), serving(cluster, "front")) == (1, 1)
 
 
-def test_groups_that_had_one_volume_together_do_not_wait_for_each_other() -> None:
-    cluster = running("a", web=its(mounts=DATA), beside=its(mounts=DATA))
-    cluster.submit(shop(front=its(), beside=its(mounts=DATA)))
+def test_removed_group_keeps_serving_if_remaining_group_already_used_its_volume() -> None:
+    cluster = running("a", web=checked_group(mounts=DATA), beside=checked_group(mounts=DATA))
+    cluster.submit(shop(front=checked_group(), beside=checked_group(mounts=DATA)))
     cluster.settle()
     assert (serving(cluster, "web"), serving(cluster, "front")) == (1, 1)
 
 
-def test_a_fixed_host_port_changes_hands_one_by_one() -> None:
+def test_renamed_group_takes_over_fixed_host_port_one_task_at_a_time() -> None:
     ports = {"http": PortSpec(80, 80)}
-    cluster = running("a", "b", "c", web=its(count=3, ports=ports))
-    cluster.submit(shop(front=its(count=3, ports=ports)))
-    check_one_by_one(cluster)
+    cluster = running("a", "b", "c", web=checked_group(count=3, ports=ports))
+    cluster.submit(shop(front=checked_group(count=3, ports=ports)))
+    assert_replaced_one_by_one(cluster)
 
 
-def test_a_draining_node_does_not_wait_for_ever() -> None:
-    cluster = running("a", "b", web=its(count=2))
+def test_drain_deadline_stops_tasks_of_a_removed_group() -> None:
+    cluster = running("a", "b", web=checked_group(count=2))
     cluster.submit(
-        shop(front=its(command=("slow",), count=2, update=UpdatePolicy(deadline_ms=3_600_000)))
+        shop(
+            front=checked_group(
+                command=("slow",), count=2, update=UpdatePolicy(deadline_ms=3_600_000)
+            )
+        )
     )
     cluster.plan()
     cluster.do(c.SetDrain(cluster.node("a"), 60_000))
@@ -182,23 +190,23 @@ def test_a_draining_node_does_not_wait_for_ever() -> None:
     cluster.now_ms += 120_000
     cluster.plan()
     assert {
-        cluster.state.nodes[one.node_id].name for one in cluster.live("shop", "web").values()
+        cluster.state.nodes[task.node_id].name for task in cluster.live("shop", "web").values()
     } == {"b"}
 
 
 @pytest.mark.parametrize("is_taken_back", [False, True])
-def test_a_volume_that_a_group_takes_over_has_one_writer(is_taken_back: bool) -> None:
-    cluster = running("a", web=its(mounts=DATA), beside=its())
-    new = {"beside": its(mounts=DATA)}
+def test_volume_taken_over_by_another_group_never_has_two_writers(is_taken_back: bool) -> None:
+    cluster = running("a", web=checked_group(mounts=DATA), beside=checked_group())
+    new = {"beside": checked_group(mounts=DATA)}
     if is_taken_back:
-        new["broken"] = its(command=("broken",))
+        new["broken"] = checked_group(command=("broken",))
     cluster.submit(shop(**new))
     for _ in range(20):
         cluster.plan()
         writers = [
             task
             for task in cluster.state.tasks.values()
-            if not task.ended and (made := cluster.state.group_of(task)) and made.mounts
+            if not task.ended and (group_spec := cluster.state.group_of(task)) and group_spec.mounts
         ]
         assert len(writers) <= 1
         cluster.obey()
@@ -208,56 +216,59 @@ def test_a_volume_that_a_group_takes_over_has_one_writer(is_taken_back: bool) ->
 
 @pytest.mark.parametrize("port", [PortSpec(80, 80), PortSpec(80, publish=80)])
 @pytest.mark.parametrize("name", ["front", "beside"])
-def test_a_port_is_handed_over_on_the_only_node(port: PortSpec, name: str) -> None:
-    """To a group that is new, and to one that was there before."""
+def test_removed_group_hands_over_its_port_in_a_single_node_cluster(
+    port: PortSpec, name: str
+) -> None:
+    """The group that takes over the port may be new or may already exist."""
     ports = {"http": port}
-    cluster = running("a", web=its(ports=ports), beside=its())
-    cluster.submit(shop(**{"beside": its(), name: its(ports=ports)}))
+    cluster = running("a", web=checked_group(ports=ports), beside=checked_group())
+    cluster.submit(shop(**{"beside": checked_group(), name: checked_group(ports=ports)}))
     cluster.roll(60_000)
     assert cluster.deployment("shop").status is DeploymentStatus.SUCCESSFUL
-    assert [one.host for one in cluster.live("shop", name)[0].ports] == [80]
+    assert [task_port.host for task_port in cluster.live("shop", name)[0].ports] == [80]
 
 
-HALF = Resources(cpu_milli=2400)  # of a node's 4000: two have no room side by side
+# A node has 4000 millicores, so two of these tasks do not fit on it.
+HALF = Resources(cpu_milli=2400)
 
 
-def test_old_tasks_make_room_where_no_node_has_any() -> None:
-    cluster = running("a", "b", "c", web=its(count=3, resources=HALF))
-    cluster.submit(shop(front=its(count=3, resources=HALF)))
-    check_one_by_one(cluster)
+def test_removed_group_frees_capacity_when_all_nodes_are_full() -> None:
+    cluster = running("a", "b", "c", web=checked_group(count=3, resources=HALF))
+    cluster.submit(shop(front=checked_group(count=3, resources=HALF)))
+    assert_replaced_one_by_one(cluster)
     assert cluster.deployment("shop").status is DeploymentStatus.SUCCESSFUL
 
 
-def test_of_nodes_that_are_alike_the_same_one_makes_room_on_whichever_host_leads() -> None:
-    """The order of the state's maps differs from process to process."""
+def test_choice_of_node_to_free_among_equal_nodes_is_deterministic() -> None:
+    """The iteration order of the state's maps differs between processes."""
     size = Resources(3000, 64 << 20)
     names = [f"n{number:02}" for number in range(20)]
-    cluster = running(*names, web=its(count=20, resources=size))
-    cluster.submit(shop(front=its(resources=size)))
+    cluster = running(*names, web=checked_group(count=20, resources=size))
+    cluster.submit(shop(front=checked_group(resources=size)))
     plan = cluster.plan()
     assert plan.command is not None
     [stop] = plan.command.stops
     assert cluster.state.tasks[stop.task_id].node_id == cluster.node("n00")
 
 
-def test_a_group_grows_into_the_room_of_one_that_is_removed() -> None:
+def test_group_scales_up_into_capacity_freed_by_a_removed_group() -> None:
     small = Resources(cpu_milli=1600)
-    cluster = running("a", web=its(resources=small), old=its(resources=small))
-    cluster.submit(shop(web=its(count=2, resources=small)))
+    cluster = running("a", web=checked_group(resources=small), old=checked_group(resources=small))
+    cluster.submit(shop(web=checked_group(count=2, resources=small)))
     cluster.roll()
     assert (serving(cluster, "web"), serving(cluster, "old")) == (2, 0)
 
 
-def test_old_tasks_stay_where_the_new_ones_would_have_no_room_without_them_either() -> None:
-    cluster = running("a", web=its(resources=HALF))
-    cluster.submit(shop(front=its(resources=Resources(cpu_milli=64_000))))
+def test_removed_group_keeps_running_if_stopping_it_frees_too_little_capacity() -> None:
+    cluster = running("a", web=checked_group(resources=HALF))
+    cluster.submit(shop(front=checked_group(resources=Resources(cpu_milli=64_000))))
     cluster.roll(60_000)
     assert serving(cluster, "web") == 1
 
 
-def test_one_old_task_makes_room_while_the_new_version_fails() -> None:
-    cluster = running("a", "b", "c", web=its(count=3, resources=HALF))
-    cluster.submit(shop(front=its(count=3, resources=HALF, command=("broken",))))
+def test_only_one_old_task_is_stopped_for_capacity_while_new_version_fails() -> None:
+    cluster = running("a", "b", "c", web=checked_group(count=3, resources=HALF))
+    cluster.submit(shop(front=checked_group(count=3, resources=HALF, command=("broken",))))
     for _ in range(20):
         cluster.plan()
         cluster.obey()

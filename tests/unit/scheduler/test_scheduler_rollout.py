@@ -1,4 +1,4 @@
-"""Deployments, step by step: what the leader does next, and what it makes of it."""
+"""Tests for the steps that the leader takes during a deployment, and for its outcome."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ STOP_FIRST = UpdatePolicy()
 
 
 def running(cluster: Cluster, **changes: Any) -> Cluster:
-    """`web` of three tasks is healthy at version 1."""
+    """Deploy version 1 of the three-task `web` job until it is healthy, and return the cluster."""
     cluster.submit(web(**({"update": STOP_FIRST} | changes)))
     cluster.roll()
     assert cluster.deployment().status is DeploymentStatus.SUCCESSFUL
@@ -58,10 +58,10 @@ def steer(cluster: Cluster, action: DeploymentAction, version: int = 2) -> Any:
     return cluster.do(c.SteerDeployment("web", version, action))
 
 
-# The first
+# First deployment
 
 
-def test_the_first_deployment_is_successful_once_all_have_served_for_min_healthy() -> None:
+def test_first_deployment_succeeds_once_all_tasks_serve_for_min_healthy() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(web(update=STOP_FIRST))
     cluster.settle()
@@ -75,7 +75,7 @@ def test_the_first_deployment_is_successful_once_all_have_served_for_min_healthy
     assert cluster.state.jobs[cluster.state.job_names["web"]].versions[0].stable
 
 
-def test_a_first_deployment_that_fails_goes_on_and_may_come_up_late() -> None:
+def test_first_deployment_can_still_succeed_after_missing_its_deadline() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(web(update=UpdatePolicy(deadline_ms=60_000)))
     cluster.plan()
@@ -97,7 +97,7 @@ def test_batch_jobs_have_no_deployments() -> None:
 # Stop-first and start-first
 
 
-def test_stop_first_waits_for_min_healthy_between_two_steps() -> None:
+def test_stop_first_rollout_waits_for_min_healthy_between_steps() -> None:
     cluster = three()
     cluster.submit(web(update=STOP_FIRST, command=("two",)))
     cluster.settle()
@@ -113,7 +113,7 @@ def test_stop_first_waits_for_min_healthy_between_two_steps() -> None:
     assert cluster.deployment().status is DeploymentStatus.SUCCESSFUL
 
 
-def test_start_first_never_has_less_than_the_count_nor_more_than_one_above() -> None:
+def test_start_first_rollout_keeps_full_count_with_at_most_one_extra_task() -> None:
     cluster = three(update=START_FIRST)
     cluster.submit(web(update=START_FIRST, command=("two",)))
     for _ in range(40):
@@ -130,7 +130,7 @@ def test_start_first_never_has_less_than_the_count_nor_more_than_one_above() -> 
     assert sorted(cluster.where("web").values()) == ["a", "b", "c"], "spread as before"
 
 
-def test_the_old_task_of_a_slot_stays_until_the_new_one_has_served_for_min_healthy() -> None:
+def test_start_first_keeps_old_task_until_new_one_serves_for_min_healthy() -> None:
     cluster = three(update=START_FIRST)
     cluster.submit(web(update=START_FIRST, command=("two",)))
     cluster.settle()
@@ -144,7 +144,7 @@ def test_the_old_task_of_a_slot_stays_until_the_new_one_has_served_for_min_healt
     assert cluster.state.tasks[old.id].desired_reason == "update"
 
 
-def test_fixed_ports_and_single_tasks_are_replaced_stop_first() -> None:
+def test_fixed_port_and_at_most_one_tasks_are_always_replaced_stop_first() -> None:
     cases: list[dict[str, Any]] = [
         {"ports": {"http": PortSpec(80, 80)}},
         {"at_most_one": True, "count": 1},
@@ -158,7 +158,7 @@ def test_fixed_ports_and_single_tasks_are_replaced_stop_first() -> None:
         assert plan.command.placements == ()
 
 
-def test_what_never_was_healthy_is_replaced_at_once() -> None:
+def test_tasks_that_were_never_healthy_are_replaced_immediately() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(web(update=STOP_FIRST, command=("broken",)))
     cluster.plan()
@@ -167,7 +167,7 @@ def test_what_never_was_healthy_is_replaced_at_once() -> None:
     assert versions(cluster) == [2, 2, 2]
 
 
-def test_a_newer_version_supersedes_a_rollout_and_goes_back_to_what_was_healthy() -> None:
+def test_newer_version_supersedes_rollout_and_keeps_healthy_rollback_target() -> None:
     cluster = three(update=START_FIRST)
     cluster.submit(web(update=START_FIRST, command=("two",)))
     cluster.settle()
@@ -183,10 +183,10 @@ def test_a_newer_version_supersedes_a_rollout_and_goes_back_to_what_was_healthy(
 # Failure
 
 
-def test_a_version_that_fails_is_taken_back() -> None:
+def test_failing_version_is_rolled_back() -> None:
     for update in (STOP_FIRST, START_FIRST):
         cluster = three(update=update)
-        kept = {task.id for task in serving(cluster)}
+        old_ids = {task.id for task in serving(cluster)}
         cluster.submit(web(update=update, command=("broken",)))
         cluster.settle()
         found = cluster.state.jobs[cluster.state.job_names["web"]]
@@ -199,21 +199,21 @@ def test_a_version_that_fails_is_taken_back() -> None:
         assert found.deployments[-1].rolls_back == 2
         cluster.roll()
         found = cluster.state.jobs[cluster.state.job_names["web"]]
-        assert [one.status for one in found.deployments] == [
+        assert [deployment.status for deployment in found.deployments] == [
             DeploymentStatus.SUCCESSFUL,
             DeploymentStatus.ROLLED_BACK,
             DeploymentStatus.SUCCESSFUL,
         ]
         assert found.spec == found.versions[0].spec
         assert len(serving(cluster, 3)) == 3
-        survivors = {task.id for task in serving(cluster)} & kept
+        survivors = {task.id for task in serving(cluster)} & old_ids
         assert len(survivors) >= 2, "what still ran of the old version was not touched"
 
 
-def test_a_version_that_does_not_come_up_is_taken_back_at_the_deadline() -> None:
+def test_version_that_never_starts_is_rolled_back_at_the_deadline() -> None:
     cluster = three(update=START_FIRST)
     cluster.submit(web(update=START_FIRST, command=("two",)))
-    cluster.plan()  # its task is placed, and nobody hears of it again
+    cluster.plan()  # The new task is placed but never reports its status.
     deadline_ms = cluster.deployment().clock_at_ms + START_FIRST.deadline_ms
     plan = cluster.plan()
     assert plan.wake_at_ms == deadline_ms
@@ -226,7 +226,7 @@ def test_a_version_that_does_not_come_up_is_taken_back_at_the_deadline() -> None
     assert cluster.deployment().status is DeploymentStatus.SUCCESSFUL
 
 
-def test_at_the_deadline_it_is_told_what_the_tasks_wait_for() -> None:
+def test_deployment_deadline_message_says_why_tasks_are_pending() -> None:
     cluster = three(update=START_FIRST)
     cluster.submit(web(update=START_FIRST, command=("two",)))
     cluster.plan()
@@ -238,7 +238,7 @@ def test_at_the_deadline_it_is_told_what_the_tasks_wait_for() -> None:
     assert "3 of g (web.g.0: cannot pull x; trying again)" in found.deployments[-2].message
 
 
-def test_with_pause_a_failure_waits_for_a_person() -> None:
+def test_failed_rollout_waits_for_operator_with_pause_policy() -> None:
     update = UpdatePolicy(on_failure=OnUpdateFailure.PAUSE)
     cluster = three(update=update)
     cluster.submit(web(update=update, command=("broken",)))
@@ -251,7 +251,7 @@ def test_with_pause_a_failure_waits_for_a_person() -> None:
     assert len(serving(cluster, 3)) == 3
 
 
-def test_a_task_of_the_old_version_that_is_lost_meanwhile_comes_back_as_that() -> None:
+def test_old_task_lost_during_rollout_is_replaced_at_the_old_version() -> None:
     cluster = three()
     cluster.submit(web(update=STOP_FIRST, command=("two",)))
     cluster.settle()
@@ -263,7 +263,7 @@ def test_a_task_of_the_old_version_that_is_lost_meanwhile_comes_back_as_that() -
     assert replacement.version == 1, "it is not its turn: one is on its way already"
 
 
-def test_a_paused_rollout_goes_no_further_and_resumes() -> None:
+def test_paused_rollout_makes_no_progress_until_resumed() -> None:
     cluster = three()
     cluster.submit(web(update=STOP_FIRST, command=("two",)))
     cluster.settle()
@@ -275,7 +275,7 @@ def test_a_paused_rollout_goes_no_further_and_resumes() -> None:
     assert versions(cluster) == [2, 2, 2]
 
 
-def test_a_verdict_that_was_made_before_a_pause_does_not_end_it() -> None:
+def test_stale_failure_verdict_does_not_fail_a_paused_deployment() -> None:
     cluster = three()
     cluster.submit(web(update=STOP_FIRST, command=("two",)))
     found = cluster.state.jobs[cluster.state.job_names["web"]]
@@ -289,7 +289,7 @@ def test_a_verdict_that_was_made_before_a_pause_does_not_end_it() -> None:
 # Canaries
 
 
-def test_canaries_run_beside_the_old_tasks_until_they_are_promoted() -> None:
+def test_canaries_run_alongside_old_tasks_until_promoted() -> None:
     update = UpdatePolicy(canaries=1)
     cluster = three(update=update)
     cluster.submit(web(update=update, command=("two",)))
@@ -304,7 +304,7 @@ def test_canaries_run_beside_the_old_tasks_until_they_are_promoted() -> None:
     assert cluster.deployment().status is DeploymentStatus.SUCCESSFUL
 
 
-def test_a_canary_that_fails_takes_the_version_back() -> None:
+def test_failing_canary_rolls_the_version_back() -> None:
     update = UpdatePolicy(canaries=1, order=UpdateOrder.START_FIRST)
     cluster = three(update=update)
     cluster.submit(web(update=update, command=("broken",)))
@@ -313,7 +313,7 @@ def test_a_canary_that_fails_takes_the_version_back() -> None:
     assert len(serving(cluster, 3)) == 3
 
 
-def test_why_says_what_holds_the_old_version() -> None:
+def test_explain_reports_unpromoted_canaries_and_paused_rollout() -> None:
     update = UpdatePolicy(canaries=1)
     cluster = three(update=update)
     cluster.submit(web(update=update, command=("two",)))
@@ -327,7 +327,7 @@ def test_why_says_what_holds_the_old_version() -> None:
     assert paused.suggestions[0] == "cube deployment resume web.v2"
 
 
-def test_the_newest_version_is_not_tried_again_at_once_beside_an_old_task() -> None:
+def test_failed_version_is_not_retried_immediately_while_old_task_runs() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(web(1, update=START_FIRST))
     cluster.settle()
@@ -342,10 +342,10 @@ def test_the_newest_version_is_not_tried_again_at_once_beside_an_old_task() -> N
     assert len(cluster.state.tasks) <= placed + 1
 
 
-# In place
+# In-place updates
 
 
-def test_a_change_of_checks_is_tried_on_one_task_after_the_other() -> None:
+def test_changed_health_check_is_rolled_out_one_task_at_a_time() -> None:
     check = CheckSpec("c", CheckType.TCP, "http", interval_ms=1_000)
     shape: dict[str, Any] = {"ports": {"http": PortSpec(80)}, "update": STOP_FIRST}
     cluster = running(Cluster("a", "b", "c"), **shape, checks=(check,))
@@ -363,7 +363,7 @@ def test_a_change_of_checks_is_tried_on_one_task_after_the_other() -> None:
     assert {task.id for task in serving(cluster, 2)} == ids
 
 
-def test_a_first_version_fails_with_its_first_task_that_gives_up_and_may_come_up_yet() -> None:
+def test_first_deployment_fails_on_task_failure_but_can_still_recover() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(count=1))
     cluster.plan()
@@ -376,7 +376,7 @@ def test_a_first_version_fails_with_its_first_task_that_gives_up_and_may_come_up
     assert cluster.deployment().status is DeploymentStatus.SUCCESSFUL, "it came up on another node"
 
 
-def test_a_group_of_a_first_version_is_tried_again_once_the_others_had_time_to_come_up() -> None:
+def test_first_deployment_retries_failed_group_after_others_had_time_to_start() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(job("web", {"db": group(), "g": group()}))
     cluster.plan()
@@ -388,7 +388,7 @@ def test_a_group_of_a_first_version_is_tried_again_once_the_others_had_time_to_c
         cluster.plan()
 
 
-def test_scaling_up_fails_with_a_new_task_that_gives_up() -> None:
+def test_scale_up_deployment_fails_when_a_new_task_fails() -> None:
     cluster = three()
     before = {task.id for task in serving(cluster)}
     cluster.do(c.ScaleJob("web", {"g": 4}))
@@ -399,7 +399,7 @@ def test_scaling_up_fails_with_a_new_task_that_gives_up() -> None:
     assert {task.id for task in serving(cluster)} == before, "nothing is taken back"
 
 
-def test_scaling_up_to_what_does_not_fit_is_not_taken_back() -> None:
+def test_scale_up_beyond_capacity_fails_without_rollback() -> None:
     cluster = three()
     cluster.do(c.ScaleJob("web", {"g": 4_000}))
     cluster.roll()
@@ -414,7 +414,7 @@ def test_scaling_up_to_what_does_not_fit_is_not_taken_back() -> None:
 # Restart, rollback, stop
 
 
-def test_a_restart_replaces_every_container_one_after_the_other() -> None:
+def test_job_restart_replaces_containers_one_at_a_time() -> None:
     cluster = three()
     before = {task.id for task in serving(cluster)}
     assert isinstance(cluster.do(c.RestartJob("web")), JobAccepted)
@@ -425,7 +425,7 @@ def test_a_restart_replaces_every_container_one_after_the_other() -> None:
     assert not before & {task.id for task in serving(cluster)}
 
 
-def test_a_restart_of_a_batch_job_runs_it_again() -> None:
+def test_restarting_a_batch_job_runs_it_again() -> None:
     cluster = Cluster("a")
     cluster.submit(job("web", {"g": group()}, type=JobType.BATCH))
     cluster.plan()
@@ -438,7 +438,7 @@ def test_a_restart_of_a_batch_job_runs_it_again() -> None:
     assert cluster.live("web")[0].version == 2
 
 
-def test_a_rollback_by_hand_is_a_new_version_with_the_old_spec() -> None:
+def test_manual_rollback_creates_new_version_with_the_old_spec() -> None:
     cluster = three()
     cluster.submit(web(update=STOP_FIRST, command=("two",)))
     cluster.roll()
@@ -451,7 +451,7 @@ def test_a_rollback_by_hand_is_a_new_version_with_the_old_spec() -> None:
     assert found.spec == found.versions[0].spec
 
 
-def test_a_rollback_of_a_restart_keeps_what_was_not_restarted() -> None:
+def test_rolling_back_a_restart_keeps_tasks_not_yet_restarted() -> None:
     cluster = three()
     before = {task.id for task in serving(cluster)}
     cluster.do(c.RestartJob("web"))
@@ -461,7 +461,7 @@ def test_a_rollback_of_a_restart_keeps_what_was_not_restarted() -> None:
     assert len(before & {task.id for task in serving(cluster, 3)}) == 2
 
 
-def test_a_job_that_is_stopped_in_mid_rollout_goes_on_when_it_starts_again() -> None:
+def test_job_stopped_mid_rollout_finishes_the_rollout_when_started_again() -> None:
     cluster = three()
     cluster.submit(web(update=STOP_FIRST, command=("two",)))
     cluster.settle()
@@ -477,17 +477,17 @@ def test_a_job_that_is_stopped_in_mid_rollout_goes_on_when_it_starts_again() -> 
 # Groups that depend on each other
 
 
-def shop(word: str) -> JobSpec:
+def shop(command: str) -> JobSpec:
     return job(
         "web",
         {
-            "db": group(command=(word,), update=STOP_FIRST),
-            "app": group(command=(word,), update=STOP_FIRST, count=2, depends_on=("db",)),
+            "db": group(command=(command,), update=STOP_FIRST),
+            "app": group(command=(command,), update=STOP_FIRST, count=2, depends_on=("db",)),
         },
     )
 
 
-def test_a_group_is_rolled_after_what_it_depends_on() -> None:
+def test_group_is_rolled_out_after_its_dependencies() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(shop("one"))
     cluster.roll()
@@ -502,7 +502,7 @@ def test_a_group_is_rolled_after_what_it_depends_on() -> None:
 # Drains
 
 
-def test_a_drain_of_a_start_first_group_moves_without_a_gap() -> None:
+def test_drain_moves_start_first_tasks_without_downtime() -> None:
     cluster = three(update=START_FIRST)
     victim = next(
         task for task in serving(cluster) if cluster.state.nodes[task.node_id].name == "a"
@@ -518,7 +518,7 @@ def test_a_drain_of_a_start_first_group_moves_without_a_gap() -> None:
     assert "a" not in cluster.where("web").values()
 
 
-def test_a_drain_of_a_paused_rollout_keeps_the_old_version() -> None:
+def test_drain_during_paused_rollout_keeps_the_old_version() -> None:
     cluster = three()
     cluster.submit(web(update=STOP_FIRST, command=("two",)))
     cluster.settle()
@@ -531,14 +531,14 @@ def test_a_drain_of_a_paused_rollout_keeps_the_old_version() -> None:
 
 
 @pytest.mark.parametrize("version", [1, 2])
-def test_nothing_beside_a_canary_outlasts_the_deadline_of_a_drain(version: int) -> None:
+def test_drain_deadline_stops_both_canary_and_old_task_of_its_slot(version: int) -> None:
     update = UpdatePolicy(canaries=1)
     cluster = three(update=update)
     cluster.submit(web(update=update, command=("two",)))
     cluster.roll()
     [canary] = serving(cluster, 2)
-    beside = [task for task in serving(cluster) if task.slot == canary.slot]
-    [leaving] = [task for task in beside if task.version == version]
+    slot_tasks = [task for task in serving(cluster) if task.slot == canary.slot]
+    [leaving] = [task for task in slot_tasks if task.version == version]
     cluster.do(c.SetDrain(leaving.node_id, 600_000))
     cluster.settle()
     assert cluster.state.tasks[leaving.id].live, "it waits for a person as long as it may"

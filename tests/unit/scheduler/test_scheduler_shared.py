@@ -1,4 +1,4 @@
-"""A volume that several groups share is on one node, and so are their tasks."""
+"""Tests for shared volumes, which keep the tasks of all groups that mount them on one node."""
 
 from __future__ import annotations
 
@@ -11,10 +11,12 @@ from tests.support.builders import group, job
 from tests.support.invariants import violations
 
 DATA = MountSpec(MountType.VOLUME, "/data", "data", shared=True)
-ALONE = MountSpec(MountType.VOLUME, "/data", "data")
+UNSHARED = MountSpec(MountType.VOLUME, "/data", "data")
 
 
-def two(mount: MountSpec = DATA, *, memory_mib: int = 64, **changes: object) -> JobSpec:
+def reader_writer_job(
+    mount: MountSpec = DATA, *, memory_mib: int = 64, **changes: object
+) -> JobSpec:
     needs = Resources(100, memory_mib << 20, 0)
     groups: dict[str, GroupSpec] = {
         name: group(mounts=(mount,), resources=needs, count=count)
@@ -31,9 +33,9 @@ def nodes_of(cluster: Cluster) -> dict[str, set[str]]:
     return found
 
 
-def test_tasks_of_all_groups_that_share_it_are_on_one_node_and_stay_there() -> None:
+def test_groups_sharing_a_volume_stay_on_the_same_node() -> None:
     cluster = Cluster("a", "b", "c")
-    cluster.submit(two())
+    cluster.submit(reader_writer_job())
     cluster.settle()
     first = nodes_of(cluster)
     assert first["reader"] == first["writer"] and len(first["writer"]) == 1, first
@@ -44,38 +46,42 @@ def test_tasks_of_all_groups_that_share_it_are_on_one_node_and_stay_there() -> N
     assert violations(cluster.state) == []
 
 
-def test_without_the_word_each_slot_has_its_own() -> None:
+def test_each_slot_has_its_own_volume_unless_marked_shared() -> None:
     cluster = Cluster("a", "b", "c")
-    cluster.submit(two(ALONE))
+    cluster.submit(reader_writer_job(UNSHARED))
     cluster.settle()
     assert len(set().union(*nodes_of(cluster).values())) == 3
 
 
-def test_volumes_that_are_apart_already_are_told_and_not_taken_for_one() -> None:
+def test_volumes_on_different_nodes_are_reported_and_not_merged_when_shared() -> None:
     cluster = Cluster("a", "b", "c")
-    cluster.submit(two(ALONE))
+    cluster.submit(reader_writer_job(UNSHARED))
     cluster.settle()
-    cluster.submit(two())
+    cluster.submit(reader_writer_job())
     for _ in range(4):
         cluster.settle()
-    said = "\n".join(one.summary for one in explain(cluster.state, cluster.now_ms, "web"))
-    assert "its volumes are on different nodes: data on " in said
+    summaries = "\n".join(
+        explanation.summary for explanation in explain(cluster.state, cluster.now_ms, "web")
+    )
+    assert "its volumes are on different nodes: data on " in summaries
     assert violations(cluster.state) == []
 
 
-def test_while_the_first_has_no_node_the_others_say_that_they_wait_for_it() -> None:
+def test_explain_reports_tasks_waiting_for_first_user_of_shared_volume() -> None:
     cluster = Cluster("a")
-    cluster.submit(two(memory_mib=1 << 20))
+    cluster.submit(reader_writer_job(memory_mib=1 << 20))
     cluster.settle()
-    said = "\n".join(one.summary for one in explain(cluster.state, cluster.now_ms, "web"))
-    assert "the first task that mounts data has no node yet" in said, said
+    summaries = "\n".join(
+        explanation.summary for explanation in explain(cluster.state, cluster.now_ms, "web")
+    )
+    assert "the first task that mounts data has no node yet" in summaries, summaries
 
 
-def test_shared_record_is_retired_with_its_job() -> None:
+def test_shared_volume_record_is_retired_with_its_job() -> None:
     cluster = Cluster("a")
-    cluster.submit(two())
+    cluster.submit(reader_writer_job())
     cluster.settle()
-    (of_job,) = cluster.state.volumes.values()
-    assert sum(volume.is_for_all for volume in of_job.values()) == 1
+    (job_volumes,) = cluster.state.volumes.values()
+    assert sum(volume.is_for_all for volume in job_volumes.values()) == 1
     cluster.do(c.DeleteJob("web"))
     assert list(cluster.state.volumes) == ["retired/web"]

@@ -1,4 +1,4 @@
-"""Whether and until when a slot waits for a task that was not heard to have ended."""
+"""Tests for how long a slot waits for a lost task whose exit has not been confirmed."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ from tests.fakes.scheduler_cluster import Cluster, web
 from tests.support.builders import facts, group, job
 
 STOP = OnPartition.STOP
-# 30 s of lost_after and 10 s of stop_timeout, and the margin.
+# 30 s of lost_after plus 10 s of stop_timeout, plus the safety margin.
 WAIT_MS = 40_000 + 40 * CLOCK_DRIFT_PER_MILLE + LATENESS_MS
 
 
-class Led(Cluster):
-    """Its leader knows for how long it has not heard of the nodes that are down."""
+class ClusterWithLiveness(Cluster):
+    """A cluster whose leader tracks how long each down node has been silent."""
 
     def __init__(self, *nodes: str) -> None:
         super().__init__(*nodes)
         self.silent_ms = {}
 
     def lose(self, **changes: Any) -> Task:
-        """The task of slot 0 was running, and is lost with its node."""
+        """Run a task in slot 0, take its node down and return the lost task."""
         self.submit(web(1, **changes))
         self.settle()
         [task] = self.live("web").values()
@@ -47,14 +47,14 @@ class Led(Cluster):
     "leased",
     [{"at_most_one": True}, {"on_partition": STOP}, {"at_most_one": True, "on_partition": STOP}],
 )
-def test_a_lost_leased_task_is_replaced_once_it_has_surely_ended(leased: dict[str, Any]) -> None:
-    cluster = Led("a", "b")
+def test_lost_leased_task_is_replaced_once_it_has_certainly_stopped(leased: dict[str, Any]) -> None:
+    cluster = ClusterWithLiveness("a", "b")
     lost = cluster.lose(**leased)
     for silent_ms in (0, 30_000, WAIT_MS - 1):
         cluster.silent_ms = {lost.node_id: silent_ms}
         plan = cluster.plan()
         assert plan.command is None
-        # Looked at again when the time has come, not sooner and not never.
+        # The scheduler must wake up exactly when the wait is over.
         assert plan.wake_at_ms == cluster.now_ms + WAIT_MS - silent_ms
     cluster.silent_ms = {lost.node_id: WAIT_MS}
     cluster.plan()
@@ -64,44 +64,44 @@ def test_a_lost_leased_task_is_replaced_once_it_has_surely_ended(leased: dict[st
     assert cluster.state.tasks[lost.id].desired_reason == "replaced"
 
 
-def test_a_task_that_may_go_on_unseen_is_replaced_at_once() -> None:
-    cluster = Led("a", "b")
+def test_lost_task_without_a_lease_is_replaced_immediately() -> None:
+    cluster = ClusterWithLiveness("a", "b")
     cluster.lose()
     cluster.plan()
     assert sorted(cluster.live("web")) == [0]
 
 
-def test_only_the_leaders_own_silence_counts_not_the_clock() -> None:
-    """The wall clock is set forward by an hour: nothing is known of the node for that."""
-    cluster = Led("a", "b")
+def test_wall_clock_jump_does_not_expire_the_lease_of_a_lost_task() -> None:
+    """Setting the clock forward by an hour reveals nothing about how long a node was silent."""
+    cluster = ClusterWithLiveness("a", "b")
     lost = cluster.lose(at_most_one=True)
     cluster.silent_ms = {lost.node_id: 1_000}
     cluster.now_ms += 3_600_000
     assert cluster.plan().command is None
-    cluster.silent_ms = {}  # a leader that says nothing of the node has heard it just now
+    cluster.silent_ms = {}  # A node with no recorded silence counts as just heard from.
     assert cluster.plan().command is None
 
 
-def test_the_nodes_word_is_enough() -> None:
-    cluster = Led("a", "b")
+def test_lost_leased_task_is_replaced_as_soon_as_its_node_reports_the_exit() -> None:
+    cluster = ClusterWithLiveness("a", "b")
     lost = cluster.lose(at_most_one=True)
     cluster.silent_ms = {lost.node_id: 0}
     assert cluster.plan().command is None
     cluster.report(lost.id, "failed", reason="partitioned", released=True)
-    cluster.plan()  # at once, and wherever: it is not a failure
+    cluster.plan()  # This is not a failure, so the task is replaced immediately, on any node.
     [new] = cluster.live("web").values()
     assert new.reschedules == 0
 
 
-def test_a_node_that_is_back_is_asked_not_outwaited() -> None:
-    cluster = Led("a", "b")
+def test_leased_slot_waits_for_report_instead_of_timeout_when_node_returns() -> None:
+    cluster = ClusterWithLiveness("a", "b")
     lost = cluster.lose(at_most_one=True)
     cluster.do(c.SetNodeStatus(cluster.term, lost.node_id, NodeStatus.READY))
     for _ in range(3):
         cluster.now_ms += 3_600_000
         plan = cluster.plan()
         assert plan.command is None
-    assert [one.summary for one in cluster.why()] == [
+    assert [explanation.summary for explanation in cluster.why()] == [
         f"{cluster.state.nodes[lost.node_id].name} has not said that web.g.0 ({lost.id}) is gone"
     ]
     cluster.report(lost.id, "running", handle="1")
@@ -109,9 +109,9 @@ def test_a_node_that_is_back_is_asked_not_outwaited() -> None:
     assert [task.id for task in cluster.live("web").values()] == [lost.id]
 
 
-def test_without_a_lease_of_its_own_the_old_task_is_waited_for() -> None:
-    """It was placed before its group became at_most_one: nothing stops it where it is."""
-    cluster = Led("a", "b")
+def test_at_most_one_slot_waits_indefinitely_for_old_task_without_lease() -> None:
+    """The task was placed before its group became at_most_one, so its node will not stop it."""
+    cluster = ClusterWithLiveness("a", "b")
     cluster.submit(web(1))
     cluster.settle()
     [old] = cluster.live("web").values()
@@ -123,9 +123,9 @@ def test_without_a_lease_of_its_own_the_old_task_is_waited_for() -> None:
     assert "without a lease" in why.summary
 
 
-def test_the_longest_of_the_jobs_versions_is_waited_for() -> None:
-    """The node may not have heard of the shorter one."""
-    cluster = Led("a", "b")
+def test_lease_wait_uses_the_longest_timeout_of_all_job_versions() -> None:
+    """The node may not have received the version with the shorter timeout."""
+    cluster = ClusterWithLiveness("a", "b")
     cluster.submit(web(1, at_most_one=True, stop_timeout_ms=60_000))
     cluster.settle()
     cluster.submit(web(1, at_most_one=True, stop_timeout_ms=1_000))
@@ -137,24 +137,24 @@ def test_the_longest_of_the_jobs_versions_is_waited_for() -> None:
     assert (wait_ms(found, task) or 0) > 90_000
 
 
-def test_other_slots_do_not_wait() -> None:
-    cluster = Led("a", "b", "c")
+def test_lost_leased_task_does_not_block_other_slots() -> None:
+    cluster = ClusterWithLiveness("a", "b", "c")
     cluster.submit(web(4, on_partition=STOP))
     cluster.settle()
     cluster.down("a")
-    gone = [task for task in cluster.state.tasks.values() if task.state is TaskState.LOST]
-    assert gone
+    lost_tasks = [task for task in cluster.state.tasks.values() if task.state is TaskState.LOST]
+    assert lost_tasks
     cluster.submit(web(6, on_partition=STOP))
     cluster.silent_ms = {NodeId("id-a"): 0}
     cluster.plan()
-    assert set(cluster.live("web")) == set(range(6)) - {task.slot for task in gone}
+    assert set(cluster.live("web")) == set(range(6)) - {task.slot for task in lost_tasks}
     cluster.silent_ms = {NodeId("id-a"): WAIT_MS}
     cluster.plan()
     assert set(cluster.live("web")) == set(range(6))
 
 
-def test_why_says_what_is_waited_for_and_until_when() -> None:
-    cluster = Led("a", "b")
+def test_explain_names_the_lost_task_and_the_remaining_wait() -> None:
+    cluster = ClusterWithLiveness("a", "b")
     lost = cluster.lose(at_most_one=True, stop_timeout_ms=5_000)
     cluster.now_ms += 7_000
     [why] = cluster.why()
@@ -166,8 +166,8 @@ def test_why_says_what_is_waited_for_and_until_when() -> None:
     assert (reason.code, reason.have) == ("on_partition", "30s")
 
 
-def test_why_does_not_pretend_that_docker_stops_what_no_agent_watches() -> None:
-    cluster = Led()
+def test_explain_warns_that_docker_tasks_can_outlive_their_agent() -> None:
+    cluster = ClusterWithLiveness()
     for name in ("a", "b"):
         cluster.do(c.RegisterNode(facts(name)))
     cluster.submit(
@@ -178,8 +178,8 @@ def test_why_does_not_pretend_that_docker_stops_what_no_agent_watches() -> None:
     assert "CUBE_FENCE" in cluster.why()[0].summary
 
 
-def test_silence_counts_from_the_last_heartbeat_or_the_leaders_own_start() -> None:
-    cluster = Led("a", "b", "c")
+def test_node_silence_counts_from_last_heartbeat_or_start_of_leadership() -> None:
+    cluster = ClusterWithLiveness("a", "b", "c")
     liveness = Liveness()
     liveness.leader_since(50_000, NodeId("id-a"))
     liveness.on_heartbeat(NodeId("id-b"), 60_000)
@@ -187,14 +187,14 @@ def test_silence_counts_from_the_last_heartbeat_or_the_leaders_own_start() -> No
     cluster.down("b")
     cluster.down("c")
     assert liveness.silent_ms(cluster.state.nodes, 70_000) == {"id-b": 10_000, "id-c": 20_000}
-    # The next leadership knows nothing of what was before.
+    # A new leadership term forgets all earlier heartbeats.
     liveness.leader_since(80_000, NodeId("id-a"))
     assert liveness.silent_ms(cluster.state.nodes, 81_000) == {"id-b": 1_000, "id-c": 1_000}
 
 
-def test_a_lost_task_of_an_earlier_run_has_the_lease_of_its_own_run() -> None:
-    """The runs of a cron job are jobs of their own, and share their singleton."""
-    cluster = Led("a", "b")
+def test_lost_task_of_earlier_cron_run_keeps_the_lease_of_that_run() -> None:
+    """The runs of a cron job are separate jobs, but at_most_one applies across all of them."""
+    cluster = ClusterWithLiveness("a", "b")
     cluster.submit(job("early", {"g": group(at_most_one=True, lost_after_ms=60_000)}))
     cluster.settle()
     [task] = cluster.live("early").values()

@@ -1,4 +1,4 @@
-"""A slot's tasks go where its volumes are, or wait and say so."""
+"""Tests for placing a slot's tasks on the node with its volumes, or explaining the wait."""
 
 from __future__ import annotations
 
@@ -24,30 +24,32 @@ def shop(count: int = 1, *names: str, **changes: Any) -> JobSpec:
     return web(count, mounts=data(*names), **changes)
 
 
-def homes(state: ClusterState) -> dict[tuple[str, int, str], str]:
+def volume_nodes(state: ClusterState) -> dict[tuple[str, int, str], str]:
     return {
         (volume.group, volume.slot, volume.name): state.nodes[volume.node_id].name
-        for of_job in state.volumes.values()
-        for volume in of_job.values()
+        for job_volumes in state.volumes.values()
+        for volume in job_volumes.values()
         if not volume.is_retired
     }
 
 
-def said(cluster: Cluster) -> str:
+def explanation_text(cluster: Cluster) -> str:
     return "\n".join(one.summary for one in explain(cluster.state, cluster.now_ms, "web"))
 
 
-def test_the_first_task_of_a_slot_settles_where_its_later_ones_go() -> None:
+def test_first_task_with_volume_pins_its_slot_to_the_node() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(shop(3))
     cluster.settle()
     where = cluster.where("web")
     assert sorted(where.values()) == ["a", "b", "c"]
-    assert homes(cluster.state) == {("g", slot, "data"): name for slot, name in where.items()}
+    assert volume_nodes(cluster.state) == {
+        ("g", slot, "data"): name for slot, name in where.items()
+    }
     [volume] = [one for one in next(iter(cluster.state.volumes.values())).values() if one.slot == 1]
     assert (volume.name, volume.job, volume.group) == ("data", "web", "g")
     assert volume.created_at_ms == cluster.now_ms
-    for slot in (0, 1, 2):  # whatever else speaks for another node
+    for slot in (0, 1, 2):  # A failure would normally move the task to another node.
         cluster.fail(cluster.live("web")[slot])
         cluster.now_ms += 60_000
         cluster.settle()
@@ -59,7 +61,7 @@ def test_the_first_task_of_a_slot_settles_where_its_later_ones_go() -> None:
     assert all(task.version == 2 for task in cluster.live("web").values())
 
 
-def test_scaled_down_and_up_again_and_stopped_and_started_it_returns() -> None:
+def test_tasks_return_to_their_volumes_after_rescale_and_job_restart() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(shop(3))
     cluster.settle()
@@ -79,22 +81,22 @@ def test_scaled_down_and_up_again_and_stopped_and_started_it_returns() -> None:
     assert cluster.where("web") == where
 
 
-def test_a_home_that_is_down_is_waited_for() -> None:
+def test_task_waits_while_the_node_with_its_volume_is_down() -> None:
     cluster = Cluster("n1", "n2")
     cluster.submit(shop(1, "shop-data"))
     cluster.settle()
-    home = cluster.where("web")[0]
-    cluster.down(home)
+    volume_node = cluster.where("web")[0]
+    cluster.down(volume_node)
     cluster.settle()
     assert cluster.live("web") == {}
-    assert f"its volume shop-data is on {home}, which is down" in said(cluster)
-    cluster.down(home, NodeStatus.READY)
+    assert f"its volume shop-data is on {volume_node}, which is down" in explanation_text(cluster)
+    cluster.down(volume_node, NodeStatus.READY)
     cluster.now_ms += 60_000
     cluster.settle()
-    assert cluster.where("web") == {0: home}
+    assert cluster.where("web") == {0: volume_node}
 
 
-def test_a_home_that_is_full_is_waited_for_and_several_slots_share_its_room() -> None:
+def test_slots_share_free_capacity_of_their_volume_node_and_the_rest_wait() -> None:
     cluster = Cluster("a")
     cluster.submit(shop(3, resources=Resources(1000, 1, 0)))
     cluster.settle()
@@ -106,38 +108,40 @@ def test_a_home_that_is_full_is_waited_for_and_several_slots_share_its_room() ->
     cluster.do(c.RegisterNode(facts("b")))
     cluster.settle()
     assert list(cluster.where("web").values()) == ["a", "a"]
-    assert "its volume data is on a; not enough CPU on 1 of 1 nodes" in said(cluster)
+    assert "its volume data is on a; not enough CPU on 1 of 1 nodes" in explanation_text(cluster)
 
 
-def test_a_cordoned_home_says_so() -> None:
+def test_explain_reports_that_the_volume_node_is_cordoned() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(shop())
     cluster.settle()
-    home = cluster.where("web")[0]
-    cluster.do(c.SetEligibility(cluster.node(home), False))
+    volume_node = cluster.where("web")[0]
+    cluster.do(c.SetEligibility(cluster.node(volume_node), False))
     cluster.do(c.StopTask(cluster.live("web")[0].id))
     cluster.settle()
-    assert f"its volume data is on {home}, which is cordoned" in said(cluster)
+    assert f"its volume data is on {volume_node}, which is cordoned" in explanation_text(cluster)
 
 
-def test_a_drain_leaves_it_until_the_deadline_and_then_it_waits() -> None:
+def test_drain_keeps_task_with_volume_until_deadline_then_leaves_it_pending() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(shop())
     cluster.settle()
-    home = cluster.where("web")[0]
-    cluster.do(c.SetDrain(cluster.node(home), 60_000))
+    volume_node = cluster.where("web")[0]
+    cluster.do(c.SetDrain(cluster.node(volume_node), 60_000))
     cluster.settle()
-    assert cluster.where("web") == {0: home}
+    assert cluster.where("web") == {0: volume_node}
     cluster.now_ms += 60_000
     cluster.settle()
     assert cluster.live("web") == {}
-    assert f"its volume data is on {home}, which is being drained" in said(cluster)
-    cluster.do(c.SetDrain(cluster.node(home), None))
+    assert f"its volume data is on {volume_node}, which is being drained" in explanation_text(
+        cluster
+    )
+    cluster.do(c.SetDrain(cluster.node(volume_node), None))
     cluster.settle()
-    assert cluster.where("web") == {0: home}
+    assert cluster.where("web") == {0: volume_node}
 
 
-def test_volumes_on_different_nodes_are_never_mounted_empty() -> None:
+def test_task_is_not_placed_when_its_volumes_are_on_different_nodes() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(shop(1, "u", placement=Placement(policy=PlacementPolicy.ROUNDROBIN)))
     cluster.settle()
@@ -151,27 +155,29 @@ def test_volumes_on_different_nodes_are_never_mounted_empty() -> None:
     cluster.submit(shop(1, "u", "v"))
     cluster.settle()
     assert cluster.live("web") == {}
-    assert f"its volumes are on different nodes: u on {first}, v on {second}" in said(cluster)
+    assert f"its volumes are on different nodes: u on {first}, v on {second}" in explanation_text(
+        cluster
+    )
     cluster.submit(shop(1, "u"))
     cluster.settle()
     assert cluster.where("web") == {0: first}
 
 
-def test_volume_that_no_remembered_version_mounts_is_retired() -> None:
+def test_volume_is_retired_when_no_retained_job_version_mounts_it() -> None:
     cluster = Cluster("a", "b")
     for number in range(30):
         cluster.submit(shop(1, f"v{number}"))
         cluster.settle()
-    assert len(homes(cluster.state)) <= 11
-    assert ("g", 0, "v29") in homes(cluster.state)
+    assert len(volume_nodes(cluster.state)) <= 11
+    assert ("g", 0, "v29") in volume_nodes(cluster.state)
 
 
-def test_a_plan_that_knows_less_is_refused() -> None:
+def test_plan_placing_a_task_away_from_its_volume_is_rejected() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(shop())
     cluster.settle()
-    home = cluster.where("web")[0]
-    other = "b" if home == "a" else "a"
+    volume_node = cluster.where("web")[0]
+    other = "b" if volume_node == "a" else "a"
     cluster.do(c.StopTask(cluster.live("web")[0].id))
     cluster.obey()
     outcome = cluster.place("web", "g", (0, other, ()))
@@ -179,7 +185,7 @@ def test_a_plan_that_knows_less_is_refused() -> None:
     assert [one.code for one in outcome.refused] == ["volume"]
 
 
-def test_a_rejection_at_home_is_waited_out() -> None:
+def test_task_rejected_by_its_volume_node_retries_there_after_a_delay() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(shop())
     cluster.plan()
@@ -193,19 +199,19 @@ def test_a_rejection_at_home_is_waited_out() -> None:
     assert cluster.live("web")[0].node_id == task.node_id
 
 
-def test_system_tasks_and_other_mounts_do_not_stick() -> None:
+def test_system_tasks_and_bind_mounts_create_no_volume_bindings() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(job("every", one(mounts=data()), type=JobType.SYSTEM))
     cluster.submit(web(2, mounts=(MountSpec(MountType.BIND, "/x", "/x"),)))
     cluster.settle()
-    assert homes(cluster.state) == {}
+    assert volume_nodes(cluster.state) == {}
 
 
-def test_bindings_are_in_the_snapshot() -> None:
+def test_volume_bindings_survive_a_snapshot_round_trip() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(shop(5, "u", "v"))
     cluster.settle()
-    again = load(dump(cluster.state))
-    assert again == cluster.state
-    assert digest(again) == digest(cluster.state)
-    assert len(homes(again)) == 10
+    restored = load(dump(cluster.state))
+    assert restored == cluster.state
+    assert digest(restored) == digest(cluster.state)
+    assert len(volume_nodes(restored)) == 10

@@ -1,4 +1,4 @@
-"""What `cube why` says, and that every filter of it checks and explains."""
+"""Tests for the output of `cube why`, including the explanation of each placement filter."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from cube.cli.files.compose import in_its_words
+from cube.cli.files.compose import to_compose_terms
 from cube.manager import suggestions
 from cube.model import commands as c
 from cube.model.cluster import Node
@@ -42,14 +42,14 @@ def why(cluster: Cluster, name: str = "web") -> list[Explanation]:
     return explain(cluster.state, cluster.now_ms, name)
 
 
-def only(cluster: Cluster, name: str = "web") -> Explanation:
+def only_explanation(cluster: Cluster, name: str = "web") -> Explanation:
     found = why(cluster, name)
     assert len(found) == 1, found
     return found[0]
 
 
 def set_up(cluster: Cluster, case: str) -> None:
-    """Node n is made unfit in one way."""
+    """Make node n unsuitable in the way that `case` names."""
     node = cluster.node("n")
     match case:
         case "not_ready":
@@ -70,7 +70,7 @@ def set_up(cluster: Cluster, case: str) -> None:
         case "port_range":
             cluster.do(c.RegisterNode(facts("n", port_first=2, port_last=1)))
         case _:
-            pass  # the group asks for what the node never had
+            pass  # the group requests something that the node never had
 
 
 CASES: list[tuple[str, GroupSpec, str, str]] = [
@@ -123,7 +123,7 @@ CASES: list[tuple[str, GroupSpec, str, str]] = [
 ]
 
 
-SUMMED_UP = {
+SUMMARIES = {
     "not_ready": "1 of 1 nodes is not ready",
     "ineligible": "1 of 1 nodes is cordoned",
     "draining": "1 of 1 nodes is draining",
@@ -139,14 +139,16 @@ SUMMED_UP = {
 
 
 @pytest.mark.parametrize(("code", "spec", "need", "have"), CASES, ids=[x[0] for x in CASES])
-def test_each_filter_checks_and_explains(code: str, spec: GroupSpec, need: str, have: str) -> None:
+def test_each_placement_filter_rejects_the_node_and_explains_why(
+    code: str, spec: GroupSpec, need: str, have: str
+) -> None:
     cluster = Cluster("n")
     set_up(cluster, code)
     cluster.submit(job("web", {"g": spec}))
     assert cluster.plan().command is None
-    found = only(cluster)
+    found = only_explanation(cluster)
     assert (found.kind, found.slots) == ("unplaced", (0,))
-    assert found.summary == f"1 task cannot be placed: {SUMMED_UP[code]}"
+    assert found.summary == f"1 task cannot be placed: {SUMMARIES[code]}"
     [node] = found.nodes
     assert node.node == "n"
     assert [(reason.code, reason.need, reason.have) for reason in node.reasons] == [
@@ -154,30 +156,30 @@ def test_each_filter_checks_and_explains(code: str, spec: GroupSpec, need: str, 
     ]
 
 
-def test_every_node_with_every_reason() -> None:
+def test_why_lists_every_reason_for_every_node() -> None:
     cluster = Cluster("a", "b")
     cluster.do(c.SetEligibility(cluster.node("a"), False))
     cluster.submit(web(1, resources=Resources(5000, 9 * GIB, 0)))
-    found = only(cluster)
+    found = only_explanation(cluster)
     assert [(node.node, [reason.code for reason in node.reasons]) for node in found.nodes] == [
         ("a", ["ineligible", "cpu", "memory"]),
         ("b", ["cpu", "memory"]),
     ]
 
 
-def test_max_per_node_and_a_part_that_is_placed() -> None:
+def test_why_reports_max_per_node_for_partly_placed_group() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(3, placement=Placement(max_per_node=1)))
     cluster.settle()
-    found = only(cluster)
+    found = only_explanation(cluster)
     assert (found.kind, found.slots) == ("unplaced", (2,))
     assert {reason.code for node in found.nodes for reason in node.reasons} == {"max_per_node"}
 
 
-def test_what_is_as_wanted_has_no_explanation() -> None:
+def test_why_is_empty_once_the_job_has_converged() -> None:
     cluster = Cluster("a")
     cluster.submit(web(2))
-    assert only(cluster).kind == "waiting"  # no plan was made yet
+    assert only_explanation(cluster).kind == "waiting"  # no plan was made yet
     cluster.plan()
     assert {one.kind for one in why(cluster)} == {"waiting"}
     cluster.settle()
@@ -185,20 +187,20 @@ def test_what_is_as_wanted_has_no_explanation() -> None:
     assert why(cluster, "nothing") == []
 
 
-def test_no_nodes_at_all() -> None:
+def test_why_reports_a_cluster_without_nodes() -> None:
     cluster = Cluster()
     cluster.submit(web(1))
     assert cluster.plan().command is None
-    assert only(cluster).summary == "1 task cannot be placed: there are no nodes"
+    assert only_explanation(cluster).summary == "1 task cannot be placed: there are no nodes"
 
 
-def test_a_failing_task_that_backs_off() -> None:
+def test_why_reports_exit_code_and_backoff_of_failing_task() -> None:
     cluster = Cluster("a")
     cluster.submit(web(1, reschedule=ReschedulePolicy(delay_ms=8000)))
     cluster.settle()
     cluster.fail(cluster.live("web")[0], exit_code=3)
     cluster.now_ms += 3000
-    found = only(cluster)
+    found = only_explanation(cluster)
     assert found.kind == "failing"
     assert "next attempt in 5s" in found.summary
     assert "exit code 3" in found.summary
@@ -206,7 +208,7 @@ def test_a_failing_task_that_backs_off() -> None:
     assert found.suggestions == ("cube logs web.g.0",)
 
 
-def test_a_task_that_is_given_up() -> None:
+def test_why_reports_task_that_exhausted_its_reschedule_attempts() -> None:
     cluster = Cluster("a")
     cluster.submit(job("work", one(reschedule=ReschedulePolicy(attempts=1)), type=JobType.BATCH))
     cluster.settle()
@@ -214,12 +216,12 @@ def test_a_task_that_is_given_up() -> None:
         cluster.fail(cluster.live("work")[0])
         cluster.now_ms += 60_000
         cluster.settle()
-    found = only(cluster, "work")
+    found = only_explanation(cluster, "work")
     assert found.kind == "failing"
     assert found.summary.startswith("gave up on 1 task: ")
 
 
-def test_a_task_that_restarts_in_place() -> None:
+def test_why_reports_task_restarting_in_place() -> None:
     cluster = Cluster("a")
     cluster.submit(web(1))
     cluster.settle()
@@ -227,12 +229,12 @@ def test_a_task_that_restarts_in_place() -> None:
     cluster.report(
         task.id, "pending", attempt=2, reason="exited", message="exit code 7", exit_code=7
     )
-    found = only(cluster)
+    found = only_explanation(cluster)
     assert (found.kind, found.summary) == ("failing", "1 task restarting: exit code 7")
     assert cluster.state.tasks[task.id].state is TaskState.PENDING
 
 
-def test_a_task_that_runs_now_and_has_failed_several_times_lately() -> None:
+def test_why_reports_running_task_with_recent_failures_as_flapping() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(2))
     cluster.settle()
@@ -243,10 +245,12 @@ def test_a_task_that_runs_now_and_has_failed_several_times_lately() -> None:
         cluster.report(task.id, "pending", attempt, reason="exited", message="exit code 7")
         cluster.now_ms += 1_000
         cluster.report(task.id, "running", attempt)
-        assert only(cluster).summary.endswith(": exit code 7"), "it has only just failed"
+        assert only_explanation(cluster).summary.endswith(": exit code 7"), (
+            "it has only just failed"
+        )
         cluster.now_ms += 60_000
     cluster.now_ms += 30_000
-    found = only(cluster)
+    found = only_explanation(cluster)
     assert (found.kind, found.slots) == ("flapping", (0,))
     assert found.summary == (
         "1 task has been running for 1m30s, but failed 3 times in the last 10m, restarted 3 times on its "
@@ -257,7 +261,7 @@ def test_a_task_that_runs_now_and_has_failed_several_times_lately() -> None:
     assert why(cluster) == []
 
 
-def test_a_slot_that_is_placed_again_and_again_flaps_too() -> None:
+def test_why_reports_repeatedly_rescheduled_slot_as_flapping() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(1))
     for _ in range(3):
@@ -265,15 +269,15 @@ def test_a_slot_that_is_placed_again_and_again_flaps_too() -> None:
         cluster.fail(cluster.live("web")[0], exit_code=9)
         cluster.now_ms += 60_000
     cluster.settle()
-    found = only(cluster)
+    found = only_explanation(cluster)
     assert (found.kind, found.reasons[0].have) == ("flapping", "exit code 9")
     assert "failed 3 times in the last 10m, rescheduled 3 times in a row" in found.summary
     cluster.submit(web(1, command=("two",)))
     cluster.settle()
-    assert why(cluster) == []  # what an older container did says nothing about this one
+    assert why(cluster) == []  # failures of the old version no longer count
 
 
-def test_a_task_that_runs_now_does_not_flap_because_it_could_not_start() -> None:
+def test_earlier_rejections_do_not_make_a_running_task_count_as_flapping() -> None:
     cluster = Cluster("a")
     cluster.submit(web(1))
     for _ in range(3):
@@ -282,34 +286,34 @@ def test_a_task_that_runs_now_does_not_flap_because_it_could_not_start() -> None
         cluster.report(
             cluster.live("web")[0].id, "rejected", reason="port_taken", message=taken, released=True
         )
-        assert taken in only(cluster).summary
+        assert taken in only_explanation(cluster).summary
         cluster.now_ms += 60_000
     cluster.settle()
     assert why(cluster) == []
 
 
-def test_a_task_whose_checks_fail() -> None:
+def test_why_reports_pending_and_failing_health_checks() -> None:
     cluster = Cluster("a")
     cluster.submit(web(1, checks=(CheckSpec("up", CheckType.EXEC, command=("true",)),)))
     cluster.plan()
     task = cluster.live("web")[0]
     cluster.report(task.id, "running", health=Health.UNKNOWN)
-    assert only(cluster).summary == "1 task running, waiting for health checks to pass"
+    assert only_explanation(cluster).summary == "1 task running, waiting for health checks to pass"
     cluster.report(task.id, "running", health=Health.UNHEALTHY)
-    assert only(cluster).kind == "failing"
+    assert only_explanation(cluster).kind == "failing"
 
 
-def test_waiting_for_a_dependency() -> None:
+def test_why_reports_the_dependency_a_task_waits_for() -> None:
     cluster = Cluster("a")
     cluster.submit(job("web", one(depends_on=("db/g",))))
-    found = only(cluster)
+    found = only_explanation(cluster)
     assert (found.kind, found.reasons[0].code) == ("waiting", "depends_on")
     assert "db/g: there is no job db" in found.summary
     cluster.submit(job("db", one(count=2)))
-    assert "db/g: 0 of 2 healthy" in only(cluster).summary
+    assert "db/g: 0 of 2 healthy" in only_explanation(cluster).summary
 
 
-def test_a_rejected_task_names_the_rejection() -> None:
+def test_why_reports_the_reason_a_node_rejected_the_task() -> None:
     cluster = Cluster("a")
     cluster.submit(web(1))
     cluster.plan()
@@ -317,22 +321,22 @@ def test_a_rejected_task_names_the_rejection() -> None:
     cluster.report(
         task.id, "rejected", reason="port_taken", message="port 80 is in use", released=True
     )
-    found = only(cluster)
+    found = only_explanation(cluster)
     assert found.kind == "unplaced"
     assert found.reasons[0].code == "port_taken"
     assert [reason.code for reason in found.nodes[0].reasons] == ["rejected_here"]
 
 
-def test_an_image_that_cannot_be_pulled_is_no_matter_of_room() -> None:
+def test_why_suggests_checking_the_registry_when_image_pull_fails() -> None:
     cluster = Cluster("a")
     cluster.submit(web(1, driver=DriverName.DOCKER, image="registry.example.com/shop:2"))
     cluster.plan()
-    said = "cannot pull registry.example.com/shop:2: connection refused"
+    message = "cannot pull registry.example.com/shop:2: connection refused"
     [task] = cluster.live("web").values()
-    cluster.report(task.id, "rejected", reason="pull_failed", message=said, released=True)
+    cluster.report(task.id, "rejected", reason="pull_failed", message=message, released=True)
     [found] = suggestions.why(cluster.state, cluster.now_ms, "web")
     assert found.summary == (
-        f"1 task cannot be placed: 1 of 1 nodes rejected it recently; last failure: {said}"
+        f"1 task cannot be placed: 1 of 1 nodes rejected it recently; last failure: {message}"
     )
     assert found.suggestions == (
         "check that the registry responds, and its name in groups.g.image",
@@ -340,7 +344,7 @@ def test_an_image_that_cannot_be_pulled_is_no_matter_of_room() -> None:
     )
 
 
-def test_a_user_that_no_node_allows_is_no_matter_of_room() -> None:
+def test_why_suggests_agent_setting_when_no_node_allows_the_user() -> None:
     cluster = Cluster()
     allow = DriverInfo("process", healthy=True, attributes={ALLOW: ""})
     node = facts("a")
@@ -352,39 +356,39 @@ def test_a_user_that_no_node_allows_is_no_matter_of_room() -> None:
     )
 
 
-def test_a_port_that_is_taken_is_no_matter_of_room() -> None:
+def test_why_suggests_freeing_or_changing_a_port_that_is_in_use() -> None:
     cluster = Cluster("a")
     cluster.submit(web(1))
     cluster.plan()
     [task] = cluster.live("web").values()
-    said = "tcp port 80 of 10.0.0.1 is in use by nginx (pid 812)"
-    cluster.report(task.id, "rejected", reason="port_taken", message=said)
+    message = "tcp port 80 of 10.0.0.1 is in use by nginx (pid 812)"
+    cluster.report(task.id, "rejected", reason="port_taken", message=message)
     [found] = suggestions.why(cluster.state, cluster.now_ms, "web")
-    assert said in found.summary
+    assert message in found.summary
     assert found.suggestions == (
         "stop what uses the port; the task then starts by itself",
         "or choose another one in the job file: groups.g.ports",
     )
 
 
-def test_a_batch_task_that_was_stopped_on_request_was_not_given_up() -> None:
+def test_why_reports_batch_task_stopped_on_request_as_stopped() -> None:
     cluster = Cluster("a")
     cluster.submit(job("work", one(), type=JobType.BATCH))
     cluster.settle()
     cluster.do(c.StopTask(cluster.live("work")[0].id))
     cluster.settle()
-    found = only(cluster, "work")
+    found = only_explanation(cluster, "work")
     assert (found.kind, found.summary) == ("stopped", "1 task stopped on request")
 
 
-def test_a_version_that_was_rolled_back_is_remembered_until_the_next() -> None:
+def test_why_reports_rolled_back_version_until_the_next_deployment() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(2))
     cluster.roll()
     cluster.submit(web(2, command=("broken",)))
     cluster.roll()
     cluster.now_ms += 300_000
-    found = only(cluster)
+    found = only_explanation(cluster)
     assert (found.kind, found.slots) == ("rolled_back", ())
     assert found.summary == "v2 failed 5m ago and was rolled back: exited (exit code 1)"
     assert found.suggestions == ("cube logs web --version 2",)
@@ -393,8 +397,10 @@ def test_a_version_that_was_rolled_back_is_remembered_until_the_next() -> None:
     assert why(cluster) == []
 
 
-def test_a_task_without_a_lease_has_not_failed() -> None:
-    """Its node stopped it for want of a leader: no crash loop, and no node to avoid."""
+def test_why_does_not_report_lease_expiry_as_a_failure() -> None:
+    """The node stopped the task because it had no leader. That is not a crash loop, and no reason
+    to avoid the node.
+    """
     cluster = Cluster("a")
     cluster.submit(web(1))
     for _ in range(6):
@@ -406,7 +412,7 @@ def test_a_task_without_a_lease_has_not_failed() -> None:
     assert why(cluster) == []
 
 
-def test_a_kept_version_that_fails_while_the_next_is_paused() -> None:
+def test_why_reports_failure_of_old_version_while_rollout_is_paused() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(1))
     cluster.roll()
@@ -422,7 +428,7 @@ def test_a_kept_version_that_fails_while_the_next_is_paused() -> None:
         assert len(found) == 1 and "exit code 7" in found[0].summary, (phase, why(cluster))
 
 
-def test_stopped_and_a_held_back_update() -> None:
+def test_why_reports_pending_update_and_stopped_job() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(2))
     cluster.settle()
@@ -432,37 +438,40 @@ def test_stopped_and_a_held_back_update() -> None:
     assert kinds[(0,)] == "replacing 1 task (update); waiting for the old one to stop"
     assert "an older version" in kinds[(1,)]
     cluster.do(c.StopJob("web"))
-    assert only(cluster).kind == "stopped"
+    assert only_explanation(cluster).kind == "stopped"
 
 
-def test_explaining_and_importing_need_no_numpy() -> None:
+def test_importing_scheduler_and_explain_does_not_import_numpy() -> None:
     script = (
         "import sys, cube.scheduler.plan, cube.scheduler.why.explain, cube.scheduler.liveness;"
         "cube.scheduler.plan.Scheduler(); sys.exit('numpy' in sys.modules)"
     )
     root = Path(__file__).parents[3]
-    done: Any = subprocess.run([sys.executable, "-c", script], cwd=root, check=False)
-    assert done.returncode == 0
+    result: Any = subprocess.run([sys.executable, "-c", script], cwd=root, check=False)
+    assert result.returncode == 0
 
 
-def test_node_names_and_ids_are_told_apart() -> None:
+def test_why_reports_both_node_id_and_node_name() -> None:
     cluster = Cluster("a")
     node: Node = cluster.state.nodes[cluster.node("a")]
     cluster.submit(web(1, resources=Resources(9000, 1, 0)))
-    assert (only(cluster).nodes[0].node_id, only(cluster).nodes[0].node) == (node.id, "a")
+    assert (
+        only_explanation(cluster).nodes[0].node_id,
+        only_explanation(cluster).nodes[0].node,
+    ) == (node.id, "a")
 
 
-def test_an_images_own_check_that_fails_is_told_with_the_key_that_switches_it_off() -> None:
+def test_why_reports_failing_image_healthcheck_and_how_to_disable_it() -> None:
     world = World()
     [task] = world.running(job_spec(web={}))
-    said = "check HEALTHCHECK: curl localhost → exit code 7"
+    message = "check HEALTHCHECK: curl localhost → exit code 7"
     task = world.report(
-        task, TaskState.RUNNING, health=Health.UNHEALTHY, reason="unhealthy", message=said,
+        task, TaskState.RUNNING, health=Health.UNHEALTHY, reason="unhealthy", message=message,
         image_checked=True,
     )  # fmt: skip
     assert not task.serving
     [found] = explain(world.state, 0, "shop")
-    assert found.summary == f"1 task unhealthy: {said}"
+    assert found.summary == f"1 task unhealthy: {message}"
     assert "groups.web.docker.healthcheck = false turns it off" in found.suggestions[1]
-    told = in_its_words(found.suggestions[1])
-    assert "services.web.healthcheck: disable: true turns it off" in told
+    compose_hint = to_compose_terms(found.suggestions[1])
+    assert "services.web.healthcheck: disable: true turns it off" in compose_hint

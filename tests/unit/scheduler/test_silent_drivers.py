@@ -1,4 +1,4 @@
-"""Tasks whose engine does not respond are not simply called running."""
+"""Tests for the warning that task states may be stale when Docker does not respond."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ def set_driver(cluster: Cluster, info: DriverInfo) -> None:
     cluster.do(c.RegisterNode(msgspec.structs.replace(facts, drivers=drivers)))
 
 
-def test_an_engine_that_does_not_respond_is_told_where_it_has_tasks() -> None:
+def test_unresponsive_engine_is_reported_only_on_nodes_with_tasks() -> None:
     cluster = Cluster("a", "b")
     set_driver(cluster, DriverInfo("docker", False, WHY))
-    assert silent_drivers(cluster.state) == []  # it has none
+    assert silent_drivers(cluster.state) == []  # the node has no tasks yet
     set_driver(cluster, DriverInfo("docker", True))
     cluster.submit(web(2, driver=DriverName.DOCKER, image="i"))
     cluster.settle()

@@ -1,4 +1,4 @@
-"""A plan is bounded in what it looks at, too; plans in a row look at everything."""
+"""Tests for the limit on how many tasks one plan scans. Consecutive plans cover all tasks."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from cube.model.resources import Resources
 from cube.scheduler import agenda, plan_draft
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.plan_draft import Plan
-from cube.scheduler.precheck import quick_look
+from cube.scheduler.precheck import quick_check
 from cube.scheduler.reconcile import reconcile
 from tests.support.builders import GIB, Machine, facts, group, job
 
 
-def looks_at(monkeypatch: pytest.MonkeyPatch, tasks: int) -> None:
-    """A plan looks at so many tasks, however many jobs they are of."""
+def limit_scanned_tasks(monkeypatch: pytest.MonkeyPatch, tasks: int) -> None:
+    """Limit each plan to scanning `tasks` tasks, regardless of the number of jobs."""
     monkeypatch.setattr(agenda, "LOOKED_MAX", tasks)
     monkeypatch.setattr(agenda, "JOB_LOOKS", 0)
 
 
-def full_of_rollouts(jobs: int, count: int) -> Machine:
-    """Every job's tasks are placed, and none of them runs yet."""
+def machine_with_rollouts(jobs: int, count: int) -> Machine:
+    """Return a machine in which all tasks of every job are placed but not yet running."""
     machine = Machine()
     for name in "ab":
         machine.do(c.RegisterNode(facts(name, capacity=Resources(1_000_000, 1 << 50, GIB))))
@@ -39,22 +39,26 @@ def full_of_rollouts(jobs: int, count: int) -> Machine:
     return machine
 
 
-def test_a_rollout_whose_tasks_come_up_is_looked_at_in_short() -> None:
-    machine = full_of_rollouts(1, 3)
-    (one,) = machine.state.jobs.values()
-    look = quick_look(machine.state, one, machine.now_ms, frozenset())
+def test_rollout_with_starting_tasks_uses_the_fast_path_until_its_deadline() -> None:
+    machine = machine_with_rollouts(1, 3)
+    (only_job,) = machine.state.jobs.values()
+    look = quick_check(machine.state, only_job, machine.now_ms, frozenset())
     assert look is not None
     assert look[0].wake_at_ms == machine.now_ms + 60_000
     machine.now_ms += 60_000
-    assert quick_look(machine.state, one, machine.now_ms, frozenset()) is None
-    assert reconcile(machine.state, one, machine.now_ms).verdict is not None
+    assert quick_check(machine.state, only_job, machine.now_ms, frozenset()) is None
+    assert reconcile(machine.state, only_job, machine.now_ms).verdict is not None
 
 
-def test_plans_that_are_cut_go_on_with_the_next_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ten jobs of five tasks, and a plan looks at twenty: the third one is through, and knows when the
-    first deadline of all is."""
-    looks_at(monkeypatch, 20)
-    machine = full_of_rollouts(10, 5)
+def test_truncated_plan_is_continued_with_the_remaining_jobs(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """There are ten jobs of five tasks, and each plan scans twenty tasks.
+
+    The third plan finishes the round and wakes up at the earliest deadline of all jobs.
+    """
+    limit_scanned_tasks(monkeypatch, 20)
+    machine = machine_with_rollouts(10, 5)
     scheduler = Scheduler()
     plans = [scheduler.plan(machine.state, machine.now_ms, 1, str(n)) for n in range(3)]
     assert [plan.more for plan in plans] == [True, True, False]
@@ -62,7 +66,7 @@ def test_plans_that_are_cut_go_on_with_the_next_jobs(monkeypatch: pytest.MonkeyP
     assert plans[-1].wake_at_ms == machine.now_ms + 60_000
 
 
-def test_many_small_jobs_are_placed_by_more_than_one_plan(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_small_jobs_are_placed_across_several_plans(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(agenda, "REQUESTS_MAX", 3)
     machine = Machine()
     machine.do(c.RegisterNode(facts("a", capacity=Resources(64_000, 64 * GIB, GIB))))
@@ -80,13 +84,15 @@ def test_many_small_jobs_are_placed_by_more_than_one_plan(monkeypatch: pytest.Mo
     assert placed == [3, 3, 1]
 
 
-def test_comparing_nodes_with_new_conditions_counts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of two jobs with the same one, only the first makes the plan an end."""
+def test_evaluating_a_new_constraint_counts_against_the_plan_budget(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """When two jobs have the same constraint, only the first one uses up the plan's budget."""
     monkeypatch.setattr(agenda, "COMPARE_LOOKS", agenda.LOOKED_MAX)
     machine = Machine("a")
     for number, name in enumerate(["a", "a", "b", "b"]):
-        wish = Constraint("node.name", Operator.NE, f"not-{name}")
-        placement = Placement(constraints=(wish,))
+        constraint = Constraint("node.name", Operator.NE, f"not-{name}")
+        placement = Placement(constraints=(constraint,))
         machine.submit(job(f"job-{number}", {"g": group(placement=placement)}))
     scheduler, plans = Scheduler(), list[Plan]()
     while not plans or plans[-1].more:
@@ -97,26 +103,32 @@ def test_comparing_nodes_with_new_conditions_counts(monkeypatch: pytest.MonkeyPa
     assert [len(plan.command.placements) for plan in plans if plan.command] == [1, 2, 1]
 
 
-def test_what_happens_between_two_slices_is_not_missed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A task of a job that this round has looked at already fails, and its slot waits again."""
-    looks_at(monkeypatch, 20)
-    machine = full_of_rollouts(10, 5)
+def test_task_failure_between_two_partial_plans_is_not_missed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A task fails after this round has already scanned its job, so its slot is empty again."""
+    limit_scanned_tasks(monkeypatch, 20)
+    machine = machine_with_rollouts(10, 5)
     scheduler = Scheduler()
     assert scheduler.plan(machine.state, machine.now_ms, 1, "one").more
     (task, *_) = machine.state.tasks_of_job(JobId("0"))
     machine.report(task.id, "failed", released=True)
     machine.now_ms += 5_000
-    made = scheduler.plan(machine.state, machine.now_ms, 1, "two")
-    assert made.command is not None
-    assert [(one.job_id, one.slots) for one in made.command.placements] == [("0", (task.slot,))]
+    second_plan = scheduler.plan(machine.state, machine.now_ms, 1, "two")
+    assert second_plan.command is not None
+    assert [
+        (placement.job_id, placement.slots) for placement in second_plan.command.placements
+    ] == [("0", (task.slot,))]
 
 
 @pytest.mark.parametrize("what", ["room", "port"])
-def test_what_is_ahead_has_its_room_and_its_ports(
+def test_pending_plan_reserves_its_capacity_and_ports(
     monkeypatch: pytest.MonkeyPatch, what: str
 ) -> None:
-    """Two jobs of two tasks, and one has room for three, or is to have port 80 for itself. The second
-    plan is made before the first one is applied."""
+    """Two jobs compete either for port 80 or for capacity that fits three of their four tasks.
+
+    The second plan is computed before the first is applied.
+    """
     monkeypatch.setattr(agenda, "REQUESTS_MAX", 1)
     machine = Machine()
     machine.do(c.RegisterNode(facts("a", capacity=Resources(3_000, 64 * GIB, GIB))))
@@ -127,16 +139,20 @@ def test_what_is_ahead_has_its_room_and_its_ports(
             spec = group(ports={"http": PortSpec(host=80)})
         machine.submit(job(name, {"g": spec}))
     scheduler = Scheduler()
-    one = scheduler.plan(machine.state, machine.now_ms, 1, "one")
-    assert one.command is not None and one.more
-    two = scheduler.plan(machine.state, machine.now_ms, 1, "two", ahead=one.command)
-    placed = [] if two.command is None else [len(p.slots) for p in two.command.placements]
+    first_plan = scheduler.plan(machine.state, machine.now_ms, 1, "one")
+    assert first_plan.command is not None and first_plan.more
+    second_plan = scheduler.plan(machine.state, machine.now_ms, 1, "two", ahead=first_plan.command)
+    placed = (
+        []
+        if second_plan.command is None
+        else [len(p.slots) for p in second_plan.command.placements]
+    )
     assert placed == ([1] if what == "room" else [])
-    for plan in (one, two):
+    for plan in (first_plan, second_plan):
         if plan.command is not None:
             outcome = machine.do(plan.command)
             assert isinstance(outcome, PlanApplied) and outcome.refused == ()
-    # Nothing of it is remembered when the first one came to nothing.
+    # The reservation is forgotten once the first plan's tasks are gone.
     machine.do(c.StopJob("first"))
     first = machine.state.job_named("first")
     assert first is not None
@@ -149,26 +165,26 @@ def test_what_is_ahead_has_its_room_and_its_ports(
     ]
 
 
-def test_a_job_that_is_ahead_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_job_in_a_pending_plan_is_skipped_by_the_next_plan(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plan_draft, "PLANNED_MAX", 20)
     machine = Machine()
     machine.do(c.RegisterNode(facts("a", capacity=Resources(64_000, 64 * GIB, GIB))))
     machine.submit(job("large", {"g": group(count=50)}))
     machine.submit(job("small", {"g": group(count=5)}))
     scheduler = Scheduler()
-    one = scheduler.plan(machine.state, machine.now_ms, 1, "one")
-    assert one.command is not None and one.more
-    two = scheduler.plan(machine.state, machine.now_ms, 1, "two", ahead=one.command)
-    assert two.command is not None
-    large, small = one.command.placements, two.command.placements
+    first_plan = scheduler.plan(machine.state, machine.now_ms, 1, "one")
+    assert first_plan.command is not None and first_plan.more
+    second_plan = scheduler.plan(machine.state, machine.now_ms, 1, "two", ahead=first_plan.command)
+    assert second_plan.command is not None
+    large, small = first_plan.command.placements, second_plan.command.placements
     assert [len(p.slots) for p in (*large, *small)] == [20, 5]
     assert large[0].job_id != small[0].job_id
 
 
-def test_a_less_important_job_does_not_take_the_room_of_one_that_is_not_done(
+def test_low_priority_job_does_not_take_capacity_from_partly_placed_job(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The plan was full in the middle of a job that needs all there is."""
+    """The first plan reaches its size limit midway through a job that needs all the capacity."""
     monkeypatch.setattr(plan_draft, "PLANNED_MAX", 20)
     machine = Machine()
     machine.do(c.RegisterNode(facts("a", capacity=Resources(30_000, 64 * GIB, GIB))))
@@ -176,22 +192,22 @@ def test_a_less_important_job_does_not_take_the_room_of_one_that_is_not_done(
     machine.submit(job("large", {"g": group(count=30, resources=resources)}, priority=80))
     machine.submit(job("small", {"g": group(count=5, resources=resources)}, priority=20))
     scheduler = Scheduler()
-    one = scheduler.plan(machine.state, machine.now_ms, 1, "one")
-    assert one.command is not None and one.more
-    two = scheduler.plan(machine.state, machine.now_ms, 1, "two", ahead=one.command)
-    assert two.command is None and two.more
-    machine.do(one.command)
-    three = scheduler.plan(machine.state, machine.now_ms, 1, "three")
-    assert three.command is not None
-    machine.do(three.command)
+    first_plan = scheduler.plan(machine.state, machine.now_ms, 1, "one")
+    assert first_plan.command is not None and first_plan.more
+    second_plan = scheduler.plan(machine.state, machine.now_ms, 1, "two", ahead=first_plan.command)
+    assert second_plan.command is None and second_plan.more
+    machine.do(first_plan.command)
+    third_plan = scheduler.plan(machine.state, machine.now_ms, 1, "three")
+    assert third_plan.command is not None
+    machine.do(third_plan.command)
     assert [task.job for task in machine.state.tasks.values()] == ["large"] * 30
 
 
-def test_a_large_job_in_trouble_does_not_keep_others_waiting(
+def test_large_failing_job_does_not_starve_other_jobs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """One of its tasks fails between any two plans, and looking at it is all that a plan may do."""
-    looks_at(monkeypatch, 100)
+    """A task of the large job fails before every plan, and scanning that job uses the whole budget."""
+    limit_scanned_tasks(monkeypatch, 100)
     machine = Machine()
     machine.do(c.RegisterNode(facts("a", capacity=Resources(64_000, 64 * GIB, GIB))))
     machine.submit(job("large", {"g": group(count=40)}))

@@ -1,10 +1,10 @@
-"""Tasks that run while the kernel kills processes of them: said by `why`, `ps` and `status`."""
+"""Tests for how `why`, `ps` and `status` report OOM kills inside tasks that keep running."""
 
 from __future__ import annotations
 
 from cube.api.render_tasks import task_view
 from cube.api.slots import SlotsOfJobs, slots_of_job
-from cube.cli.files.compose import in_its_words
+from cube.cli.files.compose import to_compose_terms
 from cube.model.diagnostics.explain import Explanation
 from cube.model.lifecycle import Health, TaskState
 from cube.scheduler.why.explain import explain
@@ -13,55 +13,66 @@ from tests.support.builders import World, job_spec
 RUN = TaskState.RUNNING
 
 
-def told(world: World) -> list[Explanation]:
+def explanations(world: World) -> list[Explanation]:
     return explain(world.state, 0, "shop")
 
 
-def test_it_is_told_with_the_limit_and_the_key_to_change() -> None:
+def test_oom_kills_are_reported_with_the_limit_and_the_setting_to_change() -> None:
     world = World()
     [task] = world.running(job_spec(web={"resources": {"memory_max": "64MiB"}}))
-    assert told(world) == []
+    assert explanations(world) == []
     world.report(task, RUN, oom_kills=33)
-    (one,) = told(world)
-    assert (one.kind, one.slots) == ("memory", (0,))
-    assert one.summary == "33 processes killed at its memory limit of 64 MiB"
-    (hint,) = one.suggestions
+    (explanation,) = explanations(world)
+    assert (explanation.kind, explanation.slots) == ("memory", (0,))
+    assert explanation.summary == "33 processes killed at its memory limit of 64 MiB"
+    (hint,) = explanation.suggestions
     assert hint == ('in the job file, set groups.web.resources.memory_max = "128MiB" (now "64MiB")')
-    assert in_its_words(hint) == (
+    assert to_compose_terms(hint) == (
         "in the compose file, set services.web.deploy.resources.limits.memory = "
         '"128MiB" (now "64MiB")'
     )
     world.report(task, RUN)
-    assert told(world) == []
+    assert explanations(world) == []
 
 
-def test_without_a_limit_it_was_the_nodes_memory() -> None:
+def test_oom_kills_without_a_limit_are_attributed_to_node_memory() -> None:
     world = World()
     tasks = world.running(job_spec(web={"count": 2}))
     for task, count in zip(tasks, (1, 4), strict=True):
         world.report(task, RUN, oom_kills=count)
-    (one,) = told(world)
-    assert (one.slots, one.summary) == ((0, 1), "5 processes killed: the node is out of memory")
-    assert [reason.message for reason in one.reasons] == [
+    (explanation,) = explanations(world)
+    assert (explanation.slots, explanation.summary) == (
+        (0, 1),
+        "5 processes killed: the node is out of memory",
+    )
+    assert [reason.message for reason in explanation.reasons] == [
         "shop.web.1 on n1: 4",
         "shop.web.0 on n1: 1",
     ]
-    assert one.suggestions[0].startswith("in the job file, set groups.web.resources.memory to what")
+    assert explanation.suggestions[0].startswith(
+        "in the job file, set groups.web.resources.memory to what"
+    )
 
 
-def test_a_limit_that_was_changed_since_is_no_longer_advised() -> None:
+def test_raising_memory_limit_is_not_suggested_once_it_has_been_changed() -> None:
     world = World()
     [task] = world.running(job_spec(web={"resources": {"memory_max": "64MiB"}}))
     world.report(task, RUN, oom_kills=1)
     world.submit(job_spec(web={"resources": {"memory_max": "1GiB"}}))
-    (one,) = [one for one in told(world) if one.kind == "memory"]
-    assert one.summary == "1 process killed at its memory limit of 64 MiB"
-    assert one.suggestions == ()
+    (explanation,) = [
+        explanation for explanation in explanations(world) if explanation.kind == "memory"
+    ]
+    assert explanation.summary == "1 process killed at its memory limit of 64 MiB"
+    assert explanation.suggestions == ()
     world.submit(job_spec(api={}))
-    assert [one.suggestions for one in told(world) if one.kind == "memory"] == [()]
+    assert [
+        explanation.suggestions
+        for explanation in explanations(world)
+        if explanation.kind == "memory"
+    ] == [()]
 
 
-def test_it_is_the_tasks_message_while_it_runs() -> None:
+def test_oom_kills_appear_in_task_message_only_while_it_runs() -> None:
     world = World()
     [task] = world.running(job_spec(web={"resources": {"memory_max": "64MiB"}}))
     task = world.report(
@@ -74,10 +85,10 @@ def test_it_is_the_tasks_message_while_it_runs() -> None:
     task = world.report(task, TaskState.FAILED, message="exited with code 1", oom_kills=2)
     view = task_view(task, None, group)
     assert (view.oom_kills, view.message) == (0, "exited with code 1")
-    assert told(world)[0].kind != "memory"
+    assert explanations(world)[0].kind != "memory"
 
 
-def test_tasks_out_of_memory_are_counted_the_same_in_short_and_at_length() -> None:
+def test_summary_and_full_slot_view_agree_on_out_of_memory_count() -> None:
     world = World()
     tasks = world.running(job_spec(web={"count": 3}))
     slots = SlotsOfJobs()

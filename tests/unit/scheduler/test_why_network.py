@@ -1,4 +1,4 @@
-"""`cube why` for jobs whose tasks run and are not reached."""
+"""Tests for `cube why` on jobs whose tasks are running but unreachable."""
 
 from __future__ import annotations
 
@@ -14,46 +14,52 @@ from tests.support.builders import job
 WEB = PortSpec(target=80, publish=8080)
 
 
-def told(cluster: MeshCluster, name: str = "shop") -> list[str]:
+def network_summaries(cluster: MeshCluster, name: str = "shop") -> list[str]:
     found = explain(cluster.state, cluster.now_ms, name)
-    return [one.summary for one in found if one.kind == "network"]
+    return [explanation.summary for explanation in found if explanation.kind == "network"]
 
 
-def test_a_port_that_another_program_has_is_told_with_the_node() -> None:
+def test_why_names_the_node_where_another_program_uses_the_port() -> None:
     taken = (port_key(8080, Protocol.TCP),)
     mesh = msgspec.structs.replace(mesh_facts("n2").mesh, ports_taken=taken, port_users=("nginx",))
     cluster = MeshCluster("n1", mesh_facts("n2", mesh=mesh))
     cluster.submit(job("shop", {"web": container(ports={"http": WEB})}))
     elsewhere = "port 8080 does not lead to web on n2: another program uses it there (nginx)"
-    assert told(cluster) == [elsewhere], "a job that waits for its first start has no other trouble"
+    assert network_summaries(cluster) == [elsewhere], (
+        "a job that waits for its first start has no other trouble"
+    )
     cluster.run("shop", "web", "n1")
-    assert told(cluster) == [elsewhere]
+    assert network_summaries(cluster) == [elsewhere]
     [task] = cluster.state.tasks.values()
     cluster.report(task.id, "failed", reason="exited", message="exited with code 1", released=True)
-    assert told(cluster) == [
+    assert network_summaries(cluster) == [
         "port 8080 refuses connections: no task of web is healthy",
         elsewhere,
     ]
 
 
-def test_jobs_that_name_each_other_without_a_common_network() -> None:
+def test_why_reports_job_referring_to_another_without_a_common_network() -> None:
     cluster = MeshCluster("n1")
     cluster.submit(job("shop", {"db": container(aliases=("database",))}))
     env = {"URL": "postgres://u:p@database.shop:5432/app", "SITE": "https://www.shop.example.com"}
     cluster.submit(job("blog", {"web": container(env=env)}))
-    (one,) = [one for one in explain(cluster.state, 0, "blog") if one.kind == "network"]
-    assert one.summary == "web does not find database.shop: they have no common network"
-    assert one.suggestions == ('in the job file: groups.web.networks = ["blog", "shop"]',)
+    (explanation,) = [
+        explanation
+        for explanation in explain(cluster.state, 0, "blog")
+        if explanation.kind == "network"
+    ]
+    assert explanation.summary == "web does not find database.shop: they have no common network"
+    assert explanation.suggestions == ('in the job file: groups.web.networks = ["blog", "shop"]',)
     cluster.submit(job("blog", {"web": container(env=env, networks=("blog", "shop"))}))
-    assert told(cluster, "blog") == []
+    assert network_summaries(cluster, "blog") == []
 
 
-def test_a_task_on_a_node_without_the_network() -> None:
+def test_why_reports_task_on_a_node_outside_the_mesh() -> None:
     none = Mesh(MeshKind.ENGINE, reason="install nftables")
     cluster = MeshCluster("n1", mesh_facts("n2", mesh=none))
     cluster.submit(job("shop", {"db": container(), "web": container()}))
     cluster.run("shop", "web", "n1")
     cluster.run("shop", "db", "n2")
-    assert told(cluster) == [
+    assert network_summaries(cluster) == [
         "db on n2 is not reached by name: the node is not in the network (install nftables)"
     ]

@@ -1,4 +1,4 @@
-"""Orders of certificates under leaders that die at any moment."""
+"""Tests for ordering certificates when the leader can die at any point."""
 
 from __future__ import annotations
 
@@ -16,7 +16,11 @@ from cube.model.security.rotation import CaRotation, RotationPhase
 from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.ports.cluster import Proposed
 from cube.sites import certificate_loop
-from cube.sites.certificate_loop import Leading, Means, keep_certificates
+from cube.sites.certificate_loop import (
+    CertificateDependencies,
+    CertificateOrderer,
+    keep_certificates,
+)
 from cube.sites.core.acme_interface import Reached
 from cube.sites.core.certificate_status import site_view
 from cube.sites.core.certificates import OrderNext, RestUntil, decide
@@ -29,7 +33,7 @@ SEAL = b"sealed "
 
 
 class Cluster(Machine):
-    """One state, which its leaders change. `dies_in`: so many more proposals are agreed to."""
+    """A single state shared by successive leaders. A leader dies after `dies_in` more proposals."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -60,28 +64,28 @@ class Cluster(Machine):
     async def look(self, name: str, token: str, answer: str) -> Reached:
         return Reached(self.ask(name, token) == answer, f"{name} leads elsewhere")
 
-    def means(self) -> Means:
+    def means(self) -> CertificateDependencies:
         clock = FakeClock()
-        return Means(
+        return CertificateDependencies(
             self, self.propose, self, self.authority, self, lambda: self.now_ms, clock,
             lambda: "random",
         )  # fmt: skip
 
-    def leader(self) -> Leading:
+    def leader(self) -> CertificateOrderer:
         self.term += 1
-        return Leading(self.means(), self.term)
+        return CertificateOrderer(self.means(), self.term)
 
     def stage(self) -> CertificateStage | None:
-        one = self.state.certificates.get(SHOP)
-        return None if one is None else one.stage
+        certificate = self.state.certificates.get(SHOP)
+        return None if certificate is None else certificate.stage
 
 
-# Proposals of an order: a look at the name, its beginning, account, order, challenge, certificate.
+# An order takes six proposals: name probe, start, account, order, challenge and certificate.
 STEPS = 6
 
 
 @pytest.mark.parametrize("dies_in", range(STEPS + 1))
-async def test_whenever_a_leader_dies_the_next_one_finishes_the_order(dies_in: int) -> None:
+async def test_next_leader_finishes_certificate_order_after_crash_at_any_step(dies_in: int) -> None:
     cluster = Cluster()
     cluster.dies_in = dies_in
     await cluster.leader().step()
@@ -92,12 +96,13 @@ async def test_whenever_a_leader_dies_the_next_one_finishes_the_order(dies_in: i
     assert cluster.stage() is CertificateStage.VALID
     certificate = cluster.kept(f"cert/{SHOP}")
     assert certificate is not None and certificate.startswith(b"key")
-    # The authority has had the order for a moment before the cluster knew of it.
+    # If the leader dies after the CA creates the order but before it is stored, a second order is
+    # needed.
     assert len(cluster.authority.orders) == (2 if dies_in == 3 else 1)
     assert len(cluster.authority.accounts) == 1
 
 
-async def test_a_name_that_leads_elsewhere_is_told_and_costs_no_order(
+async def test_name_pointing_elsewhere_is_reported_without_placing_an_order(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(certificate_loop, "PROBE_S", 0)
@@ -105,8 +110,11 @@ async def test_a_name_that_leads_elsewhere_is_told_and_costs_no_order(
     cluster.leads_here = False
     leader = cluster.leader()
     await leader.step()
-    one, index = cluster.state.certificates[SHOP], cluster.state.index
-    assert (one.stage, one.message) == (CertificateStage.WAITING, f"{SHOP} leads elsewhere")
+    certificate, index = cluster.state.certificates[SHOP], cluster.state.index
+    assert (certificate.stage, certificate.message) == (
+        CertificateStage.WAITING,
+        f"{SHOP} leads elsewhere",
+    )
     cluster.now_ms += 10_000
     await leader.step()
     assert cluster.state.index == index, "the log has nothing of a look that found the same"
@@ -117,18 +125,22 @@ async def test_a_name_that_leads_elsewhere_is_told_and_costs_no_order(
     assert cluster.stage() is CertificateStage.VALID
 
 
-async def test_a_name_that_leaves_in_the_middle_of_its_order_has_the_same_order_later(
+async def test_order_is_reused_when_name_temporarily_points_elsewhere(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(certificate_loop, "ANSWERS_S", 0)
     cluster = Cluster()
-    leader, keep_order = cluster.leader(), certificate_loop._Desk.keep_order
+    leader, keep_order = cluster.leader(), certificate_loop._ClusterOrderStore.keep_order
 
-    async def leaves(self: certificate_loop._Desk, url: str, key_pem: str) -> None:
+    async def keep_order_then_repoint_name(
+        self: certificate_loop._ClusterOrderStore, url: str, key_pem: str
+    ) -> None:
         await keep_order(self, url, key_pem)
         cluster.leads_here = False
 
-    monkeypatch.setattr(certificate_loop._Desk, "keep_order", leaves)
+    monkeypatch.setattr(
+        certificate_loop._ClusterOrderStore, "keep_order", keep_order_then_repoint_name
+    )
     await leader.step()
     assert cluster.stage() is CertificateStage.WAITING
     cluster.leads_here = True
@@ -138,30 +150,35 @@ async def test_a_name_that_leaves_in_the_middle_of_its_order_has_the_same_order_
     assert len(cluster.authority.orders) == 1
 
 
-async def test_what_the_authority_refuses_waits_and_an_authority_that_is_away_does_not() -> None:
+async def test_ca_rejection_delays_retry_but_unreachable_ca_does_not() -> None:
     cluster = Cluster()
     cluster.authority.is_away = True
     leader = cluster.leader()
     await leader.step()
-    one = cluster.state.certificates[SHOP]
-    assert (one.stage, one.message) == (CertificateStage.ORDERING, "cannot reach the authority")
+    certificate = cluster.state.certificates[SHOP]
+    assert (certificate.stage, certificate.message) == (
+        CertificateStage.ORDERING,
+        "cannot reach the authority",
+    )
     cluster.authority.is_away = False
     cluster.authority._ask = lambda _name, _token: None
     cluster.now_ms += 10_000
     await leader.step()
-    one = cluster.state.certificates[SHOP]
-    assert one.stage is CertificateStage.FAILED
-    assert one.retry_at_ms == cluster.now_ms + 3_600_000
+    certificate = cluster.state.certificates[SHOP]
+    assert certificate.stage is CertificateStage.FAILED
+    assert certificate.retry_at_ms == cluster.now_ms + 3_600_000
     assert cluster.kept("acme/order") is None
 
 
-async def test_an_order_ends_with_the_term_of_its_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_certificate_order_is_cancelled_when_leadership_ends(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(certificate_loop, "TICK_S", 0.001)
-    cluster, began, ended = Cluster(), asyncio.Event(), asyncio.Event()
+    cluster, started, ended = Cluster(), asyncio.Event(), asyncio.Event()
     term: int | None = None
 
     async def order(*_: object) -> None:
-        began.set()
+        started.set()
         try:
             await asyncio.Event().wait()
         finally:
@@ -173,7 +190,7 @@ async def test_an_order_ends_with_the_term_of_its_leader(monkeypatch: pytest.Mon
     assert cluster.stage() is None, "another node leads"
     term = cluster.term
     async with asyncio.timeout(30):
-        await began.wait()
+        await started.wait()
         term = None
         await ended.wait()
     running.cancel()
@@ -187,7 +204,7 @@ def end_rotation(cluster: Cluster, *, compromised: bool = True) -> None:
         phase=RotationPhase.CERTIFY,
         ca_certificate_pem="new ca",
         ca_key_sealed=b"key",
-        cluster_key_id="",  # as for the envelopes of Cluster.seal
+        cluster_key_id="",  # matches the envelopes from Cluster.seal
         compromised=compromised,
     )
     trust = msgspec.structs.replace(cluster.state.trust, rotation=rotation)
@@ -195,7 +212,7 @@ def end_rotation(cluster: Cluster, *, compromised: bool = True) -> None:
     assert cluster.do(c.EndRotationPhase("", RotationPhase.CERTIFY)) == Done()
 
 
-async def test_certificate_is_served_until_replaced_after_theft_and_then_revoked() -> None:
+async def test_compromised_certificate_is_served_until_replaced_and_then_revoked() -> None:
     cluster = Cluster()
     leader = cluster.leader()
     await leader.step()
@@ -217,23 +234,25 @@ async def test_certificate_is_served_until_replaced_after_theft_and_then_revoked
     assert isinstance(decide(cluster.state, [SHOP], cluster.now_ms, {}), RestUntil)
 
 
-async def test_order_that_began_before_theft_yields_no_certificate(
+async def test_order_started_before_key_compromise_yields_no_certificate(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     cluster = Cluster()
-    keep_order = certificate_loop._Desk.keep_order
+    keep_order = certificate_loop._ClusterOrderStore.keep_order
 
-    async def is_stolen(self: certificate_loop._Desk, url: str, key_pem: str) -> None:
+    async def keep_order_then_compromise(
+        self: certificate_loop._ClusterOrderStore, url: str, key_pem: str
+    ) -> None:
         await keep_order(self, url, key_pem)
         end_rotation(cluster)
 
     async def propose(body: c.Body, *, actor: str = "") -> Proposed:
         return Proposed(cluster.do(body, actor=actor), cluster.state.index)
 
-    monkeypatch.setattr(cluster, "propose", propose)  # refusals are expected
+    monkeypatch.setattr(cluster, "propose", propose)  # rejections are expected
     leader = cluster.leader()
     with monkeypatch.context() as patch:
-        patch.setattr(certificate_loop._Desk, "keep_order", is_stolen)
+        patch.setattr(certificate_loop._ClusterOrderStore, "keep_order", keep_order_then_compromise)
         await leader.step()
     assert cluster.kept(f"cert/{SHOP}") is None
     await cluster.leader().step()

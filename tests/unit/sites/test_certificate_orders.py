@@ -1,4 +1,4 @@
-"""Which certificate is ordered next: tables, and a world of many names that hypothesis disturbs."""
+"""Table-driven and property-based tests for choosing the next certificate to order."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from cube.model.storage.stored_values import Stored, StoredKind, StoredVersion
 from cube.sites.core import certificates as machine
 from cube.sites.core.certificate_status import explain_certificates, site_view
 from cube.sites.core.certificates import (
-    LOOK_MS_MAX,
-    LOOK_MS_MIN,
+    CHECK_INTERVAL_MS_MAX,
+    CHECK_INTERVAL_MS_MIN,
     ORDERING_MS_MAX,
     RETRY_MS,
     RETRY_MS_MAX,
@@ -80,7 +80,7 @@ def valid(name: str, from_ms: int = NOW, days: int = 90) -> SiteCertificate:
         (state(), {}, OrderNext(SHOP)),
         (state(acme=OFF), {}, RestUntil(None)),
         (state(users=(SHOP, WWW)), {}, RestUntil(None)),
-        # Renewed after two thirds, the one without a certificate before it.
+        # Certificates are renewed after two thirds of their lifetime. Missing ones come first.
         (state(valid(SHOP), valid(WWW), secrets=(SHOP, WWW)), {}, RestUntil(NOW + 60 * DAY)),
         (state(valid(SHOP, NOW - 60 * DAY), secrets=(SHOP,)), {}, OrderNext(WWW)),
         (
@@ -88,14 +88,14 @@ def valid(name: str, from_ms: int = NOW, days: int = 90) -> SiteCertificate:
             {},
             OrderNext(SHOP),
         ),
-        # A user has removed the secret, or wants another authority.
+        # A user has removed the secret or switched to another CA.
         (state(valid(SHOP), valid(WWW), secrets=(SHOP,)), {}, OrderNext(WWW)),
         (
             state(valid(SHOP), valid(WWW), secrets=(SHOP, WWW), acme="https://ca.internal/"),
             {},
             OrderNext(SHOP),
         ),
-        # What failed waits; what is under way goes first, and nothing begins beside it.
+        # A failed order waits. An order in progress comes first and blocks all others.
         (
             state(cert(SHOP, "failed", retry_at_ms=NOW + 5), valid(WWW), secrets=(WWW,)),
             {},
@@ -105,15 +105,15 @@ def valid(name: str, from_ms: int = NOW, days: int = 90) -> SiteCertificate:
         (
             state(cert(WWW, "ordering", since_ms=NOW)),
             {WWW: NOW},
-            RestUntil(NOW + LOOK_MS_MIN),
+            RestUntil(NOW + CHECK_INTERVAL_MS_MIN),
         ),
-        # Names that lead elsewhere are looked at less and less often.
+        # Names that point elsewhere are probed less and less often.
         (
             state(cert(SHOP, "waiting", since_ms=NOW - HOUR), cert(WWW, "waiting", since_ms=NOW)),
             {SHOP: NOW, WWW: NOW},
-            RestUntil(NOW + LOOK_MS_MIN),
+            RestUntil(NOW + CHECK_INTERVAL_MS_MIN),
         ),
-        # A certificate stays for a job that may come back, until it is over.
+        # An unused certificate is kept until it expires, in case its job comes back.
         (
             state(valid("old.example.com", NOW - 90 * DAY), valid("gone.example.com")),
             {},
@@ -121,39 +121,42 @@ def valid(name: str, from_ms: int = NOW, days: int = 90) -> SiteCertificate:
         ),
     ],
 )
-def test_what_is_next(
+def test_decide_picks_the_next_certificate_action(
     given_state: ClusterState, looked: dict[str, int], wanted: machine.Decision
 ) -> None:
     assert decide(given_state, (SHOP, WWW), NOW, looked) == wanted
 
 
-def test_failures_wait_an_hour_then_twice_as_long_and_a_day_at_most() -> None:
-    one, waits = cert(SHOP, "ordering"), []
+def test_failed_order_backoff_doubles_from_one_hour_up_to_one_day() -> None:
+    certificate, waits = cert(SHOP, "ordering"), []
     for _ in range(40):
-        one = machine.failed(one, "no", 0, NOW)
-        waits.append(one.retry_at_ms - NOW)
+        certificate = machine.failed(certificate, "no", 0, NOW)
+        waits.append(certificate.retry_at_ms - NOW)
     assert waits[:6] == [RETRY_MS << n for n in range(5)] + [RETRY_MS_MAX]
     assert set(waits[6:]) == {RETRY_MS_MAX}
-    asked = machine.failed(cert(SHOP, "ordering"), "too many", 3 * DAY, NOW)
-    assert asked.retry_at_ms == NOW + 3 * DAY
+    rate_limited = machine.failed(cert(SHOP, "ordering"), "too many", 3 * DAY, NOW)
+    assert rate_limited.retry_at_ms == NOW + 3 * DAY
 
 
-def test_a_name_must_lead_here_but_where_nobody_answers_the_authority_decides_in_the_end() -> None:
-    one = machine.waiting(None, SHOP, "", NOW)
-    silent = partial(machine.may_order, one, leads_here=False, is_answered=False)
-    assert machine.may_order(one, NOW, leads_here=True, is_answered=True)
+def test_order_requires_name_to_point_here_unless_probes_stay_unanswered() -> None:
+    certificate = machine.waiting(None, SHOP, "", NOW)
+    silent = partial(machine.may_order, certificate, leads_here=False, is_answered=False)
+    assert machine.may_order(certificate, NOW, leads_here=True, is_answered=True)
     assert not silent(NOW + UNANSWERED_MS - 1)
     assert silent(NOW + UNANSWERED_MS)
-    assert not machine.may_order(one, NOW + 100 * DAY, leads_here=False, is_answered=True)
+    assert not machine.may_order(certificate, NOW + 100 * DAY, leads_here=False, is_answered=True)
 
 
-def test_an_order_that_is_disturbed_goes_on_for_an_hour() -> None:
-    one = machine.ordering(None, SHOP, NOW)
-    assert machine.disturbed(one, "away", NOW + 5).stage is CertificateStage.ORDERING
-    assert machine.disturbed(one, "away", NOW + ORDERING_MS_MAX).stage is CertificateStage.FAILED
+def test_order_with_transient_errors_fails_only_after_an_hour() -> None:
+    certificate = machine.ordering(None, SHOP, NOW)
+    assert machine.disturbed(certificate, "away", NOW + 5).stage is CertificateStage.ORDERING
+    assert (
+        machine.disturbed(certificate, "away", NOW + ORDERING_MS_MAX).stage
+        is CertificateStage.FAILED
+    )
 
 
-def test_names_of_sites_each_once_without_paths_and_addresses() -> None:
+def test_certified_names_are_unique_and_exclude_paths_and_ip_addresses() -> None:
     world = Machine()
     sites = ("shop.example.com/a", "shop.example.com", "10.0.0.1", "a.example.com")
     world.submit(job("one", {"g": group(ingress=sites), "h": group()}))
@@ -187,12 +190,12 @@ def test_names_of_sites_each_once_without_paths_and_addresses() -> None:
         ),
     ],
 )
-def test_words(given_state: ClusterState, words: str) -> None:
+def test_site_view_describes_each_certificate_state(given_state: ClusterState, words: str) -> None:
     view = site_view(given_state, SHOP, NOW)
     assert f"{view.state}: {view.certificate}" == words
 
 
-def test_why_names_what_is_late_and_nothing_else() -> None:
+def test_why_reports_only_sites_with_an_overdue_certificate() -> None:
     world = Machine()
     world.submit(job("shop", {"web": group(ingress=(f"{SHOP}/x", WWW))}))
     known = world.state.job_named("shop")
@@ -206,7 +209,7 @@ def test_why_names_what_is_late_and_nothing_else() -> None:
 
 
 class _World:
-    """Names, an authority that says yes or no, and what the state would have."""
+    """A simulation of site names, a CA with scripted answers and the resulting cluster state."""
 
     def __init__(self, names: tuple[str, ...]) -> None:
         self.names = names
@@ -221,10 +224,10 @@ class _World:
             known, certificates=known.certificates.set(one.name, one)
         )
         if has_secret:
-            made = state(secrets=(one.name,)).stored
+            new_secrets = state(secrets=(one.name,)).stored
             key = f"secret/cert/{one.name}"
             self.state = msgspec.structs.replace(
-                self.state, stored=known.stored.set(key, made[key])
+                self.state, stored=known.stored.set(key, new_secrets[key])
             )
 
     def step(self, answer: str) -> None:
@@ -259,7 +262,7 @@ class _World:
                 self.put(machine.failed(after, "no", 0, self.now_ms))
             case "away":
                 self.put(machine.disturbed(after, "away", self.now_ms))
-            case "killed":  # another leader
+            case "killed":  # a new leader takes over
                 self.put(after)
                 self.looked.clear()
             case _:
@@ -273,7 +276,7 @@ class _World:
     st.integers(1, 4),
     st.lists(st.sampled_from(["yes", "no", "elsewhere", "away", "killed"]), max_size=120),
 )
-def test_whatever_happens_no_limit_is_wasted_and_all_names_are_certified_in_the_end(
+def test_all_names_eventually_get_certificates_within_ca_rate_limits(
     count: int, answers: list[str]
 ) -> None:
     world = _World(tuple(f"n{number}.example.com" for number in range(count)))
@@ -283,15 +286,15 @@ def test_whatever_happens_no_limit_is_wasted_and_all_names_are_certified_in_the_
             at = [at_ms for known, at_ms in world.orders if known == name]
             pauses = [after - before for before, after in itertools.pairwise(at)]
             assert all(pause >= RETRY_MS for pause in pauses), "five failures an hour are the limit"
-    began_ms = world.now_ms
+    start_ms = world.now_ms
     for _ in range(20 * count):
         if all(
-            (one := world.state.certificates.get(name)) is not None
-            and one.stage is CertificateStage.VALID
+            (certificate := world.state.certificates.get(name)) is not None
+            and certificate.stage is CertificateStage.VALID
             for name in world.names
         ):
             break
         world.step("yes")
     else:
         raise AssertionError("some have none")
-    assert world.now_ms - began_ms <= RETRY_MS_MAX + 90 * DAY + LOOK_MS_MAX
+    assert world.now_ms - start_ms <= RETRY_MS_MAX + 90 * DAY + CHECK_INTERVAL_MS_MAX

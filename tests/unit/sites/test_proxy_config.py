@@ -1,4 +1,4 @@
-"""From the cluster's state to what a node's proxy is told."""
+"""Tests for deriving a node's proxy configuration from the cluster state."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ def upstreams(cluster: MeshCluster, node: str = "a") -> dict[str, tuple[str, ...
     ("text", "host", "path"),
     [("a.org", "a.org", ""), ("A.org/", "a.org", ""), ("a.org/B/c/", "a.org", "/B/c")],
 )
-def test_the_name_of_a_site(text: str, host: str, path: str) -> None:
+def test_site_name_splits_into_lowercase_host_and_path(text: str, host: str, path: str) -> None:
     assert site_name(text) == (host, path)
 
 
-def test_a_site_leads_to_the_address_of_its_service_whatever_its_tasks_do() -> None:
+def test_site_upstream_is_the_service_address_regardless_of_tasks() -> None:
     cluster = MeshCluster("a", "b")
     cluster.submit(
         job("shop", {"web": web("shop.org", "shop.org/cart", "a.org/x"), "db": container()})
@@ -44,18 +44,18 @@ def test_a_site_leads_to_the_address_of_its_service_whatever_its_tasks_do() -> N
     planner = SitePlanner(NodeId("id-a"))
     before = planner.plan(cluster.state)
     number = cluster.state.job_named("shop").addresses["web"]  # type: ignore[union-attr]
-    there = (f"{service_address(RANGE, number)}:8000",)
-    assert upstreams(cluster) == dict.fromkeys(("a.org/x", "shop.org/cart", "shop.org"), there)
+    expected = (f"{service_address(RANGE, number)}:8000",)
+    assert upstreams(cluster) == dict.fromkeys(("a.org/x", "shop.org/cart", "shop.org"), expected)
     cluster.run("shop", "web", "a", "b")
     assert planner.plan(cluster.state) is before
 
 
-def test_a_process_with_a_port_of_its_own_is_asked_there_while_it_serves() -> None:
+def test_process_task_is_an_upstream_on_its_host_port_while_serving() -> None:
     cluster = MeshCluster("a", "b")
-    one = web(
+    spec = web(
         "shop.org", driver=DriverName.PROCESS, image="", command=("x",), ports={"http": PortSpec()}
     )
-    cluster.submit(job("shop", {"web": one}))
+    cluster.submit(job("shop", {"web": spec}))
     assert upstreams(cluster) == {"shop.org": ()}
     first, second = cluster.run("shop", "web", "a", "b")
     ports = [task.ports[0].host for task in (first, second)]
@@ -65,14 +65,14 @@ def test_a_process_with_a_port_of_its_own_is_asked_there_while_it_serves() -> No
     assert upstreams(cluster) == {"shop.org": expected[:1]}
 
 
-def test_without_a_network_between_tasks_host_ports_are_asked() -> None:
+def test_site_upstreams_use_host_ports_without_a_mesh() -> None:
     cluster = MeshCluster(mesh_facts("a", mesh=Mesh(MeshKind.ENGINE), advertise="10.0.0.1"))
     cluster.submit(job("shop", {"web": web("shop.org")}))
     [task] = cluster.run("shop", "web", "a")
     assert upstreams(cluster) == {"shop.org": (f"10.0.0.1:{task.ports[0].host}",)}
 
 
-def test_only_proxies_are_in_a_network_with_the_sites_of_other_jobs() -> None:
+def test_only_proxies_share_a_network_with_other_jobs_sites() -> None:
     cluster = MeshCluster("a")
     for name in ("shop", "blog"):
         cluster.submit(job(name, {"web": web(f"{name}.org"), "db": container(ports={"sql": SQL})}))
@@ -80,31 +80,31 @@ def test_only_proxies_are_in_a_network_with_the_sites_of_other_jobs() -> None:
         cluster.run(name, "db", "a")
     cluster.submit(ingress_job("caddy"))
     cluster.run(INGRESS_JOB, "proxy", "a")
-    asker = {(one.job, one.group): set(one.networks) for one in cluster.plan("a").services}
+    networks = {(one.job, one.group): set(one.networks) for one in cluster.plan("a").services}
 
     def may_talk(one: tuple[str, str], other: tuple[str, str]) -> bool:
-        return not asker[one].isdisjoint(asker[other])
+        return not networks[one].isdisjoint(networks[other])
 
     proxy = (INGRESS_JOB, "proxy")
     assert may_talk(proxy, ("shop", "web")) and may_talk(proxy, ("blog", "web"))
     assert not may_talk(proxy, ("shop", "db"))
     assert may_talk(("shop", "web"), ("shop", "db"))
     assert not may_talk(("shop", "web"), ("blog", "web"))
-    # A site that comes later is reached as well.
+    # The proxy can also reach a site that is added later.
     cluster.submit(job("news", {"web": web("news.org")}))
-    asker = {(one.job, one.group): set(one.networks) for one in cluster.plan("a").services}
+    networks = {(one.job, one.group): set(one.networks) for one in cluster.plan("a").services}
     assert may_talk(proxy, ("news", "web"))
 
 
-# Who has a site
+# Site ownership
 
 
-def test_a_site_has_one_job_until_that_is_deleted() -> None:
+def test_site_belongs_to_one_job_until_that_job_is_deleted() -> None:
     cluster = MeshCluster("a")
     cluster.submit(job("shop", {"web": web("shop.org", "a.org/x")}))
-    refused = cluster.submit(job("blog", {"web": web("blog.org", "a.org/x/")}))
-    assert isinstance(refused, Rejected)
-    assert refused.message == "groups.web.ingress: a.org/x leads to job shop already"
+    outcome = cluster.submit(job("blog", {"web": web("blog.org", "a.org/x/")}))
+    assert isinstance(outcome, Rejected)
+    assert outcome.message == "groups.web.ingress: a.org/x leads to job shop already"
     assert isinstance(cluster.submit(job("blog", {"web": web("a.org")})), JobAccepted)
     cluster.do(c.StopJob("shop"))
     assert isinstance(cluster.submit(job("news", {"web": web("shop.org")})), Rejected)
@@ -112,7 +112,7 @@ def test_a_site_has_one_job_until_that_is_deleted() -> None:
     assert isinstance(cluster.submit(job("news", {"web": web("shop.org")})), JobAccepted)
 
 
-def test_a_job_cannot_go_back_to_a_site_that_another_has_by_now() -> None:
+def test_rollback_is_rejected_if_another_job_now_owns_the_site() -> None:
     cluster = MeshCluster("a")
     cluster.submit(job("shop", {"web": web("shop.org")}))
     cluster.submit(job("shop", {"web": web("www.shop.org")}))
@@ -120,12 +120,12 @@ def test_a_job_cannot_go_back_to_a_site_that_another_has_by_now() -> None:
     assert isinstance(cluster.do(c.RollBackJob("shop")), Rejected)
 
 
-# The document
+# The proxy's configuration document
 
 MINE, OTHER = Certificate("chain", "key"), Certificate("other chain", "other key")
 
 
-def made(cluster: MeshCluster) -> Any:
+def proxy_document(cluster: MeshCluster) -> Any:
     sites = SitePlanner(NodeId("id-a")).plan(cluster.state)
     certificates = {site.host: OTHER if site.host == "b.org" else MINE for site in sites}
     return document(sites, certificates)
@@ -135,10 +135,10 @@ def servers(made: Any) -> Any:
     return made["apps"]["http"]["servers"]
 
 
-def test_longer_paths_are_compared_first_and_strangers_get_nothing() -> None:
+def test_longer_paths_match_first_and_unknown_hosts_get_404() -> None:
     cluster = MeshCluster("a")
     cluster.submit(job("shop", {"web": web("a.org", "a.org/x/y", "a.org/x", "b.org")}))
-    routes = servers(made(cluster))["https"]["routes"]
+    routes = servers(proxy_document(cluster))["https"]["routes"]
     matches = [route["match"][0] for route in routes[:-1]]
     assert matches == [
         {"host": ["a.org"], "path": ["/x/y", "/x/y/*"]},
@@ -149,38 +149,41 @@ def test_longer_paths_are_compared_first_and_strangers_get_nothing() -> None:
     assert routes[-1]["handle"][0]["status_code"] == 404
 
 
-def test_challenges_are_answered_before_anything_else_and_without_sites() -> None:
+def test_acme_challenge_route_comes_first_and_exists_without_sites() -> None:
     cluster = MeshCluster("a")
-    [first, _] = servers(made(cluster))["http"]["routes"]
+    [first, _] = servers(proxy_document(cluster))["http"]["routes"]
     assert first["match"][0]["path"] == ["/.well-known/acme-challenge/*"]
     cluster.submit(job("shop", {"web": web("a.org")}))
     kinds = [
-        route["handle"][0].get("status_code") for route in servers(made(cluster))["http"]["routes"]
+        route["handle"][0].get("status_code")
+        for route in servers(proxy_document(cluster))["http"]["routes"]
     ]
     assert kinds == [None, 308, 404]
 
 
-def test_a_certificate_of_several_hosts_is_loaded_once() -> None:
+def test_certificate_shared_by_several_hosts_is_loaded_once() -> None:
     cluster = MeshCluster("a")
     cluster.submit(job("shop", {"web": web("a.org", "b.org", "c.org")}))
-    tls = made(cluster)["apps"]["tls"]["certificates"]["load_pem"]
-    assert [one["tags"] for one in tls] == [["a.org", "c.org"], ["b.org"]]
+    tls = proxy_document(cluster)["apps"]["tls"]["certificates"]["load_pem"]
+    assert [entry["tags"] for entry in tls] == [["a.org", "c.org"], ["b.org"]]
 
 
-def test_the_admin_api_is_a_socket_and_no_udp_port_is_offered() -> None:
-    told = made(MeshCluster("a"))
-    assert told["admin"]["listen"] == "unix//run/cube-admin/admin.sock"
-    assert all(one["protocols"] == ["h1", "h2"] for one in servers(told).values())
+def test_proxy_admin_api_uses_a_unix_socket_and_http3_is_disabled() -> None:
+    config = proxy_document(MeshCluster("a"))
+    assert config["admin"]["listen"] == "unix//run/cube-admin/admin.sock"
+    assert all(server["protocols"] == ["h1", "h2"] for server in servers(config).values())
 
 
-def test_the_proxies_ports_are_those_of_the_document() -> None:
+def test_proxy_job_declares_every_port_its_config_listens_on() -> None:
     ports = ingress_job("x").groups["proxy"].ports
-    listened = {one["listen"][0] for one in servers(made(MeshCluster("a"))).values()}
+    listened = {
+        server["listen"][0] for server in servers(proxy_document(MeshCluster("a"))).values()
+    }
     assert listened <= {f":{port.target}" for port in ports.values()}
     assert {port.protocol for port in ports.values()} == {Protocol.TCP}
 
 
-def test_a_site_leads_to_the_old_group_until_the_renamed_one_serves() -> None:
+def test_site_routes_to_old_group_until_the_renamed_group_serves() -> None:
     cluster = MeshCluster("a")
     cluster.submit(job("shop", {"web": web("shop.org")}))
     [old] = cluster.run("shop", "web", "a")
@@ -189,7 +192,7 @@ def test_a_site_leads_to_the_old_group_until_the_renamed_one_serves() -> None:
     assert upstreams(cluster)["shop.org"] == before
     cluster.submit(ingress_job("caddy"))
     cluster.run(INGRESS_JOB, "proxy", "a")
-    networks = {one.group: set(one.networks) for one in cluster.plan("a").services}
+    networks = {service.group: set(service.networks) for service in cluster.plan("a").services}
     assert networks["proxy"] & networks["web"], "it may ask there"
     cluster.run("shop", "front", "a")
     assert set(before) < set(upstreams(cluster)["shop.org"])

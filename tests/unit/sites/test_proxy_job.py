@@ -1,4 +1,4 @@
-"""The job that serves sites: made once, and then a job like others."""
+"""Tests for the ingress proxy job, which is created automatically but is otherwise ordinary."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ SITE = container(ingress=("shop.org",), ports={"http": PortSpec(target=80)})
 PORT_80 = container(ports={"http": PortSpec(target=80, publish=80)})
 
 
-class Leading(MeshCluster):
-    """With a leader that looks after the proxies."""
+class ProxyManagingCluster(MeshCluster):
+    """A cluster whose leader manages the proxy job."""
 
     def step(self, idle_ms: int = 0) -> str:
-        """What it did: the command's name and how it went."""
+        """Run one step and return the command's name, "refused", or "" if there was nothing to do."""
         body = next_step(self.state, idle_ms, JobId(f"new-{self.state.index}"))
         if body is None:
             return ""
@@ -31,7 +31,7 @@ class Leading(MeshCluster):
         return "refused" if isinstance(outcome, Rejected) else type(body).__name__
 
     def why(self, name: str = "shop") -> list[str]:
-        return [one.summary for one in explain_sites(self.state, name)]
+        return [explanation.summary for explanation in explain_sites(self.state, name)]
 
     def version(self) -> int:
         found = self.state.job_named(INGRESS_JOB)
@@ -39,14 +39,14 @@ class Leading(MeshCluster):
         return found.version
 
     def change(self, **changes: object) -> None:
-        """A user does."""
+        """Change the proxy job's spec as a user would."""
         found = self.state.job_named(INGRESS_JOB)
         assert found is not None
         self.submit(msgspec.structs.replace(found.spec, **changes))
 
 
-def test_it_comes_with_the_first_site_and_goes_some_time_after_the_last() -> None:
-    cluster = Leading("a")
+def test_proxy_job_is_created_with_first_site_and_deleted_when_idle() -> None:
+    cluster = ProxyManagingCluster("a")
     assert cluster.step(IDLE_MS) == ""
     cluster.submit(job("shop", {"web": SITE}))
     assert (cluster.step(), cluster.step()) == ("SubmitJob", "")
@@ -54,8 +54,8 @@ def test_it_comes_with_the_first_site_and_goes_some_time_after_the_last() -> Non
     assert (cluster.step(IDLE_MS - 1), cluster.step(IDLE_MS)) == ("", "DeleteJob")
 
 
-def test_what_a_user_has_changed_stays_as_it_is() -> None:
-    cluster = Leading("a")
+def test_proxy_job_changed_by_a_user_is_left_alone() -> None:
+    cluster = ProxyManagingCluster("a")
     cluster.submit(job("shop", {"web": SITE}))
     cluster.step()
     cluster.change(priority=10)
@@ -65,8 +65,8 @@ def test_what_a_user_has_changed_stays_as_it_is() -> None:
     assert cluster.step(IDLE_MS) == ""
 
 
-def test_it_follows_the_image_of_the_settings_also_after_a_restart_by_hand() -> None:
-    cluster = Leading("a")
+def test_proxy_job_follows_image_setting_even_after_manual_restart() -> None:
+    cluster = ProxyManagingCluster("a")
     cluster.submit(job("shop", {"web": SITE}))
     cluster.step()
     cluster.do(c.RestartJob(INGRESS_JOB))
@@ -74,9 +74,11 @@ def test_it_follows_the_image_of_the_settings_also_after_a_restart_by_hand() -> 
     assert (cluster.step(), cluster.step(), cluster.version()) == ("SubmitJob", "", 3)
 
 
-def test_one_that_an_earlier_release_made_is_not_replaced() -> None:
-    """Its image had the short name. All proxies would go with the first leader of this release."""
-    cluster = Leading("a")
+def test_proxy_job_created_by_earlier_release_is_not_replaced() -> None:
+    """Earlier releases used the short image name. Replacing the job would restart every proxy as
+    soon as an upgraded node became leader.
+    """
+    cluster = ProxyManagingCluster("a")
     cluster.submit(job("shop", {"web": SITE}))
     cluster.do(c.SubmitJob(ingress_job("caddy:2"), JobId("old")), actor=ACTOR)
     assert cluster.step() == ""
@@ -84,8 +86,8 @@ def test_one_that_an_earlier_release_made_is_not_replaced() -> None:
     assert cluster.step() == "SubmitJob"
 
 
-def test_one_that_is_stopped_stays_so_and_one_that_is_deleted_comes_back() -> None:
-    cluster = Leading("a")
+def test_stopped_proxy_job_stays_stopped_but_deleted_one_is_recreated() -> None:
+    cluster = ProxyManagingCluster("a")
     cluster.submit(job("shop", {"web": SITE}))
     cluster.step()
     cluster.do(c.StopJob(INGRESS_JOB))
@@ -95,8 +97,8 @@ def test_one_that_is_stopped_stays_so_and_one_that_is_deleted_comes_back() -> No
     assert cluster.step() == "SubmitJob"
 
 
-def test_a_job_that_has_the_port_is_named() -> None:
-    cluster = Leading("a")
+def test_why_names_the_job_that_holds_the_proxy_port() -> None:
+    cluster = ProxyManagingCluster("a")
     cluster.submit(job("mine", {"web": PORT_80}))
     cluster.submit(job("shop", {"web": SITE}))
     assert cluster.step() == "refused"
@@ -105,8 +107,8 @@ def test_a_job_that_has_the_port_is_named() -> None:
     assert cluster.step() == "SubmitJob"
 
 
-def test_proxies_that_do_not_run_and_hosts_that_use_the_port_are_named() -> None:
-    cluster = Leading(
+def test_why_reports_proxies_not_running_and_hosts_with_port_in_use() -> None:
+    cluster = ProxyManagingCluster(
         "a",
         mesh_facts(
             "b", mesh=Mesh(MeshKind.KERNEL, "key", 7703, 1420, "", (port_key(80, Protocol.TCP),))
@@ -116,24 +118,27 @@ def test_proxies_that_do_not_run_and_hosts_that_use_the_port_are_named() -> None
     cluster.step()
     [task, _] = cluster.run(INGRESS_JOB, "proxy", "a", "b", state="scheduled")
     cluster.report(task.id, "preparing", message="there is no image caddy:2")
-    [one] = explain_sites(cluster.state, "shop")
-    assert one.summary == "shop.org: no task of cube-ingress serves"
-    assert [reason.message for reason in one.reasons] == ["there is no image caddy:2"]
+    [explanation] = explain_sites(cluster.state, "shop")
+    assert explanation.summary == "shop.org: no task of cube-ingress serves"
+    assert [reason.message for reason in explanation.reasons] == ["there is no image caddy:2"]
     cluster.report(task.id, "running", health="healthy")
-    [one] = explain_sites(cluster.state, "shop")
-    assert [reason.message for reason in one.reasons] == ["on b another program has port 80"]
+    [explanation] = explain_sites(cluster.state, "shop")
+    assert [reason.message for reason in explanation.reasons] == [
+        "on b another program has port 80"
+    ]
     assert cluster.why(INGRESS_JOB) == []
 
 
-def test_on_loopback_without_a_network_sites_are_not_served_and_it_is_said() -> None:
+def test_sites_are_not_served_on_loopback_without_mesh_and_user_is_warned() -> None:
     spec = job("shop", {"web": SITE})
-    lonely = mesh_facts("a", mesh=Mesh(MeshKind.ENGINE), advertise="127.0.0.1")
+    loopback_node = mesh_facts("a", mesh=Mesh(MeshKind.ENGINE), advertise="127.0.0.1")
     assert warnings(MeshCluster("a").state, spec) == []
-    [said] = warnings(MeshCluster(lonely).state, spec)
-    assert said.startswith("groups.web.ingress: not served: the nodes have loopback addresses")
-    cluster = Leading(lonely)
+    [warning] = warnings(MeshCluster(loopback_node).state, spec)
+    assert warning.startswith("groups.web.ingress: not served: the nodes have loopback addresses")
+    cluster = ProxyManagingCluster(loopback_node)
     cluster.submit(spec)
     assert cluster.step() == ""
-    assert [f"groups.web.ingress: {one.removeprefix('shop.org: ')}" for one in cluster.why()] == [
-        said
-    ]
+    assert [
+        f"groups.web.ingress: {explanation.removeprefix('shop.org: ')}"
+        for explanation in cluster.why()
+    ] == [warning]

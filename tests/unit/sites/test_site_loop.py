@@ -1,4 +1,4 @@
-"""The proxy of a node is told what it has to serve, when that changes and when it is a new one."""
+"""Tests for the loop that configures a node's proxy when sites change or the proxy restarts."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(site_loop, "TOGETHER_S", 0.001)
 
 
-async def test_sites_are_served_as_they_come_and_by_each_new_proxy() -> None:
+async def test_proxy_is_configured_when_sites_change_and_when_it_restarts() -> None:
     async with running() as world:
         world.site("shop.org")
         world.proxy.start()
@@ -85,7 +85,7 @@ async def test_sites_are_served_as_they_come_and_by_each_new_proxy() -> None:
         assert world.proxy.loads == loads + 1
 
 
-async def test_a_proxy_that_does_not_answer_is_told_later() -> None:
+async def test_config_load_is_retried_when_proxy_does_not_respond() -> None:
     async with running() as world:
         world.proxy.answers = False
         world.site("shop.org")
@@ -95,7 +95,7 @@ async def test_a_proxy_that_does_not_answer_is_told_later() -> None:
         await world.until_served(b"shop.org")
 
 
-async def test_what_it_refuses_is_not_sent_again_but_the_next_one_is() -> None:
+async def test_config_rejected_by_proxy_is_not_resent_until_it_changes() -> None:
     async with running() as world:
         world.proxy.refusal = "no"
         world.site("shop.org")
@@ -108,24 +108,24 @@ async def test_what_it_refuses_is_not_sent_again_but_the_next_one_is() -> None:
         await world.until_served(b"blog.org")
 
 
-async def test_challenges_are_answered_without_another_document(
+async def test_acme_challenges_are_answered_without_reloading_proxy_config(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    open_: dict[str, str] = {}
-    monkeypatch.setattr(site_loop, "challenges_of", lambda _state: open_)
+    challenges: dict[str, str] = {}
+    monkeypatch.setattr(site_loop, "challenges_of", lambda _state: challenges)
     async with running() as world:
         world.site("shop.org")
         world.proxy.start()
         await world.until_served(b"shop.org")
         loads = world.proxy.loads
         for token in ("one", "two"):
-            open_.clear()
-            open_[token] = f"{token}.thumb"
-            await until(lambda: world.proxy.answers_to == open_)
+            challenges.clear()
+            challenges[token] = f"{token}.thumb"
+            await until(lambda: world.proxy.answers_to == challenges)
         assert world.proxy.loads == loads
 
 
-async def test_a_certificate_of_a_user_counts_and_one_that_is_damaged_does_not() -> None:
+async def test_user_certificate_is_served_unless_it_is_damaged() -> None:
     async with running() as world:
         world.site("shop.org")
         world.proxy.start()
@@ -149,7 +149,7 @@ def launch(name: str, task_id: str = "t") -> Launch:
     )  # fmt: skip
 
 
-def test_only_proxies_get_the_directory_and_begin_with_what_is_served() -> None:
+def test_only_proxy_tasks_mount_the_config_directory_with_current_sites() -> None:
     world = World()
     world.site("shop.org")
     assert world.loop.ready(launch("shop")) == launch("shop")

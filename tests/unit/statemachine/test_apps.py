@@ -1,4 +1,4 @@
-"""The rule for applications, and the classification of commands and job file keys."""
+"""Tests for application isolation and for the classification of commands and job file keys."""
 
 from __future__ import annotations
 
@@ -93,11 +93,11 @@ def machine() -> Machine:
 def test_every_spec_field_and_command_is_classified() -> None:
     for struct, lists in FIELDS.items():
         assert set(struct.__struct_fields__) == set(" ".join(lists).split())
-    commands = {one.__name__ for one in get_args(c.Body)}
+    commands = {command_type.__name__ for command_type in get_args(c.Body)}
     assert commands == {*FOR_APPS.split(), *NOT_FOR_APPS.split()}
 
 
-def test_token_creates_and_changes_names_of_its_application(machine: Machine) -> None:
+def test_app_token_can_create_and_change_resources_of_its_application(machine: Machine) -> None:
     for body in (
         push("shop/web"),
         config("shop.conf", "shop"),
@@ -126,7 +126,9 @@ def test_token_creates_and_changes_names_of_its_application(machine: Machine) ->
         ChangeApp("shop", AppAction.GRANT, ("allow=bind",)),
     ],
 )
-def test_token_cannot_change_other_names(machine: Machine, body: c.Body) -> None:
+def test_app_token_cannot_change_resources_outside_its_application(
+    machine: Machine, body: c.Body
+) -> None:
     assert is_forbidden(machine.do(body, actor=SHOP))
 
 
@@ -157,7 +159,9 @@ def test_token_cannot_change_other_names(machine: Machine, body: c.Body) -> None
         ({"docker": s.DockerOptions(network_mode="bridge")}, "allow=bridge"),
     ],
 )
-def test_job_needs_a_grant(machine: Machine, changes: dict[str, Any], name: str) -> None:
+def test_job_needs_a_grant_to_use_resources_outside_its_application(
+    machine: Machine, changes: dict[str, Any], name: str
+) -> None:
     assert is_forbidden(machine.do(submit("shop", **changes), actor=SHOP))
     machine.do(ChangeApp("shop", AppAction.GRANT, (name,)))
     assert not isinstance(machine.do(submit("shop", **changes), actor=SHOP), Rejected)
@@ -166,17 +170,17 @@ def test_job_needs_a_grant(machine: Machine, changes: dict[str, Any], name: str)
     assert is_forbidden(machine.do(c.RollBackJob("shop"), actor=SHOP))
 
 
-def test_command_of_removed_token_is_refused(machine: Machine) -> None:
+def test_command_from_removed_token_is_rejected(machine: Machine) -> None:
     machine.do(c.RemoveToken("0000000a"))
     assert is_forbidden(machine.do(c.DeleteJob("bank"), actor=SHOP))
 
 
-def test_job_without_application_cannot_run_its_image(machine: Machine) -> None:
+def test_job_outside_any_application_cannot_run_an_applications_image(machine: Machine) -> None:
     machine.do(push("shop"), actor=SHOP)
     assert is_forbidden(machine.do(submit("bank", image="shop:1")))
 
 
-def test_refusals_do_not_name_jobs_of_other_applications(machine: Machine) -> None:
+def test_rejections_do_not_name_jobs_of_other_applications(machine: Machine) -> None:
     machine.do(config("shop.conf"), actor=SHOP)
     machine.do(push("shop/web"), actor=SHOP)
     machine.do(ChangeApp("bank", AppAction.ASSIGN, ("job=bank",)))
@@ -210,7 +214,7 @@ def test_foreign_config_is_forbidden_whether_or_not_it_exists(machine: Machine, 
     assert is_forbidden(machine.do(submit("shop", mounts=mounts), actor=SHOP))
 
 
-def test_jobs_of_an_application_share_a_granted_host(machine: Machine) -> None:
+def test_jobs_of_one_application_can_share_a_granted_site(machine: Machine) -> None:
     machine.do(ChangeApp("shop", AppAction.GRANT, ("site=a.org",)))
     for body in (submit("shop", ingress=("a.org",)), submit("shop-api", ingress=("a.org/api",))):
         assert not isinstance(machine.do(body, actor=SHOP), Rejected)
@@ -222,7 +226,7 @@ def shop_job(machine: Machine) -> Job:
     return found
 
 
-def test_revoked_config_does_not_reach_a_running_job(machine: Machine) -> None:
+def test_revoked_config_updates_do_not_reach_a_running_job(machine: Machine) -> None:
     machine.do(ChangeApp("shop", AppAction.GRANT, ("config=bank.conf",)))
     mounts = (s.MountSpec(s.MountType.CONFIG, "/c", "bank.conf"),)
     machine.do(submit("shop", mounts=mounts), actor=SHOP)
@@ -255,7 +259,7 @@ def verdict(machine: Machine, version: int, status: DeploymentStatus) -> c.Apply
 
 
 def deploy_without_revoked_grant(machine: Machine, *, is_revoked_first: bool) -> None:
-    """Make a privileged version 1 stable, then revoke the grant and begin to deploy version 2."""
+    """Make a privileged version 1 stable, then revoke the grant and start deploying version 2."""
     machine.do(ChangeApp("shop", AppAction.GRANT, ("allow=privileged",)))
     machine.do(submit("shop", docker=s.DockerOptions(privileged=True)), actor=SHOP)
     machine.do(verdict(machine, 1, DeploymentStatus.SUCCESSFUL))
@@ -279,7 +283,7 @@ def test_failed_deployment_does_not_bring_back_a_revoked_grant(
 
 
 @pytest.mark.parametrize("is_revoked_first", [True, False])
-def test_started_job_has_no_revoked_version_to_run_beside_canaries(
+def test_restarted_job_does_not_fall_back_to_version_with_revoked_grant(
     machine: Machine, is_revoked_first: bool
 ) -> None:
     deploy_without_revoked_grant(machine, is_revoked_first=is_revoked_first)
@@ -298,7 +302,7 @@ def test_started_job_has_no_revoked_version_to_run_beside_canaries(
         config("shop-eu.conf", "shop-eu"),
     ],
 )
-def test_project_with_a_longer_name_does_not_share_the_applications_names(
+def test_project_with_longer_name_cannot_use_resources_an_application_owns(
     machine: Machine, body: c.Body
 ) -> None:
     mounts = (s.MountSpec(s.MountType.VOLUME, "/d", "shop_eu_data"),)
@@ -308,7 +312,7 @@ def test_project_with_a_longer_name_does_not_share_the_applications_names(
     assert not isinstance(machine.do(submit("shop-backup", mounts=mounts)), Rejected)
 
 
-def test_refusal_of_a_foreign_task_does_not_name_its_job() -> None:
+def test_rejection_for_foreign_task_does_not_name_its_job() -> None:
     machine = Machine("n1")
     machine.do(c.CreateToken("0000000a", secret_hash(b"s"), TokenRole.DEPLOYER, app="shop"))
     task = machine.running(job("bank"))[0]
@@ -317,7 +321,7 @@ def test_refusal_of_a_foreign_task_does_not_name_its_job() -> None:
     assert "bank" not in outcome.message
 
 
-def test_digest_that_the_application_has_too_needs_no_grant(machine: Machine) -> None:
+def test_image_digest_the_application_also_owns_needs_no_grant(machine: Machine) -> None:
     same = msgspec.structs.replace(push("vault"), repository="shop/vault")
     for body in (same, submit("shop", image=f"shop/vault@{same.image.digest}")):
         assert not isinstance(machine.do(body, actor=SHOP), Rejected)
@@ -328,12 +332,14 @@ def test_public_registry_needs_no_grant(machine: Machine) -> None:
 
 
 @pytest.mark.parametrize("action", [AppAction.ASSIGN, AppAction.RELEASE])
-def test_volume_is_claimed_until_an_operator_decides(machine: Machine, action: AppAction) -> None:
+def test_volume_stays_claimed_until_an_operator_assigns_or_releases_it(
+    machine: Machine, action: AppAction
+) -> None:
     machine.do(submit("shop", mounts=SHOP_DB), actor=SHOP)
     assert load(dump(machine.state)).apps["shop"].claimed == ("volume=shop_db",)
     machine.do(ChangeApp("shop", action, ("volume=shop_db",)))
     assert machine.state.apps["shop"].claimed == ()
-    machine.do(c.RestartJob("shop"))  # takes a released name again
+    machine.do(c.RestartJob("shop"))  # claims a released volume again
     assert bool(machine.state.apps["shop"].claimed) is (action is AppAction.RELEASE)
 
 

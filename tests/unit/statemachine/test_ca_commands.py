@@ -1,4 +1,4 @@
-"""Another CA and another cluster key: what each phase waits for, and what is refused meanwhile."""
+"""Tests for rotating the CA and cluster key: each phase's conditions and rejected commands."""
 
 from __future__ import annotations
 
@@ -40,16 +40,16 @@ def keys(*ids: str, ca: str = "old ca") -> NodeKeyFacts:
     return NodeKeyFacts(certificate_key="key", ca=ca_id(ca), cluster_keys=ids)
 
 
-def tell(machine: Machine, shown: NodeKeyFacts, *names: str) -> None:
+def report_keys(machine: Machine, key_facts: NodeKeyFacts, *names: str) -> None:
     for name in names:
-        assert isinstance(machine.do(c.RegisterNode(facts(name, keys=shown))), NodeRegistered)
+        assert isinstance(machine.do(c.RegisterNode(facts(name, keys=key_facts))), NodeRegistered)
 
 
 def end(machine: Machine, phase: RotationPhase) -> object:
     return machine.do(c.EndRotationPhase(NEW, phase))
 
 
-def refused(outcome: object) -> str:
+def rejection_message(outcome: object) -> str:
     assert isinstance(outcome, Rejected), outcome
     assert outcome.reason is RejectReason.REFUSED
     return outcome.message
@@ -57,34 +57,34 @@ def refused(outcome: object) -> str:
 
 @pytest.fixture
 def machine() -> Machine:
-    """Two nodes, a secret, a join token."""
-    made = Machine()
-    _ = made.do(c.InitTrust("old ca", b"sealed", HASH, GossipKey("11111111", b"sealed")))
-    tell(made, keys(OLD), "a", "b")
-    _ = made.do(secret(OLD, b"f"))
-    return made
+    """Return a machine with two nodes, a secret and a join token."""
+    result = Machine()
+    _ = result.do(c.InitTrust("old ca", b"sealed", HASH, GossipKey("11111111", b"sealed")))
+    report_keys(result, keys(OLD), "a", "b")
+    _ = result.do(secret(OLD, b"f"))
+    return result
 
 
-def test_the_phases_follow_each_other_and_wait_for_every_node(machine: Machine) -> None:
+def test_ca_rotation_phases_advance_in_order_and_wait_for_every_node(machine: Machine) -> None:
     assert machine.do(BEGIN) == Done()
     assert machine.state.trust.join_token_hash == b""
-    tell(machine, keys(OLD, NEW), "a")
-    assert refused(end(machine, RotationPhase.SPREAD)) == "node b is not as far"
+    report_keys(machine, keys(OLD, NEW), "a")
+    assert rejection_message(end(machine, RotationPhase.SPREAD)) == "node b is not as far"
     _ = machine.do(c.SetNodeStatus(machine.term, facts("b").id, NodeStatus.DOWN))
-    assert refused(end(machine, RotationPhase.SPREAD)) == "node b is not as far"
-    tell(machine, keys(OLD, NEW), "b")
+    assert rejection_message(end(machine, RotationPhase.SPREAD)) == "node b is not as far"
+    report_keys(machine, keys(OLD, NEW), "b")
     assert end(machine, RotationPhase.SPREAD) == Done()
     assert end(machine, RotationPhase.SPREAD) == Done(changed=False)
-    tell(machine, keys(NEW, OLD), "a", "b")
-    assert "sealed with the old key" in refused(end(machine, RotationPhase.RESEAL))
+    report_keys(machine, keys(NEW, OLD), "a", "b")
+    assert "sealed with the old key" in rejection_message(end(machine, RotationPhase.RESEAL))
     value = ResealedValue("db", 1, b"f" * 32, sealed(NEW), b"n" * 32)
     assert machine.do(c.ResealSecrets(NEW, (value,))) == Done()
     assert end(machine, RotationPhase.RESEAL) == Done()
     assert machine.state.trust.signing_ca[0] == "new ca"
     _ = machine.do(c.InstallGossipKey(GossipKey("22222222", sealed(NEW))))
     _ = machine.do(c.UseGossipKey("22222222"))
-    tell(machine, keys(NEW, OLD, ca="new ca"), "a", "b")
-    assert "gossip key" in refused(end(machine, RotationPhase.CERTIFY))
+    report_keys(machine, keys(NEW, OLD, ca="new ca"), "a", "b")
+    assert "gossip key" in rejection_message(end(machine, RotationPhase.CERTIFY))
     _ = machine.do(c.RemoveGossipKey("11111111"))
     assert load(dump(machine.state)) == machine.state
     assert end(machine, RotationPhase.CERTIFY) == Done()
@@ -92,25 +92,25 @@ def test_the_phases_follow_each_other_and_wait_for_every_node(machine: Machine) 
     assert (trust.ca_certificate_pem, trust.former_ca_pem) == ("new ca", "old ca")
     assert (trust.rotation, trust.cluster_key_id) == (None, NEW)
     assert violations(machine.state) == []
-    kept = machine.state.stored[StoredRef(StoredKind.SECRET, "db").key].newest
-    assert (kept.version, kept.fingerprint, kept.former_fingerprint) == (1, b"n" * 32, b"")
-    assert "is over" in refused(end(machine, RotationPhase.CERTIFY))
-    # What was on its way when it ended: nobody could open it any more.
-    assert "try again" in refused(machine.do(secret(OLD, b"x")))
-    assert "try again" in refused(
+    stored = machine.state.stored[StoredRef(StoredKind.SECRET, "db").key].newest
+    assert (stored.version, stored.fingerprint, stored.former_fingerprint) == (1, b"n" * 32, b"")
+    assert "is over" in rejection_message(end(machine, RotationPhase.CERTIFY))
+    # A value sealed with the old key may arrive after the rotation, when no node can decrypt it.
+    assert "try again" in rejection_message(machine.do(secret(OLD, b"x")))
+    assert "try again" in rejection_message(
         machine.do(c.InstallGossipKey(GossipKey("33333333", sealed(OLD))))
     )
     assert isinstance(machine.do(secret(NEW, b"x")), StoredAccepted)
 
 
-def resealing(machine: Machine) -> None:
+def advance_to_reseal(machine: Machine) -> None:
     _ = machine.do(BEGIN)
-    tell(machine, keys(OLD, NEW), "a", "b")
+    report_keys(machine, keys(OLD, NEW), "a", "b")
     assert end(machine, RotationPhase.SPREAD) == Done()
 
 
-def test_the_same_value_under_either_key_is_no_new_version(machine: Machine) -> None:
-    resealing(machine)
+def test_same_secret_under_old_or_new_key_creates_no_new_version(machine: Machine) -> None:
+    advance_to_reseal(machine)
     value = ResealedValue("db", 1, b"f" * 32, sealed(NEW), b"n" * 32)
     _ = machine.do(c.ResealSecrets(NEW, (value,)))
     for key, fingerprint in ((OLD, b"f"), (NEW, b"n")):
@@ -120,20 +120,22 @@ def test_the_same_value_under_either_key_is_no_new_version(machine: Machine) -> 
 
 
 @pytest.mark.parametrize("name", ["db", "gone"])
-def test_what_was_set_meanwhile_is_not_overwritten(machine: Machine, name: str) -> None:
-    resealing(machine)
+def test_resealing_does_not_overwrite_a_secret_changed_in_the_meantime(
+    machine: Machine, name: str
+) -> None:
+    advance_to_reseal(machine)
     _ = machine.do(c.RemoveStored(StoredKind.SECRET, "db"))
-    _ = machine.do(secret(OLD, b"2"))  # another value, and version 1 again
+    _ = machine.do(secret(OLD, b"2"))  # a different value, again at version 1
     before = machine.state.stored
     value = ResealedValue(name, 1, b"f" * 32, sealed(NEW), b"n" * 32)
     assert machine.do(c.ResealSecrets(NEW, (value,))) == Done(changed=False)
     assert machine.state.stored == before
 
 
-def test_no_node_gets_in_before_all_others_know_the_new_ca(machine: Machine) -> None:
+def test_node_cannot_join_until_all_nodes_know_the_new_ca(machine: Machine) -> None:
     _ = machine.do(BEGIN)
-    assert "being replaced" in refused(machine.do(c.RegisterNode(facts("c"))))
-    # A restored cluster has no nodes, and must go on all the same.
+    assert "being replaced" in rejection_message(machine.do(c.RegisterNode(facts("c"))))
+    # A restored cluster has no nodes, so the first one must still be able to register.
     for name in "ab":
         _ = machine.do(c.SetNodeStatus(machine.term, facts(name).id, NodeStatus.DOWN))
         _ = machine.do(c.RemoveNode(facts(name).id))
@@ -141,9 +143,9 @@ def test_no_node_gets_in_before_all_others_know_the_new_ca(machine: Machine) -> 
 
 
 @pytest.mark.parametrize("key", ["another", ""])
-def test_a_node_s_key_never_changes(machine: Machine, key: str) -> None:
+def test_node_cannot_register_again_with_a_different_key(machine: Machine, key: str) -> None:
     thief = facts("a", http_address="thief:7700", keys=NodeKeyFacts(certificate_key=key))
-    assert "another key" in refused(machine.do(c.RegisterNode(thief)))
+    assert "another key" in rejection_message(machine.do(c.RegisterNode(thief)))
 
 
 @pytest.mark.parametrize(
@@ -158,7 +160,7 @@ def test_a_node_s_key_never_changes(machine: Machine, key: str) -> None:
         ({"replaces": "0c0c0c0c"}, RejectReason.REFUSED),
     ],
 )
-def test_what_begins_no_rotation(
+def test_invalid_begin_ca_rotation_is_rejected(
     machine: Machine, changes: dict[str, Any], reason: RejectReason
 ) -> None:
     values = {name: getattr(BEGIN, name) for name in BEGIN.__struct_fields__}
@@ -167,20 +169,22 @@ def test_what_begins_no_rotation(
     assert machine.state.trust.rotation is None
 
 
-def test_one_rotation_at_a_time_and_a_lost_key_is_replaced_only_at_first(machine: Machine) -> None:
+def test_running_ca_rotation_blocks_another_and_cannot_be_replaced_after_spread(
+    machine: Machine,
+) -> None:
     third = "0d0d0d0d"
     again = c.BeginCaRotation("third ca", bytes.fromhex(f"02{third}") + b"key", third)
     replacing = c.BeginCaRotation("third ca", bytes.fromhex(f"02{third}") + b"key", third, "", NEW)
     _ = machine.do(BEGIN)
-    assert "already" in refused(machine.do(again))
-    resealing(machine)
-    assert "all nodes have" in refused(machine.do(replacing))
+    assert "already" in rejection_message(machine.do(again))
+    advance_to_reseal(machine)
+    assert "all nodes have" in rejection_message(machine.do(replacing))
 
 
-def test_no_rotation_in_a_cluster_without_a_ca() -> None:
+def test_ca_rotation_is_rejected_in_a_cluster_without_a_ca() -> None:
     assert isinstance(Machine().do(BEGIN), Rejected)
 
 
-def test_an_envelope_tells_its_key() -> None:
+def test_sealed_with_returns_the_key_id_of_an_envelope() -> None:
     assert sealed_with(sealed(NEW)) == NEW
     assert sealed_with(b"\x01" + bytes(40)) == sealed_with(b"") == ""

@@ -1,4 +1,4 @@
-"""Certificates of sites in the state: who may change them, what goes with an order, what stays a user's."""
+"""Tests for the commands that store site certificates, their orders and their secrets."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def reason(outcome: Outcome) -> RejectReason:
     return outcome.reason
 
 
-def test_an_order_from_its_first_step_to_the_certificate() -> None:
+def test_certificate_order_state_is_stored_and_cleared_when_issued() -> None:
     machine = Machine()
     advance(machine, "ordering", secret(ACCOUNT))
     advance(machine, "ordering", secret(ORDER), challenges=(("token", "answer"),))
@@ -64,16 +64,18 @@ def test_an_order_from_its_first_step_to_the_certificate() -> None:
     assert [event.kind for event in machine.steps[-1].events] == ["set"]  # type: ignore[union-attr]
 
 
-def test_one_value_is_kept_of_each_secret_of_the_clusters_own() -> None:
+def test_cluster_managed_secret_keeps_only_its_newest_version() -> None:
     machine = Machine()
     for value in (b"first", b"second"):
         advance(machine, "valid", secret(f"cert/{NAME}", value))
     stored = machine.state.stored[f"secret/cert/{NAME}"]
-    assert [(one.version, one.data) for one in stored.versions] == [(2, b"sealed second")]
+    assert [(version.version, version.data) for version in stored.versions] == [
+        (2, b"sealed second")
+    ]
     assert stored.newest.is_ordered
 
 
-def test_only_the_leader_of_this_term_orders() -> None:
+def test_certificate_commands_from_a_stale_term_are_rejected() -> None:
     machine = Machine()
     machine.term = 2
     assert reason(advance(machine, "ordering", term=1)) is RejectReason.STALE_TERM
@@ -81,12 +83,12 @@ def test_only_the_leader_of_this_term_orders() -> None:
     assert not machine.state.certificates
 
 
-def test_a_secret_that_a_user_has_set_is_never_replaced_or_removed() -> None:
+def test_certificate_secret_set_by_a_user_is_never_replaced_or_removed() -> None:
     machine = Machine()
     machine.do(c.StoreVersion(StoredKind.SECRET, "mine", b"sealed!", 3, b"f" * 32))
-    theirs = machine.state.stored["secret/mine"]
-    theirs = msgspec.structs.replace(theirs, name=f"cert/{NAME}")
-    before = machine.state.stored.set(theirs.ref.key, theirs)
+    user_secret = machine.state.stored["secret/mine"]
+    user_secret = msgspec.structs.replace(user_secret, name=f"cert/{NAME}")
+    before = machine.state.stored.set(user_secret.ref.key, user_secret)
     machine.state = msgspec.structs.replace(machine.state, stored=before)
     for stage in ("ordering", "valid"):
         assert reason(advance(machine, stage, secret(f"cert/{NAME}"))) is RejectReason.CONFLICT
@@ -107,13 +109,13 @@ def test_a_secret_that_a_user_has_set_is_never_replaced_or_removed() -> None:
         ({}, (c.OwnSecret(ACCOUNT, b"sealed", 3, b""),)),
     ],
 )
-def test_what_is_refused(changes, secrets) -> None:  # type: ignore[no-untyped-def]
+def test_invalid_advance_certificate_command_is_rejected(changes, secrets) -> None:  # type: ignore[no-untyped-def]
     machine = Machine()
     assert reason(advance(machine, "ordering", *secrets, **changes)) is RejectReason.INVALID
     assert not machine.state.certificates and not machine.state.stored
 
 
-def test_challenges_are_few_and_end_by_themselves() -> None:
+def test_acme_challenges_are_limited_in_number_and_expire() -> None:
     machine = Machine()
     for number in range(CHALLENGES_MAX + 5):
         machine.now_ms += 1
@@ -125,7 +127,7 @@ def test_challenges_are_few_and_end_by_themselves() -> None:
     assert list(machine.state.acme_challenges) == ["new"]
 
 
-def test_there_are_not_more_certificates_than_secrets() -> None:
+def test_number_of_certificates_is_limited() -> None:
     machine = Machine()
     for number in range(CERTIFICATES_MAX):
         advance(machine, "waiting", name=f"n{number}.example.com")
@@ -133,7 +135,7 @@ def test_there_are_not_more_certificates_than_secrets() -> None:
     assert advance(machine, "waiting", name="n0.example.com") == Done()
 
 
-def test_a_name_that_is_gone_takes_its_certificate_and_its_order_with_it() -> None:
+def test_forgetting_a_name_removes_its_certificate_and_order() -> None:
     machine = Machine()
     advance(machine, "valid", secret(f"cert/{NAME}"))
     advance(machine, "ordering", secret(ORDER))
@@ -141,16 +143,20 @@ def test_a_name_that_is_gone_takes_its_certificate_and_its_order_with_it() -> No
     assert not machine.state.certificates and not machine.state.stored
 
 
-def test_other_settings_are_a_new_chance_for_what_has_failed() -> None:
+def test_changing_certificate_settings_resets_failure_backoff() -> None:
     machine = Machine()
     advance(machine, "failed", failures=4, retry_at_ms=machine.now_ms + 1_000_000)
     machine.do(c.ChangeSettings(certificates=CertificateSettings(email="me@example.com")))
-    one = machine.state.certificates[NAME]
-    assert (one.stage, one.failures, one.retry_at_ms) == (CertificateStage.FAILED, 0, 0)
+    certificate = machine.state.certificates[NAME]
+    assert (certificate.stage, certificate.failures, certificate.retry_at_ms) == (
+        CertificateStage.FAILED,
+        0,
+        0,
+    )
 
 
 @pytest.mark.parametrize("stage", ["failed", "waiting"])
-def test_who_tried_another_authority_in_vain_goes_on_with_what_there_is(stage: str) -> None:
+def test_existing_certificate_is_kept_after_switching_back_from_failed_ca(stage: str) -> None:
     machine = Machine()
     machine.submit(job("shop", {"web": group(ingress=(NAME,))}))
     day_ms = 86_400_000
@@ -160,10 +166,10 @@ def test_who_tried_another_authority_in_vain_goes_on_with_what_there_is(stage: s
     machine.do(c.AdvanceCertificate(1, msgspec.structs.replace(known, authority=LETS_ENCRYPT)))
     machine.do(c.ChangeSettings(certificates=CertificateSettings(acme="https://ca.internal/")))
     assert decide(machine.state, (NAME,), machine.now_ms, {}) == OrderNext(NAME)
-    in_vain = msgspec.structs.replace(
+    failed_order = msgspec.structs.replace(
         machine.state.certificates[NAME], stage=CertificateStage(stage), message="no", failures=1
     )
-    machine.do(c.AdvanceCertificate(1, in_vain))
+    machine.do(c.AdvanceCertificate(1, failed_order))
     machine.do(c.ChangeSettings(certificates=CertificateSettings()))
     renewal_ms = machine.now_ms + 60 * day_ms
     assert decide(machine.state, (NAME,), machine.now_ms, {}) == RestUntil(renewal_ms)

@@ -1,4 +1,4 @@
-"""depends_on in a circle across jobs: refused with its path when the last of them is submitted."""
+"""Tests for rejecting the job that would close a depends_on cycle across jobs."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from cube.statemachine.handlers.cycles import PATH_SHOWN_MAX
 from tests.support.builders import Machine, group, job
 
 
-def waiting(name: str, **groups: str) -> JobSpec:
-    """Each group with what it depends on, separated by blanks."""
+def dependent_job(name: str, **groups: str) -> JobSpec:
+    """Return a job whose groups have the given space-separated dependencies."""
     return job(name, {g: group(depends_on=tuple(names.split())) for g, names in groups.items()})
 
 
 def submit_all(*specs: JobSpec) -> Rejected | None:
-    """The refusal of the last; the others are accepted."""
+    """Submit the jobs and return the last one's rejection, if any. The others must be accepted."""
     machine = Machine("a")
     for spec in specs[:-1]:
         assert isinstance(machine.submit(spec), JobAccepted)
@@ -34,24 +34,34 @@ def submit_all(*specs: JobSpec) -> Rejected | None:
 @pytest.mark.parametrize(
     ("specs", "path"),
     [
-        ([waiting("a", g="b/g"), waiting("b", g="a/g")], "b/g → a/g → b/g"),
+        ([dependent_job("a", g="b/g"), dependent_job("b", g="a/g")], "b/g → a/g → b/g"),
         (
-            [waiting("a", g="b/g"), waiting("b", g="c/x"), waiting("c", x="y", y="a/g")],
+            [
+                dependent_job("a", g="b/g"),
+                dependent_job("b", g="c/x"),
+                dependent_job("c", x="y", y="a/g"),
+            ],
             "c/x → c/y → a/g → b/g → c/x",
         ),
-        # The way to the circle is not part of it.
+        # The path leading to the cycle is not reported as part of it.
         (
-            [waiting("a", g="b/g"), waiting("b", start="g", g="a/g")],
+            [dependent_job("a", g="b/g"), dependent_job("b", start="g", g="a/g")],
             "b/g → a/g → b/g",
         ),
-        # Closed by an update.
+        # An update closes the cycle.
         (
-            [waiting("b", g=""), waiting("a", g="b/g"), waiting("b", g="x", x="a/g")],
+            [
+                dependent_job("b", g=""),
+                dependent_job("a", g="b/g"),
+                dependent_job("b", g="x", x="a/g"),
+            ],
             "b/g → b/x → a/g → b/g",
         ),
     ],
 )
-def test_a_circle_across_jobs_is_refused_with_its_path(specs: list[JobSpec], path: str) -> None:
+def test_dependency_cycle_across_jobs_is_rejected_with_its_path(
+    specs: list[JobSpec], path: str
+) -> None:
     found = submit_all(*specs)
     assert found is not None
     assert found.reason is RejectReason.REFUSED
@@ -61,35 +71,41 @@ def test_a_circle_across_jobs_is_refused_with_its_path(specs: list[JobSpec], pat
 @pytest.mark.parametrize(
     "specs",
     [
-        [waiting("a", g="b/g")],  # b may come later
-        [waiting("a", g="b/nope"), waiting("b", g="a/g")],
-        # Two ways to the same group, and groups of jobs that depend on each other without a circle.
-        [waiting("a", x="", y="b/x"), waiting("b", x="a/x")],
-        [waiting("d", g=""), waiting("b", g="d/g"), waiting("a", g="d/g b/g", h="b/g")],
+        [dependent_job("a", g="b/g")],  # b may be submitted later
+        [dependent_job("a", g="b/nope"), dependent_job("b", g="a/g")],
+        # Jobs that depend on each other without a cycle of groups, and two paths to one group.
+        [dependent_job("a", x="", y="b/x"), dependent_job("b", x="a/x")],
+        [
+            dependent_job("d", g=""),
+            dependent_job("b", g="d/g"),
+            dependent_job("a", g="d/g b/g", h="b/g"),
+        ],
     ],
 )
-def test_what_is_no_circle_is_accepted(specs: list[JobSpec]) -> None:
+def test_acyclic_dependencies_are_accepted(specs: list[JobSpec]) -> None:
     assert submit_all(*specs) is None
 
 
-def test_a_long_circle_is_told_in_short() -> None:
+def test_long_dependency_cycle_is_abbreviated_in_the_error() -> None:
     count = 2_000
-    specs = [waiting(f"j{n:04}", g=f"j{n + 1:04}/g") for n in range(count)]
-    found = submit_all(*specs, waiting(f"j{count:04}", g="j0000/g"))
+    specs = [dependent_job(f"j{n:04}", g=f"j{n + 1:04}/g") for n in range(count)]
+    found = submit_all(*specs, dependent_job(f"j{count:04}", g="j0000/g"))
     assert found is not None
     names = found.message.partition(": ")[2].split(" → ")
     assert len(names) == PATH_SHOWN_MAX + 1
     assert (names[0], names[-2:]) == ("j2000/g", ["…", "j2000/g"])
 
 
-def test_a_walk_through_half_the_cluster_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """But not for the log of an earlier build, which had no such bound."""
+def test_job_with_too_many_transitive_dependencies_is_rejected(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The limit does not apply to log entries from earlier builds, which had no such limit."""
     monkeypatch.setattr(cycles, "WAITS_MAX", 50)
     machine = Machine("a")
     for number in range(20):
-        groups = {f"g{one}": f"j{number + 1}/g0 j{number + 1}/g1" for one in range(3)}
-        machine.submit(waiting(f"j{number}", **groups))
-    head = waiting("head", g="j0/g0")
+        groups = {f"g{index}": f"j{number + 1}/g0 j{number + 1}/g1" for index in range(3)}
+        machine.submit(dependent_job(f"j{number}", **groups))
+    head = dependent_job("head", g="j0/g0")
     outcome = machine.do(c.SubmitJob(head, JobId("head"), specs_bytes_max=1 << 30))
     assert isinstance(outcome, Rejected) and outcome.reason is RejectReason.LIMIT
     assert "wait for more than 50 others" in outcome.message

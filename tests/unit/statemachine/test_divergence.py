@@ -1,4 +1,4 @@
-"""Who has another state than most voters, by what nodes tell of theirs."""
+"""Tests for detecting nodes whose state digest differs from that of most voters."""
 
 from __future__ import annotations
 
@@ -20,10 +20,14 @@ from cube.statemachine.divergence import (
 from tests.support.builders import facts
 
 
-def verdicts(told: str, voters: str, waited_ms: int = 0, own: str = "1") -> str:
-    """`told`: node and digest, such as 1a 2a 3b; a digest in upper case is of an earlier entry."""
+def verdicts(reported: str, voters: str, waited_ms: int = 0, own: str = "1") -> str:
+    """Return the verdicts for node and digest pairs such as "1a 2a 3b".
+
+    An uppercase digest belongs to an earlier log entry.
+    """
     digests = {
-        NodeId(one[0]): StateDigest(10 if one[1].isupper() else 20, one[1]) for one in told.split()
+        NodeId(pair[0]): StateDigest(10 if pair[1].isupper() else 20, pair[1])
+        for pair in reported.split()
     }
     found = judge(NodeId(own), [NodeId(voter) for voter in voters], digests, waited_ms)
     return " ".join(f"{node}:{verdict}" for node, verdict in sorted(found.items()))
@@ -34,16 +38,16 @@ def verdicts(told: str, voters: str, waited_ms: int = 0, own: str = "1") -> str:
     [
         ("1a 2a 3a", "123", 0, "1:same 2:same 3:same"),
         ("1a 2a 3b", "123", 0, "1:same 2:same 3:differs"),
-        ("1a 2a 4b", "123", 0, "1:same 2:same 4:differs"),  # 3 is down, 4 has no vote
-        ("1b 2a 3a", "123", 0, "1:differs"),  # the leader: the next one sees to the others
+        ("1a 2a 4b", "123", 0, "1:same 2:same 4:differs"),  # 3 is down, 4 is a learner
+        ("1b 2a 3a", "123", 0, "1:differs"),  # the leader differs; its successor judges the rest
         ("1b 2a 3a 4b", "123", 0, "1:differs"),
-        # It is too early, or there is nothing to compare.
+        # It is too early, or there are no digests to compare.
         ("", "123", 0, ""),
         ("2a 3b", "123", SPLIT_AFTER_MS, ""),
         ("1a", "123", SPLIT_AFTER_MS, ""),
         ("1a 2B 3B", "123", SPLIT_AFTER_MS, ""),
         ("1a 2b", "123", SPLIT_AFTER_MS - 1, ""),
-        # Nobody can know.
+        # There is no majority to decide which state is right.
         ("1a 2b", "123", SPLIT_AFTER_MS, "1:disputed 2:disputed"),
         ("1a 2b", "1", SPLIT_AFTER_MS, "1:disputed 2:disputed"),
         ("1a 2b 3b", "1", SPLIT_AFTER_MS, "1:disputed 2:disputed 3:disputed"),
@@ -52,7 +56,9 @@ def verdicts(told: str, voters: str, waited_ms: int = 0, own: str = "1") -> str:
         ("1a 2a", "1", 0, "1:same 2:same"),
     ],
 )
-def test_most_voters_are_right(told: str, voters: str, waited_ms: int, expected: str) -> None:
+def test_divergence_verdict_follows_the_majority_of_voters(
+    told: str, voters: str, waited_ms: int, expected: str
+) -> None:
     assert verdicts(told, voters, waited_ms) == expected
 
 
@@ -61,29 +67,33 @@ def test_most_voters_are_right(told: str, voters: str, waited_ms: int, expected:
     st.integers(1, 7),
     st.booleans(),
 )
-def test_nobody_is_to_replace_its_state_without_a_majority(
+def test_node_is_judged_divergent_only_by_a_majority_of_voters(
     digests: list[str], votes: int, is_late: bool
 ) -> None:
-    told = {NodeId(str(n)): StateDigest(20, one) for n, one in enumerate(digests) if one}
+    reported = {NodeId(str(n)): StateDigest(20, one) for n, one in enumerate(digests) if one}
     voters = [NodeId(str(n)) for n in range(votes)]
-    found = judge(NodeId("0"), voters, told, SPLIT_AFTER_MS if is_late else 0)
+    found = judge(NodeId("0"), voters, reported, SPLIT_AFTER_MS if is_late else 0)
     for node, verdict in found.items():
         if verdict is Verdict.ODD:
-            others = [voter for voter in voters if voter in told and told[voter] != told[node]]
+            others = [
+                voter for voter in voters if voter in reported and reported[voter] != reported[node]
+            ]
             assert len(others) >= 2
             assert 2 * len(others) > votes
-            assert node == "0" or told[NodeId("0")] != told[node]
-    if len({one.digest for one in told.values()}) < 2:
+            assert node == "0" or reported[NodeId("0")] != reported[node]
+    if len({one.digest for one in reported.values()}) < 2:
         assert set(found.values()) <= {Verdict.SAME}
 
 
-def test_status_names_the_nodes() -> None:
-    told = {"n1": "disputed 20", "n2": "disputed 20", "n3": "", "n4": "replaced 30",
+def test_status_warnings_name_the_divergent_nodes() -> None:
+    reported = {"n1": "disputed 20", "n2": "disputed 20", "n3": "", "n4": "replaced 30",
             "n5": "differs 40", "n6": "something new"}  # fmt: skip
     nodes = {}
-    for name, word in told.items():
-        said = msgspec.structs.replace(facts(name), attributes={STATE_FACT: word} if word else {})
-        nodes[said.id] = Node(id=said.id, name=name, facts=said)
+    for name, state_fact in reported.items():
+        node_facts = msgspec.structs.replace(
+            facts(name), attributes={STATE_FACT: state_fact} if state_fact else {}
+        )
+        nodes[node_facts.id] = Node(id=node_facts.id, name=name, facts=node_facts)
     odd, split, replaced = replica_warnings(nodes)
     assert "on n1, n2 differs at log entry 20" in split
     assert "on n4 differed at log entry 30 and was replaced" in replaced

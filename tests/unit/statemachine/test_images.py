@@ -1,4 +1,4 @@
-"""The first digest that a node reports for an image is what the job's version runs."""
+"""Tests for pinning a job version's image to the first digest that a node reports."""
 
 from __future__ import annotations
 
@@ -19,64 +19,64 @@ IMAGE = "app:1"
 
 
 def spec(count: int = 2, **changes: object) -> c.SubmitJob:
-    one = group(driver=DriverName.DOCKER, image=IMAGE, count=count, **changes)
-    return c.SubmitJob(job("web", {"g": one}), JobId("job-web"))
+    group_spec = group(driver=DriverName.DOCKER, image=IMAGE, count=count, **changes)
+    return c.SubmitJob(job("web", {"g": group_spec}), JobId("job-web"))
 
 
-def made(machine: Machine) -> list[Task]:
+def tasks_by_slot(machine: Machine) -> list[Task]:
     found = sorted(machine.state.tasks.values(), key=lambda task: task.slot)
     assert found
     return found
 
 
-def the_job(machine: Machine) -> Job:
+def web_job(machine: Machine) -> Job:
     found = machine.state.job_named("web")
     assert found is not None
     return found
 
 
 def digests(machine: Machine) -> dict[int, dict[str, str]]:
-    return {entry.version: entry.digests for entry in the_job(machine).versions}
+    return {entry.version: entry.digests for entry in web_job(machine).versions}
 
 
-def begun() -> tuple[Machine, list[Task]]:
+def machine_with_tasks() -> tuple[Machine, list[Task]]:
     machine = Machine("a", "b")
     machine.do(spec())
     machine.place("web", "g", (0, "a", ()), (1, "b", ()))
-    return machine, made(machine)
+    return machine, tasks_by_slot(machine)
 
 
-def test_the_first_report_wins_and_later_ones_are_told_of_their_task_only() -> None:
-    machine, (first, second) = begun()
+def test_first_reported_digest_is_pinned_and_later_ones_affect_only_their_task() -> None:
+    machine, (first, second) = machine_with_tasks()
     assert machine.state.digest_for(first) == ""
     machine.report(first.id, "preparing", image_digest=ONE)
     machine.report(second.id, "preparing", image_digest=TWO)
     assert digests(machine) == {1: {IMAGE: ONE}}
-    assert [task.image_digest for task in made(machine)] == [ONE, TWO]
+    assert [task.image_digest for task in tasks_by_slot(machine)] == [ONE, TWO]
     assert machine.state.digest_for(second) == ONE
     loaded = snapshot.load(snapshot.dump(machine.state))
     assert loaded.job_named("web") == machine.state.job_named("web")
 
 
-def test_what_is_no_digest_is_not_believed() -> None:
-    machine, (first, _) = begun()
+def test_malformed_image_digest_is_ignored() -> None:
+    machine, (first, _) = machine_with_tasks()
     machine.report(first.id, "preparing", image_digest="latest")
     assert digests(machine) == {1: {}}
-    assert made(machine)[0].image_digest == ""
+    assert tasks_by_slot(machine)[0].image_digest == ""
 
 
-def test_a_digest_in_the_reference_is_known_from_the_beginning() -> None:
+def test_digest_in_image_reference_is_used_without_a_report() -> None:
     machine = Machine("a")
     machine.do(c.SubmitJob(job("web", {"g": group(image=f"app@{ONE}")}), JobId("job-web")))
     machine.place("web", "g", (0, "a", ()))
-    [task] = made(machine)
+    [task] = tasks_by_slot(machine)
     assert machine.state.digest_for(task) == ONE
     machine.report(task.id, "preparing", image_digest=ONE)
     assert digests(machine) == {1: {}}
 
 
-def test_a_version_whose_tasks_go_on_has_the_same_image_and_another_asks_anew() -> None:
-    machine, (first, _) = begun()
+def test_new_version_keeps_pinned_digest_unless_containers_are_replaced() -> None:
+    machine, (first, _) = machine_with_tasks()
     machine.report(first.id, "preparing", image_digest=ONE)
     machine.do(spec(count=3))
     assert digests(machine)[2] == {IMAGE: ONE}
@@ -88,15 +88,15 @@ def test_a_version_whose_tasks_go_on_has_the_same_image_and_another_asks_anew() 
     assert digests(machine)[5] == {}
 
 
-def test_what_is_reported_after_the_next_version_came_counts_for_both() -> None:
-    machine, (first, _) = begun()
+def test_late_digest_report_also_pins_later_versions_with_same_container() -> None:
+    machine, (first, _) = machine_with_tasks()
     machine.do(spec(count=3))
     machine.do(spec(count=3, env={"A": "b"}))
     machine.report(first.id, "preparing", image_digest=ONE)
     assert digests(machine) == {1: {IMAGE: ONE}, 2: {IMAGE: ONE}, 3: {}}
 
 
-def test_later_runs_of_a_cron_job_run_the_image_of_the_first() -> None:
+def test_later_cron_runs_use_the_image_digest_of_the_first_run() -> None:
     tab = Crontab()
     tab.submit(nightly(driver=DriverName.DOCKER, image=IMAGE))
     tab.after(MINUTE_MS)
@@ -112,10 +112,10 @@ def test_later_runs_of_a_cron_job_run_the_image_of_the_first() -> None:
     ]  # fmt: skip
 
 
-def test_bytes_of_the_release_before_still_load() -> None:
-    """Without the fields that this release has added: they get their defaults."""
-    report = c.TaskReport(made(begun()[0])[0].id, 1, TaskState.RUNNING)
-    whole = msgspec.msgpack.encode(report)
-    fields = msgspec.msgpack.decode(whole)
+def test_task_report_from_previous_release_still_decodes() -> None:
+    """The fields added in this release are missing and get their defaults."""
+    report = c.TaskReport(tasks_by_slot(machine_with_tasks()[0])[0].id, 1, TaskState.RUNNING)
+    encoded = msgspec.msgpack.encode(report)
+    fields = msgspec.msgpack.decode(encoded)
     assert [fields.pop() for _ in range(3)] == [False, 0, ""]
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(fields), type=c.TaskReport) == report

@@ -1,4 +1,4 @@
-"""Join tokens in the cluster's state: whom they let in, how often and how long."""
+"""Tests for join tokens in the cluster state: which nodes they admit, how many and how long."""
 
 from __future__ import annotations
 
@@ -34,91 +34,91 @@ def use(node_id: NodeId = A, hash_: bytes = HASH) -> c.UseJoinToken:
     return c.UseJoinToken(hash_, node_id)
 
 
-def refused(outcome: Outcome) -> str:
+def rejection_message(outcome: Outcome) -> str:
     assert isinstance(outcome, Rejected), outcome
     return outcome.message
 
 
-def test_a_token_lets_in_as_many_nodes_as_it_says() -> None:
+def test_join_token_admits_only_its_allowed_number_of_nodes() -> None:
     machine = Machine()
     assert machine.do(create(uses=2)) == Done()
     assert machine.do(use(A)) == Done()
-    assert machine.do(use(A)) == Done(changed=False)  # it crashed half-way, and asks again
+    assert machine.do(use(A)) == Done(changed=False)  # a retry after a crash while joining
     assert machine.do(use(B)) == Done()
-    assert "used by 2 nodes" in refused(machine.do(use(C)))
+    assert "used by 2 nodes" in rejection_message(machine.do(use(C)))
     assert machine.do(use(B)) == Done(changed=False)
     assert machine.state.trust.join_tokens[0].used_by == (A, B)
 
 
-def test_a_token_ends_by_the_leaders_clock() -> None:
+def test_join_token_expires_by_the_leaders_clock() -> None:
     machine = Machine()
     machine.do(create(uses=None))
     machine.now_ms += HOUR_MS - 1
     assert machine.do(use(A)) == Done()
     machine.now_ms += 1
-    assert "expired" in refused(machine.do(use(B)))
-    assert "expired" in refused(machine.do(use(A)))
+    assert "expired" in rejection_message(machine.do(use(B)))
+    assert "expired" in rejection_message(machine.do(use(A)))
     machine.do(create(OTHER, lifetime_ms=None))
     assert [token.hash for token in machine.state.trust.join_tokens] == [OTHER]
     machine.now_ms += 1000 * HOUR_MS
     assert machine.do(use(B, OTHER)) == Done()
 
 
-def test_a_removed_token_lets_nobody_in() -> None:
+def test_removed_join_token_admits_no_nodes() -> None:
     machine = Machine()
     machine.do(create())
     assert machine.do(c.RemoveJoinToken(ID)) == Done()
-    assert "removed" in refused(machine.do(use()))
-    assert "no such" in refused(machine.do(c.RemoveJoinToken(ID)))
+    assert "removed" in rejection_message(machine.do(use()))
+    assert "no such" in rejection_message(machine.do(c.RemoveJoinToken(ID)))
     assert machine.state.trust.join_tokens == ()
 
 
-def test_the_permanent_one_lets_in_any_number_until_it_is_removed() -> None:
-    """Of [cluster] secret_file, and of clusters that an older version made."""
+def test_permanent_join_token_admits_any_number_of_nodes_until_removed() -> None:
+    """A permanent token comes from [cluster] secret_file or from an older release."""
     machine = Machine()
     machine.do(c.InitTrust("pem", b"sealed", OLD, KEY))
     machine.now_ms += 10 * LIFETIME_MS_MAX
     for number in range(2 * JOIN_USES_MAX):
         assert machine.do(use(NodeId(f"n{number}"), OLD)) == Done()
-    assert machine.do(create()) == Done()  # it stays beside it
+    assert machine.do(create()) == Done()  # does not replace the permanent token
     assert machine.do(use(A, OLD)) == Done()
     assert machine.do(c.RemoveJoinToken(join_token_id(OLD))) == Done()
-    assert "removed" in refused(machine.do(use(A, OLD)))
+    assert "removed" in rejection_message(machine.do(use(A, OLD)))
     assert machine.do(use()) == Done()
 
 
-def test_a_new_cluster_begins_with_a_token_that_ends() -> None:
+def test_new_cluster_starts_with_an_expiring_join_token() -> None:
     machine = Machine()
     machine.do(c.InitTrust("pem", b"sealed", HASH, KEY, join_token_lifetime_ms=HOUR_MS))
     assert machine.state.trust.join_token_hash == b""
     assert [machine.do(use(node)) for node in (A, B, C)] == [Done()] * 3
     machine.now_ms += HOUR_MS
-    assert "expired" in refused(machine.do(use(NodeId("d"))))
+    assert "expired" in rejection_message(machine.do(use(NodeId("d"))))
 
 
 @pytest.mark.parametrize("rotation", [create(OTHER, ends_others=True), c.RotateJoinToken(OTHER)])
-def test_after_a_rotation_all_older_ones_are_worth_nothing(rotation: c.Body) -> None:
+def test_rotation_invalidates_all_older_join_tokens(rotation: c.Body) -> None:
     machine = Machine()
     machine.do(c.InitTrust("pem", b"sealed", OLD, KEY))
     machine.do(create())
     assert machine.do(rotation) == Done()
-    assert "removed" in refused(machine.do(use(A, OLD)))
-    assert "removed" in refused(machine.do(use(A)))
+    assert "removed" in rejection_message(machine.do(use(A, OLD)))
+    assert "removed" in rejection_message(machine.do(use(A)))
     assert machine.do(use(A, OTHER)) == Done()
 
 
-def test_there_is_room_for_one_more_as_long_as_one_is_over() -> None:
+def test_used_up_join_token_is_evicted_when_the_token_limit_is_reached() -> None:
     machine = Machine()
 
-    def made(number: int) -> Outcome:
+    def create_numbered(number: int) -> Outcome:
         return machine.do(create(number.to_bytes(32, "little"), lifetime_ms=None))
 
     for number in range(JOIN_TOKENS_MAX):
-        assert made(number) == Done()
-    assert "its limit" in refused(made(JOIN_TOKENS_MAX))
+        assert create_numbered(number) == Done()
+    assert "its limit" in rejection_message(create_numbered(JOIN_TOKENS_MAX))
     machine.do(use(A, (7).to_bytes(32, "little")))
-    assert made(JOIN_TOKENS_MAX) == Done()
-    assert "its limit" in refused(made(JOIN_TOKENS_MAX + 1))
+    assert create_numbered(JOIN_TOKENS_MAX) == Done()
+    assert "its limit" in rejection_message(create_numbered(JOIN_TOKENS_MAX + 1))
     assert len(machine.state.trust.join_tokens) == JOIN_TOKENS_MAX
 
 
@@ -134,18 +134,18 @@ def test_there_is_room_for_one_more_as_long_as_one_is_over() -> None:
         c.InitTrust("pem", b"sealed", HASH, KEY, join_token_lifetime_ms=-1),
     ],
 )
-def test_what_could_never_be_right(body: c.Body) -> None:
+def test_invalid_join_token_command_is_rejected(body: c.Body) -> None:
     machine = Machine()
     outcome = machine.do(body)
     assert isinstance(outcome, Rejected) and outcome.reason is RejectReason.INVALID
     assert machine.state.trust.join_tokens == ()
 
 
-def test_events_say_who_did_it_and_with_which_token() -> None:
+def test_security_events_name_the_actor_and_the_token() -> None:
     operator = TokenRecord(id="00000000", hash=HASH, role=TokenRole.OPERATOR, description="for me")
     machine = Machine("n1")
     machine.do(c.InitTrust("pem", b"sealed", OLD, KEY, operator))
-    told = []
+    events = []
     by_me, by_node = "token:00000000", "node:id-n1"
     for body, actor in (
         (create(), by_me),
@@ -163,11 +163,11 @@ def test_events_say_who_did_it_and_with_which_token() -> None:
         (event,) = machine.steps[-1].events
         assert isinstance(event, ClusterEvent | NodeEvent)
         if isinstance(event, ClusterEvent):
-            told.append((event.kind, event.name, event.message))
+            events.append((event.kind, event.name, event.message))
         else:
             assert event.message == f"joined with join token {ID}"
     me = "by token:00000000 (operator, for me)"
-    assert told == [
+    assert events == [
         ("join_token_created", ID, me),
         ("join_token_used", ID, "let in node id-n2, by node n1"),
         ("join_token_rotated", join_token_id(OTHER), me),
@@ -189,13 +189,16 @@ STEPS = st.one_of(
 
 
 @given(st.lists(st.tuples(STEPS, st.integers(0, HOUR_MS), st.booleans()), max_size=40))
-def test_no_order_of_commands_lets_in_more_than_a_token_allows(
+def test_no_command_sequence_admits_more_nodes_than_a_token_allows(
     steps: list[tuple[c.Body, int, bool]],
 ) -> None:
-    """Counted beside the machine. A command that is repeated, as after an unknown outcome, counts once."""
+    """Uses are counted independently of the state machine.
+
+    A command that is retried, for example after an unknown outcome, counts once.
+    """
     machine = Machine()
-    let_in: dict[bytes, set[NodeId]] = {}
-    made_at_ms: dict[bytes, int] = {}
+    admitted: dict[bytes, set[NodeId]] = {}
+    created_at_ms: dict[bytes, int] = {}
     allowed: dict[bytes, int | None] = {}
     for number, (body, pause_ms, is_repeated) in enumerate(steps):
         machine.now_ms += pause_ms
@@ -205,12 +208,12 @@ def test_no_order_of_commands_lets_in_more_than_a_token_allows(
         if isinstance(outcome, Rejected):
             continue
         if isinstance(body, c.CreateJoinToken):
-            allowed[body.hash], let_in[body.hash] = body.uses, set()
-            made_at_ms[body.hash] = machine.now_ms
+            allowed[body.hash], admitted[body.hash] = body.uses, set()
+            created_at_ms[body.hash] = machine.now_ms
         if isinstance(body, c.UseJoinToken):
-            let_in[body.hash].add(body.node_id)
-            most = allowed[body.hash]
-            assert most is None or len(let_in[body.hash]) <= most
-            assert machine.now_ms - made_at_ms[body.hash] < HOUR_MS
+            admitted[body.hash].add(body.node_id)
+            max_uses = allowed[body.hash]
+            assert max_uses is None or len(admitted[body.hash]) <= max_uses
+            assert machine.now_ms - created_at_ms[body.hash] < HOUR_MS
         assert violations(machine.state) == []
     assert load(dump(machine.state)) == machine.state

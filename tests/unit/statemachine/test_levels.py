@@ -1,4 +1,4 @@
-"""The cluster's level: what may be used, because every node knows it."""
+"""Tests for the feature level, which allows a feature only once every node supports it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from cube.model.encoding.codec import encode_command
 from cube.model.errors import TooOld
 from cube.model.ids import ClusterId, CommandId, NodeId, TaskId
 from cube.model.job import JobType
-from cube.model.levels import LEVEL, SETTLED_MS, news_in, usable, versions
+from cube.model.levels import LEVEL, SETTLED_MS, features_used, usable, versions
 from cube.model.lifecycle import Health, TaskState
 from cube.model.outcome import Done, Outcome, Rejected
 from cube.statemachine.snapshot import dump, load
@@ -26,104 +26,106 @@ def register(machine: Machine, name: str, level: int) -> Outcome:
     return machine.do(c.RegisterNode(facts(name, level=level, version=f"0.{level}.0")))
 
 
-def test_it_rises_once_every_node_knows_the_next_and_never_falls() -> None:
+def test_feature_level_rises_once_all_nodes_support_it_and_never_falls() -> None:
     machine = Machine("a")
     register(machine, "b", NEXT)
-    refused = machine.do(c.RaiseLevel(NEXT))
-    assert isinstance(refused, Rejected)
-    assert refused.message == f"level {NEXT} is not known to a"
+    outcome = machine.do(c.RaiseLevel(NEXT))
+    assert isinstance(outcome, Rejected)
+    assert outcome.message == f"level {NEXT} is not known to a"
     register(machine, "a", NEXT)
     assert machine.do(c.RaiseLevel(NEXT)) == Done()
     assert machine.do(c.RaiseLevel(LEVEL)) == Done(changed=False)
     assert machine.state.level == NEXT
     assert machine.steps[-2].events[0].kind == "level"  # type: ignore[union-attr]
 
-    for name in ("a", "new"):  # neither one that went back nor one that joins
-        refused = register(machine, name, LEVEL)
-        assert isinstance(refused, Rejected)
-        assert "is too old for this cluster" in refused.message
+    for name in ("a", "new"):  # both a downgraded node and a joining node are rejected
+        outcome = register(machine, name, LEVEL)
+        assert isinstance(outcome, Rejected)
+        assert "is too old for this cluster" in outcome.message
 
 
-def test_the_leader_waits_until_nobody_goes_back() -> None:
+def test_leader_waits_for_settling_period_before_raising_feature_level() -> None:
     machine, watch = Machine("a"), LevelWatch()
     assert watch.look(machine.state, 0) is None
     register(machine, "a", NEXT)
     assert [watch.look(machine.state, at_ms) for at_ms in (1, SETTLED_MS)] == [None, None]
     assert watch.look(machine.state, SETTLED_MS + 1) == NEXT
-    register(machine, "b", LEVEL)  # another node joins, or this one has gone back
+    register(machine, "b", LEVEL)  # like a node that joins or is downgraded
     assert watch.look(machine.state, SETTLED_MS + 2) is None
     register(machine, "b", NEXT)
     assert watch.look(machine.state, 2 * SETTLED_MS) is None
     assert watch.look(machine.state, 3 * SETTLED_MS) == NEXT
     machine.do(c.ChangeSettings(hold_level=True))
     assert watch.look(machine.state, 9 * SETTLED_MS) is None
-    refused = machine.do(c.RaiseLevel(NEXT))  # decided before the leader heard of it
-    assert isinstance(refused, Rejected)
+    outcome = machine.do(c.RaiseLevel(NEXT))  # proposed before the leader saw the hold
+    assert isinstance(outcome, Rejected)
     machine.do(c.ChangeSettings(hold_level=False))
     assert watch.look(machine.state, 9 * SETTLED_MS) == NEXT
     machine.do(c.RaiseLevel(NEXT))
     assert watch.look(machine.state, 10 * SETTLED_MS) is None
 
 
-def test_what_is_new_is_found_wherever_it_is_used() -> None:
+def test_use_of_new_commands_fields_and_enum_values_is_detected() -> None:
     since = dict.fromkeys(
         ("StopJob", "GroupSpec.tmpfs_all", "GroupSpec.command", "GroupSpec.env", "JobType.CRON"), 2
     )
-    assert list(news_in(c.StopJob("a"), since)) == ["StopJob"]
-    assert list(news_in(c.StartJob("a"), since)) == []
+    assert list(features_used(c.StopJob("a"), since)) == ["StopJob"]
+    assert list(features_used(c.StartJob("a"), since)) == []
     plain = group(command=())
-    assert list(news_in(c.SubmitJob(job("a", {"g": plain}), "id"), since)) == []  # type: ignore[arg-type]
+    assert list(features_used(c.SubmitJob(job("a", {"g": plain}), "id"), since)) == []  # type: ignore[arg-type]
     full = job("a", {"g": group(command=("x",), env={"A": "1"})}, type=JobType.CRON)
-    used = set(news_in(c.SubmitJob(full, "id"), since))  # type: ignore[arg-type]
+    used = set(features_used(c.SubmitJob(full, "id"), since))  # type: ignore[arg-type]
     assert used == {"GroupSpec.command", "GroupSpec.env", "JobType.CRON"}
 
 
-def test_a_command_that_some_node_does_not_know_is_refused_with_what_to_do() -> None:
+def test_command_above_feature_level_is_rejected_with_advice() -> None:
     since = {"StopJob": NEXT, "StartJob": 1}
     machine = Machine("old")
     register(machine, "new", NEXT)
     stop, start = c.StopJob("a"), c.StartJob("a")
 
-    def told(state: ClusterState) -> str:
+    def rejection(state: ClusterState) -> str:
         return str(usable(state, stop, since))
 
-    assert told(machine.state) == (
+    assert rejection(machine.state) == (
         "old runs an older version of Cube without this; upgrade all nodes first"
     )
     assert usable(machine.state, start, since) is start
     register(machine, "old", NEXT)
-    assert "try again later" in told(machine.state)
+    assert "try again later" in rejection(machine.state)
     machine.do(c.ChangeSettings(hold_level=True))
-    assert "level=auto" in told(machine.state)
+    assert "level=auto" in rejection(machine.state)
     machine.do(c.ChangeSettings(hold_level=False))
     machine.do(c.RaiseLevel(NEXT))
     assert usable(machine.state, stop, since) is stop
 
 
-def test_what_nodes_say_by_themselves_goes_without_what_is_new() -> None:
-    """A node that could not register would keep the level from rising, and no report would ever arrive."""
+def test_node_reports_are_stripped_of_fields_above_the_feature_level() -> None:
+    """Rejecting these commands would lose task reports, and a node that cannot register would keep
+    the level from rising.
+    """
     since = {"NodeFacts.images_full": NEXT, "TaskReport.reason": NEXT, "TaskState.LOST": NEXT}
     machine = Machine("a")
-    told = facts("a", images_full=True, level=NEXT)
-    assert usable(machine.state, c.RegisterNode(told), since) == c.RegisterNode(
+    node_facts = facts("a", images_full=True, level=NEXT)
+    assert usable(machine.state, c.RegisterNode(node_facts), since) == c.RegisterNode(
         facts("a", level=NEXT)
     )
     plain = c.RegisterNode(facts("a"))
     assert usable(machine.state, plain, since) is plain
     report = c.TaskReport(TaskId("t"), 1, TaskState.RUNNING, Health.NONE, reason="new")
-    news = c.ReportTasks(NodeId("id-a"), (report,))
-    before = usable(machine.state, news, since)
+    command = c.ReportTasks(NodeId("id-a"), (report,))
+    before = usable(machine.state, command, since)
     assert isinstance(before, c.ReportTasks)
     assert before.reports == (msgspec.structs.replace(report, reason=""),)
     lost = msgspec.structs.replace(report, state=TaskState.LOST)
     assert isinstance(usable(machine.state, c.ReportTasks(NodeId("id-a"), (lost,)), since), str)
     register(machine, "a", NEXT)
     machine.do(c.RaiseLevel(NEXT))
-    assert usable(machine.state, news, since) is news
+    assert usable(machine.state, command, since) is command
 
 
-def test_a_new_cluster_uses_all_that_its_first_node_knows() -> None:
-    """Nobody waits ten minutes to try what is new: there is no older version to go back to."""
+def test_new_cluster_starts_at_the_feature_level_of_its_first_node() -> None:
+    """A new cluster has no older version to downgrade to, so it skips the ten-minute wait."""
     machine = Machine(state=ClusterState())
     body = c.InitCluster(ClusterId("x"), "x", level=NEXT)
     assert usable(machine.state, body, {"InitCluster": NEXT}) is body
@@ -131,7 +133,7 @@ def test_a_new_cluster_uses_all_that_its_first_node_knows() -> None:
     assert machine.state.level == NEXT
 
 
-def test_a_program_that_is_too_old_ends_and_applies_nothing() -> None:
+def test_build_older_than_feature_level_raises_too_old_and_applies_nothing() -> None:
     machine = Machine("a")
     for level in (LEVEL, NEXT):
         register(machine, "a", level)
@@ -150,7 +152,7 @@ def test_a_program_that_is_too_old_ends_and_applies_nothing() -> None:
     assert feed.state == ClusterState()
 
 
-def test_nodes_of_different_versions_are_named() -> None:
+def test_version_warning_lists_the_nodes_running_each_version() -> None:
     assert versions([("a", "1"), ("b", "1")]) == versions([]) == ""
     assert versions([("a", "0.3.0"), ("c", "0.2.0"), ("b", "0.3.0")]) == (
         "nodes run different versions: a, b run 0.3.0, c runs 0.2.0"

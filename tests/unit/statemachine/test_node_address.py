@@ -1,4 +1,4 @@
-"""A node registers with another address: where its tasks are, and which are started again."""
+"""Tests for updating and restarting tasks when their node registers with a new address."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ OLD, NEW = facts("n1").advertise, "10.9.9.9"
 
 
 def moved(spec: GroupSpec, type_: JobType = JobType.SERVICE) -> Machine:
-    """n1 has moved, with a running task of the group at port 80."""
+    """Return a machine where n1 changed address while running the group's task on port 80."""
     machine = Machine("n1", "n2")
     machine.submit(job("web", {"g": spec}, type=type_))
     machine.place("web", "g", (0, "n1", (80,) if spec.ports else ()))
@@ -41,7 +41,7 @@ PORT = {"http": PortSpec(host=80)}
         ({"ports": PORT}, JobType.SERVICE, False),
     ],
 )  # fmt: skip
-def test_only_what_nobody_would_reach_is_started_again(
+def test_address_change_restarts_only_tasks_that_would_be_unreachable(
     changes: dict[str, object], type_: JobType, is_restarted: bool
 ) -> None:
     (task,) = moved(group(**changes), type_).state.tasks.values()
@@ -49,7 +49,7 @@ def test_only_what_nobody_would_reach_is_started_again(
     assert task.restart_after == (task.attempt if is_restarted else 0)
 
 
-def test_its_ports_are_taken_there_and_free_where_it_was() -> None:
+def test_port_reservations_move_to_the_nodes_new_address() -> None:
     machine = moved(group(driver=DriverName.DOCKER, ports=PORT))
     (task,) = machine.state.tasks.values()
     (port,) = task.ports
@@ -57,7 +57,7 @@ def test_its_ports_are_taken_there_and_free_where_it_was() -> None:
     assert held == {NEW: {port_key(port.host, port.protocol): task.id}}
 
 
-def test_a_port_that_is_anothers_there_is_left_to_it() -> None:
+def test_task_keeps_old_address_if_its_port_is_taken_at_the_new_one() -> None:
     machine = moved(group(count=2, driver=DriverName.DOCKER, ports=PORT))
     machine.place("web", "g", (1, "n2", (80,)))
     machine.do(c.RegisterNode(facts("n2", advertise=NEW)))
@@ -67,7 +67,7 @@ def test_a_port_that_is_anothers_there_is_left_to_it() -> None:
     )
 
 
-def test_two_nodes_swap_their_addresses() -> None:
+def test_task_addresses_follow_when_two_nodes_swap_addresses() -> None:
     machine = Machine("n1", "n2")
     for name in ("n1", "n2"):
         machine.submit(job(name, {"g": group(ports=PORT)}))
@@ -79,13 +79,14 @@ def test_two_nodes_swap_their_addresses() -> None:
     assert at == {"n1": facts("n2").advertise, "n2": facts("n1").advertise}
 
 
-def test_nobody_is_called_as_one_that_has_moved_away() -> None:
-    """Both would vote as one."""
+def test_new_node_cannot_reuse_the_raft_name_of_a_node_that_moved() -> None:
+    """Raft would treat both nodes as the same voter."""
     machine = Machine("n1", "n2")
-    began = facts("n1").raft_address
-    machine.do(c.RegisterNode(facts("n1", raft_address="there:1", raft_name=began)))
-    late = facts("late", raft_address=began)
+    old_address = facts("n1").raft_address
+    machine.do(c.RegisterNode(facts("n1", raft_address="there:1", raft_name=old_address)))
+    late = facts("late", raft_address=old_address)
     assert isinstance(machine.do(c.RegisterNode(late)), Rejected)
-    named = msgspec.structs.replace(late, raft_name=f"{began}#late")
+    named = msgspec.structs.replace(late, raft_name=f"{old_address}#late")
     assert isinstance(machine.do(c.RegisterNode(named)), NodeRegistered)
-    assert isinstance(machine.do(c.RegisterNode(facts("n1"))), NodeRegistered)  # it is back
+    # n1 returns to its old address
+    assert isinstance(machine.do(c.RegisterNode(facts("n1"))), NodeRegistered)

@@ -1,4 +1,4 @@
-"""Names, status, and the end of nodes."""
+"""Tests for node names, status changes and removal."""
 
 from __future__ import annotations
 
@@ -27,13 +27,14 @@ def register(machine: Machine, id_: str, name: str, **changes: object) -> str:
     return outcome.name
 
 
-def test_a_name_that_is_taken_gets_a_number() -> None:
+def test_duplicate_node_name_gets_a_numeric_suffix() -> None:
     machine = Machine()
     assert [register(machine, id_, "web") for id_ in "abc"] == ["web", "web-2", "web-3"]
-    assert register(machine, "b", "web", version="2") == "web-2"  # the same wish: the same name
+    # Requesting the same name again keeps the assigned suffix.
+    assert register(machine, "b", "web", version="2") == "web-2"
 
 
-def test_a_free_number_is_used_again() -> None:
+def test_name_suffix_of_a_removed_node_is_reused() -> None:
     machine = Machine()
     for id_ in "abc":
         register(machine, id_, "web")
@@ -42,21 +43,21 @@ def test_a_free_number_is_used_again() -> None:
     assert register(machine, "d", "web") == "web-2"
 
 
-def test_a_renamed_node_frees_its_old_name() -> None:
+def test_renamed_node_frees_its_old_name() -> None:
     machine = Machine()
     register(machine, "a", "one")
     assert register(machine, "a", "two") == "two"
     assert register(machine, "b", "one") == "one"
 
 
-def test_a_node_may_be_renamed_to_what_it_is_called() -> None:
+def test_node_can_be_renamed_to_its_assigned_name() -> None:
     machine = Machine()
     register(machine, "a", "web")
     assert register(machine, "b", "web") == "web-2"
     assert register(machine, "b", "web-2") == "web-2"
 
 
-def test_a_node_renamed_to_a_name_in_use_gets_a_number() -> None:
+def test_node_renamed_to_a_name_in_use_gets_a_numeric_suffix() -> None:
     machine = Machine()
     register(machine, "a", "one")
     register(machine, "b", "two")
@@ -72,7 +73,7 @@ def test_the_number_of_nodes_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None
     assert isinstance(machine.do(c.RegisterNode(facts("n1", version="2"))), NodeRegistered)
 
 
-def test_new_facts_keep_what_others_wrote() -> None:
+def test_reregistering_a_node_keeps_its_labels_cordon_and_status() -> None:
     machine = Machine("n1")
     machine.do(c.SetLabels(N1, {"zone": "a"}))
     machine.do(c.SetEligibility(N1, False))
@@ -87,19 +88,19 @@ def test_new_facts_keep_what_others_wrote() -> None:
     assert machine.steps[-1].events == ()
 
 
-def test_an_event_tells_of_a_state_that_was_replaced() -> None:
+def test_replacing_a_nodes_state_emits_one_event() -> None:
     machine = Machine("n1")
-    told = []
+    messages = []
     for attributes in ({}, {STATE_FACT: "replaced 50"}, {STATE_FACT: "replaced 50", "a": "b"}, {}):
         machine.do(c.RegisterNode(facts("n1", attributes=attributes)))
         events = [event for event in machine.steps[-1].events if isinstance(event, NodeEvent)]
-        told += [event.message for event in events if event.kind == "state_copy"]
-    assert told == ["cluster state replaced at log entry 50"]
+        messages += [event.message for event in events if event.kind == "state_copy"]
+    assert messages == ["cluster state replaced at log entry 50"]
 
 
-def test_events_say_what_a_node_does_from_now_on() -> None:
+def test_cordon_and_drain_events_describe_the_effect_on_the_node() -> None:
     machine = Machine("n1")
-    told = []
+    reported = []
     for body in (
         c.SetEligibility(N1, False), c.SetDrain(N1, 60_000),
         c.SetDrain(N1, None), c.SetEligibility(N1, True),
@@ -107,8 +108,8 @@ def test_events_say_what_a_node_does_from_now_on() -> None:
         machine.do(body)
         [event] = machine.steps[-1].events
         assert isinstance(event, NodeEvent)
-        told.append((event.kind, event.eligible, event.draining, event.message))
-    assert told == [
+        reported.append((event.kind, event.eligible, event.draining, event.message))
+    assert reported == [
         ("eligibility", False, False, "takes no new tasks"),
         ("drain", False, True, "its tasks move to other nodes"),
         ("drain", False, False, "ended"),
@@ -119,7 +120,9 @@ def test_events_say_what_a_node_does_from_now_on() -> None:
 @pytest.mark.parametrize(
     ("actor", "is_told"), [(f"leader:{N1}", True), ("leader:x", False), (N1, False)]
 )
-def test_only_a_leader_says_that_it_leads(actor: str, is_told: bool) -> None:
+def test_noop_emits_leader_event_only_when_proposed_by_a_known_leader(
+    actor: str, is_told: bool
+) -> None:
     machine = Machine("n1")
     before = machine.state
     machine.do(c.Noop(), actor=actor)
@@ -127,19 +130,19 @@ def test_only_a_leader_says_that_it_leads(actor: str, is_told: bool) -> None:
     assert machine.state.nodes is before.nodes
 
 
-def test_cordon_drain_and_labels_outlive_the_node_its_leader_and_the_log() -> None:
+def test_cordon_drain_and_labels_survive_restart_election_and_snapshot() -> None:
     machine = Machine("n1")
     machine.do(c.SetEligibility(N1, False))
     machine.do(c.SetDrain(N1, 60_000))
     machine.do(c.SetLabels(N1, {"zone": "a"}))
-    told = machine.state.nodes[N1]
+    before = machine.state.nodes[N1]
     machine.do(c.SetNodeStatus(1, N1, NodeStatus.DOWN, "silent"))
-    machine.term = 2  # another leader; and the node starts again, as it is configured now
+    machine.term = 2  # A new leader is elected, and the node restarts with a changed configuration.
     machine.do(c.RegisterNode(facts("n1", labels={"zone": "b", "disk": "ssd"})))
     machine.do(c.SetNodeStatus(2, N1, NodeStatus.READY))
     for state in (machine.state, snapshot.load(snapshot.dump(machine.state))):
         node = state.nodes[N1]
-        assert (node.eligible, node.drain_deadline_ms) == (False, told.drain_deadline_ms)
+        assert (node.eligible, node.drain_deadline_ms) == (False, before.drain_deadline_ms)
         assert node.all_labels() == {"zone": "a", "disk": "ssd"}
         assert node.status is NodeStatus.READY
         assert not node.accepts_tasks
@@ -155,13 +158,13 @@ def test_cordon_drain_and_labels_outlive_the_node_its_leader_and_the_log() -> No
         c.RemoveNode(NodeId("no")),
     ],
 )
-def test_a_node_that_is_not_there(body: c.Body) -> None:
+def test_commands_on_a_missing_node_are_rejected_as_not_found(body: c.Body) -> None:
     outcome = Machine().do(body)
     assert isinstance(outcome, Rejected)
     assert outcome.reason is RejectReason.NOT_FOUND
 
 
-def test_a_status_of_another_term_is_refused() -> None:
+def test_node_status_from_another_term_is_rejected() -> None:
     machine = Machine("n1")
     outcome = machine.do(c.SetNodeStatus(0, N1, NodeStatus.DOWN))
     assert isinstance(outcome, Rejected)
@@ -177,14 +180,14 @@ def test_a_status_of_another_term_is_refused() -> None:
         (c.SetLabels(N1, {"a": "b"}), c.SetLabels(N1, {"a": "b"})),
     ],
 )
-def test_what_is_so_already_changes_nothing(body: c.Body, again: c.Body) -> None:
+def test_repeating_a_node_command_changes_nothing(body: c.Body, again: c.Body) -> None:
     machine = Machine("n1")
     assert machine.do(body) == Done(changed=True)
     assert machine.do(again) == Done(changed=False)
     assert machine.steps[-1].events == ()
 
 
-def test_a_drain_has_a_deadline_by_the_leaders_clock_and_an_end() -> None:
+def test_drain_deadline_uses_leaders_clock_and_drain_can_be_cancelled() -> None:
     machine = Machine("n1")
     assert machine.do(c.SetDrain(N1, None)) == Done(changed=False)
     assert machine.do(c.SetDrain(N1, 1000)) == Done(changed=True)
@@ -196,10 +199,10 @@ def test_a_drain_has_a_deadline_by_the_leaders_clock_and_an_end() -> None:
 
 
 @pytest.mark.parametrize(("reason", "later_ms"), [("no heartbeat for 3s", 0), (BRAKED, 1_000)])
-def test_a_new_reason_for_the_same_status_is_told_and_its_time_stays(
+def test_new_status_reason_keeps_the_status_time_unless_node_is_braked(
     reason: str, later_ms: int
 ) -> None:
-    """Until it would have gone down, a node may have had leases: how long ago that was counts."""
+    """A node may hold leases until it would have been marked down, so that moment is recorded."""
     machine = Machine("n1")
     machine.do(c.SetNodeStatus(1, N1, NodeStatus.SUSPECT, "gossip says dead"))
     at_ms = machine.state.nodes[N1].status_at_ms
@@ -209,20 +212,20 @@ def test_a_new_reason_for_the_same_status_is_told_and_its_time_stays(
     assert (node.status_reason, node.status_at_ms) == (reason, at_ms + later_ms)
 
 
-def test_a_node_on_which_a_singleton_may_still_run_is_not_removed() -> None:
+def test_node_cannot_be_removed_while_a_singleton_task_may_still_run_on_it() -> None:
     machine = Machine("n1", "n2")
     machine.submit(job("one", {"g": group(at_most_one=True, on_partition=OnPartition.STOP)}))
     machine.place("one", "g", (0, "n1", ()))
     machine.do(c.SetNodeStatus(1, N1, NodeStatus.DOWN, "silent"))
     machine.now_ms += 10_000
-    refused = machine.do(c.RemoveNode(N1))
-    assert isinstance(refused, Rejected)
-    assert "one.g.0 may still run on n1" in refused.message
+    outcome = machine.do(c.RemoveNode(N1))
+    assert isinstance(outcome, Rejected)
+    assert "one.g.0 may still run on n1" in outcome.message
     machine.now_ms += 60_000
     assert machine.do(c.RemoveNode(N1)) == Done()
 
 
-def test_a_node_that_only_the_brake_keeps_from_being_down_may_be_removed() -> None:
+def test_node_kept_suspect_only_by_the_brake_can_be_removed() -> None:
     machine = Machine("n1", "n2")
     machine.do(c.SetNodeStatus(1, N1, NodeStatus.SUSPECT, BRAKED))
     assert machine.do(c.RemoveNode(N1)) == Done()
@@ -238,7 +241,7 @@ def test_a_node_that_only_the_brake_keeps_from_being_down_may_be_removed() -> No
         (NodeStatus.LEFT, True),
     ],
 )
-def test_only_a_node_that_is_away_is_removed(status: NodeStatus, may_go: bool) -> None:
+def test_only_a_down_or_left_node_can_be_removed(status: NodeStatus, may_go: bool) -> None:
     machine = Machine("n1", "n2")
     machine.submit(job("web", {"g": group(count=2)}))
     machine.submit(job("old"))
@@ -251,7 +254,8 @@ def test_only_a_node_that_is_away_is_removed(status: NodeStatus, may_go: bool) -
         assert outcome == Done()
         assert {t.node_id for t in machine.state.tasks.values()} == {NodeId("id-n2")}
         assert set(machine.state.reserved) == {NodeId("id-n2")}
-        assert [j.name for j in machine.state.jobs.values()] == ["web"]  # its last task went
+        # "old" was removed with its last task
+        assert [j.name for j in machine.state.jobs.values()] == ["web"]
         assert register(machine, "new", "n1") == "n1"
     else:
         assert isinstance(outcome, Rejected)
@@ -260,7 +264,7 @@ def test_only_a_node_that_is_away_is_removed(status: NodeStatus, may_go: bool) -
     assert violations(machine.state) == []
 
 
-def test_compromised_node_is_removed_while_it_is_up_and_holds_a_lease() -> None:
+def test_compromised_node_can_be_removed_while_up_and_holding_a_lease() -> None:
     machine = Machine("n1", "n2")
     machine.submit(job("one", {"g": group(at_most_one=True, on_partition=OnPartition.STOP)}))
     machine.place("one", "g", (0, "n1", ()))

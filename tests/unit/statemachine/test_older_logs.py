@@ -1,9 +1,8 @@
-"""What earlier builds wrote is read: the entries of their logs, which lead to the same state, and that
-state as they saved it.
+"""Tests that logs and snapshots from earlier builds still load and produce the same state.
 
-`older_log.xz` has a few histories of all kinds of commands, accepted and refused, and one of rollouts,
-a drain and a lost node; written before tasks had notes of commands beside them, and tokens had keys.
-Each release has left others (tests/releases).
+`older_log.xz` holds a few histories with all kinds of commands, accepted and rejected, and one with
+rollouts, a drain and a lost node. It was written before exec sessions were recorded on tasks and
+before tokens had keys. Each release adds its own histories in tests/releases.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ LOGS = {"before the first release": OLDER} | {one.version: one.log for one in RE
 
 
 @pytest.mark.parametrize("log", LOGS.values(), ids=LOGS)
-def test_logs_of_earlier_versions_lead_to_the_states_that_they_saved(log: Path) -> None:
+def test_replaying_logs_of_earlier_releases_reproduces_their_snapshots(log: Path) -> None:
     for history in read(log):
         state = history.replayed()
         saved = load(bytes.fromhex(history.dump))
@@ -46,8 +45,8 @@ def test_logs_of_earlier_versions_lead_to_the_states_that_they_saved(log: Path) 
 
 
 @pytest.mark.parametrize("log", LOGS.values(), ids=LOGS)
-def test_they_have_all_that_a_state_can_hold(log: Path) -> None:
-    """Or the test above would not notice."""
+def test_logs_of_earlier_releases_cover_every_part_of_the_state(log: Path) -> None:
+    """The replay test cannot detect a difference in a part of the state that no log uses."""
     saved = [load(bytes.fromhex(history.dump)) for history in read(log)]
     for field in ("nodes", "jobs", "tasks", "volumes", "stored", "outcomes"):
         assert any(getattr(state, field) for state in saved), field
@@ -55,14 +54,14 @@ def test_they_have_all_that_a_state_can_hold(log: Path) -> None:
     assert any(job.cron is not None for state in saved for job in state.jobs.values())
 
 
-def test_what_a_release_records_is_always_the_same(tmp_path: Path) -> None:
+def test_recording_release_histories_is_deterministic(tmp_path: Path) -> None:
     for name in ("one", "two"):
         record(tmp_path / name, 3)
     assert (tmp_path / "one").read_bytes() == (tmp_path / "two").read_bytes()
     assert 0 < len(read(tmp_path / "one")) <= 3
 
 
-def test_histories_have_commands_of_all_kinds() -> None:
+def test_generated_histories_cover_every_command_type() -> None:
     drawn = set(re.findall(r"\w+", inspect.getsource(histories)))
     missing = [kind.__name__ for kind in get_args(c.Body) if kind.__name__ not in drawn]
     assert missing == [], "add these to bodies() in tests/property/histories.py"

@@ -1,4 +1,4 @@
-"""Where a version came from, and what was changed since, goes with the spec."""
+"""Tests that a job version's origin and later edits are carried along with its spec."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Shop(Machine):
                 self.report(task.id, "running")
 
 
-def test_what_is_done_to_the_same_spec_keeps_them() -> None:
+def test_scale_and_restart_keep_the_origin_and_edits_of_a_version() -> None:
     shop = Shop()
     shop.send("two", "files shop", ("groups.g.command",))
     for command in (c.ScaleJob("shop", {"g": 2}), c.RestartJob("shop")):
@@ -45,14 +45,14 @@ def test_what_is_done_to_the_same_spec_keeps_them() -> None:
     assert (shop.newest.origin, shop.newest.edits) == ("command", ())
 
 
-def test_an_older_version_comes_back_with_its_own() -> None:
+def test_rollback_restores_the_origin_of_the_older_version() -> None:
     shop = Shop()
     shop.send("two", "command")
     shop.do(c.RollBackJob("shop", 1))
     assert shop.newest.origin == "files shop"
 
 
-def test_a_renamed_group_comes_back_with_a_failure() -> None:
+def test_failed_deployment_restores_a_renamed_group_and_its_origin() -> None:
     shop = Shop()
     shop.serve()
     shop.send("broken", "command", name="h")
@@ -64,7 +64,7 @@ def test_a_renamed_group_comes_back_with_a_failure() -> None:
     assert list(shop.newest.spec.groups) == ["g"]
 
 
-def test_nothing_comes_back_in_a_log_of_an_earlier_build() -> None:
+def test_group_rename_submitted_by_earlier_build_is_not_rolled_back() -> None:
     shop = Shop()
     shop.serve()
     shop.do(c.SubmitJob(job("shop", {"h": group()}), JobId("shop")))

@@ -1,4 +1,4 @@
-"""The memory of outcomes, and what apply keeps of an entry."""
+"""Tests for remembered command outcomes, and for what `apply` records of each log entry."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.builders import Machine, job
 from tests.support.invariants import violations
 
 
-def test_the_oldest_outcome_goes_when_there_are_too_many(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oldest_outcome_is_evicted_at_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(apply_module, "OUTCOMES_MAX", 3)
     machine = Machine()
     for number in range(5):
@@ -22,7 +22,7 @@ def test_the_oldest_outcome_goes_when_there_are_too_many(monkeypatch: pytest.Mon
         assert violations(machine.state) == []
     assert sorted(machine.state.outcomes) == ["c2", "c3", "c4"]
     before = machine.state.outcomes
-    machine.do(c.Noop(), command_id="c2")  # a repetition does not make it newer
+    machine.do(c.Noop(), command_id="c2")  # a retry does not refresh the entry
     assert machine.state.outcomes == before
     machine.do(c.Noop(), command_id="c5")
     assert sorted(machine.state.outcomes) == ["c3", "c4", "c5"]
@@ -31,7 +31,7 @@ def test_the_oldest_outcome_goes_when_there_are_too_many(monkeypatch: pytest.Mon
     assert sorted(restored.state.outcomes) == ["c4", "c5", "c6"]
 
 
-def test_a_repetition_gets_the_first_outcome_and_its_index() -> None:
+def test_repeated_command_returns_the_first_outcome_and_its_index() -> None:
     machine = Machine()
     body = c.SubmitJob(job("web"), JobId("j"))
     first = machine.do(body, command_id="k", digest="d")
@@ -45,33 +45,33 @@ def test_a_repetition_gets_the_first_outcome_and_its_index() -> None:
     assert machine.state.job_named("web") is None
 
 
-def test_a_refusal_is_remembered_too() -> None:
+def test_repeated_command_returns_the_original_rejection() -> None:
     machine = Machine()
-    refused = machine.do(c.StopJob("web"), command_id="k")
+    rejection = machine.do(c.StopJob("web"), command_id="k")
     machine.submit(job("web"))
-    assert machine.do(c.StopJob("web"), command_id="k") == refused
-    assert isinstance(refused, Rejected)
+    assert machine.do(c.StopJob("web"), command_id="k") == rejection
+    assert isinstance(rejection, Rejected)
 
 
-def test_a_key_with_another_body_is_refused_and_does_nothing() -> None:
+def test_idempotency_key_reused_with_another_body_is_rejected() -> None:
     machine = Machine()
     machine.do(c.SubmitJob(job("a"), JobId("a")), command_id="k", digest="1")
     outcome = machine.do(c.SubmitJob(job("b"), JobId("b")), command_id="k", digest="2")
     assert isinstance(outcome, Rejected)
     assert outcome.reason is RejectReason.KEY_REUSED
     assert machine.state.job_named("b") is None
-    kept = machine.state.outcomes[CommandId("k")]
-    assert kept.digest == "1"
+    remembered = machine.state.outcomes[CommandId("k")]
+    assert remembered.digest == "1"
 
 
-def test_a_cluster_is_made_once() -> None:
+def test_second_init_cluster_is_rejected() -> None:
     machine = Machine()
     outcome = machine.do(c.InitCluster(ClusterId("other"), "other"))
     assert isinstance(outcome, Rejected)
     assert (machine.state.cluster_id, machine.state.cluster_name) == ("cluster-1", "test")
 
 
-def test_time_in_the_state_never_goes_back() -> None:
+def test_state_clock_never_goes_backwards() -> None:
     machine = Machine()
     latest = machine.now_ms
     machine.now_ms -= 1000

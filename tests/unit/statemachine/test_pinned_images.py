@@ -1,4 +1,4 @@
-"""A job version has the digest that its tag had in the cluster when it was submitted."""
+"""Tests for pinning a job version to the digest its tag had in the cluster at submission."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.builders import Machine, group, job
 from tests.support.invariants import violations
 
 ONE, TWO, THREE = (f"sha256:{digit * 64}" for digit in "123")
-WEB, OUTSIDE = "shop/web:1", "postgres:17"
+WEB, EXTERNAL = "shop/web:1", "postgres:17"
 
 
 def push(machine: Machine, digest: str, tag: str = "1") -> None:
@@ -33,7 +33,7 @@ def spec(count: int = 1, image: str = WEB, **changes: object) -> JobSpec:
     docker = {"driver": DriverName.DOCKER, "count": count}
     return job(
         "shop",
-        {"web": group(image=image, **docker, **changes), "db": group(image=OUTSIDE, **docker)},
+        {"web": group(image=image, **docker, **changes), "db": group(image=EXTERNAL, **docker)},
     )
 
 
@@ -62,7 +62,7 @@ def changed(outcome: Outcome) -> bool:
     return outcome.changed
 
 
-def test_submitting_pins_what_the_cluster_has_and_nothing_else() -> None:
+def test_submit_pins_only_images_stored_in_the_cluster() -> None:
     machine = submitted()
     [entry] = shop(machine).versions
     assert entry.digests == {WEB: ONE}
@@ -72,13 +72,11 @@ def test_submitting_pins_what_the_cluster_has_and_nothing_else() -> None:
     assert machine.state.digest_for(by_group["web"]) == ONE
     machine.report(by_group["web"].id, "preparing", image_digest=TWO)  # a node cannot change it
     machine.report(by_group["db"].id, "preparing", image_digest=THREE)
-    assert shop(machine).versions[0].digests == {WEB: ONE, OUTSIDE: THREE}
+    assert shop(machine).versions[0].digests == {WEB: ONE, EXTERNAL: THREE}
     assert snapshot.load(snapshot.dump(machine.state)) == machine.state
 
 
-def test_the_same_file_after_another_push_is_a_new_version_of_the_groups_that_have_the_image() -> (
-    None
-):
+def test_resubmit_after_push_changes_only_groups_using_the_image() -> None:
     machine = submitted()
     assert not changed(machine.submit(spec()))
     push(machine, TWO)
@@ -91,7 +89,7 @@ def test_the_same_file_after_another_push_is_a_new_version_of_the_groups_that_ha
     assert not changed(machine.submit(spec()))
 
 
-def test_the_same_image_pushed_again_is_no_change() -> None:
+def test_resubmit_after_pushing_the_same_image_changes_nothing() -> None:
     machine = submitted()
     push(machine, ONE)
     assert not changed(machine.submit(spec()))
@@ -101,12 +99,12 @@ KEEP = {
     "scaled": c.ScaleJob("shop", {"web": 3}),
     "restarted": c.RestartJob("shop"),
     "a new password": password(b"two"),
-    "cube update": c.SubmitJob(spec(env={"A": "b"}), JobId("new"), same_images=(WEB, OUTSIDE)),
+    "cube update": c.SubmitJob(spec(env={"A": "b"}), JobId("new"), same_images=(WEB, EXTERNAL)),
 }
 
 
 @pytest.mark.parametrize("body", KEEP.values(), ids=KEEP.keys())
-def test_what_is_done_to_the_job_keeps_the_image(body: c.Body) -> None:
+def test_scale_restart_and_other_job_changes_keep_the_pinned_digest(body: c.Body) -> None:
     machine = Machine("a")
     push(machine, ONE)
     machine.do(password(b"one"))
@@ -121,7 +119,7 @@ def test_what_is_done_to_the_job_keeps_the_image(body: c.Body) -> None:
 
 
 @pytest.mark.parametrize("target", [1, None])
-def test_a_rollback_has_the_older_image_again(target: int | None) -> None:
+def test_rollback_restores_the_older_pinned_digest(target: int | None) -> None:
     machine = submitted()
     push(machine, TWO)
     machine.submit(spec())
@@ -132,19 +130,19 @@ def test_a_rollback_has_the_older_image_again(target: int | None) -> None:
     assert not after.same_container("web", 2, 3)
 
 
-def test_a_failed_rollout_goes_back_to_the_older_image() -> None:
+def test_failed_rollout_restores_the_older_pinned_digest() -> None:
     machine = submitted()
     for name in ("web", "db"):
         machine.place("shop", name, (0, "a", ()))
     for task in list(machine.state.tasks.values()):
         machine.report(task.id, "running")
     push(machine, TWO)
-    machine.submit(spec())  # the first version serves, so it is one to go back to
+    machine.submit(spec())  # version 1 is serving, so it is a rollback target
     machine.do(c.SteerDeployment("shop", 2, DeploymentAction.FAIL))
     assert shop(machine).versions[-1].digests == {WEB: ONE}
 
 
-def test_a_tag_that_is_gone_stays_what_it_was() -> None:
+def test_job_keeps_its_pinned_digest_after_the_tag_is_removed() -> None:
     machine = submitted()
     push(machine, ONE, "other")
     assert machine.do(c.RemoveImage("shop/web", "1")) == Done()
@@ -153,7 +151,7 @@ def test_a_tag_that_is_gone_stays_what_it_was() -> None:
     assert shop(machine).versions[-1].digests == {WEB: ONE}
 
 
-def test_a_name_that_comes_to_the_cluster_later_counts_when_the_job_is_submitted_again() -> None:
+def test_image_pushed_after_submit_is_used_once_the_job_is_resubmitted() -> None:
     machine = Machine("a")
     machine.submit(spec())
     machine.place("shop", "web", (0, "a", ()))
@@ -170,8 +168,8 @@ def test_a_name_that_comes_to_the_cluster_later_counts_when_the_job_is_submitted
     assert shop(machine).versions[-1].digests == {WEB: ONE}
 
 
-def test_a_restart_finds_an_image_that_was_pushed_too_late() -> None:
-    """Else it would be asked of Docker Hub again, where it never was."""
+def test_restart_pins_an_image_that_was_pushed_after_submit() -> None:
+    """Otherwise the image would again be requested from Docker Hub, which never had it."""
     machine = Machine("a")
     machine.submit(spec())
     machine.place("shop", "db", (0, "a", ()))
@@ -189,14 +187,14 @@ def test_a_restart_finds_an_image_that_was_pushed_too_late() -> None:
     assert shop(machine).versions[-1].digests == {WEB: ONE}, "what ran before stays a registry's"
 
 
-def test_docker_io_written_out_is_never_the_clusters() -> None:
+def test_explicit_docker_io_reference_never_resolves_to_a_cluster_image() -> None:
     machine = Machine("a")
     push(machine, ONE)
     machine.submit(spec(image="docker.io/shop/web:1"))
     assert shop(machine).versions[-1].digests == {}
 
 
-def test_runs_of_a_cron_job_have_its_newest_versions_image() -> None:
+def test_cron_runs_use_the_digest_pinned_by_the_newest_version() -> None:
     tab = Crontab()
     push(tab, ONE)
     tab.submit(nightly(driver=DriverName.DOCKER, image=WEB))
@@ -213,7 +211,7 @@ def test_runs_of_a_cron_job_have_its_newest_versions_image() -> None:
     assert tab.state.runs_of(tab.job)[-1].versions[0].digests == {WEB: TWO}
 
 
-def test_a_rollout_replaces_the_groups_whose_image_was_pushed_again_and_no_others() -> None:
+def test_rollout_replaces_only_groups_whose_image_was_pushed_again() -> None:
     cluster = Cluster("a", "b")
     push(cluster, ONE)
     cluster.submit(spec(count=2))
@@ -238,71 +236,71 @@ def test_a_rollout_replaces_the_groups_whose_image_was_pushed_again_and_no_other
     assert ids("db") == db
 
 
-# Images of other registries
+# Images from external registries
 
 
-def outside(pull: str = "always", **changes: object) -> JobSpec:
+def external_job(pull: str = "always", **changes: object) -> JobSpec:
     docker = DockerOptions(pull=pull)
-    web = group(image=OUTSIDE, driver=DriverName.DOCKER, docker=docker, **changes)
+    web = group(image=EXTERNAL, driver=DriverName.DOCKER, docker=docker, **changes)
     db = group(image="redis:7", driver=DriverName.DOCKER)
     return job("shop", {"web": web, "db": db})
 
 
 def running(machine: Machine, digest: str) -> None:
-    """A task of the newest version has reported what its image is."""
+    """Place a task of the newest version and have it report its image digest."""
     version = shop(machine).version
     machine.place("shop", "web", (version, "a", ()))
     [task] = [one for one in machine.state.tasks.values() if one.slot == version]
     machine.report(task.id, "preparing", image_digest=digest)
 
 
-def run_again(machine: Machine, spec: JobSpec, digest: str = "", **changes: Any) -> bool:
-    tags = {OUTSIDE: digest} if digest else {}
+def resubmit(machine: Machine, spec: JobSpec, digest: str = "", **changes: Any) -> bool:
+    tags = {EXTERNAL: digest} if digest else {}
     return changed(machine.do(c.SubmitJob(spec, JobId("x"), tags=tags, **changes)))
 
 
-def test_a_newer_image_behind_the_tag_makes_an_unchanged_file_a_new_version() -> None:
+def test_moved_registry_tag_turns_an_unchanged_spec_into_a_new_version() -> None:
     machine = Machine("a")
-    machine.submit(outside())
-    assert not run_again(machine, outside(), TWO), "what has not run yet is not old"
+    machine.submit(external_job())
+    assert not resubmit(machine, external_job(), TWO), "what has not run yet is not old"
     running(machine, ONE)
-    assert not run_again(machine, outside(), ONE)
-    assert run_again(machine, outside(), TWO)
+    assert not resubmit(machine, external_job(), ONE)
+    assert resubmit(machine, external_job(), TWO)
     after = shop(machine)
-    assert after.versions[-1].digests == {OUTSIDE: TWO}
+    assert after.versions[-1].digests == {EXTERNAL: TWO}
     assert not after.same_container("web", 1, 2)
     assert after.same_container("db", 1, 2)
-    assert not run_again(machine, outside(), TWO)
-    assert not run_again(machine, outside()), "a registry that was not reached changes nothing"
+    assert not resubmit(machine, external_job(), TWO)
+    assert not resubmit(machine, external_job()), "a registry that was not reached changes nothing"
     machine.do(c.ScaleJob("shop", {"web": 9}))
-    assert shop(machine).versions[-1].digests == {OUTSIDE: TWO}
-    assert not run_again(machine, outside(count=9), THREE, same_images=(OUTSIDE,))
+    assert shop(machine).versions[-1].digests == {EXTERNAL: TWO}
+    assert not resubmit(machine, external_job(count=9), THREE, same_images=(EXTERNAL,))
     assert snapshot.load(snapshot.dump(machine.state)) == machine.state
 
 
-def test_whoever_asks_for_more_than_that_has_the_tag_looked_up_by_the_nodes() -> None:
+def test_restart_or_spec_change_makes_nodes_resolve_the_tag_again() -> None:
     machine = Machine("a")
-    machine.submit(outside())
+    machine.submit(external_job())
     running(machine, ONE)
-    run_again(machine, outside(), TWO)
+    resubmit(machine, external_job(), TWO)
     machine.do(c.RestartJob("shop", asks_anew=True))
     assert shop(machine).versions[-1].digests == {}
     running(machine, TWO)
-    run_again(machine, outside(), THREE)
-    assert run_again(machine, outside("missing"))
+    resubmit(machine, external_job(), THREE)
+    assert resubmit(machine, external_job("missing"))
     assert shop(machine).versions[-1].digests == {}
 
 
-def test_a_rollback_goes_back_to_the_image_that_ran() -> None:
+def test_rollback_restores_the_external_image_digest_that_ran() -> None:
     machine = Machine("a")
-    machine.submit(outside())
+    machine.submit(external_job())
     running(machine, ONE)
-    run_again(machine, outside(), TWO)
+    resubmit(machine, external_job(), TWO)
     machine.do(c.RollBackJob("shop", 1))
-    assert shop(machine).versions[-1].digests == {OUTSIDE: ONE}
+    assert shop(machine).versions[-1].digests == {EXTERNAL: ONE}
 
 
-def test_a_restart_asks_anew_what_the_clusters_own_tags_mean() -> None:
+def test_restart_can_resolve_cluster_tags_again() -> None:
     machine = submitted()
     push(machine, TWO)
     machine.do(c.RestartJob("shop", asks_anew=True))

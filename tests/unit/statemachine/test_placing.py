@@ -1,4 +1,4 @@
-"""Plans are re-checked: each reason for which a placement is refused, and what is done of a plan."""
+"""Tests for validating plans when they are applied, and for applying their valid parts."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def with_web(spec: GroupSpec | None = None, *nodes: str) -> Machine:
 
 
 def plan(machine: Machine, **changes: object) -> PlanApplied | Rejected:
-    """A plan that places slot 0 on n1, but for the changes."""
+    """Apply a plan that places slot 0 on n1, modified by `changes`."""
     found = machine.state.job_named("web")
     assert found is not None
     values: dict[str, object] = {
@@ -47,7 +47,7 @@ def plan(machine: Machine, **changes: object) -> PlanApplied | Rejected:
     return outcome
 
 
-def code(outcome: PlanApplied | Rejected) -> str:
+def rejection_code(outcome: PlanApplied | Rejected) -> str:
     assert isinstance(outcome, PlanApplied), outcome
     assert (outcome.placed, outcome.refused_count) == (0, 1)
     return outcome.refused[0].code
@@ -97,12 +97,12 @@ def stopped(machine: Machine) -> None:
         (stopped, "job_changed"),
     ],
 )
-def test_what_has_happened_since_the_plan_was_made(
+def test_placement_is_rejected_if_node_or_job_changed_since_planning(
     happens: Callable[[Machine], None], refused_for: str
 ) -> None:
     machine = with_web()
     happens(machine)
-    assert code(plan(machine)) == refused_for
+    assert rejection_code(plan(machine)) == refused_for
     assert not machine.state.tasks
 
 
@@ -113,31 +113,33 @@ def test_what_has_happened_since_the_plan_was_made(
         ({"job_id": JobId("nobody")}, "job_changed"),
         ({"group": "nope"}, "job_changed"),
         ({"version": 2}, "job_changed"),
-        ({"ports": ((20000,),)}, "port"),  # the group has none
+        ({"ports": ((20000,),)}, "port"),  # the group has no ports
     ],
 )
-def test_what_never_was(changes: dict[str, object], refused_for: str) -> None:
-    assert code(plan(with_web(), **changes)) == refused_for
+def test_placement_with_unknown_node_job_group_version_or_port_is_rejected(
+    changes: dict[str, object], refused_for: str
+) -> None:
+    assert rejection_code(plan(with_web(), **changes)) == refused_for
 
 
-def test_a_plan_for_an_older_version_is_refused() -> None:
+def test_placement_for_an_older_job_version_is_rejected() -> None:
     machine = with_web()
     updated(machine)
-    assert code(plan(machine, version=1)) == "job_changed"
+    assert rejection_code(plan(machine, version=1)) == "job_changed"
     assert plan(machine, version=2) == PlanApplied(1)
 
 
-def test_a_deleted_jobs_group_is_not_placed() -> None:
+def test_placement_for_a_deleted_job_is_rejected() -> None:
     machine = with_web()
     assert plan(machine) == PlanApplied(1)
     found = machine.state.job_named("web")
     assert found is not None
     machine.do(c.DeleteJob("web"))
     machine.submit(job("web"))
-    assert code(plan(machine, job_id=found.id)) == "job_changed"
+    assert rejection_code(plan(machine, job_id=found.id)) == "job_changed"
 
 
-def test_each_task_of_a_slot_has_a_greater_fence_than_the_one_before() -> None:
+def test_fence_increases_with_each_new_task_in_a_slot() -> None:
     machine = with_web()
     fences = []
     for _ in range(3):
@@ -149,16 +151,16 @@ def test_each_task_of_a_slot_has_a_greater_fence_than_the_one_before() -> None:
     assert fences == sorted(set(fences))
 
 
-def test_a_slot_has_one_live_task() -> None:
+def test_second_live_task_in_a_slot_is_rejected() -> None:
     machine = with_web()
     assert plan(machine) == PlanApplied(1)
-    assert code(plan(machine)) == "slot_taken"
+    assert rejection_code(plan(machine)) == "slot_taken"
     outcome = plan(machine, slots=(1, 1), node_at=(0, 0))
     assert isinstance(outcome, PlanApplied)
     assert (outcome.placed, [r.code for r in outcome.refused]) == (1, ["slot_taken"])
 
 
-def test_room_is_used_up_within_one_plan() -> None:
+def test_placements_in_one_plan_share_the_nodes_free_capacity() -> None:
     machine = with_web(group(count=3, resources=Resources(2000, 0, 0)))
     outcome = plan(machine, slots=(0, 1, 2), node_at=(0, 0, 0))
     assert isinstance(outcome, PlanApplied)
@@ -166,7 +168,7 @@ def test_room_is_used_up_within_one_plan() -> None:
     assert [r.slot for r in outcome.refused] == [2]
 
 
-def test_what_is_not_asked_for_is_not_looked_at() -> None:
+def test_capacity_check_ignores_resources_the_task_does_not_request() -> None:
     machine = with_web(group(resources=Resources(0, 1, 0)))
     machine.do(c.RegisterNode(facts("n1", capacity=Resources(0, 10, 0))))
     assert plan(machine) == PlanApplied(1)
@@ -184,7 +186,7 @@ def test_what_is_not_asked_for_is_not_looked_at() -> None:
         (PortSpec(host=80), 20000, False),
     ],
 )
-def test_ports_are_the_static_one_or_in_the_nodes_range(
+def test_host_port_must_be_the_static_port_or_in_the_nodes_range(
     port: PortSpec, host: int, is_given: bool
 ) -> None:
     machine = with_web(group(ports={"http": port}))
@@ -194,10 +196,10 @@ def test_ports_are_the_static_one_or_in_the_nodes_range(
         (task,) = machine.state.tasks.values()
         assert [(p.name, p.host, p.target) for p in task.ports] == [("http", host, host)]
     else:
-        assert code(outcome) == "port"
+        assert rejection_code(outcome) == "port"
 
 
-def test_a_port_is_given_once_per_advertised_address_and_protocol() -> None:
+def test_host_port_is_unique_per_advertised_address_and_protocol() -> None:
     machine = Machine()
     for name, host in (("n1", "10.0.0.1"), ("n2", "10.0.0.1"), ("n3", "10.0.0.2")):
         machine.do(c.RegisterNode(facts(name, advertise=host)))
@@ -214,40 +216,41 @@ def test_a_port_is_given_once_per_advertised_address_and_protocol() -> None:
     assert plan(machine, group="udp", ports=((53,),)) == PlanApplied(1)
 
 
-def test_a_port_named_twice_in_one_task_is_refused() -> None:
+def test_same_host_port_twice_in_one_task_is_rejected() -> None:
     machine = with_web(group(ports={"a": PortSpec(), "b": PortSpec()}))
-    assert code(plan(machine, ports=((20000, 20000),))) == "port"
+    assert rejection_code(plan(machine, ports=((20000, 20000),))) == "port"
     assert plan(machine, ports=((20001, 20000),)) == PlanApplied(1)
     (task,) = machine.state.tasks.values()
     assert [(p.name, p.host) for p in task.ports] == [("a", 20001), ("b", 20000)]
 
 
-def test_a_port_is_free_only_once_its_task_is_released() -> None:
+def test_host_port_is_free_only_after_its_task_is_released() -> None:
     machine = with_web(group(count=2, ports={"a": PortSpec(host=80)}))
     assert plan(machine, ports=((80,),)) == PlanApplied(1)
     (task,) = machine.state.tasks.values()
     machine.report(task.id, "running")
     machine.report(task.id, "failed")
-    assert code(plan(machine, ports=((80,),))) == "port"
+    assert rejection_code(plan(machine, ports=((80,),))) == "port"
     machine.report(task.id, "failed", released=True)
     assert plan(machine, ports=((80,),)) == PlanApplied(1)
 
 
-def test_a_start_first_replacement_takes_the_slot_beside_the_old_task() -> None:
+def test_start_first_replacement_shares_the_slot_with_the_old_task() -> None:
     machine = with_web()
     plan(machine)
     (old,) = machine.state.tasks
     updated(machine)
-    assert code(plan(machine, replaces=("",))) == "slot_taken"
-    assert code(plan(machine, replaces=("another",))) == "slot_taken"
+    assert rejection_code(plan(machine, replaces=("",))) == "slot_taken"
+    assert rejection_code(plan(machine, replaces=("another",))) == "slot_taken"
     assert plan(machine, replaces=(old,)) == PlanApplied(1)
     live = [t for t in machine.state.tasks.values() if t.live]
     assert len(live) == 2
     assert {t.desired for t in live} == {Desired.RUN}  # the rollout stops the old one later
-    assert code(plan(machine, replaces=(old,))) == "slot_taken"  # never three
+    # a slot never has three live tasks
+    assert rejection_code(plan(machine, replaces=(old,))) == "slot_taken"
 
 
-def test_a_replaced_task_that_has_ended_meanwhile_is_no_obstacle() -> None:
+def test_replacement_is_placed_even_if_the_old_task_has_already_exited() -> None:
     machine = with_web()
     plan(machine)
     (old,) = machine.state.tasks
@@ -255,10 +258,10 @@ def test_a_replaced_task_that_has_ended_meanwhile_is_no_obstacle() -> None:
     assert plan(machine, replaces=(old,)) == PlanApplied(1)
 
 
-def test_the_same_seed_twice_does_not_make_the_same_task_twice() -> None:
+def test_reused_plan_seed_does_not_create_a_duplicate_task_id() -> None:
     machine = with_web()
     assert plan(machine, seed="s") == PlanApplied(1)
-    assert code(plan(machine, seed="s", slots=(1,))) == "id_taken"
+    assert rejection_code(plan(machine, seed="s", slots=(1,))) == "id_taken"
 
 
 @pytest.mark.parametrize(
@@ -272,20 +275,20 @@ def test_the_same_seed_twice_does_not_make_the_same_task_twice() -> None:
         {"slots": (-1,)},
     ],
 )
-def test_a_plan_that_is_not_well_formed_is_refused_whole(changes: dict[str, object]) -> None:
+def test_malformed_plan_is_rejected_entirely(changes: dict[str, object]) -> None:
     outcome = plan(with_web(), **changes)
     assert isinstance(outcome, Rejected)
     assert outcome.reason is RejectReason.INVALID
 
 
-def test_a_plan_that_is_too_large_is_refused_whole(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_plan_is_rejected_entirely(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(c, "PLACEMENTS_MAX", 2)
     outcome = plan(with_web(), slots=(0, 1, 2), node_at=(0, 0, 0))
     assert isinstance(outcome, Rejected)
     assert outcome.reason is RejectReason.INVALID
 
 
-def test_a_plan_of_another_term_is_refused_whole() -> None:
+def test_plan_from_another_term_is_rejected_entirely() -> None:
     machine = with_web()
     machine.term = 2
     outcome = plan(machine, term=1)
@@ -294,7 +297,7 @@ def test_a_plan_of_another_term_is_refused_whole() -> None:
     assert not machine.state.tasks
 
 
-def test_refusals_are_counted_and_some_of_them_listed() -> None:
+def test_all_rejected_placements_are_counted_but_only_some_are_listed() -> None:
     machine = with_web()
     count = REFUSED_MAX + 5
     outcome = plan(machine, nodes=(NodeId("no"),), slots=tuple(range(count)), node_at=(0,) * count)
@@ -302,7 +305,7 @@ def test_refusals_are_counted_and_some_of_them_listed() -> None:
     assert (outcome.refused_count, len(outcome.refused)) == (count, REFUSED_MAX)
 
 
-def test_a_placed_task_is_what_its_group_says() -> None:
+def test_placed_task_takes_resources_driver_and_health_from_its_group() -> None:
     check = CheckSpec(name="c", type=CheckType.EXEC, command=("true",))
     machine = with_web(group(checks=(check,), resources=Resources(7, 8, 9)))
     plan(machine, reason="spread")
@@ -317,29 +320,31 @@ def test_a_placed_task_is_what_its_group_says() -> None:
     assert machine.state.reserved[N1] == Resources(7, 8, 9)
 
 
-# the plan's other parts
+# Reschedule counts, stops, reaps and in-place updates
 
 
 @pytest.mark.parametrize(
     ("counts_on", "counted"), [(False, [0, 1, 2, 0, 1]), (True, [0, 1, 2, 2, 3])]
 )
-def test_reschedules_count_failures_in_a_row(counts_on: bool, counted: list[int]) -> None:
-    """Plans of older releases begin again after a rejection."""
+def test_reschedule_counter_counts_consecutive_failures(
+    counts_on: bool, counted: list[int]
+) -> None:
+    """Plans from older releases reset the counter after a rejection."""
     machine = with_web(group(count=1))
-    seen: list[int] = []
+    reschedules: list[int] = []
     for ending in ("failed", "failed", "rejected", "failed"):
         machine.now_ms += 1
         assert plan(machine, counts_on=counts_on) == PlanApplied(1)
         newest = max(machine.state.tasks.values(), key=lambda t: t.created_at_ms)
-        seen.append(newest.reschedules)
+        reschedules.append(newest.reschedules)
         machine.report(newest.id, ending, released=True)
     machine.now_ms += 1
     plan(machine, counts_on=counts_on)
     newest = max(machine.state.tasks.values(), key=lambda t: t.created_at_ms)
-    assert [*seen, newest.reschedules] == counted
+    assert [*reschedules, newest.reschedules] == counted
 
 
-def test_stops_and_reaps_are_done_as_far_as_they_still_make_sense() -> None:
+def test_plan_applies_only_the_stops_and_reaps_that_are_still_valid() -> None:
     machine = with_web()
     plan(machine, slots=(0, 1), node_at=(0, 0))
     first, second = sorted(machine.state.tasks)
@@ -356,11 +361,11 @@ def test_stops_and_reaps_are_done_as_far_as_they_still_make_sense() -> None:
     )  # fmt: skip
     assert outcome == PlanApplied(0)
     assert list(machine.state.tasks) == [second]
-    kept = machine.state.tasks[second]
-    assert (kept.desired, kept.desired_reason) == (Desired.STOP, "scale_down")
+    remaining = machine.state.tasks[second]
+    assert (remaining.desired, remaining.desired_reason) == (Desired.STOP, "scale_down")
 
 
-def test_in_place_updates_happen_where_the_container_is_the_same() -> None:
+def test_in_place_update_applies_only_if_the_container_is_unchanged() -> None:
     check = CheckSpec(name="c", type=CheckType.EXEC, command=("true",))
     machine = with_web()
     plan(machine)
@@ -379,4 +384,4 @@ def test_in_place_updates_happen_where_the_container_is_the_same() -> None:
     machine.submit(job("web", {"g": group(count=5)}))
     assert update(4) == (4, Health.NONE)
     machine.do(c.StopJob("web"))
-    assert update(1) == (4, Health.NONE)  # it is not meant to run any more
+    assert update(1) == (4, Health.NONE)  # the task is being stopped

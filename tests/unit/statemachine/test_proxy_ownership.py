@@ -1,4 +1,4 @@
-"""A deployer can change neither the proxy's job nor the sites below another job's host name."""
+"""Tests that a deployer cannot change the proxy job or add sites under another job's host."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def store(kind: StoredKind, name: str) -> c.StoreVersion:
     return c.StoreVersion(kind, name, b"sealed", 3, b"f" * 32)
 
 
-def test_every_command_on_proxy_job_by_deployer_is_refused() -> None:
+def test_deployer_cannot_run_any_command_on_the_proxy_job() -> None:
     cluster = cluster_at(OWNERSHIP)
     cluster.do(c.ChangeSettings(ingress=IngressSettings("team/caddy:2")))
     cluster.do(c.SubmitJob(ingress_job("team/caddy:2"), JobId("proxy")), actor=ACTOR)
@@ -77,7 +77,7 @@ def test_every_command_on_proxy_job_by_deployer_is_refused() -> None:
 
 
 @pytest.mark.parametrize("kind", StoredKind)
-def test_change_of_value_that_proxy_uses_by_deployer_is_refused(kind: StoredKind) -> None:
+def test_deployer_cannot_change_secret_or_config_used_by_the_proxy(kind: StoredKind) -> None:
     cluster = cluster_at(OWNERSHIP)
     cluster.do(store(kind, "used"))
     group = container(mounts=(MountSpec(MountType(kind.value), "/used", "used"),))
@@ -89,7 +89,7 @@ def test_change_of_value_that_proxy_uses_by_deployer_is_refused(kind: StoredKind
     assert not isinstance(cluster.do(store(kind, "other"), actor=DEPLOYER), Rejected)
 
 
-def test_change_of_certificate_or_acme_account_needs_operator_from_level_4() -> None:
+def test_changing_certificate_or_acme_account_needs_operator_from_level_4() -> None:
     certificate = store(StoredKind.SECRET, "cert/a.org")
     assert not isinstance(cluster_at(OWNERSHIP - 1).do(certificate, actor=DEPLOYER), Rejected)
     cluster = cluster_at(OWNERSHIP)
@@ -103,7 +103,7 @@ def test_change_of_certificate_or_acme_account_needs_operator_from_level_4() -> 
 
 
 @pytest.mark.parametrize("level", [OWNERSHIP - 1, OWNERSHIP])
-def test_image_pushed_by_deployer_never_gets_keys_of_sites(level: int) -> None:
+def test_image_pushed_by_deployer_never_gets_site_keys(level: int) -> None:
     cluster = cluster_at(level)
     cluster.do(push("team/caddy"), actor=DEPLOYER)
     outcome = cluster.do(c.SubmitJob(ingress_job("team/caddy:2"), JobId("proxy")))
@@ -118,7 +118,7 @@ def test_image_pushed_by_deployer_never_gets_keys_of_sites(level: int) -> None:
 @pytest.mark.parametrize(
     "site", ["a.org.", "a.org./x", "a%2eorg", "a.org/%6cogin", "a.org:443", "*.org", "a.org/*"]
 )
-def test_other_spelling_of_site_is_not_a_valid_job(site: str) -> None:
+def test_noncanonical_site_spelling_is_rejected_in_job_file(site: str) -> None:
     text = 'name = "a"\ntype = "service"\n[groups.a]\nimage = "a"\n'
     text += 'ports.http.target = 80\ningress = "{}"\n'
     parse_toml(text.format("a.org").encode())
@@ -161,7 +161,7 @@ def test_proxy_job_submitted_by_deployer_before_level_4_is_replaced() -> None:
         ("a.org/x", "a.org//x"),
     ],
 )
-def test_site_below_host_of_stopped_job_needs_operator(first: str, second: str) -> None:
+def test_adding_site_under_host_of_a_stopped_job_needs_operator(first: str, second: str) -> None:
     cluster = cluster_at(OWNERSHIP)
     cluster.do(with_sites("shop", first), actor=DEPLOYER)
     cluster.do(c.StopJob("shop"))
@@ -169,11 +169,11 @@ def test_site_below_host_of_stopped_job_needs_operator(first: str, second: str) 
     assert not isinstance(cluster.do(with_sites("blog", second)), Rejected)
 
 
-def test_job_that_shares_host_keeps_its_path_and_gets_no_other() -> None:
+def test_job_sharing_a_host_keeps_its_path_but_cannot_add_another() -> None:
     cluster = cluster_at(OWNERSHIP - 1)
     cluster.do(with_sites("shop", "a.org"), actor=DEPLOYER)
     cluster.do(with_sites("blog", "a.org/blog"), actor=DEPLOYER)
     cluster.state = msgspec.structs.replace(cluster.state, level=OWNERSHIP)
-    kept = cluster.do(with_sites("blog", "a.org/blog", "b.org"), actor=DEPLOYER)
-    assert not isinstance(kept, Rejected)
+    outcome = cluster.do(with_sites("blog", "a.org/blog", "b.org"), actor=DEPLOYER)
+    assert not isinstance(outcome, Rejected)
     assert isinstance(cluster.do(with_sites("blog", "a.org/login"), actor=DEPLOYER), Rejected)

@@ -1,4 +1,4 @@
-"""Ports that a job has on every node: who has one, who is refused, and when it is free again."""
+"""Tests for the ownership of published ports, which a job holds on every node."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ def publishing(name: str, port: int, *, udp: bool = False) -> JobSpec:
     return job(name, {"g": group(ports={"http": PortSpec(80, 0, protocol, port)})})
 
 
-def refusal(outcome: Outcome) -> str:
+def rejection_message(outcome: Outcome) -> str:
     assert isinstance(outcome, Rejected), outcome
-    assert outcome.reason is RejectReason.REFUSED  # 409
+    assert outcome.reason is RejectReason.REFUSED  # HTTP 409
     return outcome.message
 
 
@@ -31,10 +31,10 @@ def holder(machine: Machine, key: int) -> list[str]:
     return [machine.state.jobs[one].name for one in machine.state.published.get(key, ())]
 
 
-def test_a_port_is_one_jobs_until_it_asks_for_it_no_more() -> None:
+def test_published_port_belongs_to_one_job_until_it_stops_publishing_it() -> None:
     machine = Machine()
     machine.submit(publishing("a", 80))
-    assert refusal(machine.submit(publishing("b", 80))) == (
+    assert rejection_message(machine.submit(publishing("b", 80))) == (
         f"{WEB}.publish: port 80/tcp is published by job a"
     )
     assert not isinstance(machine.submit(publishing("b", 80, udp=True)), Rejected)
@@ -43,56 +43,58 @@ def test_a_port_is_one_jobs_until_it_asks_for_it_no_more() -> None:
     assert (holder(machine, 160), holder(machine, 162)) == (["b"], ["a"])
 
 
-def test_a_stopped_job_keeps_its_port_and_a_deleted_one_does_not() -> None:
+def test_stopped_job_keeps_its_published_port_but_deleted_job_frees_it() -> None:
     machine = Machine("n1")
     machine.submit(publishing("a", 80))
     machine.place("a", "g", (0, "n1", (20_000,)))
     machine.do(c.StopJob("a"))
-    assert "by job a" in refusal(machine.submit(publishing("b", 80)))
+    assert "by job a" in rejection_message(machine.submit(publishing("b", 80)))
     machine.do(c.DeleteJob("a"))
-    assert machine.state.tasks  # of the deleted job, still there
+    assert machine.state.tasks  # the deleted job's task still exists
     assert not isinstance(machine.submit(publishing("b", 80)), Rejected)
     assert holder(machine, 160) == ["b"]
 
 
-def test_a_rollback_to_a_port_that_another_has_by_now_is_refused() -> None:
+def test_rollback_is_rejected_if_another_job_now_publishes_the_port() -> None:
     machine = Machine()
     machine.submit(publishing("a", 80))
     machine.submit(publishing("a", 81))
     machine.submit(publishing("b", 80))
-    assert "published by job b" in refusal(machine.do(c.RollBackJob("a", 1)))
+    assert "published by job b" in rejection_message(machine.do(c.RollBackJob("a", 1)))
     machine.do(c.DeleteJob("b"))
     assert not isinstance(machine.do(c.RollBackJob("a", 1)), Rejected)
     assert holder(machine, 160) == ["a"]
 
 
-def test_a_port_of_an_agent_is_refused() -> None:
+def test_publishing_a_port_used_by_an_agent_is_rejected() -> None:
     machine = Machine("n1")
     mesh = Mesh(MeshKind.KERNEL, "key", 7703)
     machine.do(c.RegisterNode(facts("n2", mesh=mesh)))
     for port in (7700, 7701, 7702):
-        assert f"port {port}/tcp is used by the agent of node n1" in refusal(
+        assert f"port {port}/tcp is used by the agent of node n1" in rejection_message(
             machine.submit(publishing("a", port))
         )
-    assert "7703/udp is used by the agent of node n2" in refusal(
+    assert "7703/udp is used by the agent of node n2" in rejection_message(
         machine.submit(publishing("a", 7703, udp=True))
     )
 
 
-def test_a_port_is_published_or_of_one_host_never_both() -> None:
+def test_port_cannot_be_both_published_and_another_jobs_host_port() -> None:
     machine = Machine("n1")
     machine.submit(job("a", {"g": group(ports={"http": PortSpec(80, 80)})}))
-    assert refusal(machine.submit(publishing("b", 80))) == (
+    assert rejection_message(machine.submit(publishing("b", 80))) == (
         f"{WEB}.publish: port 80/tcp is a host port of job a"
     )
     machine.submit(publishing("b", 81))
-    asked = job("a", {"g": group(ports={"http": PortSpec(80, 81)})})
-    assert refusal(machine.submit(asked)) == f"{WEB}.host: port 81/tcp is published by job b"
+    spec = job("a", {"g": group(ports={"http": PortSpec(80, 81)})})
+    assert (
+        rejection_message(machine.submit(spec)) == f"{WEB}.host: port 81/tcp is published by job b"
+    )
     assert not isinstance(machine.submit(publishing("a", 80)), Rejected)  # its own host port
 
 
-def test_a_published_port_is_given_to_no_task() -> None:
-    """27017 and 25565 are in the range of ports that Cube picks from, and may be published."""
+def test_published_port_is_never_assigned_as_a_dynamic_port() -> None:
+    """Ports such as 27017 and 25565 can be published although they are in the dynamic range."""
     machine = Machine("n1")
     machine.submit(publishing("a", 27_017))
     machine.submit(job("b", {"g": group(ports={"p": PortSpec()})}))
@@ -104,7 +106,7 @@ def test_a_published_port_is_given_to_no_task() -> None:
     assert task.state is TaskState.SCHEDULED
 
 
-def test_a_task_has_the_address_that_its_port_is_bound_to() -> None:
+def test_task_port_records_the_address_it_is_bound_to() -> None:
     machine = Machine("n1")
     machine.submit(job("a", {"g": group(ports={"p": PortSpec(80, 80, address="127.0.0.1")})}))
     machine.place("a", "g", (0, "n1", (80,)))

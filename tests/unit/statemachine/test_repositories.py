@@ -1,4 +1,4 @@
-"""Images that the cluster has itself: pushed, needed, removed."""
+"""Tests for pushing, retaining and removing images stored in the cluster."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ def digest(number: int) -> str:
 
 def image(number: int, *parts: int, **changes: object) -> PushedImage:
     blobs = tuple(Blob(digest(one), 10) for one in (number, *parts))
-    made = PushedImage(digest=digest(number), media_type="m", blobs=blobs)
-    return msgspec.structs.replace(made, **changes)
+    base = PushedImage(digest=digest(number), media_type="m", blobs=blobs)
+    return msgspec.structs.replace(base, **changes)
 
 
 def push(machine: Machine, number: int, tag: str, *parts: int, keep: int = 2) -> None:
@@ -31,8 +31,8 @@ def push(machine: Machine, number: int, tag: str, *parts: int, keep: int = 2) ->
     assert violations(machine.state) == []
 
 
-def has(machine: Machine) -> dict[int, str]:
-    """By number: its tags."""
+def stored_images(machine: Machine) -> dict[int, str]:
+    """Return the tags of each stored image, by image number."""
     known = machine.state.repositories.get("shop/web", Repository(name=""))
     return {
         int(one.digest[7:15], 16): " ".join(t for t, d in known.tags.items() if d == one.digest)
@@ -46,13 +46,13 @@ def run(machine: Machine, reference: str, name: str = "shop", **changes: object)
 
 
 def remove(machine: Machine, reference: str, repository: str = "shop/web") -> str:
-    """The refusal, if there is one."""
+    """Remove the image and return the rejection message, or "" on success."""
     outcome = machine.do(c.RemoveImage(repository, reference))
     assert violations(machine.state) == []
     return f"{outcome.reason}: {outcome.message}" if isinstance(outcome, Rejected) else ""
 
 
-WRONG = {
+INVALID_PUSHES = {
     "a name": c.PushImage("Shop/../web", "1", image(1), 2),
     "a tag": c.PushImage("shop/web", "a/b", image(1), 2),
     "a digest": c.PushImage("shop/web", "1", image(1, digest="sha256:1"), 2),
@@ -70,8 +70,8 @@ WRONG = {
 }
 
 
-@pytest.mark.parametrize("body", WRONG.values(), ids=WRONG.keys())
-def test_what_is_no_image_is_refused(body: c.PushImage) -> None:
+@pytest.mark.parametrize("body", INVALID_PUSHES.values(), ids=INVALID_PUSHES.keys())
+def test_invalid_image_push_is_rejected(body: c.PushImage) -> None:
     machine = Machine()
     outcome = machine.do(body)
     assert isinstance(outcome, Rejected)
@@ -79,7 +79,7 @@ def test_what_is_no_image_is_refused(body: c.PushImage) -> None:
     assert not machine.state.repositories
 
 
-def test_an_image_has_who_pushed_it_and_when_and_survives_a_snapshot() -> None:
+def test_pushed_image_records_actor_and_time_and_survives_a_snapshot() -> None:
     machine = Machine()
     machine.do(c.PushImage("shop/web", "1", image(1), 2), actor="node:3fa9")
     [pushed] = machine.state.repositories["shop/web"].images
@@ -87,21 +87,21 @@ def test_an_image_has_who_pushed_it_and_when_and_survives_a_snapshot() -> None:
     assert snapshot.load(snapshot.dump(machine.state)) == machine.state
 
 
-def test_the_newest_stay_tagged_or_not() -> None:
-    """Who pushes shop/web:COMMIT with every commit has the last ones, not all."""
+def test_only_the_newest_images_are_kept_whether_tagged_or_not() -> None:
+    """Pushing shop/web:COMMIT for every commit must not accumulate images forever."""
     machine = Machine()
     push(machine, 1, "a")
     push(machine, 2, "b")
     push(machine, 3, "b")
-    assert has(machine) == {2: "", 3: "b"}
-    push(machine, 2, "c")  # again: it is the newest now
+    assert stored_images(machine) == {2: "", 3: "b"}
+    push(machine, 2, "c")  # pushing again makes it the newest
     push(machine, 4, "d")
-    assert has(machine) == {2: "c", 4: "d"}
+    assert stored_images(machine) == {2: "c", 4: "d"}
     events = [event.name for event in machine.steps[-1].events if hasattr(event, "name")]
     assert events == ["shop/web:b", "shop/web:d"]
 
 
-def test_what_a_job_has_or_had_stays() -> None:
+def test_images_used_by_any_version_of_a_job_are_kept() -> None:
     machine = Machine()
     push(machine, 1, "a")
     run(machine, ":a")
@@ -109,35 +109,35 @@ def test_what_a_job_has_or_had_stays() -> None:
     run(machine, f"@{digest(2)}")
     for number in (3, 4, 5):
         push(machine, number, str(number))
-    assert has(machine) == {1: "a", 2: "b", 4: "4", 5: "5"}
+    assert stored_images(machine) == {1: "a", 2: "b", 4: "4", 5: "5"}
     machine.do(c.DeleteJob("shop"))
     push(machine, 6, "6")
-    assert has(machine) == {5: "5", 6: "6"}
+    assert stored_images(machine) == {5: "5", 6: "6"}
 
 
-def test_what_a_job_has_from_a_registry_of_the_same_name_keeps_nothing_here() -> None:
+def test_same_image_name_from_external_registry_does_not_retain_cluster_image() -> None:
     machine = Machine()
     push(machine, 1, "a")
     machine.submit(job("shop", {"web": group(image=f"docker.io/shop/web@{digest(1)}")}))
     push(machine, 2, "b", keep=1)
-    assert has(machine) == {2: "b"}
+    assert stored_images(machine) == {2: "b"}
 
 
-def test_images_for_several_platforms_count_once_and_go_whole() -> None:
+def test_multi_platform_image_counts_once_and_is_removed_as_a_whole() -> None:
     machine = Machine()
     for first, tag in ((10, "a"), (20, "b"), (30, "c")):
         push(machine, first + 1, "")
         push(machine, first + 2, "")
         push(machine, first, tag, first + 1, first + 2)
-    assert has(machine) == {21: "", 22: "", 20: "b", 31: "", 32: "", 30: "c"}
-    whole = remove(machine, digest(31))
-    assert whole == f"refused: shop/web@{short(digest(31))} is part of shop/web:c; remove that"
+    assert stored_images(machine) == {21: "", 22: "", 20: "b", 31: "", 32: "", 30: "c"}
+    rejection = remove(machine, digest(31))
+    assert rejection == f"refused: shop/web@{short(digest(31))} is part of shop/web:c; remove that"
     run(machine, f"@{digest(32)}")
     assert remove(machine, "c") == ""
-    assert has(machine) == {21: "", 22: "", 20: "b", 32: ""}
+    assert stored_images(machine) == {21: "", 22: "", 20: "b", 32: ""}
 
 
-def test_several_platforms_have_room_however_many_versions_are_to_stay(
+def test_old_multi_platform_images_are_pruned_to_fit_the_image_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(repositories, "IMAGES_MAX", 7)
@@ -146,10 +146,10 @@ def test_several_platforms_have_room_however_many_versions_are_to_stay(
         push(machine, first + 1, "", keep=9)
         push(machine, first + 2, "", keep=9)
         push(machine, first, str(first), first + 1, first + 2, keep=9)
-    assert has(machine) == {31: "", 32: "", 30: "30", 41: "", 42: "", 40: "40"}
+    assert stored_images(machine) == {31: "", 32: "", 30: "30", 41: "", 42: "", 40: "40"}
 
 
-def test_signatures_are_no_versions_and_go_with_their_image(
+def test_signatures_are_capped_per_image_and_removed_with_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(repositories, "REFERRERS_MAX", 3)
@@ -158,16 +158,16 @@ def test_signatures_are_no_versions_and_go_with_their_image(
     for number in (11, 12, 13, 14):
         machine.do(c.PushImage("shop/web", "", image(number, subject=digest(1)), 2))
     push(machine, 2, "b")
-    assert has(machine) == {1: "a", 12: "", 13: "", 14: "", 2: "b"}
+    assert stored_images(machine) == {1: "a", 12: "", 13: "", 14: "", 2: "b"}
     machine.do(c.PushImage("shop/web", "sig", image(15, subject=digest(1)), 2))
     push(machine, 3, "c")
-    assert has(machine) == {2: "b", 3: "c"}
+    assert stored_images(machine) == {2: "b", 3: "c"}
     machine.do(c.PushImage("shop/web", "", image(21, subject=digest(3)), 2))
     assert remove(machine, "c") == ""
-    assert has(machine) == {2: "b"}
+    assert stored_images(machine) == {2: "b"}
 
 
-def test_signatures_are_no_versions_and_go_with_what_they_are_about() -> None:
+def test_signatures_do_not_count_towards_the_number_of_images_kept() -> None:
     machine = Machine()
 
     def sign(number: int, subject: int) -> None:
@@ -178,18 +178,18 @@ def test_signatures_are_no_versions_and_go_with_what_they_are_about() -> None:
         push(machine, number, str(number))
         sign(10 + number, number)
         sign(20 + number, number)
-    assert has(machine) == {2: "2", 12: "", 22: "", 3: "3", 13: "", 23: ""}
+    assert stored_images(machine) == {2: "2", 12: "", 22: "", 3: "3", 13: "", 23: ""}
     assert remove(machine, "3") == ""
-    assert has(machine) == {2: "2", 12: "", 22: ""}
+    assert stored_images(machine) == {2: "2", 12: "", 22: ""}
 
 
-def test_a_tag_goes_alone_unless_it_was_its_images_last() -> None:
+def test_removing_a_tag_keeps_the_image_unless_it_was_the_last_tag() -> None:
     machine = Machine()
     push(machine, 1, "a")
     push(machine, 1, "b")
     run(machine, ":a")
     assert remove(machine, "a") == ""
-    assert has(machine) == {1: "b"}
+    assert stored_images(machine) == {1: "b"}
     assert remove(machine, "b").startswith("refused: shop/web:b is used by shop (v1); ")
     used = f"refused: shop/web@{short(digest(1))} is used by shop (v1); "
     assert remove(machine, digest(1)).startswith(used)
@@ -198,7 +198,7 @@ def test_a_tag_goes_alone_unless_it_was_its_images_last() -> None:
     assert not machine.state.repositories
 
 
-def test_a_removal_is_refused_with_the_jobs_that_need_the_image() -> None:
+def test_removing_an_image_in_use_is_rejected_and_lists_the_jobs() -> None:
     machine = Machine()
     push(machine, 1, "a")
     for name in "gfedcba":
@@ -208,7 +208,7 @@ def test_a_removal_is_refused_with_the_jobs_that_need_the_image() -> None:
     assert remove(machine, "a").startswith(f"refused: shop/web:a is used by {users}; ")
 
 
-def test_what_is_not_there_cannot_be_removed() -> None:
+def test_removing_a_missing_image_or_tag_is_rejected_as_not_found() -> None:
     machine = Machine()
     push(machine, 1, "a")
     assert remove(machine, "b") == "not_found: this cluster has no image shop/web:b"
@@ -219,25 +219,27 @@ def test_what_is_not_there_cannot_be_removed() -> None:
     assert remove(machine, "a", "shop/api") == "not_found: this cluster has no image shop/api"
 
 
-def test_an_image_that_stays_the_same_may_get_a_tag_with_every_commit(
+def test_oldest_tags_of_an_image_are_dropped_at_the_tag_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Or nothing could be pushed after the last tag that has room."""
+    """An unchanged image may get a new tag for every commit, and pushes must keep working."""
     monkeypatch.setattr(repositories, "TAGS_MAX", 3)
     machine = Machine()
     push(machine, 2, "z")
     for tag in ("y", "z", "x", "a"):
         push(machine, 1, tag)
         machine.state = snapshot.load(snapshot.dump(machine.state))
-    assert has(machine) == {2: "", 1: "a x z"}
+    assert stored_images(machine) == {2: "", 1: "a x z"}
 
 
-def test_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_push_is_rejected_at_the_repository_image_and_blob_limits(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(repositories, "REPOSITORIES_MAX", 1)
     monkeypatch.setattr(repositories, "IMAGES_MAX", 3)
     monkeypatch.setattr(repositories, "BLOBS_IN_ALL_MAX", 5)
 
-    def refusal(repository: str, tag: str, one: PushedImage) -> str:
+    def rejection_message(repository: str, tag: str, one: PushedImage) -> str:
         outcome = machine.do(c.PushImage(repository, tag, one, 9))
         assert isinstance(outcome, Rejected)
         assert outcome.reason is RejectReason.LIMIT
@@ -247,12 +249,14 @@ def test_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     for number in (1, 2, 3):
         push(machine, number, str(number), keep=9)
         run(machine, f":{number}", f"job{number}")
-    assert refusal("shop/api", "1", image(1)) == "the cluster has 1 repositories, its limit"
-    assert refusal("shop/web", "4", image(4)) == "shop/web has 3 images, its limit"
-    assert "would have more than 5 blobs" in refusal("shop/web", "3", image(3, 4, 5, 6))
+    assert (
+        rejection_message("shop/api", "1", image(1)) == "the cluster has 1 repositories, its limit"
+    )
+    assert rejection_message("shop/web", "4", image(4)) == "shop/web has 3 images, its limit"
+    assert "would have more than 5 blobs" in rejection_message("shop/web", "3", image(3, 4, 5, 6))
     for number in (1, 2, 3):
         machine.do(c.DeleteJob(f"job{number}"))
-    for _ in range(2):  # there is room as soon as older ones may go
+    for _ in range(2):  # Pushes succeed again once older images can be pruned.
         push(machine, 5, "")
         push(machine, 6, "")
-    assert len(has(machine)) == 3
+    assert len(stored_images(machine)) == 3

@@ -1,4 +1,4 @@
-"""A state as bytes: what two releases have in common gives the same ones."""
+"""Tests that snapshots and digests are the same across releases for the fields they share."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ def fields(machine: Machine) -> set[str]:
     return set(msgspec.msgpack.decode(dump(machine.state)[1:]))
 
 
-def test_what_is_at_its_default_is_left_out() -> None:
-    """So a release with a field more has the same digest, as long as nobody uses the field."""
+def test_snapshot_omits_fields_that_have_their_default_value() -> None:
+    """A release that adds a field must produce the same digest as long as the field is unused."""
     machine = Machine("n1")
     optional = {field.name for field in msgspec.structs.fields(Snapshot) if not field.required}
-    optional.remove("level")  # a new cluster has the newest
+    optional.remove("level")  # a new cluster starts at the newest level
     assert fields(machine) == set(Snapshot.__struct_fields__) - optional
     machine.submit(job())
     machine.state = msgspec.structs.replace(machine.state, rebalance_since_ms=7)
@@ -45,8 +45,8 @@ class Reason(enum.StrEnum):
     NONE = ""
 
 
-def test_the_digest_is_of_what_differs_from_its_default() -> None:
-    """Equal to it, and not the very same object: a field that was read may be another one."""
+def test_digest_covers_only_fields_that_differ_from_their_default() -> None:
+    """Defaults are compared by equality, because a decoded value may be a different object."""
 
     def digest_with(value: object) -> str:
         state = msgspec.structs.replace(Machine().state, cluster_name=value)
@@ -61,7 +61,7 @@ def test_the_digest_is_of_what_differs_from_its_default() -> None:
     assert nested not in (older, digest_with(Newer("a", more=(Older("b"),))))
 
 
-def test_differences_are_named() -> None:
+def test_differences_names_the_fields_and_keys_where_two_states_differ() -> None:
     one, other = Machine("n1", "n2"), Machine("n1", "n2")
     assert differences(one.state, other.state) == []
     other.do(c.SetEligibility(NodeId("id-n2"), False))

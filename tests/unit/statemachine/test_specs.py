@@ -1,4 +1,4 @@
-"""The specs of all jobs have a limit together, and every replica counts alike."""
+"""Tests for the limit on the total size of all job specs, which replicas compute identically."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ LIMIT = 40_000
 KB10 = "x" * 10_000
 
 
-def large(name: str, mark: str = "") -> JobSpec:
-    """Four have no room."""
-    return job(name, {"g": large_group(mark)})
+def large(name: str, suffix: str = "") -> JobSpec:
+    """Return a job spec so large that only three fit within the limit."""
+    return job(name, {"g": large_group(suffix)})
 
 
-def large_group(mark: str) -> GroupSpec:
-    return group(env={"A": KB10 + mark})
+def large_group(suffix: str) -> GroupSpec:
+    return group(env={"A": KB10 + suffix})
 
 
 def submit(machine: Machine, spec: JobSpec, limit: int = LIMIT) -> Outcome:
@@ -41,13 +41,13 @@ def full() -> Machine:
 
 
 def check(machine: Machine) -> None:
-    """The sum is that of what is there, and the same once it is loaded."""
+    """Assert that the size total is correct and survives a snapshot round trip."""
     assert violations(machine.state) == []
     loaded = load(dump(machine.state))
     assert (loaded, digest(loaded)) == (machine.state, digest(machine.state))
 
 
-def test_what_has_no_room_is_refused_with_what_to_do() -> None:
+def test_spec_over_the_total_size_limit_is_rejected_with_advice() -> None:
     machine = full()
     before = machine.state.jobs
     outcome = submit(machine, large("d"))
@@ -60,18 +60,18 @@ def test_what_has_no_room_is_refused_with_what_to_do() -> None:
     check(machine)
 
 
-def test_older_versions_of_the_same_job_make_room() -> None:
+def test_older_versions_of_a_job_are_pruned_to_fit_the_spec_size_limit() -> None:
     machine = full()
     for number in range(20):
         assert isinstance(submit(machine, large("a", str(number))), JobAccepted)
     found = machine.state.job_named("a")
     assert found is not None
-    assert [one.version for one in found.versions] == [21]
+    assert [entry.version for entry in found.versions] == [21]
     assert machine.state.specs_bytes <= LIMIT
     check(machine)
 
 
-def test_versions_that_tasks_use_stay() -> None:
+def test_spec_size_pruning_keeps_versions_that_tasks_still_use() -> None:
     machine = Machine("n1")
     submit(machine, large("a"))
     machine.place("a", "g", (0, "n1", ()))
@@ -79,12 +79,12 @@ def test_versions_that_tasks_use_stay() -> None:
         submit(machine, large("a", str(number)))
     found = machine.state.job_named("a")
     assert found is not None
-    assert [one.version for one in found.versions] == [1, 5, 6]
+    assert [entry.version for entry in found.versions] == [1, 5, 6]
     check(machine)
 
 
 @pytest.mark.parametrize("body", [c.RestartJob("a"), c.ScaleJob("a", {"g": 2})])
-def test_new_versions_without_a_new_spec_count_as_well(body: c.Body) -> None:
+def test_versions_from_restart_and_scale_count_towards_the_spec_size_limit(body: c.Body) -> None:
     machine = full()
     for _ in range(5):
         machine.do(body)
@@ -92,9 +92,9 @@ def test_new_versions_without_a_new_spec_count_as_well(body: c.Body) -> None:
     check(machine)
 
 
-def test_a_state_above_the_limit_goes_on() -> None:
+def test_cluster_above_spec_size_limit_rejects_only_growth() -> None:
     machine = Machine("n1")
-    for name in "abcdef":  # from a log of before there was a limit
+    for name in "abcdef":  # as if from a log that predates the limit
         assert isinstance(submit(machine, large(name), limit=0), JobAccepted)
     assert machine.state.specs_bytes > LIMIT
     assert isinstance(submit(machine, large("g")), Rejected)
@@ -104,18 +104,18 @@ def test_a_state_above_the_limit_goes_on() -> None:
     check(machine)
 
 
-def test_the_log_of_an_earlier_build_leads_to_the_state_that_it_led_to() -> None:
-    """Its entries name no limit, so none is kept by them, not even by default."""
+def test_spec_size_limit_is_not_applied_to_logs_of_earlier_builds() -> None:
+    """Entries from earlier builds carry no limit, so not even the default limit applies."""
     machine = Machine("n1")
     for number in range(9):
         machine.submit(large("a", str(number)))
     found = machine.state.job_named("a")
     assert found is not None
     assert (len(found.versions), machine.state.specs_bytes_max) == (9, 0)
-    assert machine.state.specs_bytes == sum(size_of(one.spec) for one in found.versions)
+    assert machine.state.specs_bytes == sum(size_of(entry.spec) for entry in found.versions)
 
 
-def test_runs_of_a_cron_job_make_room_for_the_next_or_it_is_skipped() -> None:
+def test_cron_run_prunes_old_runs_to_fit_spec_size_limit_or_is_skipped() -> None:
     cluster = Crontab()
     spec = nightly("0 * * * *", env={"A": KB10})
     submit(cluster, spec)
@@ -124,7 +124,7 @@ def test_runs_of_a_cron_job_make_room_for_the_next_or_it_is_skipped() -> None:
         cluster.plan()
         cluster.finish(cluster.runs[-1].run)
     assert [run.run for run in cluster.runs] == [3, 4], "the older ones have made room"
-    for name in "ab":  # as nobody could submit them by now
+    for name in "ab":  # raise the limit, or these would be rejected
         submit(cluster, large(name), limit=1 << 30)
     submit(cluster, spec, limit=LIMIT)
     cluster.after(HOUR_MS)

@@ -1,4 +1,4 @@
-"""Secrets and configs in the state: versions, who uses them, what a new one sets going."""
+"""Tests for stored secrets and configs: versions, use by jobs and the rollouts they trigger."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ SECRET, CONFIG = StoredKind.SECRET, StoredKind.CONFIG
 
 
 def put(machine: Machine, value: str, name: str = "db", **changes: Any) -> Outcome:
-    """A secret; its envelope and fingerprint are stand-ins."""
+    """Store a secret with a fake envelope and fingerprint."""
     fields: dict[str, Any] = {
         "data": b"sealed:" + value.encode(),
         "size_bytes": len(value),
@@ -51,8 +51,8 @@ def put_config(machine: Machine, value: bytes, name: str = "conf", **changes: An
     return machine.do(c.StoreVersion(CONFIG, name, value, len(value), **changes))
 
 
-def using(name: str = "web", *, other: str = "60", **changes: Any) -> JobSpec:
-    """Group `g` has the secret db in its environment; group `plain` has nothing."""
+def job_using_secret(name: str = "web", *, other: str = "60", **changes: Any) -> JobSpec:
+    """Return a job whose group `g` uses the secret db and whose group `plain` uses none."""
     groups = {
         "g": group(env={"P": SecretRef("db")}, command=("sleep", other)),
         "plain": group(),
@@ -66,7 +66,7 @@ def job_of(machine: Machine, name: str = "web") -> Job:
     return found
 
 
-def refused(outcome: Outcome, reason: RejectReason, *words: str) -> None:
+def assert_rejected(outcome: Outcome, reason: RejectReason, *words: str) -> None:
     assert isinstance(outcome, Rejected), outcome
     assert outcome.reason is reason
     for word in words:
@@ -74,7 +74,7 @@ def refused(outcome: Outcome, reason: RejectReason, *words: str) -> None:
 
 
 def succeed(machine: Machine, name: str = "web") -> None:
-    """The newest version is one to go back to."""
+    """Mark the newest deployment as successful, which makes it a rollback target."""
     step = DeploymentStep(job_of(machine, name).id, job_of(machine, name).version,
                           DeploymentStatus.SUCCESSFUL)  # fmt: skip
     machine.do(c.ApplyPlan(machine.term, f"ok-{machine.state.index}", deployments=(step,)))
@@ -86,21 +86,21 @@ def fail(machine: Machine, name: str = "web") -> None:
     machine.do(c.ApplyPlan(machine.term, f"bad-{machine.state.index}", deployments=(step,)))
 
 
-# Setting
+# Setting values
 
 
-def test_versions_count_up_and_the_same_value_is_none() -> None:
+def test_secret_version_increases_only_when_the_value_changes() -> None:
     machine = Machine()
     assert put(machine, "one") == StoredAccepted(SECRET, "db", 1, True)
     assert machine.steps[-1].events == (SecretEvent("db", "set", 1),)
     assert put(machine, "one", data=b"sealed anew") == StoredAccepted(SECRET, "db", 1, False)
     assert put(machine, "two") == StoredAccepted(SECRET, "db", 2, True)
     stored = machine.state.stored["secret/db"]
-    assert [one.version for one in stored.versions] == [1, 2]
+    assert [entry.version for entry in stored.versions] == [1, 2]
     assert (stored.newest.size_bytes, stored.newest.actor) == (3, "test")
 
 
-def test_a_config_and_a_secret_of_one_name_are_two_things() -> None:
+def test_config_and_secret_with_the_same_name_are_independent() -> None:
     machine = Machine()
     _ = put(machine, "one", "x"), put_config(machine, b"text", "x")
     assert machine.steps[-1].events == (ConfigEvent("x", "set", 1),)
@@ -110,14 +110,14 @@ def test_a_config_and_a_secret_of_one_name_are_two_things() -> None:
     assert sorted(machine.state.stored) == ["config/x"]
 
 
-def test_the_state_survives_its_snapshot() -> None:
+def test_secrets_and_configs_survive_a_snapshot_round_trip() -> None:
     machine = Machine()
-    _ = put(machine, "one"), put_config(machine, b"\x00\xff"), machine.submit(using())
-    again = load(dump(machine.state))
-    assert (dict(again.stored), dict(again.jobs)) == (
+    _ = put(machine, "one"), put_config(machine, b"\x00\xff"), machine.submit(job_using_secret())
+    restored = load(dump(machine.state))
+    assert (dict(restored.stored), dict(restored.jobs)) == (
         dict(machine.state.stored), dict(machine.state.jobs),
     )  # fmt: skip
-    assert dump(again) == dump(machine.state)
+    assert dump(restored) == dump(machine.state)
 
 
 @pytest.mark.parametrize(
@@ -133,54 +133,65 @@ def test_the_state_survives_its_snapshot() -> None:
         ({"fingerprint": b""}, "fingerprint"),
     ],
 )
-def test_what_can_be_no_secret_is_refused(changes: dict[str, Any], words: str) -> None:
+def test_invalid_secret_is_rejected(changes: dict[str, Any], words: str) -> None:
     machine = Machine()
-    refused(put(machine, "one", **changes), RejectReason.INVALID, words)
+    assert_rejected(put(machine, "one", **changes), RejectReason.INVALID, words)
     assert not machine.state.stored
 
 
-def test_a_config_has_no_fingerprint_and_says_its_size() -> None:
+def test_config_with_a_fingerprint_or_wrong_size_is_rejected() -> None:
     machine = Machine()
-    refused(put_config(machine, b"x", fingerprint=b"." * 32), RejectReason.INVALID)
-    refused(machine.do(c.StoreVersion(CONFIG, "x", b"abc", 2)), RejectReason.INVALID, "size")
+    assert_rejected(put_config(machine, b"x", fingerprint=b"." * 32), RejectReason.INVALID)
+    assert_rejected(
+        machine.do(c.StoreVersion(CONFIG, "x", b"abc", 2)), RejectReason.INVALID, "size"
+    )
 
 
-def test_who_names_the_version_gets_no_other() -> None:
+def test_storing_a_secret_checks_the_expected_version() -> None:
     machine = Machine()
-    refused(put(machine, "one", expected_version=1), RejectReason.CONFLICT, "does not exist")
+    assert_rejected(
+        put(machine, "one", expected_version=1), RejectReason.CONFLICT, "does not exist"
+    )
     assert isinstance(put(machine, "one", expected_version=0), StoredAccepted)
-    refused(put(machine, "two", expected_version=0), RejectReason.CONFLICT, "is at version 1")
+    assert_rejected(
+        put(machine, "two", expected_version=0), RejectReason.CONFLICT, "is at version 1"
+    )
     assert isinstance(put(machine, "two", expected_version=1), StoredAccepted)
-    refused(put(machine, "3", expected_version=1), RejectReason.CONFLICT, "version 2, not 1")
+    assert_rejected(
+        put(machine, "3", expected_version=1), RejectReason.CONFLICT, "version 2, not 1"
+    )
 
 
-def test_names_and_bytes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_and_total_size_of_stored_values_are_limited(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     assert (NAMES_MAX, STORE_BYTES_MAX) == (1_000, 16 << 20)
     monkeypatch.setattr(stored_machine, "NAMES_MAX", 2)
     monkeypatch.setattr(stored_machine, "STORE_BYTES_MAX", 10)
     machine = Machine()
     _ = put(machine, "1234", "a"), put(machine, "1", "b")
-    refused(put(machine, "1", "c"), RejectReason.LIMIT, "2 secrets")
-    assert isinstance(put_config(machine, b"12345"), StoredAccepted)  # each kind has its number
-    refused(put(machine, "2", "a"), RejectReason.LIMIT, "11 bytes", "10 are")
+    assert_rejected(put(machine, "1", "c"), RejectReason.LIMIT, "2 secrets")
+    # The limit on the number of names applies to each kind separately.
+    assert isinstance(put_config(machine, b"12345"), StoredAccepted)
+    assert_rejected(put(machine, "2", "a"), RejectReason.LIMIT, "11 bytes", "10 are")
     assert machine.do(c.RemoveStored(SECRET, "b")) == Done()
     assert isinstance(put(machine, "2", "a"), StoredAccepted)
 
 
-def test_old_versions_go_unless_a_job_has_them() -> None:
+def test_old_secret_versions_are_pruned_unless_a_job_uses_them() -> None:
     machine = Machine()
-    _ = put(machine, "1"), machine.submit(using()), machine.do(c.StopJob("web"))
+    _ = put(machine, "1"), machine.submit(job_using_secret()), machine.do(c.StopJob("web"))
     for number in range(2, 10):
         _ = put(machine, str(number))
-    kept = [one.version for one in machine.state.stored["secret/db"].versions]
-    assert kept == [1, *range(10 - VERSIONS_KEPT, 10)]
+    versions = [entry.version for entry in machine.state.stored["secret/db"].versions]
+    assert versions == [1, *range(10 - VERSIONS_KEPT, 10)]
     assert violations(machine.state) == []
 
 
-# Jobs
+# Use by jobs
 
 
-def test_a_job_that_names_what_is_not_there_is_refused_with_all_names() -> None:
+def test_job_using_missing_secrets_or_configs_is_rejected_listing_all_of_them() -> None:
     mounts = (MountSpec(MountType.CONFIG, "c", "conf"), MountSpec(MountType.SECRET, "s", "tls"))
     spec = job(
         "web", {"g": group(env={"P": SecretRef("db")}, mounts=mounts,
@@ -188,12 +199,14 @@ def test_a_job_that_names_what_is_not_there_is_refused_with_all_names() -> None:
     )  # fmt: skip
     machine = Machine()
     outcome = machine.submit(spec)
-    refused(
+    assert_rejected(
         outcome, RejectReason.REFUSED,
         "no config conf, no secret db, no secret login, no secret tls", "`cube config set conf`",
     )  # fmt: skip
     _ = put_config(machine, b"x"), put(machine, "1"), put(machine, "2", "tls")
-    refused(machine.submit(spec), RejectReason.REFUSED, "no secret login", "cube secret set login")
+    assert_rejected(
+        machine.submit(spec), RejectReason.REFUSED, "no secret login", "cube secret set login"
+    )
     _ = put(machine, "user:pw", "login")
     assert isinstance(machine.submit(spec), JobAccepted)
     assert job_of(machine).versions[-1].uses == {
@@ -201,12 +214,16 @@ def test_a_job_that_names_what_is_not_there_is_refused_with_all_names() -> None:
     }  # fmt: skip
 
 
-def test_a_new_version_makes_a_new_version_of_each_service_that_has_it() -> None:
+def test_new_secret_version_rolls_out_every_running_service_that_uses_it() -> None:
     machine = Machine("n1")
     _ = put(machine, "1"), put(machine, "1", "other")
-    _ = machine.submit(using("b")), machine.submit(using("a")), machine.submit(job("c"))
-    _ = machine.submit(using("stopped")), machine.do(c.StopJob("stopped"))
-    _ = machine.submit(using("batch", type=JobType.BATCH))
+    _ = (
+        machine.submit(job_using_secret("b")),
+        machine.submit(job_using_secret("a")),
+        machine.submit(job("c")),
+    )
+    _ = machine.submit(job_using_secret("stopped")), machine.do(c.StopJob("stopped"))
+    _ = machine.submit(job_using_secret("batch", type=JobType.BATCH))
     assert put(machine, "2") == StoredAccepted(SECRET, "db", 2, True, ("a", "b"), 2)
     newest = job_of(machine, "a").versions[-1]
     assert (newest.version, newest.uses) == (2, {"secret/db": 2})
@@ -221,21 +238,25 @@ def test_a_new_version_makes_a_new_version_of_each_service_that_has_it() -> None
     assert violations(machine.state) == []
 
 
-def test_a_job_that_is_submitted_next_has_the_new_value_then_and_no_version_before() -> None:
+def test_excepted_job_gets_the_new_secret_version_only_when_resubmitted() -> None:
     machine = Machine("n1")
-    _ = put(machine, "1"), machine.submit(using("a")), machine.submit(using("b"))
+    _ = (
+        put(machine, "1"),
+        machine.submit(job_using_secret("a")),
+        machine.submit(job_using_secret("b")),
+    )
     assert put(machine, "2", except_job="a") == StoredAccepted(SECRET, "db", 2, True, ("b",), 1)
     assert job_of(machine, "a").version == 1
-    _ = machine.submit(using("a"))
+    _ = machine.submit(job_using_secret("a"))
     assert (job_of(machine, "a").version, job_of(machine, "a").versions[-1].uses) == (
         2, {"secret/db": 2},
     )  # fmt: skip
     assert violations(machine.state) == []
 
 
-def test_a_new_secret_brings_no_new_image() -> None:
+def test_new_secret_version_keeps_the_pinned_image_digest() -> None:
     machine = Machine()
-    _ = put(machine, "1"), machine.submit(using())
+    _ = put(machine, "1"), machine.submit(job_using_secret())
     old = job_of(machine)
     digests = {"image:latest": "sha256:" + "a" * 64}
     old = structs.replace(old, versions=(structs.replace(old.versions[0], digests=digests),))
@@ -245,71 +266,78 @@ def test_a_new_secret_brings_no_new_image() -> None:
     assert job_of(again).versions[-1].digests == digests
 
 
-def test_only_the_groups_that_have_it_need_new_containers() -> None:
+def test_new_secret_version_replaces_only_groups_that_use_it() -> None:
     machine = Machine()
-    _ = put(machine, "1"), machine.submit(using()), put(machine, "2")
+    _ = put(machine, "1"), machine.submit(job_using_secret()), put(machine, "2")
     assert not job_of(machine).same_container("g", 1, 2)
     assert job_of(machine).same_container("plain", 1, 2)
 
 
-def test_a_new_login_for_images_replaces_nothing() -> None:
+def test_new_registry_secret_version_replaces_no_containers() -> None:
     machine = Machine()
     _ = put(machine, "1", "login")
     docker = DockerOptions(registry_secret="login")
     _ = machine.submit(job("web", {"g": group(docker=docker)}))
     assert put(machine, "2", "login") == StoredAccepted(SECRET, "login", 2, True)
     assert job_of(machine).version == 1
-    refused(machine.do(c.RemoveStored(SECRET, "login")), RejectReason.REFUSED, "used by web")
+    assert_rejected(
+        machine.do(c.RemoveStored(SECRET, "login")), RejectReason.REFUSED, "used by web"
+    )
 
 
-def test_a_version_that_fails_with_a_new_secret_goes_back_to_the_old_one() -> None:
+def test_failed_rollout_of_a_new_secret_rolls_back_to_the_old_value() -> None:
     machine = Machine()
-    _ = put(machine, "good"), machine.submit(using())
+    _ = put(machine, "good"), machine.submit(job_using_secret())
     succeed(machine)
     _ = put(machine, "bad")
     fail(machine)
     versions = job_of(machine).versions
     assert [entry.uses["secret/db"] for entry in versions] == [1, 2, 1]
     assert job_of(machine).same_container("g", 1, 3)
-    # Scaling and restarting leave it so; submitting asks for the newest again.
+    # Scaling and restarting keep the old value. Only submitting picks up the newest.
     _ = machine.do(c.ScaleJob("web", {"g": 2})), machine.do(c.RestartJob("web"))
     assert job_of(machine).versions[-1].uses == {"secret/db": 1}
-    again = machine.submit(job_of(machine).spec)
-    assert isinstance(again, JobAccepted) and again.changed
+    outcome = machine.submit(job_of(machine).spec)
+    assert isinstance(outcome, JobAccepted) and outcome.changed
     assert job_of(machine).versions[-1].uses == {"secret/db": 2}
-    again = machine.submit(job_of(machine).spec)
-    assert isinstance(again, JobAccepted) and not again.changed
+    outcome = machine.submit(job_of(machine).spec)
+    assert isinstance(outcome, JobAccepted) and not outcome.changed
 
 
-def test_going_back_takes_the_old_secret_too_and_not_one_that_is_gone() -> None:
+def test_rollback_restores_old_secret_version_unless_it_was_removed() -> None:
     machine = Machine()
-    _ = put(machine, "1"), machine.submit(using()), put(machine, "2")
+    _ = put(machine, "1"), machine.submit(job_using_secret()), put(machine, "2")
     assert isinstance(machine.do(c.RollBackJob("web", 1)), JobAccepted)
     assert job_of(machine).versions[-1].uses == {"secret/db": 1}
     _ = machine.submit(job("web"))
     succeed(machine)
     assert machine.do(c.RemoveStored(SECRET, "db")) == Done()
-    refused(
+    assert_rejected(
         machine.do(c.RollBackJob("web", 2)), RejectReason.REFUSED,
         "version 2 of web uses version 2 of secret db, which is gone",
     )  # fmt: skip
-    # A secret of the same name is another one: what versions remember is not taken from it.
+    # A new secret with the same name does not satisfy references to the removed one.
     assert put(machine, "new") == StoredAccepted(SECRET, "db", 3, True)
-    refused(machine.do(c.RollBackJob("web", 2)), RejectReason.REFUSED, "which is gone")
+    assert_rejected(machine.do(c.RollBackJob("web", 2)), RejectReason.REFUSED, "which is gone")
 
 
-def test_a_job_that_starts_again_has_the_newest() -> None:
+def test_starting_a_stopped_job_picks_up_the_newest_secret_version() -> None:
     machine = Machine()
-    _ = put(machine, "1"), machine.submit(using()), machine.do(c.StopJob("web")), put(machine, "2")
+    _ = (
+        put(machine, "1"),
+        machine.submit(job_using_secret()),
+        machine.do(c.StopJob("web")),
+        put(machine, "2"),
+    )
     assert machine.do(c.StartJob("web")) == Done()
     assert (job_of(machine).version, job_of(machine).stopped) == (2, False)
     assert job_of(machine).versions[-1].uses == {"secret/db": 2}
 
 
-def test_each_run_of_a_cron_job_has_the_newest() -> None:
+def test_each_cron_run_uses_the_secret_version_current_at_its_start() -> None:
     machine = Machine()
     _ = put(machine, "1")
-    _ = machine.submit(using("web", type=JobType.CRON, cron=CronSpec("0 0 * * *")))
+    _ = machine.submit(job_using_secret("web", type=JobType.CRON, cron=CronSpec("0 0 * * *")))
     assert job_of(machine).versions[-1].uses == {"secret/db": 0}
     _ = machine.do(c.TriggerJob("web"))
     assert put(machine, "2") == StoredAccepted(SECRET, "db", 2, True)
@@ -320,68 +348,80 @@ def test_each_run_of_a_cron_job_has_the_newest() -> None:
     assert run.versions[-1].uses == {"secret/db": 1}
 
 
-# Removing
+# Removing values
 
 
-def test_what_is_used_is_not_removed() -> None:
+def test_secret_used_by_a_job_cannot_be_removed() -> None:
     machine = Machine("n1")
-    refused(machine.do(c.RemoveStored(SECRET, "db")), RejectReason.NOT_FOUND, "no secret db")
+    assert_rejected(
+        machine.do(c.RemoveStored(SECRET, "db")), RejectReason.NOT_FOUND, "no secret db"
+    )
     _ = put(machine, "1")
     for name in "gfedcba":
-        _ = machine.submit(using(name))
-    refused(
+        _ = machine.submit(job_using_secret(name))
+    assert_rejected(
         machine.do(c.RemoveStored(SECRET, "db")), RejectReason.REFUSED,
         "used by a, b, c, d, e and 2 more", "first",
     )  # fmt: skip
     for name in "bcdefg":
         _ = machine.do(c.DeleteJob(name))
     _ = machine.do(c.StopJob("a"))
-    refused(machine.do(c.RemoveStored(SECRET, "db")), RejectReason.REFUSED, "used by a;")
+    assert_rejected(machine.do(c.RemoveStored(SECRET, "db")), RejectReason.REFUSED, "used by a;")
     _ = machine.do(c.DeleteJob("a"))
     assert machine.do(c.RemoveStored(SECRET, "db")) == Done()
     assert machine.steps[-1].events == (SecretEvent("db", "removed", 1),)
 
 
-def test_what_tasks_run_with_or_a_failure_goes_back_to_is_used() -> None:
+def test_secret_used_by_a_task_or_rollback_target_cannot_be_removed() -> None:
     machine = Machine("n1")
-    _ = put(machine, "1"), machine.submit(using()), machine.place("web", "g", (0, "n1", ()))
+    _ = (
+        put(machine, "1"),
+        machine.submit(job_using_secret()),
+        machine.place("web", "g", (0, "n1", ())),
+    )
     _ = machine.submit(job("web", {"g": group()}))
-    refused(machine.do(c.RemoveStored(SECRET, "db")), RejectReason.REFUSED, "used by web")
+    assert_rejected(machine.do(c.RemoveStored(SECRET, "db")), RejectReason.REFUSED, "used by web")
     task = next(iter(machine.state.tasks.values()))
     _ = machine.report(task.id, "failed", released=True)
     assert machine.do(c.RemoveStored(SECRET, "db")) == Done()
 
     machine = Machine()
-    _ = put(machine, "1"), machine.submit(using())
+    _ = put(machine, "1"), machine.submit(job_using_secret())
     succeed(machine)
     _ = machine.submit(job("web", {"g": group()}))
-    refused(machine.do(c.RemoveStored(SECRET, "db")), RejectReason.REFUSED, "used by web")
+    assert_rejected(machine.do(c.RemoveStored(SECRET, "db")), RejectReason.REFUSED, "used by web")
     succeed(machine)
     assert machine.do(c.RemoveStored(SECRET, "db")) == Done()
 
 
-def test_a_secret_is_used_by_so_many_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_jobs_using_one_secret_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stored_machine, "JOBS_MAX_EACH", 2)
     machine = Machine()
-    _ = put(machine, "1"), machine.submit(using("a")), machine.submit(using("b"))
-    refused(machine.submit(using("c")), RejectReason.LIMIT, "secret db is used by 2 jobs")
-    assert isinstance(machine.submit(using("b", other="61")), JobAccepted)
+    _ = (
+        put(machine, "1"),
+        machine.submit(job_using_secret("a")),
+        machine.submit(job_using_secret("b")),
+    )
+    assert_rejected(
+        machine.submit(job_using_secret("c")), RejectReason.LIMIT, "secret db is used by 2 jobs"
+    )
+    assert isinstance(machine.submit(job_using_secret("b", other="61")), JobAccepted)
 
 
-def test_no_repr_shows_a_value() -> None:
+def test_repr_does_not_reveal_secret_values() -> None:
     machine = Machine()
     body = c.StoreVersion(SECRET, "db", b"sealed:canary", 6, b"f" * 32)
     _ = machine.do(body)
     assert "canary" not in repr(body) + repr(machine.state.stored["secret/db"])
 
 
-def test_a_job_of_before_there_were_secrets_gets_them_when_it_is_run_again() -> None:
+def test_job_from_before_secret_support_resolves_secrets_when_resubmitted() -> None:
     machine = Machine()
-    _ = put(machine, "1"), machine.submit(using())
+    _ = put(machine, "1"), machine.submit(job_using_secret())
     old = job_of(machine)
     old = structs.replace(old, versions=(structs.replace(old.versions[0], uses={}),))
     again = Machine(state=structs.replace(machine.state, jobs=machine.state.jobs.set(old.id, old)))
-    outcome = again.submit(using())
+    outcome = again.submit(job_using_secret())
     assert isinstance(outcome, JobAccepted)
     assert outcome.changed
     assert job_of(again).versions[-1].uses == {"secret/db": 1}

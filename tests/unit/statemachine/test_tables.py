@@ -1,4 +1,4 @@
-"""Sets of task ids under change."""
+"""Tests for the sets of task ids that are indexed by job and by node."""
 
 from __future__ import annotations
 
@@ -19,25 +19,25 @@ STEPS = st.lists(
 
 
 @given(STEPS)
-def test_ids_of_keys_are_what_was_added_and_is_not_gone(
+def test_task_id_indexes_match_a_plain_set_after_adds_and_discards(
     steps: list[tuple[str, str, TaskId]],
 ) -> None:
     jobs = JobIds(immutables.Map({JobId("x"): JobTaskIds((IDS[0], IDS[5]))}))
     nodes = NodeIds(immutables.Map({NodeId("x"): TaskIdSet((IDS[5], IDS[0]))}))
-    wanted: dict[str, set[TaskId]] = {"x": {IDS[0], IDS[5]}, "y": set()}
-    for key, what, id_ in steps:
-        if what == "look":
-            assert list(jobs.of(JobId(key))) == sorted(wanted[key])
-            assert sorted(nodes.of(NodeId(key))) == sorted(wanted[key])
-        elif what == "add" and id_ not in wanted[key]:
+    expected: dict[str, set[TaskId]] = {"x": {IDS[0], IDS[5]}, "y": set()}
+    for key, action, id_ in steps:
+        if action == "look":
+            assert list(jobs.of(JobId(key))) == sorted(expected[key])
+            assert sorted(nodes.of(NodeId(key))) == sorted(expected[key])
+        elif action == "add" and id_ not in expected[key]:
             jobs.add_all(JobId(key), [id_])
             nodes.add(NodeId(key), id_)
-            wanted[key].add(id_)
-        elif what == "gone":
+            expected[key].add(id_)
+        elif action == "gone":
             jobs.discard(JobId(key), id_)
             nodes.discard(NodeId(key), id_)
-            wanted[key].discard(id_)
-    left = {key: ids for key, ids in wanted.items() if ids}
+            expected[key].discard(id_)
+    left = {key: ids for key, ids in expected.items() if ids}
     found = jobs.finish()
     assert {str(key): set(ids) for key, ids in found.items()} == left
     assert all(list(ids) == sorted(ids) for ids in found.values())
@@ -48,7 +48,7 @@ def test_ids_of_keys_are_what_was_added_and_is_not_gone(
     }
 
 
-def test_a_job_has_other_ids_when_one_of_its_tasks_has_changed() -> None:
+def test_jobs_id_set_is_a_new_object_when_one_of_its_tasks_changes() -> None:
     machine = Machine("a")
     for name in "xy":
         machine.submit(job(name, {"g": group(count=2)}))
@@ -62,7 +62,7 @@ def test_a_job_has_other_ids_when_one_of_its_tasks_has_changed() -> None:
     assert after.ids_of_job(x.id) == before.ids_of_job(x.id)
     assert after.ids_of_job(x.id) is not before.ids_of_job(x.id)
     assert after.ids_of_job(y.id) is before.ids_of_job(y.id)
-    # Of the one who was asked for, it is known how many are what; of the other nobody has asked.
+    # A tally is maintained only for jobs whose tally has been requested before.
     known = after.ids_of_job(x.id).tally
     assert known is not None
     assert known == tally_of(after.tasks_of_job(x.id))
@@ -71,7 +71,7 @@ def test_a_job_has_other_ids_when_one_of_its_tasks_has_changed() -> None:
     assert after.ids_of_job(y.id).tally is None
 
 
-def test_an_older_state_keeps_its_tally_whatever_comes_after() -> None:
+def test_older_state_keeps_its_tally_after_later_changes() -> None:
     machine = Machine("a")
     machine.submit(job("x", {"g": group(count=3)}))
     machine.place("x", "g", (0, "a", ()), (1, "a", ()))
@@ -89,7 +89,7 @@ def test_an_older_state_keeps_its_tally_whatever_comes_after() -> None:
     assert [len(state.tally_of_job(x.id)["g"].slots) for state in states] == [2, 3, 3]
 
 
-def test_sets_are_the_same_in_any_order() -> None:
+def test_task_id_sets_are_equal_regardless_of_order() -> None:
     one, other = TaskIdSet(IDS), TaskIdSet(reversed(IDS))
     assert one == other
     assert hash(one) == hash(other)

@@ -1,4 +1,4 @@
-"""Cluster time returns from the future, and with it what was stamped there."""
+"""Tests for correcting the cluster time, and the state's timestamps, after a clock jump."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from cube.model.security.trust import GossipKey, TokenRecord, TokenRole, TrustSt
 from cube.model.storage.stored_values import Stored
 from cube.model.storage.volumes import Volume
 from cube.model.task import Task
-from cube.scheduler.cron import decided_again
+from cube.scheduler.cron import jobs_that_ran_early
 from cube.scheduler.plan import Scheduler
 from cube.statemachine.handlers.timekeeping import DUE, STAMPS, has_deadlines
 from cube.statemachine.snapshot import digest, dump, load
@@ -30,7 +30,7 @@ from tests.support.invariants import violations
 
 HASH = b"h" * 32
 YEARS_MS = 73 * 365 * 24 * HOUR_MS
-FOREIGN = {  # fields with a rule of their own, or a time that is not the cluster's
+FOREIGN = {  # Fields that have their own correction rule or are not in cluster time.
     ("CronState", "after_ms"),
     ("JoinTokenRecord", "expires_at_ms"),
     ("TokenRecord", "expires_at_ms"),
@@ -39,8 +39,8 @@ FOREIGN = {  # fields with a rule of their own, or a time that is not the cluste
 }
 
 
-class Wrong(Crontab):
-    """Its clock is ahead from jump() until correct()."""
+class SkewedCluster(Crontab):
+    """A cluster whose clock runs ahead from jump() until correct()."""
 
     ahead_ms = 0
 
@@ -52,7 +52,7 @@ class Wrong(Crontab):
         self.do(c.Noop())
         self.now_ms -= self.ahead_ms
         before = self.state
-        decided = decided_again(before.jobs.values(), self.now_ms)
+        decided = jobs_that_ran_early(before.jobs.values(), self.now_ms)
         assert self.do(c.CorrectTime(self.term, self.ahead_ms, decided)) == Done()
         self.scheduler = Scheduler()
         assert self.state.now_ms == self.now_ms
@@ -61,7 +61,7 @@ class Wrong(Crontab):
         for (
             job_id,
             ids,
-        ) in before.tasks_by_job.items():  # readers keep what they made of the same ids
+        ) in before.tasks_by_job.items():  # Readers cache by the identity of the id set.
             if self.state.tasks_by_job[job_id] is ids:
                 assert before.tasks_of_job(job_id) == self.state.tasks_of_job(job_id)
 
@@ -73,8 +73,10 @@ class Wrong(Crontab):
 
 
 @pytest.mark.parametrize("ahead_ms", [5_000, 2 * HOUR_MS, YEARS_MS])
-def test_what_was_stamped_meanwhile_moves_and_the_rest_stays(ahead_ms: int) -> None:
-    cluster = Wrong("a")
+def test_time_correction_shifts_only_timestamps_written_while_clock_was_ahead(
+    ahead_ms: int,
+) -> None:
+    cluster = SkewedCluster("a")
     cluster.submit(job("old"))
     cluster.settle()
     cluster.token("aaaaaaaa")
@@ -101,11 +103,11 @@ def test_what_was_stamped_meanwhile_moves_and_the_rest_stays(ahead_ms: int) -> N
 
 
 @pytest.mark.parametrize("ahead_ms", [2 * HOUR_MS, YEARS_MS])
-def test_a_clock_that_was_wrong_from_the_beginning(
+def test_time_correction_shifts_all_timestamps_if_clock_was_always_ahead(
     ahead_ms: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(builders, "START_MS", START_MS + ahead_ms)
-    cluster = Wrong("a")
+    cluster = SkewedCluster("a")
     cluster.now_ms = cluster.state.now_ms
     cluster.submit(job("web"))
     for _ in range(10):
@@ -123,18 +125,18 @@ def test_a_clock_that_was_wrong_from_the_beginning(
 @pytest.mark.parametrize(
     ("schedule", "ahead_ms", "ran_again_after_ms"),
     [
-        ("* * * * *", 2 * HOUR_MS, MINUTE_MS),  # goes on at once
+        ("* * * * *", 2 * HOUR_MS, MINUTE_MS),  # resumes immediately
         ("0 * * * *", 2 * HOUR_MS, HOUR_MS),
         ("0 * * * *", YEARS_MS, HOUR_MS),
-        ("* * * * *", 10_000, MINUTE_MS + 10_000),  # the next minute has had its run
+        ("* * * * *", 10_000, MINUTE_MS + 10_000),  # next minute already ran
         ("0 * * * *", 20 * MINUTE_MS, HOUR_MS + 20 * MINUTE_MS),
     ],
 )
-def test_a_cron_job_neither_stands_still_nor_runs_twice(
+def test_cron_job_neither_stalls_nor_runs_twice_after_time_correction(
     schedule: str, ahead_ms: int, ran_again_after_ms: int
 ) -> None:
-    """It is the full hour, or so long before it that the wrong clock shows it."""
-    cluster = Wrong()
+    """The jump happens at a moment when the wrong clock shows a full hour."""
+    cluster = SkewedCluster()
     cluster.submit(nightly(schedule, Overlap.ALLOW))
     cluster.now_ms += HOUR_MS - ahead_ms % HOUR_MS
     cluster.plan()
@@ -149,8 +151,8 @@ def test_a_cron_job_neither_stands_still_nor_runs_twice(
     assert cluster.now_ms - true_ms == ran_again_after_ms
 
 
-def test_a_job_that_was_submitted_meanwhile_misses_nothing() -> None:
-    cluster = Wrong()
+def test_cron_job_submitted_while_clock_was_ahead_misses_no_run() -> None:
+    cluster = SkewedCluster()
     cluster.jump(2 * HOUR_MS)
     cluster.submit(nightly("5 * * * *"))
     cluster.correct()
@@ -158,8 +160,8 @@ def test_a_job_that_was_submitted_meanwhile_misses_nothing() -> None:
     assert cluster.told() == [(1, "running", 1)]
 
 
-def test_a_jump_forward_takes_no_time_from_rollouts_and_drains() -> None:
-    cluster = Wrong("a")
+def test_forward_clock_jump_extends_rollout_and_drain_deadlines() -> None:
+    cluster = SkewedCluster("a")
     cluster.submit(job("web"))
     cluster.do(c.SetDrain(NodeId("id-a"), 60_000))
     assert has_deadlines(cluster.state)
@@ -177,8 +179,8 @@ def test_a_jump_forward_takes_no_time_from_rollouts_and_drains() -> None:
     assert violations(cluster.state) == []
 
 
-def test_a_jump_forward_takes_no_time_from_a_restart() -> None:
-    cluster = Wrong("a")
+def test_forward_clock_jump_extends_the_deadline_of_a_node_restart() -> None:
+    cluster = SkewedCluster("a")
     cluster.do(AnnounceRestart(NodeId("id-a"), 60_000))
     assert has_deadlines(cluster.state)
     until_ms = cluster.now_ms + 60_000
@@ -187,8 +189,8 @@ def test_a_jump_forward_takes_no_time_from_a_restart() -> None:
     assert cluster.state.nodes[NodeId("id-a")].restarting_until_ms == until_ms + HOUR_MS
 
 
-def test_a_small_difference_and_a_former_leader_change_nothing() -> None:
-    cluster = Wrong("a")
+def test_time_correction_is_ignored_if_small_or_from_another_term() -> None:
+    cluster = SkewedCluster("a")
     cluster.do(c.Noop())
     before = cluster.state.now_ms
     cluster.now_ms -= TIME_OFF_MS
@@ -198,9 +200,9 @@ def test_a_small_difference_and_a_former_leader_change_nothing() -> None:
     assert cluster.state.now_ms == before
 
 
-def test_every_time_in_the_state_is_known_to_it() -> None:
-    """A new field with a time belongs to STAMPS or DUE."""
-    told = {
+def test_time_correction_covers_every_timestamp_field_in_the_state() -> None:
+    """Every new timestamp field must be added to STAMPS or DUE."""
+    listed = {
         (kind.__name__, name)
         for at in (STAMPS, DUE)
         for kind, names in at.items()
@@ -228,4 +230,4 @@ def test_every_time_in_the_state_is_known_to_it() -> None:
         Node, Job, Task, Volume, Stored, SiteCertificate, Challenge, Repository, TrustState,
     ):  # fmt: skip
         walk(msgspec.inspect.type_info(kind))
-    assert found == told | FOREIGN
+    assert found == listed | FOREIGN

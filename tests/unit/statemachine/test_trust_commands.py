@@ -1,4 +1,4 @@
-"""Keys and tokens in the cluster's state: who may be what, and what is refused."""
+"""Tests for the commands that manage the CA, tokens and gossip keys in the cluster state."""
 
 from __future__ import annotations
 
@@ -37,20 +37,23 @@ def token(**changes: Any) -> c.CreateToken:
     return c.CreateToken(**(values | changes))
 
 
-def refused(outcome: object) -> RejectReason:
+def rejection_reason(outcome: object) -> RejectReason:
     assert isinstance(outcome, Rejected), outcome
     return outcome.reason
 
 
-def test_a_cluster_gets_its_ca_once() -> None:
+def test_cluster_ca_can_be_initialized_only_once() -> None:
     machine = Machine()
     assert machine.do(INIT) == Done()
-    made = machine.state.trust
-    assert (made.ca_certificate_pem, made.join_token_hash) == ("pem", HASH)
-    assert (made.gossip_keys, made.gossip_in_use) == ((KEY,), KEY.id)
-    assert made.tokens["00000000"].created_at_ms == START_MS
-    assert refused(machine.do(c.InitTrust("other", b"sealed", HASH, KEY))) is RejectReason.REFUSED
-    assert machine.state.trust == made
+    initial = machine.state.trust
+    assert (initial.ca_certificate_pem, initial.join_token_hash) == ("pem", HASH)
+    assert (initial.gossip_keys, initial.gossip_in_use) == ((KEY,), KEY.id)
+    assert initial.tokens["00000000"].created_at_ms == START_MS
+    assert (
+        rejection_reason(machine.do(c.InitTrust("other", b"sealed", HASH, KEY)))
+        is RejectReason.REFUSED
+    )
+    assert machine.state.trust == initial
 
 
 @pytest.mark.parametrize(
@@ -73,49 +76,51 @@ def test_a_cluster_gets_its_ca_once() -> None:
         c.InstallGossipKey(GossipKey("11111111", b"x" * 5000)),
     ],
 )
-def test_what_could_never_be_right(body: c.Body) -> None:
+def test_invalid_trust_command_is_rejected(body: c.Body) -> None:
     machine = Machine()
     before = machine.state.trust
-    assert refused(machine.do(body)) is RejectReason.INVALID
+    assert rejection_reason(machine.do(body)) is RejectReason.INVALID
     assert machine.state.trust == before
 
 
-def test_a_token_lives_from_its_creation_to_its_end() -> None:
+def test_token_is_created_expires_and_can_be_removed() -> None:
     machine = Machine()
     machine.now_ms += 5
     assert machine.do(token(lifetime_ms=100, description="ci")) == Done()
-    made = machine.state.trust.tokens["22222222"]
-    assert (made.created_at_ms, made.expires_at_ms) == (START_MS + 5, START_MS + 105)
-    assert not made.is_expired(START_MS + 104)
-    assert made.is_expired(START_MS + 105)
-    assert refused(machine.do(token())) is RejectReason.REFUSED
+    record = machine.state.trust.tokens["22222222"]
+    assert (record.created_at_ms, record.expires_at_ms) == (START_MS + 5, START_MS + 105)
+    assert not record.is_expired(START_MS + 104)
+    assert record.is_expired(START_MS + 105)
+    assert rejection_reason(machine.do(token())) is RejectReason.REFUSED
     assert machine.do(c.RemoveToken("22222222")) == Done()
     assert machine.state.trust.tokens == {}
-    assert refused(machine.do(c.RemoveToken("22222222"))) is RejectReason.NOT_FOUND
+    assert rejection_reason(machine.do(c.RemoveToken("22222222"))) is RejectReason.NOT_FOUND
 
 
-def test_a_token_gets_its_key_once() -> None:
+def test_token_key_can_be_set_only_once() -> None:
     machine = Machine()
     key, other = b"k" * 32, b"x" * 32
-    assert refused(machine.do(c.KeepTokenKey("22222222", key))) is RejectReason.NOT_FOUND
+    assert rejection_reason(machine.do(c.KeepTokenKey("22222222", key))) is RejectReason.NOT_FOUND
     machine.do(token())
-    assert refused(machine.do(c.KeepTokenKey("22222222", b"short"))) is RejectReason.INVALID
-    assert refused(machine.do(c.KeepTokenKey("22222222", b""))) is RejectReason.INVALID
+    assert (
+        rejection_reason(machine.do(c.KeepTokenKey("22222222", b"short"))) is RejectReason.INVALID
+    )
+    assert rejection_reason(machine.do(c.KeepTokenKey("22222222", b""))) is RejectReason.INVALID
     assert machine.do(c.KeepTokenKey("22222222", key)) == Done()
     assert machine.do(c.KeepTokenKey("22222222", key)) == Done(changed=False)
-    assert refused(machine.do(c.KeepTokenKey("22222222", other))) is RejectReason.REFUSED
+    assert rejection_reason(machine.do(c.KeepTokenKey("22222222", other))) is RejectReason.REFUSED
     assert machine.state.trust.tokens["22222222"].key == key
 
 
-def test_tokens_have_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_tokens_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trust, "TOKENS_MAX", 2)
     machine = Machine()
     for number in range(2):
         machine.do(token(id=f"{number:08x}"))
-    assert refused(machine.do(token())) is RejectReason.LIMIT
+    assert rejection_reason(machine.do(token())) is RejectReason.LIMIT
 
 
-def test_the_join_token_is_renewed_and_closed() -> None:
+def test_join_token_can_be_rotated_and_disabled() -> None:
     machine = Machine()
     machine.do(INIT)
     assert machine.do(c.RotateJoinToken(HASH)) == Done(changed=False)
@@ -129,25 +134,25 @@ def test_gossip_keys_are_installed_used_and_removed_in_that_order() -> None:
     machine = Machine()
     assert machine.do(c.InstallGossipKey(key(1))) == Done()
     assert machine.state.trust.gossip_in_use == key(1).id
-    assert refused(machine.do(c.UseGossipKey(key(2).id))) is RejectReason.NOT_FOUND
+    assert rejection_reason(machine.do(c.UseGossipKey(key(2).id))) is RejectReason.NOT_FOUND
     assert machine.do(c.InstallGossipKey(key(2))) == Done()
     assert machine.do(c.InstallGossipKey(key(2))) == Done(changed=False)
     assert machine.state.trust.gossip_in_use == key(1).id
-    assert refused(machine.do(c.RemoveGossipKey(key(1).id))) is RejectReason.REFUSED
+    assert rejection_reason(machine.do(c.RemoveGossipKey(key(1).id))) is RejectReason.REFUSED
     assert machine.do(c.UseGossipKey(key(2).id)) == Done()
     assert machine.do(c.UseGossipKey(key(2).id)) == Done(changed=False)
     assert machine.do(c.RemoveGossipKey(key(1).id)) == Done()
-    assert refused(machine.do(c.RemoveGossipKey(key(1).id))) is RejectReason.NOT_FOUND
+    assert rejection_reason(machine.do(c.RemoveGossipKey(key(1).id))) is RejectReason.NOT_FOUND
     assert machine.state.trust.gossip_keys == (key(2),)
     for number in range(3, 2 + GOSSIP_KEYS_MAX):
         machine.do(c.InstallGossipKey(key(number)))
-    assert refused(machine.do(c.InstallGossipKey(key(9)))) is RejectReason.LIMIT
+    assert rejection_reason(machine.do(c.InstallGossipKey(key(9)))) is RejectReason.LIMIT
 
 
-def test_a_ca_that_comes_late_keeps_the_gossip_key() -> None:
+def test_late_ca_initialization_keeps_the_existing_gossip_key() -> None:
     machine = Machine()
     machine.do(c.InstallGossipKey(key(1)))
-    assert refused(machine.do(INIT)) is RejectReason.REFUSED
+    assert rejection_reason(machine.do(INIT)) is RejectReason.REFUSED
     resealed = GossipKey(key(1).id, b"sealed anew")
     assert machine.do(c.InitTrust("pem", b"sealed", HASH, resealed)) == Done()
     assert machine.state.trust.gossip_keys == (key(1),)
@@ -158,17 +163,17 @@ def remove(machine: Machine, name: str) -> None:
     assert machine.do(c.RemoveNode(NodeId(f"id-{name}"))) == Done()
 
 
-def test_a_removed_node_does_not_come_back_under_its_id() -> None:
+def test_removed_node_cannot_register_again_with_the_same_id() -> None:
     machine = Machine("n1", "n2")
     remove(machine, "n1")
     assert machine.state.trust.is_removed(NodeId("id-n1"))
     assert not machine.state.trust.is_removed(NodeId("id-n2"))
-    assert refused(machine.do(c.RegisterNode(facts("n1")))) is RejectReason.REFUSED
+    assert rejection_reason(machine.do(c.RegisterNode(facts("n1")))) is RejectReason.REFUSED
     again = facts("n1", id=NodeId("id-new"))
     assert isinstance(machine.do(c.RegisterNode(again)), NodeRegistered)
 
 
-def test_the_removed_are_forgotten_once_no_certificate_of_theirs_can_be_valid() -> None:
+def test_removed_nodes_are_forgotten_once_their_certificates_have_expired() -> None:
     machine = Machine("n1", "n2", "n3")
     remove(machine, "n1")
     machine.now_ms += NODE_CERTIFICATE_MS
@@ -179,7 +184,7 @@ def test_the_removed_are_forgotten_once_no_certificate_of_theirs_can_be_valid() 
     assert set(machine.state.trust.removed_nodes) == {"id-n2", "id-n3"}
 
 
-def test_the_oldest_of_too_many_removed_goes_whatever_a_snapshot_did(
+def test_oldest_removed_node_is_evicted_at_the_limit_even_across_snapshots(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(trust, "REMOVED_NODES_MAX", 2)
@@ -196,14 +201,14 @@ def test_the_oldest_of_too_many_removed_goes_whatever_a_snapshot_did(
     assert set(states[0].removed_nodes) == {"id-b", "id-a"}
 
 
-def test_trust_is_in_the_snapshot() -> None:
+def test_trust_state_survives_a_snapshot_round_trip() -> None:
     machine = Machine("n1")
     machine.do(INIT)
     remove(machine, "n1")
     assert load(dump(machine.state)) == machine.state
 
 
-def test_no_repr_shows_a_secret_or_its_hash() -> None:
+def test_trust_state_repr_reveals_no_secret_or_hash() -> None:
     machine = Machine()
     machine.do(INIT)
     assert "hhhh" not in repr(machine.state.trust)

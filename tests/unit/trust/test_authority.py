@@ -1,4 +1,4 @@
-"""The CA and what it issues: who may be told apart by it, and what it does not sign."""
+"""Tests for the cluster CA: the identities in its certificates and the requests it rejects."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ def issued(**changes: object) -> str:
     return issue(CA, CA_KEY, REQUEST, IDENTITY, **(values | changes))  # type: ignore[arg-type]
 
 
-def test_the_ca_is_for_nodes_only_and_for_twenty_years() -> None:
-    """A clock that was years ahead or behind when it was made changes nothing of that."""
+def test_ca_is_valid_for_twenty_years_and_cannot_issue_intermediates() -> None:
+    """The CA must be usable even if the clock was years ahead or behind when it was created."""
     certificate = x509.load_pem_x509_certificate(CA.encode())
     constraints = certificate.extensions.get_extension_for_class(x509.BasicConstraints)
     assert constraints.critical
@@ -56,7 +56,7 @@ def test_the_ca_is_for_nodes_only_and_for_twenty_years() -> None:
     assert fingerprint(make_ca(CLUSTER, CA_KEY, NOW_MS)) != fingerprint(CA)
 
 
-def test_a_certificate_says_who_and_until_when() -> None:
+def test_node_certificate_contains_identity_and_validity_period() -> None:
     certificate = issued()
     found = read_node_certificate(certificate)
     assert (found.cluster_id, found.node_id, found.role) == (
@@ -70,7 +70,7 @@ def test_a_certificate_says_who_and_until_when() -> None:
     verify_issued(certificate, CA, NODE_KEY)
 
 
-def test_a_node_cannot_issue() -> None:
+def test_node_certificate_cannot_sign_other_certificates() -> None:
     certificate = x509.load_pem_x509_certificate(issued().encode())
     constraints = certificate.extensions.get_extension_for_class(x509.BasicConstraints)
     usage = certificate.extensions.get_extension_for_class(x509.KeyUsage).value
@@ -78,9 +78,9 @@ def test_a_node_cannot_issue() -> None:
     assert usage.digital_signature and not usage.key_cert_sign
 
 
-def test_the_request_does_not_say_who_its_node_is() -> None:
+def test_identity_and_ca_flag_in_a_signing_request_are_ignored() -> None:
     key = ec.generate_private_key(ec.SECP256R1())
-    lying = (
+    forged = (
         x509.CertificateSigningRequestBuilder()
         .subject_name(x509.Name([]))
         .add_extension(
@@ -90,14 +90,14 @@ def test_the_request_does_not_say_who_its_node_is() -> None:
         .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
         .sign(key, hashes.SHA256())
     )
-    pem = lying.public_bytes(serialization.Encoding.PEM).decode()
+    pem = forged.public_bytes(serialization.Encoding.PEM).decode()
     certificate = issue(CA, CA_KEY, pem, IDENTITY, [], NOW_MS)
     assert read_node_certificate(certificate).node_id == IDENTITY.node_id
     parsed = x509.load_pem_x509_certificate(certificate.encode())
     assert not parsed.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
 
 
-def of_other_kinds() -> list[str]:
+def requests_with_other_key_types() -> list[str]:
     found = []
     for key in (ed25519.Ed25519PrivateKey.generate(), ec.generate_private_key(ec.SECP384R1())):
         builder = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([]))
@@ -108,7 +108,7 @@ def of_other_kinds() -> list[str]:
 
 
 def damaged() -> str:
-    """Signed by another key than the one it asks for."""
+    """Return a signing request whose signature does not match its public key."""
     der = bytearray(
         x509.load_pem_x509_csr(REQUEST.encode()).public_bytes(serialization.Encoding.DER)
     )
@@ -117,31 +117,33 @@ def damaged() -> str:
     return request.public_bytes(serialization.Encoding.PEM).decode()
 
 
-@pytest.mark.parametrize("pem", ["", "x", CA, NODE_KEY, "x" * 20_000, *of_other_kinds(), damaged()])
-def test_what_is_no_request_is_refused(pem: str) -> None:
+@pytest.mark.parametrize(
+    "pem", ["", "x", CA, NODE_KEY, "x" * 20_000, *requests_with_other_key_types(), damaged()]
+)
+def test_invalid_signing_request_is_rejected(pem: str) -> None:
     with pytest.raises(BadPacket):
         issue(CA, CA_KEY, pem, IDENTITY, [], NOW_MS)
 
 
 @pytest.mark.parametrize("names", [["näme"], ["x"] * (NAMES_MAX + 1)])
-def test_names_that_are_none_are_refused(names: list[str]) -> None:
+def test_non_ascii_or_too_many_host_names_are_rejected(names: list[str]) -> None:
     with pytest.raises(BadPacket):
         issued(names=names)
 
 
 @given(st.text(max_size=300))
-def test_any_text_is_a_certificate_or_refused(text: str) -> None:
+def test_reading_arbitrary_text_as_a_certificate_raises_bad_packet(text: str) -> None:
     for read in (read_node_certificate, fingerprint):
         with pytest.raises(BadPacket):
             read(text)
 
 
-def test_the_ca_names_no_node() -> None:
+def test_ca_certificate_is_not_accepted_as_a_node_certificate() -> None:
     with pytest.raises(BadPacket, match="without a node's name"):
         read_node_certificate(CA)
 
 
-def test_a_joiner_keeps_only_what_is_its_own_and_of_its_ca() -> None:
+def test_joining_node_rejects_certificate_for_another_key_or_from_another_ca() -> None:
     with pytest.raises(BadPacket, match="another key"):
         verify_issued(issued(), CA, make_key())
     other_key = make_key()
@@ -149,7 +151,7 @@ def test_a_joiner_keeps_only_what_is_its_own_and_of_its_ca() -> None:
         verify_issued(issued(), make_ca(CLUSTER, other_key, NOW_MS), NODE_KEY)
 
 
-def test_errors_do_not_quote_keys() -> None:
+def test_errors_do_not_contain_private_key_material() -> None:
     with pytest.raises(BadPacket) as found:
         make_ca(CLUSTER, CA_KEY[:-60], NOW_MS)
     assert CA_KEY[40:60] not in str(found.value)

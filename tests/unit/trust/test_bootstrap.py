@@ -1,4 +1,4 @@
-"""The first node's part: a CA, and tokens that open what they should."""
+"""Tests for the CA and tokens that the first node of a cluster creates."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def directory(tmp_path: Path) -> Path:
     return tmp_path / "data"
 
 
-def founded(directory: Path, join_secret: bytes | None = None) -> NewTrust:
+def bootstrap_trust(directory: Path, join_secret: bytes | None = None) -> NewTrust:
     disk = FileDisk(directory)
     try:
         return make_trust(
@@ -58,10 +58,10 @@ def founded(directory: Path, join_secret: bytes | None = None) -> NewTrust:
         disk.close()
 
 
-def test_the_first_node_has_its_files_and_the_log_what_others_need(directory: Path) -> None:
-    made = founded(directory)
+def test_bootstrap_writes_node_files_and_puts_the_ca_in_the_log(directory: Path) -> None:
+    new_trust = bootstrap_trust(directory)
     machine = Machine()
-    assert machine.do(made.command) == Done()
+    assert machine.do(new_trust.command) == Done()
     assert NodeTls(directory, CLUSTER).client is not None
     assert {p.stat().st_mode & 0o777 for p in directory.iterdir()} == {0o600}
     certificate = (directory / "node.crt").read_text()
@@ -71,53 +71,53 @@ def test_the_first_node_has_its_files_and_the_log_what_others_need(directory: Pa
     )
 
 
-def test_the_tokens_open(directory: Path) -> None:
-    made = founded(directory)
+def test_bootstrap_tokens_authenticate_the_operator_and_admit_a_node(directory: Path) -> None:
+    new_trust = bootstrap_trust(directory)
     machine = Machine("n1")
-    machine.do(made.command)
-    assert made.operator_token is not None
-    header = f"Bearer {format_api_token(made.operator_token)}"
+    machine.do(new_trust.command)
+    assert new_trust.operator_token is not None
+    header = f"Bearer {format_api_token(new_trust.operator_token)}"
     assert identify(header, None, machine.state.trust, 0).kind is CallerKind.OPERATOR
     [record] = machine.state.trust.tokens.values()
-    assert record.key == token_key(made.operator_token.secret)
-    token = parse_join_token(format_join_token(made.join_token))
+    assert record.key == token_key(new_trust.operator_token.secret)
+    token = parse_join_token(format_join_token(new_trust.join_token))
     admission = Admission(FakeCluster(machine), "node:n1", FakeClock())
     desk = EnrolDesk(
         lambda: machine.state, keyring(KEYS), CERTIFICATES, open_envelope, FakeClock(), admission
     )
     assert token.fingerprint == CERTIFICATES.fingerprint(desk.ca())
     request = CERTIFICATES.make_request(CERTIFICATES.make_key())
-    asked = EnrolRequest(node_id=NodeId("n2"), secret=token.secret, request_pem=request)
-    assert isinstance(asyncio.run(desk.enrol("h", asked)), EnrolGrant)
+    enrol_request = EnrolRequest(node_id=NodeId("n2"), secret=token.secret, request_pem=request)
+    assert isinstance(asyncio.run(desk.enrol("h", enrol_request)), EnrolGrant)
     machine.now_ms += JOIN_LIFETIME_MS
     machine.do(c.Noop())
-    assert isinstance(asyncio.run(desk.enrol("h", asked)), EnrolRefusal)
+    assert isinstance(asyncio.run(desk.enrol("h", enrol_request)), EnrolRefusal)
 
 
-def test_the_secret_that_hosts_share_lets_them_in_for_ever(directory: Path) -> None:
-    made = founded(directory, join_secret=shared_join_secret(b"shared"))
+def test_shared_join_secret_never_expires_or_runs_out(directory: Path) -> None:
+    new_trust = bootstrap_trust(directory, join_secret=shared_join_secret(b"shared"))
     machine = Machine()
-    machine.do(made.command)
+    machine.do(new_trust.command)
     machine.now_ms += 1000 * JOIN_LIFETIME_MS
     for number in range(300):
-        use = c.UseJoinToken(secret_hash(made.join_token.secret), NodeId(f"n{number}"))
+        use = c.UseJoinToken(secret_hash(new_trust.join_token.secret), NodeId(f"n{number}"))
         assert machine.do(use) == Done()
 
 
-def test_neither_the_log_nor_a_snapshot_holds_a_secret(directory: Path) -> None:
-    made = founded(directory)
-    assert made.operator_token is not None
+def test_bootstrap_leaves_no_plaintext_secret_in_log_or_snapshot(directory: Path) -> None:
+    new_trust = bootstrap_trust(directory)
+    assert new_trust.operator_token is not None
     machine = Machine()
-    machine.do(made.command)
+    machine.do(new_trust.command)
     machine.do(c.Noop())
     secrets = [
-        KEYS.cluster_key, KEYS.gossip_keys[0], made.join_token.secret, made.operator_token.secret,
+        KEYS.cluster_key, KEYS.gossip_keys[0], new_trust.join_token.secret, new_trust.operator_token.secret,
         b"PRIVATE KEY",
     ]  # fmt: skip
     written = [
-        codec.encode_command(c.Command(CommandId("x"), made.command)),
+        codec.encode_command(c.Command(CommandId("x"), new_trust.command)),
         dump(machine.state),
-        repr(made).encode(),
+        repr(new_trust).encode(),
         repr(machine.state.trust).encode(),
     ]
     for secret in secrets:
@@ -125,8 +125,8 @@ def test_neither_the_log_nor_a_snapshot_holds_a_secret(directory: Path) -> None:
             assert all(form not in data for data in written)
 
 
-def test_a_second_try_after_a_crash_is_whole_too(directory: Path) -> None:
-    first, second = founded(directory), founded(directory)
+def test_bootstrap_retried_after_a_crash_writes_consistent_files(directory: Path) -> None:
+    first, second = bootstrap_trust(directory), bootstrap_trust(directory)
     assert first.command.ca_certificate_pem != second.command.ca_certificate_pem
     assert (directory / "ca.crt").read_text() == second.command.ca_certificate_pem
     assert NodeTls(directory, CLUSTER).server is not None

@@ -1,4 +1,4 @@
-"""The loops that carry a rotation through: who hands the new key to whom, and what a lost one costs."""
+"""Tests for the CA rotation loops: distributing the new key and recovering from its loss."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from tests.support.virtual_time import VirtualClock, run_virtual
 
 
 class Loops:
-    """Every node of a World lives. `handed`: by whom the key was given to whom."""
+    """The running loops of every node in a World. `handed` records (sender, receiver) of each key."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.handed: list[tuple[str, str]] = []
         self.proposed: Counter[str] = Counter()
-        self.fails = 0  # so many proposals whose outcome nobody knows
+        self.fails = 0  # number of upcoming proposals that fail with OutcomeUnknown
         self.tasks = [asyncio.create_task(run(node)) for node in world.nodes.values()
                       for run in (self._live, self._lead)]  # fmt: skip
 
@@ -60,7 +60,7 @@ class Loops:
         await node.rotations.lead(lambda: NodeId(f"id-{self.world.leader}"), hand, propose)
 
     async def gossip(self) -> None:
-        """The gossip key in use is the newest, and there is no other."""
+        """Keep rotating the gossip key until only the newest one is left and in use."""
         while True:
             await asyncio.sleep(1)
             step = rotation_step(self.world.state.trust, [len(self.world.states)])
@@ -75,32 +75,32 @@ class Loops:
         gossip.cancel()
 
 
-def begin(world: World, name: str) -> None:
+def begin_rotation(world: World, name: str) -> None:
     node = world.nodes[name]
     node.catch_up()
     world.commit(node.tokens.new_ca("theft"))
 
 
-def test_the_leader_gets_the_key_from_who_made_it_and_hands_it_to_all() -> None:
+def test_leader_gets_new_cluster_key_from_its_creator_and_distributes_it() -> None:
     async def main() -> None:
         world = World()
         loops = Loops(world)
         loops.fails = 2
-        begin(world, "b")
+        begin_rotation(world, "b")
         await loops.until_done(30)
         assert loops.handed == [("b", "a"), ("a", "c")]
 
     run_virtual(main())
 
 
-def test_a_node_that_is_down_is_waited_for_and_nobody_else_waits() -> None:
+def test_ca_rotation_waits_for_down_node_while_others_receive_the_key() -> None:
     async def main() -> None:
         world = World()
         loops = Loops(world)
         world.down = "c"
-        begin(world, "a")
+        begin_rotation(world, "a")
         with pytest.raises(TimeoutError):
-            await loops.until_done(4 * ca_rotation.LOST_S)
+            await loops.until_done(4 * ca_rotation.KEY_LOST_AFTER_S)
         assert ("a", "b") in loops.handed
         assert world.state.trust.rotation is not None
         assert loops.proposed == {}
@@ -110,60 +110,62 @@ def test_a_node_that_is_down_is_waited_for_and_nobody_else_waits() -> None:
     run_virtual(main())
 
 
-def test_a_node_that_was_removed_is_neither_waited_for_nor_given_the_key() -> None:
+def test_ca_rotation_neither_waits_for_removed_node_nor_sends_it_the_key() -> None:
     async def main() -> None:
         world = World()
         world.down = "c"
         world.commit(c.SetNodeStatus(1, NodeId("id-c"), NodeStatus.DOWN))
         world.commit(c.RemoveNode(NodeId("id-c")))
-        gone = world.nodes.pop("c")
+        removed = world.nodes.pop("c")
         loops = Loops(world)
-        begin(world, "a")
+        begin_rotation(world, "a")
         await loops.until_done(30)
         assert loops.handed == [("a", "b")]
-        assert gone.keyring.known.cluster_keys == (b"0" * 32,)
+        assert removed.keyring.known.cluster_keys == (b"0" * 32,)
 
     run_virtual(main())
 
 
-def test_a_key_that_died_with_its_maker_is_replaced_after_a_while() -> None:
+def test_new_cluster_key_lost_in_a_crash_is_replaced_after_a_timeout() -> None:
     async def main() -> None:
         world = World()
-        begin(world, "b")
+        begin_rotation(world, "b")
         world.nodes["b"].start()
         first = world.state.trust.rotation
         loops = Loops(world)
-        await asyncio.sleep(ca_rotation.LOST_S - 1)
+        await asyncio.sleep(ca_rotation.KEY_LOST_AFTER_S - 1)
         assert world.state.trust.rotation == first
-        await loops.until_done(ca_rotation.LOST_S + 30)
+        await loops.until_done(ca_rotation.KEY_LOST_AFTER_S + 30)
         assert loops.proposed["BeginCaRotation"] == 1
 
     run_virtual(main())
 
 
-def test_many_secrets_are_sealed_anew_in_several_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_secrets_are_resealed_across_several_log_entries(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def main() -> None:
         world = World()
         for number in range(20):
             world.nodes["a"].set_secret(f"s{number}", bytes(100))
         monkeypatch.setattr(ca_rotation, "RESEAL_BYTES_MAX", 1_000)
         loops = Loops(world)
-        begin(world, "a")
+        begin_rotation(world, "a")
         await loops.until_done(60)
         assert loops.proposed["ResealSecrets"] == 3
 
     run_virtual(main())
 
 
-def test_only_the_key_that_was_announced_is_taken() -> None:
+def test_node_accepts_only_the_cluster_key_announced_in_the_log() -> None:
     world = World()
     node, other = world.nodes["a"], world.nodes["b"]
     with pytest.raises(Unavailable):
         node.rotations.take(b"x" * 32)
-    begin(world, "b")
+    begin_rotation(world, "b")
     key = other.keyring.offered[-1]
     with pytest.raises(Unavailable):
-        node.rotations.take(key)  # it has not heard of it yet
+        node.rotations.take(key)  # the node has not seen the announcement yet
     node.catch_up()
     with pytest.raises(Unavailable):
         node.rotations.take(b"x" * 32)
@@ -172,7 +174,7 @@ def test_only_the_key_that_was_announced_is_taken() -> None:
     assert len(node.trusted_cas()) == 2
 
 
-def test_a_request_for_a_token_is_repeated_after_the_key_was_replaced() -> None:
+def test_repeated_token_request_gives_the_same_token_after_key_rotation() -> None:
     world = World()
     node = world.nodes["a"]
     first = node.tokens.api_token("request")

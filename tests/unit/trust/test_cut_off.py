@@ -1,8 +1,9 @@
-"""Who is between two ends can close their connection, though not read it. What has come by then must not
-be taken for all of it: neither by a node, nor by the command line.
+"""Tests that nodes and the CLI do not mistake a truncated TLS response for a complete one.
 
-Python's `ssl` on the event loop takes a cut for an end, whatever the context says: there the answer's own
-length or chunks tell, which every Cube agent sends. http.client and urllib3 go by both.
+A man in the middle can close a connection even though it cannot read it. On the event loop,
+Python's `ssl` treats such a cut as a normal end of stream, whatever the context's options. There,
+truncation is detected by the content length or chunked encoding, which every Cube agent sends.
+http.client and urllib3 use both signals.
 """
 
 from __future__ import annotations
@@ -31,15 +32,16 @@ from cube.trust.adapters.tls import NodeTls
 from tests.unit.trust.test_node_tls import CLUSTER, Authority
 
 BODY = b"x" * 200_000
-CUT_BYTES = 100_000  # after so many, at the end of a record: nothing looks broken
-PATIENCE_S = 30.0
+# Cut after this many bytes, at a record boundary so that the stream looks intact.
+CUT_BYTES = 100_000
+TIMEOUT_S = 30.0
 LOG_REQUEST = LogRequest(
     node_id=NodeId("n"), was_member=True, position=LogPosition(5, 2, "2 l:1 1", 4, 3), wait_ms=10
 )
 
 
 async def pass_records(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Whole records of TLS, until there were CUT_BYTES."""
+    """Forward whole TLS records until CUT_BYTES have passed."""
     passed = 0
     while passed < CUT_BYTES:
         head = await reader.readexactly(5)
@@ -50,32 +52,32 @@ async def pass_records(reader: asyncio.StreamReader, writer: asyncio.StreamWrite
 
 
 @contextlib.asynccontextmanager
-async def cutting(port: int) -> AsyncIterator[int]:
-    """A port that leads there, for a while."""
+async def truncating_proxy(port: int) -> AsyncIterator[int]:
+    """Yield the port of a proxy that forwards to `port` and cuts the response short."""
 
     async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        there, to_there = await asyncio.open_connection("127.0.0.1", port)
+        upstream_reader, upstream_writer = await asyncio.open_connection("127.0.0.1", port)
 
         async def ask() -> None:
             while data := await reader.read(65_536):
-                to_there.write(data)
+                upstream_writer.write(data)
 
         asking = asyncio.create_task(ask())
         with contextlib.suppress(EOFError, ConnectionError):
-            await pass_records(there, writer)
+            await pass_records(upstream_reader, writer)
         asking.cancel()
-        for end in (writer, to_there):
+        for end in (writer, upstream_writer):
             end.close()
             with contextlib.suppress(OSError):
                 await end.wait_closed()
 
-    async with await asyncio.start_server(forward, "127.0.0.1", 0) as between:
-        yield between.sockets[0].getsockname()[1]
+    async with await asyncio.start_server(forward, "127.0.0.1", 0) as proxy:
+        yield proxy.sockets[0].getsockname()[1]
 
 
 @contextlib.asynccontextmanager
 async def node(tls: ssl.SSLContext) -> AsyncIterator[int]:
-    """Answers everything with BODY: of a length that it says, or in chunks for who asks for logs."""
+    """Serve BODY for every request, chunked for logs and with a content length otherwise."""
 
     async def answer(request: web.Request) -> web.StreamResponse:
         if not request.path.endswith("/logs"):
@@ -103,25 +105,33 @@ def files(tmp_path: Path) -> Path:
     return Authority().node(tmp_path / "n", "n")
 
 
-async def test_an_answer_to_a_node_is_whole_or_an_error(files: Path) -> None:
+async def test_truncated_response_to_a_node_raises_unavailable(files: Path) -> None:
     tls = NodeTls(files, CLUSTER)
     peers = HttpPeers(tls.client)
-    async with asyncio.timeout(PATIENCE_S), node(tls.server) as port, cutting(port) as between:
+    async with (
+        asyncio.timeout(TIMEOUT_S),
+        node(tls.server) as port,
+        truncating_proxy(port) as proxy,
+    ):
         assert await peers.log(f"127.0.0.1:{port}", LOG_REQUEST) == BODY
         with pytest.raises(Unavailable):
-            await peers.log(f"127.0.0.1:{between}", LOG_REQUEST)
+            await peers.log(f"127.0.0.1:{proxy}", LOG_REQUEST)
         await peers.close()
 
 
-async def test_a_ca_that_is_asked_for_is_whole_or_an_error(
+async def test_truncated_ca_download_raises_unavailable(
     files: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cube.trust.adapters.http_join.ANSWER_BYTES_MAX", len(BODY))
     tls = NodeTls(files, CLUSTER)
-    async with asyncio.timeout(PATIENCE_S), node(tls.api_server) as port, cutting(port) as between:
+    async with (
+        asyncio.timeout(TIMEOUT_S),
+        node(tls.api_server) as port,
+        truncating_proxy(port) as proxy,
+    ):
         assert await HttpJoin().ca(f"127.0.0.1:{port}") == BODY.decode()
         with pytest.raises(Unavailable):
-            await HttpJoin().ca(f"127.0.0.1:{between}")
+            await HttpJoin().ca(f"127.0.0.1:{proxy}")
 
 
 @pytest.mark.parametrize(
@@ -134,32 +144,32 @@ async def test_a_ca_that_is_asked_for_is_whole_or_an_error(
     ],
     ids=["config", "logs", "logs -f", "snapshot"],
 )
-async def test_what_the_command_line_reads_is_whole_or_an_error(
+async def test_truncated_response_to_the_cli_raises_an_error(
     files: Path, read: Callable[[Client], bytes], broken: type[Exception]
 ) -> None:
     credentials = Credentials(ca_file=str(files / "ca.crt"))
 
     def ask(port: int) -> bytes:
-        with Client([f"127.0.0.1:{port}"], credentials, timeout_s=PATIENCE_S) as client:
+        with Client([f"127.0.0.1:{port}"], credentials, timeout_s=TIMEOUT_S) as client:
             return read(client)
 
-    async with node(NodeTls(files, CLUSTER).api_server) as port, cutting(port) as between:
+    async with node(NodeTls(files, CLUSTER).api_server) as port, truncating_proxy(port) as proxy:
         assert await asyncio.to_thread(ask, port) == BODY
         with pytest.raises(broken):
-            await asyncio.to_thread(ask, between)
+            await asyncio.to_thread(ask, proxy)
 
 
 @pytest.mark.parametrize("says_goodbye", [True, False])
-async def test_without_a_length_the_other_ends_goodbye_tells(
+async def test_truncation_without_content_length_is_detected_by_missing_close_notify(
     files: Path, says_goodbye: bool
 ) -> None:
-    """As of an engine's command: whoever uses a socket of these contexts finds out."""
-    ours, theirs = socket.socketpair()
+    """Streams such as Docker exec output have no length, so the socket itself must detect the cut."""
+    client_socket, server_socket = socket.socketpair()
 
     def serve() -> None:
         context = new_context(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(files / "node.crt", files / "node.key")
-        with context.wrap_socket(theirs, server_side=True) as connection:
+        with context.wrap_socket(server_socket, server_side=True) as connection:
             connection.sendall(b"half")
             if says_goodbye:
                 with contextlib.suppress(OSError):
@@ -167,7 +177,7 @@ async def test_without_a_length_the_other_ends_goodbye_tells(
 
     def read() -> bytes:
         context = client_context(files / "ca.crt")
-        with context.wrap_socket(ours, server_hostname="127.0.0.1") as connection:
+        with context.wrap_socket(client_socket, server_hostname="127.0.0.1") as connection:
             assert connection.recv(4) == b"half"
             return connection.recv(1)
 

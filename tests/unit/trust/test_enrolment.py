@@ -1,4 +1,4 @@
-"""Joining by token: whom the desk lets in, and what the joiner tells to whom."""
+"""Tests for joining with a token: which nodes are admitted, and where the secret is sent."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
-from cube.model.diagnostics.log_throttle import TELL_EVERY_MS
+from cube.model.diagnostics.log_throttle import LOG_INTERVAL_MS
 from cube.model.errors import BadPacket, OutcomeUnknown, Unavailable
 from cube.model.ids import ClusterId, NodeId
 from cube.model.lifecycle import NodeStatus
@@ -31,7 +31,7 @@ from cube.trust.admission import (
     WRONG_FORGET_MS,
     WRONG_MAX,
     Admission,
-    WrongSecrets,
+    WrongSecretLimiter,
 )
 from cube.trust.joining.certificates import (
     CA,
@@ -59,7 +59,7 @@ HOST = "10.0.0.2"
 
 
 class Desk:
-    """A cluster with nodes n1 and n2 and a CA, and one node's desk. Its join token is the permanent one."""
+    """One node's enrolment service in a cluster with nodes n1 and n2, a CA and a permanent token."""
 
     def __init__(self) -> None:
         self.machine = Machine("n1", "n2")
@@ -75,7 +75,7 @@ class Desk:
         self.desk = self.another(self.cluster, "id-n1")
 
     def another(self, cluster: FakeCluster, node_id: str) -> EnrolDesk:
-        """That of another node."""
+        """Return the enrolment service of another node."""
         admission = Admission(cluster, f"node:{node_id}", self.clock)
         return EnrolDesk(
             cluster.state, self.keyring, CERTIFICATES, open_envelope, self.clock, admission
@@ -101,7 +101,7 @@ class Desk:
         return answer.code
 
 
-def test_who_has_the_token_becomes_a_node() -> None:
+def test_valid_join_token_gets_a_certificate_and_the_cluster_keys() -> None:
     desk = Desk()
     grant = desk.ask(names=("10.0.0.2", "n3.internal"))
     assert isinstance(grant, EnrolGrant)
@@ -112,7 +112,7 @@ def test_who_has_the_token_becomes_a_node() -> None:
     assert desk.desk.ca() == desk.ca
 
 
-def test_a_rotated_token_is_worth_nothing_at_once() -> None:
+def test_rotated_join_token_is_rejected_immediately() -> None:
     desk = Desk()
     desk.machine.do(c.RotateJoinToken(secret_hash(NEW_SECRET)))
     assert desk.refusal() is RefusalCode.WRONG_SECRET
@@ -122,14 +122,14 @@ def test_a_rotated_token_is_worth_nothing_at_once() -> None:
     assert desk.refusal(secret=b"") is RefusalCode.WRONG_SECRET
 
 
-def test_the_removed_and_the_registered_are_not_anybodys_to_be() -> None:
+def test_enrolment_rejects_ids_of_removed_and_registered_nodes() -> None:
     desk = Desk()
     desk.machine.do(c.SetNodeStatus(1, NodeId("id-n1"), NodeStatus.DOWN))
     desk.machine.do(c.RemoveNode(NodeId("id-n1")))
     assert desk.refusal(node_id=NodeId("id-n1")) is RefusalCode.REMOVED
     assert desk.refusal(node_id=NodeId("id-n2")) is RefusalCode.TAKEN
     assert isinstance(desk.ask(), EnrolGrant)
-    assert isinstance(desk.ask(), EnrolGrant)  # its first answer was lost
+    assert isinstance(desk.ask(), EnrolGrant)  # a retry after a lost response
 
 
 @pytest.mark.parametrize(
@@ -145,11 +145,11 @@ def test_the_removed_and_the_registered_are_not_anybodys_to_be() -> None:
         {"names": ("näme",)},
     ],
 )
-def test_what_could_never_be_right(changes: dict[str, Any]) -> None:
+def test_malformed_enrolment_request_is_rejected_as_invalid(changes: dict[str, Any]) -> None:
     assert Desk().refusal(**changes) is RefusalCode.INVALID
 
 
-def test_without_a_ca_or_keys_nobody_is_let_in() -> None:
+def test_enrolment_is_not_ready_without_a_ca_or_the_cluster_key() -> None:
     desk = Desk()
     desk.cluster.world = Machine()
     assert desk.refusal() is RefusalCode.NOT_READY
@@ -160,41 +160,43 @@ def test_without_a_ca_or_keys_nobody_is_let_in() -> None:
     assert desk.refusal() is RefusalCode.NOT_READY
 
 
-def test_a_host_that_guesses_waits_and_others_do_not() -> None:
+def test_host_that_guesses_secrets_is_rate_limited_but_others_are_not() -> None:
     desk = Desk()
     for _ in range(WRONG_MAX):
         assert desk.refusal(secret=b"x" * 16) is RefusalCode.WRONG_SECRET
-    assert desk.refusal() is RefusalCode.LIMITED  # the right one does not help
+    assert desk.refusal() is RefusalCode.LIMITED  # even with the correct secret
     assert isinstance(desk.ask("10.0.0.3"), EnrolGrant)
     desk.clock.advance(WRONG_FORGET_MS)
     assert isinstance(desk.ask(), EnrolGrant)
 
 
-def test_refusals_are_one_line_a_minute(caplog: pytest.LogCaptureFixture) -> None:
-    """Anybody can ask as often as they like."""
+def test_enrolment_rejections_are_logged_at_most_once_a_minute(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """Unauthenticated clients can send unlimited requests and must not flood the log."""
     desk = Desk()
     for minute in range(3):
         for number in range(100):
             assert isinstance(desk.ask(f"10.{minute}.0.{number}", secret=b"x"), EnrolRefusal)
-        desk.clock.advance(TELL_EVERY_MS)
-    told = [record.getMessage() for record in caplog.records]
-    assert [line.split()[1] for line in told] == ["count=1", "count=100", "count=100"]
+        desk.clock.advance(LOG_INTERVAL_MS)
+    messages = [record.getMessage() for record in caplog.records]
+    assert [line.split()[1] for line in messages] == ["count=1", "count=100", "count=100"]
 
 
-def test_any_number_may_join_from_one_address() -> None:
+def test_successful_joins_from_one_address_are_not_rate_limited() -> None:
     desk = Desk()
     for number in range(3 * WRONG_MAX):
         assert isinstance(desk.ask(node_id=NodeId(f"n-{number}")), EnrolGrant)
 
 
-def test_guessers_cost_no_memory() -> None:
-    wrong = WrongSecrets()
+def test_rate_limiter_tracks_a_bounded_number_of_hosts() -> None:
+    wrong = WrongSecretLimiter()
     for number in range(HOSTS_MAX + 100):
         wrong.note(f"h{number}", 0)
     assert len(wrong._hosts) == HOSTS_MAX
 
 
-def test_a_node_renews_itself_until_it_is_removed() -> None:
+def test_node_can_renew_its_certificate_until_it_is_removed() -> None:
     desk = Desk()
     me = CertificateIdentity(ClusterId("cluster-1"), NodeRole.NODE, NodeId("id-n1"))
     certificate = desk.desk.renew(me, NODE_REQUEST, ["10.0.0.1"])
@@ -207,32 +209,34 @@ def test_a_node_renews_itself_until_it_is_removed() -> None:
     assert isinstance(refusal, EnrolRefusal) and refusal.code is RefusalCode.REMOVED
 
 
-# Tokens that end
+# Expiring and single-use tokens
 
 
-def test_a_token_for_one_node_is_for_one_wherever_they_ask() -> None:
+def test_single_use_token_admits_one_node_despite_concurrent_requests() -> None:
     desk = Desk()
     desk.make_token(NEW_SECRET, uses=1)
     second = desk.another(FakeCluster(desk.machine, "n2"), "id-n2")
-    asked = [
+    requests = [
         EnrolRequest(node_id=NodeId(name), secret=NEW_SECRET, request_pem=NODE_REQUEST)
         for name in ("a", "b")
     ]
 
     async def both() -> tuple[EnrolGrant | EnrolRefusal, ...]:
-        return await asyncio.gather(desk.desk.enrol(HOST, asked[0]), second.enrol(HOST, asked[1]))
+        return await asyncio.gather(
+            desk.desk.enrol(HOST, requests[0]), second.enrol(HOST, requests[1])
+        )
 
     answers = asyncio.run(both())
     assert [type(answer) for answer in answers] == [EnrolGrant, EnrolRefusal]
     assert isinstance(answers[1], EnrolRefusal)
     assert "used by another node" in answers[1].message and answers[1].is_final
-    # The one that got it asks again, elsewhere: its first answer was lost.
-    assert isinstance(asyncio.run(second.enrol(HOST, asked[0])), EnrolGrant)
+    # The admitted node lost the response and retries at another node.
+    assert isinstance(asyncio.run(second.enrol(HOST, requests[0])), EnrolGrant)
     assert len(desk.cluster.proposed) == 1
     assert desk.machine.published[-1].actor == "node:id-n1"
 
 
-def test_only_who_can_be_a_node_uses_a_token() -> None:
+def test_rejected_enrolment_does_not_use_up_the_token() -> None:
     desk = Desk()
     desk.make_token(NEW_SECRET, uses=1)
     assert desk.refusal(secret=NEW_SECRET, node_id=NodeId("id-n2")) is RefusalCode.TAKEN
@@ -240,7 +244,7 @@ def test_only_who_can_be_a_node_uses_a_token() -> None:
     assert isinstance(desk.ask(secret=NEW_SECRET), EnrolGrant)
 
 
-def test_an_expired_token_is_told_as_such_and_is_no_guess() -> None:
+def test_expired_token_is_reported_as_expired_and_not_counted_as_a_guess() -> None:
     desk = Desk()
     desk.make_token(NEW_SECRET, lifetime_ms=1000)
     desk.machine.now_ms += 1000
@@ -251,15 +255,15 @@ def test_an_expired_token_is_told_as_such_and_is_no_guess() -> None:
     assert isinstance(desk.ask(), EnrolGrant)
 
 
-def test_a_node_that_is_behind_asks_the_leader_before_it_refuses() -> None:
+def test_lagging_node_checks_with_the_leader_before_rejecting_a_token() -> None:
     desk = Desk()
     for number in range(2 * WRONG_MAX):
         desk.cluster.behind = desk.machine.state
         secret = bytes([number]) * 16
         desk.make_token(secret, uses=1)
         answer = desk.ask(secret=secret, node_id=NodeId(f"n-{number}"))
-        assert isinstance(answer, EnrolGrant)  # and it counts for no guess
-    # What was removed meanwhile is refused as well.
+        assert isinstance(answer, EnrolGrant)  # and it is not counted as a guess
+    # A token that was removed in the meantime is rejected too.
     desk.make_token(NEW_SECRET)
     desk.cluster.behind = desk.machine.state
     desk.machine.do(c.RotateJoinToken(b""))
@@ -268,7 +272,9 @@ def test_a_node_that_is_behind_asks_the_leader_before_it_refuses() -> None:
 
 
 @pytest.mark.parametrize("failure", [Unavailable("no leader"), OutcomeUnknown("no leader")])
-def test_without_a_leader_the_joiner_comes_again(failure: Unavailable | OutcomeUnknown) -> None:
+def test_enrolment_without_a_leader_fails_with_a_retryable_error(
+    failure: Unavailable | OutcomeUnknown,
+) -> None:
     desk = Desk()
     desk.make_token(NEW_SECRET, uses=1)
     desk.cluster.weather = failure
@@ -279,7 +285,7 @@ def test_without_a_leader_the_joiner_comes_again(failure: Unavailable | OutcomeU
     assert isinstance(desk.ask(secret=NEW_SECRET), EnrolGrant)
 
 
-def test_a_guess_while_there_is_no_leader_is_a_guess() -> None:
+def test_wrong_secret_counts_towards_rate_limit_even_without_a_leader() -> None:
     desk = Desk()
     desk.cluster.weather = Unavailable("no leader")
     for _ in range(WRONG_MAX):
@@ -287,7 +293,7 @@ def test_a_guess_while_there_is_no_leader_is_a_guess() -> None:
     assert desk.refusal(secret=b"x" * 16) is RefusalCode.LIMITED
 
 
-def test_with_insecure_nobody_is_asked_for_a_token() -> None:
+def test_insecure_mode_enrols_nodes_without_a_token() -> None:
     desk = Desk()
     desk.desk = EnrolDesk(
         desk.state, desk.keyring, CERTIFICATES, open_envelope, desk.clock, admission=None
@@ -296,14 +302,14 @@ def test_with_insecure_nobody_is_asked_for_a_token() -> None:
     assert desk.cluster.proposed == []
 
 
-# The joiner
+# The joining node
 
 
 Answer = Callable[[EnrolRequest], Awaitable[EnrolGrant | EnrolRefusal]]
 
 
 class FakeJoin:
-    """ports.trust.JoinRemote: what each address says; `told` is who has seen a secret."""
+    """A fake ports.trust.JoinRemote. `told` lists the addresses that received the secret."""
 
     def __init__(self) -> None:
         self.cas: dict[str, Callable[[], str]] = {}
@@ -334,7 +340,7 @@ class Joiner:
         )
 
     def at(self, address: str) -> None:
-        """The real desk answers there."""
+        """Serve the real enrolment service at `address`."""
         self.remote.cas[address] = self.cluster.desk.ca
         self.remote.desks[address] = lambda request: self.cluster.desk.enrol(HOST, request)
 
@@ -344,7 +350,7 @@ class Joiner:
         )  # fmt: skip
 
 
-def test_a_joiner_ends_with_all_it_needs() -> None:
+def test_joining_node_stores_its_keys_certificate_and_ca() -> None:
     joiner = Joiner(Desk())
     joiner.at("one")
     assert CERTIFICATE not in joiner.disk.files
@@ -358,7 +364,7 @@ def test_a_joiner_ends_with_all_it_needs() -> None:
     CERTIFICATES.verify_issued(files[CERTIFICATE], files[CA], files[KEY])
 
 
-def test_the_secret_is_not_told_to_another_ca() -> None:
+def test_join_secret_is_not_sent_to_a_server_with_another_ca() -> None:
     joiner, other = Joiner(Desk()), Desk()
     joiner.remote.cas["impostor"] = other.desk.ca
     joiner.remote.cas["liar"] = lambda: "no certificate"
@@ -369,7 +375,7 @@ def test_the_secret_is_not_told_to_another_ca() -> None:
     assert "invalid certificate" in joiner.obstacles[1]
 
 
-def test_a_wrong_token_ends_it() -> None:
+def test_joining_stops_when_the_token_is_wrong() -> None:
     joiner = Joiner(Desk())
     joiner.at("one")
     joiner.cluster.machine.do(c.RotateJoinToken(secret_hash(NEW_SECRET)))
@@ -380,7 +386,7 @@ def test_a_wrong_token_ends_it() -> None:
     assert joiner.keyring.now is None
 
 
-def test_what_may_pass_is_waited_out() -> None:
+def test_joining_retries_after_temporary_rejections() -> None:
     joiner = Joiner(Desk())
     joiner.at("one")
     answers = [EnrolRefusal(code, "later") for code in (RefusalCode.LIMITED, RefusalCode.NOT_READY)]
@@ -394,7 +400,7 @@ def test_what_may_pass_is_waited_out() -> None:
     assert joiner.remote.told == ["one"] * 3
 
 
-def test_a_certificate_that_is_not_its_own_is_not_kept() -> None:
+def test_joining_node_discards_certificate_for_another_node_or_key() -> None:
     joiner = Joiner(Desk())
     joiner.at("one")
     real = joiner.remote.desks["one"]
@@ -412,7 +418,7 @@ def test_a_certificate_that_is_not_its_own_is_not_kept() -> None:
     assert read_node_certificate(joiner.disk.files[CERTIFICATE].decode()).node_id == NODE
 
 
-def test_a_joiner_that_was_killed_goes_on_with_its_key() -> None:
+def test_interrupted_join_reuses_the_existing_private_key() -> None:
     joiner = Joiner(Desk())
     joiner.at("one")
     joiner.disk.files[KEY] = NODE_KEY.encode()
@@ -420,14 +426,14 @@ def test_a_joiner_that_was_killed_goes_on_with_its_key() -> None:
     assert joiner.disk.files[KEY] == NODE_KEY.encode()
 
 
-def test_nothing_secret_is_in_a_repr() -> None:
+def test_enrolment_message_reprs_reveal_no_secrets() -> None:
     request = EnrolRequest(node_id=NODE, secret=b"sssss", request_pem="")
     assert "sssss" not in repr(request)
     assert "sssss" not in repr(msgspec.structs.replace(request))
     assert "cccc" not in repr(EnrolGrant(certificate_pem="", keys=KEYS))
 
 
-def test_the_certificates_port_refuses_what_is_none() -> None:
+def test_parsing_an_invalid_certificate_raises_bad_packet() -> None:
     with pytest.raises(BadPacket):
         CERTIFICATES.node_of("x")
     with pytest.raises(BadPacket):

@@ -1,4 +1,4 @@
-"""The seal around gossip: nobody outside says anything, and nothing is heard twice."""
+"""Tests for gossip encryption, which rejects forged and replayed packets."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from cube.gossip.replay_filter import (
 from cube.gossip.seal import SEAL_BYTES_MAX, Seal
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import ClusterId, NodeId
-from cube.trust.adapters.gossip_seal import HEARD, SENDER_BYTES_MAX, AesSeal
+from cube.trust.adapters.gossip_seal import REPLAY_STATE_FILE, SENDER_BYTES_MAX, AesSeal
 from tests.fakes.disk import FakeDisk
 from tests.fakes.plain_seal import PlainSeal
 from tests.support.examples import examples
@@ -30,7 +30,7 @@ KEY, OTHER_KEY = b"k" * 32, b"o" * 32
 NOW_MS = 1_700_000_000_000
 
 
-def sealed_by(
+def make_seal(
     name: str,
     disk: FakeDisk | None = None,
     *keys: bytes,
@@ -40,7 +40,7 @@ def sealed_by(
     return AesSeal(ClusterId(cluster), NodeId(name), keys or (KEY,), disk or FakeDisk(), now_ms)
 
 
-def refuses(seal: Seal, *packets: bytes) -> None:
+def assert_rejects(seal: Seal, *packets: bytes) -> None:
     for packet in packets:
         with pytest.raises(BadPacket):
             seal.open(packet)
@@ -48,105 +48,105 @@ def refuses(seal: Seal, *packets: bytes) -> None:
 
 @given(st.binary(max_size=2000))
 @settings(max_examples=examples(50))
-def test_what_one_seals_another_opens_once(data: bytes) -> None:
-    a, b = sealed_by("a"), sealed_by("b")
+def test_sealed_packet_can_be_opened_by_a_peer_exactly_once(data: bytes) -> None:
+    a, b = make_seal("a"), make_seal("b")
     packet = a.seal(data)
     assert data == b"" or len(data) < 4 or data not in packet
     assert b.open(packet) == data
-    refuses(b, packet)
+    assert_rejects(b, packet)
     assert a.open(b.seal(data)) == data
 
 
-def test_it_adds_no_more_than_it_may() -> None:
-    longest = sealed_by("x" * SENDER_BYTES_MAX)
+def test_seal_overhead_is_within_the_declared_maximum() -> None:
+    longest = make_seal("x" * SENDER_BYTES_MAX)
     assert len(longest.seal(b"data")) == len(b"data") + SEAL_BYTES_MAX
     assert SENDER_BYTES_MAX >= 36
 
 
-def test_every_bit_counts() -> None:
-    a, b = sealed_by("a"), sealed_by("b")
+def test_any_flipped_bit_or_changed_length_is_rejected() -> None:
+    a, b = make_seal("a"), make_seal("b")
     packet = a.seal(b"data")
     for at in range(len(packet)):
         for bit in range(8):
             changed = bytearray(packet)
             changed[at] ^= 1 << bit
-            refuses(b, bytes(changed))
+            assert_rejects(b, bytes(changed))
     for length in range(len(packet)):
-        refuses(b, packet[:length])
-    refuses(b, packet + b"\0")
+        assert_rejects(b, packet[:length])
+    assert_rejects(b, packet + b"\0")
     assert b.open(packet) == b"data"
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_are_refused(data: bytes) -> None:
-    refuses(sealed_by("b"), data, b"\x02" + data)
+def test_arbitrary_bytes_are_rejected_as_a_sealed_packet(data: bytes) -> None:
+    assert_rejects(make_seal("b"), data, b"\x02" + data)
 
 
-def test_strangers_are_refused() -> None:
-    b = sealed_by("b")
-    refuses(
+def test_foreign_unsealed_and_reflected_packets_are_rejected() -> None:
+    b = make_seal("b")
+    assert_rejects(
         b,
-        sealed_by("a", None, OTHER_KEY).seal(b"data"),
-        sealed_by("a", cluster="cluster-2").seal(b"data"),
+        make_seal("a", None, OTHER_KEY).seal(b"data"),
+        make_seal("a", cluster="cluster-2").seal(b"data"),
         PlainSeal(CLUSTER).seal(b"data"),
         b.seal(b"its own, sent back"),
     )
 
 
-def test_a_packet_cannot_be_said_to_be_anothers() -> None:
-    packet = sealed_by("a").seal(b"data")
+def test_packet_with_a_forged_sender_is_rejected() -> None:
+    packet = make_seal("a").seal(b"data")
     assert packet[5:7] == b"\x01a"
-    refuses(sealed_by("b"), packet[:6] + b"c" + packet[7:])
+    assert_rejects(make_seal("b"), packet[:6] + b"c" + packet[7:])
 
 
-def test_packets_overtake_each_other() -> None:
-    a, b = sealed_by("a"), sealed_by("b")
+def test_reordered_packets_within_the_replay_window_are_accepted() -> None:
+    a, b = make_seal("a"), make_seal("b")
     packets = [a.seal(str(n).encode()) for n in range(WINDOW)]
     order = list(range(WINDOW))
     random.Random(7).shuffle(order)
     for n in order:
         assert b.open(packets[n]) == str(n).encode()
-    refuses(b, *packets)
+    assert_rejects(b, *packets)
 
 
-def test_what_comes_too_late_is_refused() -> None:
-    a, b = sealed_by("a"), sealed_by("b")
+def test_packet_older_than_the_replay_window_is_rejected() -> None:
+    a, b = make_seal("a"), make_seal("b")
     packets = [a.seal(b"") for _ in range(WINDOW + 1)]
     b.open(packets[-1])
-    refuses(b, packets[0])
+    assert_rejects(b, packets[0])
     b.open(packets[1])
 
 
-def test_nothing_is_heard_twice_after_the_senders_restart() -> None:
+def test_replays_are_rejected_after_the_sender_restarts() -> None:
     disk = FakeDisk()
-    a, b = sealed_by("a", disk), sealed_by("b")
+    a, b = make_seal("a", disk), make_seal("b")
     old = [a.seal(b"old") for _ in range(10)]
     for packet in old[:5]:
         b.open(packet)
-    again = sealed_by("a", disk, now_ms=NOW_MS - 3_600_000)  # its clock went back, too
-    assert b.open(again.seal(b"new")) == b"new"
-    refuses(b, *old)
+    restarted = make_seal("a", disk, now_ms=NOW_MS - 3_600_000)  # its clock also went back
+    assert b.open(restarted.seal(b"new")) == b"new"
+    assert_rejects(b, *old)
 
 
 @pytest.mark.parametrize("heard", [1, 3, RESERVE + 10])
-def test_nothing_is_heard_twice_after_the_receivers_restart(heard: int) -> None:
+def test_replays_are_rejected_after_the_receiver_restarts(heard: int) -> None:
     disk = FakeDisk()
-    a, b = sealed_by("a"), sealed_by("b", disk)
+    a, b = make_seal("a"), make_seal("b", disk)
     packets = [a.seal(b"old") for _ in range(heard)]
     for packet in packets:
         b.open(packet)
     killed = FakeDisk()
     killed.files = dict(disk.files)
-    again = sealed_by("b", killed)
-    refuses(again, *packets)
-    with pytest.raises(StalePacket):  # fresh, but who knows
-        again.open(a.seal(b"fresh"))
-    a.open(again.seal(b"hello"))  # once the sender has heard of the restart …
-    assert again.open(a.seal(b"fresh")) == b"fresh"  # … it is understood
-    refuses(again, *packets)
+    restarted = make_seal("b", killed)
+    assert_rejects(restarted, *packets)
+    with pytest.raises(StalePacket):  # fresh, but indistinguishable from a replay
+        restarted.open(a.seal(b"fresh"))
+    a.open(restarted.seal(b"hello"))  # the sender learns of the restart
+    assert restarted.open(a.seal(b"fresh")) == b"fresh"
+    assert_rejects(restarted, *packets)
 
 
-def test_what_was_heard_is_written_seldom() -> None:
+def test_replay_state_is_written_to_disk_rarely() -> None:
     class CountingDisk(FakeDisk):
         writes = 0
 
@@ -155,66 +155,66 @@ def test_what_was_heard_is_written_seldom() -> None:
             self.writes += 1
 
     disk = CountingDisk()
-    a, b = sealed_by("a"), sealed_by("b", disk)
+    a, b = make_seal("a"), make_seal("b", disk)
     for _ in range(3 * RESERVE):
         b.open(a.seal(b""))
     assert disk.writes <= 5
 
 
-def test_a_full_disk_silences_nobody() -> None:
+def test_packets_are_still_accepted_when_the_disk_is_full() -> None:
     disk = FakeDisk()
-    a, b = sealed_by("a"), sealed_by("b", disk)
+    a, b = make_seal("a"), make_seal("b", disk)
     disk.is_broken = True
     assert b.open(a.seal(b"data")) == b"data"
     with pytest.raises(Unavailable):
-        sealed_by("c", disk)
+        make_seal("c", disk)
 
 
-def test_a_damaged_memory_is_none() -> None:
+def test_damaged_replay_state_file_is_ignored_and_rewritten() -> None:
     disk = FakeDisk()
-    disk.files[HEARD] = b"garbage"
-    assert sealed_by("b", disk).open(sealed_by("a").seal(b"x")) == b"x"
-    assert disk.files[HEARD] != b"garbage"
+    disk.files[REPLAY_STATE_FILE] = b"garbage"
+    assert make_seal("b", disk).open(make_seal("a").seal(b"x")) == b"x"
+    assert disk.files[REPLAY_STATE_FILE] != b"garbage"
 
 
-def test_keys_change_without_a_gap() -> None:
-    a, b = sealed_by("a"), sealed_by("b")
+def test_gossip_key_rotation_drops_no_packets() -> None:
+    a, b = make_seal("a"), make_seal("b")
     a.set_keys([KEY, OTHER_KEY])
-    b.set_keys([KEY, OTHER_KEY])  # installed at both
+    b.set_keys([KEY, OTHER_KEY])  # the new key is installed on both nodes
     b.open(a.seal(b"1"))
-    a.set_keys([OTHER_KEY, KEY])  # used by one
+    a.set_keys([OTHER_KEY, KEY])  # only a uses the new key
     b.open(a.seal(b"2"))
     a.open(b.seal(b"3"))
     late = a.seal(b"of the new key")
-    old = sealed_by("c").seal(b"of the old key")
-    b.set_keys([OTHER_KEY])  # the old one removed
+    old = make_seal("c").seal(b"of the old key")
+    b.set_keys([OTHER_KEY])  # the old key is removed
     b.open(late)
-    refuses(b, old)
+    assert_rejects(b, old)
 
 
-def test_hostile_packets_cost_no_memory() -> None:
-    b, member = sealed_by("b"), sealed_by("a")
+def test_hostile_packets_do_not_increase_memory_use() -> None:
+    b, member = make_seal("b"), make_seal("a")
     real = member.seal(b"data" * 20)
     b.open(real)
-    stranger = sealed_by("s", None, OTHER_KEY)
-    dice = random.Random(1)
-    refused = 0
+    outsider = make_seal("s", None, OTHER_KEY)
+    rng = random.Random(1)
+    rejected = 0
 
     def hostile(number: int) -> bytes:
         match number % 5:
             case 0:
-                return dice.randbytes(dice.randrange(1400))
+                return rng.randbytes(rng.randrange(1400))
             case 1:
                 changed = bytearray(real)
-                changed[dice.randrange(len(changed))] ^= 1 + dice.randrange(255)
+                changed[rng.randrange(len(changed))] ^= 1 + rng.randrange(255)
                 return bytes(changed)
             case 2:
                 return real
             case 3:
-                return stranger.seal(b"let me in")
-            case _:  # another invented sender each time, under the right key's id
-                name = dice.randbytes(18).hex().encode()
-                return real[:5] + bytes((len(name),)) + name + dice.randbytes(60)
+                return outsider.seal(b"let me in")
+            case _:  # a new fake sender each time, with the correct key id
+                name = rng.randbytes(18).hex().encode()
+                return real[:5] + bytes((len(name),)) + name + rng.randbytes(60)
 
     tracemalloc.start()
     try:
@@ -223,17 +223,17 @@ def test_hostile_packets_cost_no_memory() -> None:
             try:
                 b.open(hostile(number))
             except BadPacket:
-                refused += 1
+                rejected += 1
         after, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert refused == 10_000
+    assert rejected == 10_000
     assert after - before < 1 << 16
     assert peak - before < 1 << 16
     assert b.open(member.seal(b"still here")) == b"still here"
 
 
-def test_senders_are_bounded() -> None:
+def test_replay_filter_tracks_a_bounded_number_of_senders() -> None:
     replay = ReplayFilter({})
     for number in range(SENDERS_MAX + 100):
         replay.take(f"s{number}", 1, 1)
@@ -243,34 +243,34 @@ def test_senders_are_bounded() -> None:
 
 @given(st.lists(st.tuples(st.integers(1, 3), st.integers(0, 3 * WINDOW)), max_size=60), st.data())
 @settings(max_examples=examples(200))
-def test_whatever_the_order_nothing_is_taken_twice(
+def test_replay_filter_never_accepts_a_packet_twice_in_any_order(
     numbers: list[tuple[int, int]], data: st.DataObject
 ) -> None:
-    replay, kept = ReplayFilter({}), {"a": (0, 0)}
+    replay, saved = ReplayFilter({}), {"a": (0, 0)}
     taken: list[tuple[int, int]] = []
     for epoch, number in numbers:
         if data.draw(st.integers(0, 9)) == 0:
-            replay = ReplayFilter(kept)  # killed, and back
+            replay = ReplayFilter(saved)  # simulate a crash and restart
         try:
             replay.take("a", epoch, number)
         except StalePacket:
             continue
         if replay.must_save("a"):
-            kept = dict(replay.bounds())
+            saved = dict(replay.bounds())
         taken.append((epoch, number))
     assert len(taken) == len(set(taken))
 
 
-def test_numbers_never_repeat() -> None:
+def test_packet_sequence_numbers_never_repeat() -> None:
     numbering = Numbering(5)
-    seen = [numbering.next() for _ in range(5)]
+    numbers = [numbering.next() for _ in range(5)]
     numbering.jump()
-    seen += [numbering.next() for _ in range(5)]
-    assert len(set(seen)) == 10
-    assert seen[5] - seen[4] > RESERVE
+    numbers += [numbering.next() for _ in range(5)]
+    assert len(set(numbers)) == 10
+    assert numbers[5] - numbers[4] > RESERVE
 
 
 def test_nonces_are_random() -> None:
-    a = sealed_by("a")
+    a = make_seal("a")
     at = 7
     assert len({a.seal(b"")[at : at + 12] for _ in range(1000)}) == 1000

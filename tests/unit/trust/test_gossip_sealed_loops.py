@@ -1,4 +1,4 @@
-"""Gossip loops under the real seal: restarts, rotation, and replays on the wire."""
+"""Tests for gossip loops with real encryption: restarts, key rotation and replayed packets."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ALIVE = MemberState.ALIVE
 KEY, NEXT_KEY = b"k" * 32, b"n" * 32
 
 
-RESTARTS = 30  # in every second to fourth nobody is greeted
+RESTARTS = 30  # One restart in two to four needs no greeting, so try many.
 
 
 async def refuse(_sender: str, _data: bytes) -> bytes:
@@ -42,8 +42,8 @@ class Member:
 
     async def start(self, *seeds: str) -> None:
         clock = SystemClock()
-        dice = random.Random(self.name)
-        swim = Swim(FAST, NodeId(self.name), self.socket.address, b"", clock.now_ms(), dice)
+        rng = random.Random(self.name)
+        swim = Swim(FAST, NodeId(self.name), self.socket.address, b"", clock.now_ms(), rng)
         self.seal = AesSeal(
             ClusterId("test"), NodeId(self.name), [KEY], self.disk, clock.now_ms()
         )  # fmt: skip
@@ -69,22 +69,27 @@ def all_alive(members: list[Member]) -> bool:
     return all(m.loop.states() == everyone for m in members)
 
 
-async def test_a_member_that_was_killed_is_understood_again_by_all(members: list[Member]) -> None:
+async def test_restarted_member_exchanges_packets_with_all_members_again(
+    members: list[Member],
+) -> None:
     a, b, c = members
     await c.loop.stop()
     await c.start(a.socket.address)
     await until(lambda: all_alive(members))
-    # b was not the seed: it learns of the restart when c greets it, or probes it.
+    # b is not the seed, so it learns of the restart only when c greets or probes it.
     await until(lambda: c.loop.heard_ms(NodeId("b")) > 0 and c.loop.heard_ms(NodeId("a")) > 0)
     bad = [m.loop.counts["bad"] for m in (a, b)]
     await until(lambda: c.loop.counts["sent"] > 10)
     assert [m.loop.counts["bad"] for m in (a, b)] == bad
 
 
-async def test_a_restarted_member_makes_itself_heard_by_those_it_cannot_understand(
+async def test_restarted_member_greets_peers_whose_packets_look_stale(
     members: list[Member],
 ) -> None:
-    """It asks nobody: what it gets first are packets that may be old, unless another asks it just then."""
+    """The member restarts without seeds, so the first packets it receives may be replays.
+
+    No greeting is needed if another member happens to probe it at just that moment.
+    """
     c = members[2]
     for _ in range(RESTARTS):
         await c.loop.stop()
@@ -95,7 +100,7 @@ async def test_a_restarted_member_makes_itself_heard_by_those_it_cannot_understa
     pytest.fail("it never greeted anybody")
 
 
-async def test_keys_rotate_while_they_talk(members: list[Member]) -> None:
+async def test_members_stay_alive_during_gossip_key_rotation(members: list[Member]) -> None:
     for keys in ([KEY, NEXT_KEY], [NEXT_KEY, KEY], [NEXT_KEY]):
         for member in members:
             member.seal.set_keys(keys)
@@ -109,7 +114,7 @@ async def test_keys_rotate_while_they_talk(members: list[Member]) -> None:
     assert all_alive(members)
 
 
-async def test_a_recording_changes_nothing(members: list[Member]) -> None:
+async def test_replayed_packets_do_not_affect_membership(members: list[Member]) -> None:
     a, b, _ = members
     recorder = members[0].net.datagrams()
     await recorder.open(lambda _sender, _data: None, refuse)

@@ -1,4 +1,4 @@
-"""How a node becomes part of a cluster, and that there is never a second one."""
+"""Tests for bootstrapping and joining a cluster without ever creating a second one."""
 
 from __future__ import annotations
 
@@ -32,61 +32,66 @@ def view(
 Views = list[tuple[str, BootstrapView | None]]
 
 
-def seen(*views: BootstrapView | None) -> Views:
+def host_views(*views: BootstrapView | None) -> Views:
     return [(f"h{number}", view) for number, view in enumerate(views)]
 
 
 @pytest.mark.parametrize(
     ("vouches_for", "views", "step"),
     [
-        (None, seen(view(A), view(B), view(C)), Vouch(A)),
-        (None, seen(view(C), view(B), view(A)), Vouch(A)),
-        (None, seen(view(A, A), view(B, A), view(C)), Vouch(A)),
-        (A, seen(view(A, A), view(B, A), view(C, A)), Create()),
-        (A, seen(view(A, A), view(B, A), view(C, A, cluster="x")), JoinThrough("h2")),
-        (None, seen(None, view(B, cluster="x"), None), JoinThrough("h1")),
+        (None, host_views(view(A), view(B), view(C)), Vouch(A)),
+        (None, host_views(view(C), view(B), view(A)), Vouch(A)),
+        (None, host_views(view(A, A), view(B, A), view(C)), Vouch(A)),
+        (A, host_views(view(A, A), view(B, A), view(C, A)), Create()),
+        (A, host_views(view(A, A), view(B, A), view(C, A, cluster="x")), JoinThrough("h2")),
+        (None, host_views(None, view(B, cluster="x"), None), JoinThrough("h1")),
     ],
 )
-def test_the_next_safe_step(vouches_for: NodeId | None, views: Views, step: object) -> None:
+def test_bootstrap_step_chooses_to_vouch_create_or_join(
+    vouches_for: NodeId | None, views: Views, step: object
+) -> None:
     assert bootstrap_step(A, 3, vouches_for, views) == step
 
 
 @pytest.mark.parametrize(
     ("vouches_for", "views", "word"),
     [
-        (None, seen(view(A), None, view(C)), "h1"),
-        (A, seen(view(A, A), view(B, A), None), "h2"),
-        (None, seen(view(A), view(B), view(B)), "2 nodes"),
-        (None, seen(view(A), view(B)), "2 nodes"),
-        (None, seen(view(B), view(C), view(NodeId("d"))), "does not contain this node"),
-        (None, seen(view(A), view(B, expect=5), view(C)), "differs at b"),
-        (A, seen(view(A, A), view(B), view(C, A)), "every node"),
-        (A, seen(view(A, A), view(B, C), view(C, A)), "every node"),
-        (NodeId("gone"), seen(view(A, NodeId("gone")), view(B), view(C)), "gone"),
+        (None, host_views(view(A), None, view(C)), "h1"),
+        (A, host_views(view(A, A), view(B, A), None), "h2"),
+        (None, host_views(view(A), view(B), view(B)), "2 nodes"),
+        (None, host_views(view(A), view(B)), "2 nodes"),
+        (None, host_views(view(B), view(C), view(NodeId("d"))), "does not contain this node"),
+        (None, host_views(view(A), view(B, expect=5), view(C)), "differs at b"),
+        (A, host_views(view(A, A), view(B), view(C, A)), "every node"),
+        (A, host_views(view(A, A), view(B, C), view(C, A)), "every node"),
+        (NodeId("gone"), host_views(view(A, NodeId("gone")), view(B), view(C)), "gone"),
     ],
 )
-def test_what_is_waited_for_is_said(vouches_for: NodeId | None, views: Views, word: str) -> None:
+def test_bootstrap_wait_step_explains_what_it_waits_for(
+    vouches_for: NodeId | None, views: Views, word: str
+) -> None:
     step = bootstrap_step(A, 3, vouches_for, views)
     assert isinstance(step, Wait)
     assert word in step.why
 
 
-def test_only_the_one_vouched_for_creates() -> None:
-    views = seen(view(A, A), view(B, A), view(C, A))
+def test_only_the_node_vouched_for_creates_the_cluster() -> None:
+    views = host_views(view(A, A), view(B, A), view(C, A))
     assert isinstance(bootstrap_step(B, 3, A, views), Wait)
 
 
-def test_a_node_vouches_once() -> None:
-    """The lowest was away when this one vouched; it does not change its mind."""
-    views = seen(view(A), view(B, B), view(C, B))
+def test_node_never_changes_which_node_it_vouches_for() -> None:
+    """The node with the lowest id was unreachable when this node vouched, but the choice stands."""
+    views = host_views(view(A), view(B, B), view(C, B))
     assert isinstance(bootstrap_step(C, 3, B, views), Wait)
-    assert bootstrap_step(A, 3, None, views) == Vouch(A)  # nobody is vouched for by all any more
+    # No node can be vouched for unanimously any more.
+    assert bootstrap_step(A, 3, None, views) == Vouch(A)
 
 
-# The record
+# The node record on disk
 
 
-def test_the_record_is_made_once_and_kept() -> None:
+def test_node_record_is_created_once_and_survives_a_restart() -> None:
     disk = FakeDisk()
     first = Records(disk, NodeRecord(node_id=A, raft_address="a:1"))
     first.update(vouches_for=B)
@@ -95,7 +100,7 @@ def test_the_record_is_made_once_and_kept() -> None:
     assert (again.now.node_id, again.now.vouches_for) == (A, B)
 
 
-def test_what_cannot_be_stored_is_not_said() -> None:
+def test_node_record_is_unchanged_when_the_disk_write_fails() -> None:
     disk = FakeDisk()
     records = Records(disk, NodeRecord(node_id=A, raft_address="a:1"))
     disk.is_broken = True
@@ -107,7 +112,7 @@ def test_what_cannot_be_stored_is_not_said() -> None:
 @pytest.mark.parametrize(
     "data", [b"", b"{}", b"garbage", b'{"node_id": 1, "raft_address": ""}', b'{"node_id": "\xff"}']
 )
-def test_a_damaged_record_is_not_taken_for_a_new_node(data: bytes) -> None:
+def test_damaged_node_record_raises_instead_of_creating_a_new_node(data: bytes) -> None:
     disk = FakeDisk()
     disk.files[RECORD] = data
     with pytest.raises(BadPacket, match=RECORD):
@@ -155,15 +160,17 @@ def failing(error: Exception, times: int = 1_000_000) -> Callable[[JoinRequest],
     [(B, "old:2", True), (B, "b:2", False), (C, "old:2", False)],
     ids=["a copy of its directory", "this very agent", "another node"],
 )
-def test_who_answers_at_the_former_address(node_id: NodeId, gossips_at: str, is_twin: bool) -> None:
+def test_twin_is_detected_only_if_same_id_answers_at_the_former_address(
+    node_id: NodeId, gossips_at: str, is_twin: bool
+) -> None:
     joiner = Newcomer()
-    there = msgspec.structs.replace(view(node_id, cluster="x"), gossip_address=gossips_at)
-    joiner.remote.views["old:0"] = lambda: there
+    old_view = msgspec.structs.replace(view(node_id, cluster="x"), gossip_address=gossips_at)
+    joiner.remote.views["old:0"] = lambda: old_view
     assert run_virtual(joiner.joiner.has_twin("old:0")) is is_twin
     assert not run_virtual(joiner.joiner.has_twin("nobody:0"))
 
 
-def test_a_join_follows_redirects_to_the_leader() -> None:
+def test_join_follows_redirects_to_the_leader() -> None:
     joiner = Newcomer()
     joiner.remote.joins = {
         "one": redirecting("two"),
@@ -173,19 +180,19 @@ def test_a_join_follows_redirects_to_the_leader() -> None:
     record = run_virtual(joiner.joiner.join(["one"]))
     assert [address for _, address in joiner.remote.asked] == ["one", "two", "three"]
     assert (record.cluster_id, record.cluster_name, record.voters) == ("x", "X", ("l:1",))
-    # Who granted it leads, and can be followed at first.
+    # The node that granted the join is the leader, so it is the first peer to follow.
     assert (record.created, record.peers) == (False, ("three", "one"))
     assert Records(joiner.disk, NodeRecord(node_id=C, raft_address="")).now == record
 
 
-def test_a_circle_of_redirects_is_left() -> None:
+def test_join_breaks_out_of_a_redirect_loop() -> None:
     joiner = Newcomer()
     joiner.remote.joins = {"one": redirecting("one"), "two": lambda _: GRANT}
     run_virtual(joiner.joiner.join(["one", "two"]))
     assert len(joiner.remote.asked) < 10
 
 
-def test_a_join_asks_for_ever_and_never_makes_a_cluster() -> None:
+def test_join_retries_forever_and_never_creates_a_cluster() -> None:
     joiner = Newcomer()
 
     async def main() -> None:
@@ -193,8 +200,8 @@ def test_a_join_asks_for_ever_and_never_makes_a_cluster() -> None:
         await asyncio.sleep(3600)
         assert not joining.done()
         assert joiner.records.now.cluster_id is None
-        asked = len(joiner.remote.asked)
-        assert 2 * 3600 / RETRY_MAX_S - 20 <= asked <= 2 * 3600 / RETRY_MAX_S + 20
+        request_count = len(joiner.remote.asked)
+        assert 2 * 3600 / RETRY_MAX_S - 20 <= request_count <= 2 * 3600 / RETRY_MAX_S + 20
         assert joiner.obstacles[-1] == "joining: cannot reach two"
         joiner.remote.joins["two"] = lambda _: GRANT
         async with asyncio.timeout(RETRY_MAX_S + 1):
@@ -204,15 +211,15 @@ def test_a_join_asks_for_ever_and_never_makes_a_cluster() -> None:
 
 
 @pytest.mark.parametrize("error", [Unavailable("busy"), OutcomeUnknown("504")])
-def test_a_join_survives_any_weather(error: Exception) -> None:
+def test_join_retries_after_transient_errors(error: Exception) -> None:
     joiner = Newcomer()
     joiner.remote.joins = {"one": failing(error, times=3)}
     run_virtual(joiner.joiner.join(["one"]))
     assert len(joiner.remote.asked) == 4
 
 
-def test_a_grant_of_no_cluster_is_none() -> None:
-    """The cluster is being made: its leader leads, and its first entry is not there yet."""
+def test_join_grant_without_a_cluster_id_is_ignored() -> None:
+    """While a cluster is being created, it has a leader before its first log entry exists."""
     joiner = Newcomer()
     grants = iter([JoinGrant(cluster_id="", cluster_name="", voters=(), gossip_seeds=()), GRANT])
     joiner.remote.joins = {"one": lambda _: next(grants)}
@@ -220,7 +227,7 @@ def test_a_grant_of_no_cluster_is_none() -> None:
     assert len(joiner.remote.asked) == 2
 
 
-def test_with_nobody_to_ask_it_is_said_so() -> None:
+def test_join_without_any_address_reports_the_problem() -> None:
     joiner = Newcomer()
 
     async def main() -> None:
@@ -232,7 +239,7 @@ def test_with_nobody_to_ask_it_is_said_so() -> None:
     run_virtual(main())
 
 
-def test_making_a_cluster_is_stored_before_it_is_said() -> None:
+def test_created_cluster_is_stored_before_it_is_advertised() -> None:
     joiner = Newcomer()
     joiner.joiner.create("id", "name")
     record = Records(joiner.disk, NodeRecord(node_id=C, raft_address="")).now
@@ -240,7 +247,7 @@ def test_making_a_cluster_is_stored_before_it_is_said() -> None:
     assert joiner.joiner.bootstrap_view(3).cluster_id == "id"
 
 
-def test_three_that_start_at_once_and_at_different_times_make_one_cluster() -> None:
+def test_three_nodes_bootstrapping_at_different_times_create_one_cluster() -> None:
     async def main() -> None:
         joiners: dict[str, tuple[FakeRemote, Joiner]] = {}
         outcomes: dict[str, str | None] = {}

@@ -1,4 +1,4 @@
-"""A node's keys: on disk before a cluster is, and as the cluster agrees afterwards."""
+"""Tests for a node's keys, which start out on disk and then follow the cluster state."""
 
 from __future__ import annotations
 
@@ -29,23 +29,23 @@ from tests.support.builders import Machine, facts
 from tests.support.virtual_time import run_virtual
 
 CLUSTER_KEY, ONE, TWO = b"c" * 32, b"1" * 32, b"2" * 32
-MINE = NodeKeys(cluster_key=CLUSTER_KEY, gossip_keys=(ONE,))
+NODE_KEYS = NodeKeys(cluster_key=CLUSTER_KEY, gossip_keys=(ONE,))
 
 
 def sealed(secret: bytes, cluster_key: bytes = CLUSTER_KEY) -> GossipKey:
     return GossipKey(key_id(secret), seal_envelope(cluster_key, GOSSIP_PURPOSE, secret))
 
 
-def test_keys_are_made_once_and_kept() -> None:
+def test_node_keys_are_created_once_and_persisted() -> None:
     disk = FakeDisk()
-    made = Keyring(disk).create(lambda length: b"x" * length)
-    assert Keyring(disk).known == made
-    assert Keyring(disk).create(lambda length: b"y" * length) == made
+    created = Keyring(disk).create(lambda length: b"x" * length)
+    assert Keyring(disk).known == created
+    assert Keyring(disk).create(lambda length: b"y" * length) == created
 
 
-def test_the_file_is_the_users_alone(tmp_path) -> None:  # type: ignore[no-untyped-def]
+def test_key_file_is_readable_only_by_its_owner(tmp_path) -> None:  # type: ignore[no-untyped-def]
     disk = FileDisk(tmp_path / "data")
-    Keyring(disk).take(MINE)
+    Keyring(disk).take(NODE_KEYS)
     assert (tmp_path / "data" / KEYS).stat().st_mode & 0o777 == 0o600
     disk.close()
 
@@ -54,28 +54,28 @@ def test_the_file_is_the_users_alone(tmp_path) -> None:  # type: ignore[no-untyp
     "data",
     [b"", b"{}", b'{"cluster_key": "AA==", "gossip_keys": []}', b'{"cluster_key":"c2VjcmV0"}', b"\xff"],
 )  # fmt: skip
-def test_a_damaged_file_is_said_without_its_content(data: bytes) -> None:
+def test_damaged_key_file_is_reported_without_its_content(data: bytes) -> None:
     disk = FakeDisk()
     disk.files[KEYS] = data
     with pytest.raises(BadPacket, match=f"{KEYS} in the data directory is damaged$"):
         Keyring(disk)
 
 
-def test_a_member_without_keys_is_told() -> None:
+def test_missing_key_file_raises_unavailable() -> None:
     with pytest.raises(Unavailable, match=KEYS):
         _ = Keyring(FakeDisk()).known
 
 
-def test_what_cannot_be_kept_is_not_used() -> None:
+def test_keys_are_not_used_if_they_cannot_be_saved() -> None:
     disk = FakeDisk()
     keyring = Keyring(disk)
     disk.is_broken = True
     with pytest.raises(Unavailable):
-        keyring.take(MINE)
+        keyring.take(NODE_KEYS)
     assert keyring.now is None
 
 
-def test_envelopes_open_with_their_key_and_purpose_only() -> None:
+def test_envelope_opens_only_with_its_key_and_purpose() -> None:
     envelope = seal_envelope(CLUSTER_KEY, "gossip-key", ONE)
     assert ONE not in envelope
     assert open_envelope(CLUSTER_KEY, "gossip-key", envelope) == ONE
@@ -93,23 +93,23 @@ def test_envelopes_open_with_their_key_and_purpose_only() -> None:
             open_envelope(key, purpose, data)
 
 
-def test_the_key_in_use_comes_first() -> None:
+def test_gossip_key_in_use_is_listed_first() -> None:
     trust = TrustState(gossip_keys=(sealed(ONE), sealed(TWO)), gossip_in_use=key_id(TWO))
-    assert cluster_gossip_keys(trust, MINE, open_envelope) == (TWO, ONE)
-    assert cluster_gossip_keys(TrustState(), MINE, open_envelope) == ()
-    lying = TrustState(gossip_keys=(GossipKey(key_id(ONE), sealed(TWO).sealed),))
+    assert cluster_gossip_keys(trust, NODE_KEYS, open_envelope) == (TWO, ONE)
+    assert cluster_gossip_keys(TrustState(), NODE_KEYS, open_envelope) == ()
+    mismatched = TrustState(gossip_keys=(GossipKey(key_id(ONE), sealed(TWO).sealed),))
     with pytest.raises(BadPacket, match="not what it says"):
-        cluster_gossip_keys(lying, MINE, open_envelope)
+        cluster_gossip_keys(mismatched, NODE_KEYS, open_envelope)
 
 
 class Cluster:
-    """A state that is changed by hand, and a node's keys that follow it."""
+    """A manually driven cluster state, with one node's keyring following it."""
 
     def __init__(self) -> None:
         self.machine = Machine()
         self.disk = FakeDisk()
         self.keyring = Keyring(self.disk)
-        self.keyring.take(MINE)
+        self.keyring.take(NODE_KEYS)
         self.used: list[tuple[bytes, ...]] = []
         self.task = asyncio.create_task(
             follow_keys(self.machine, self.keyring, open_envelope, self.use)
@@ -129,13 +129,13 @@ class Cluster:
             await self.task
 
 
-async def test_a_node_follows_a_rotation_and_keeps_it() -> None:
+async def test_node_follows_gossip_key_rotation_and_persists_the_result() -> None:
     cluster = Cluster()
     await cluster.do(c.Noop())
     assert cluster.used == []
-    await cluster.do(c.InstallGossipKey(first_gossip_key(MINE, seal_envelope)))
+    await cluster.do(c.InstallGossipKey(first_gossip_key(NODE_KEYS, seal_envelope)))
     assert cluster.machine.state.trust.gossip_in_use == key_id(ONE)
-    assert cluster.used == []  # what it had
+    assert cluster.used == []  # the node already had this key
     await cluster.do(c.InstallGossipKey(sealed(TWO)))
     await cluster.do(c.Noop())
     await cluster.do(c.UseGossipKey(key_id(TWO)))
@@ -145,11 +145,11 @@ async def test_a_node_follows_a_rotation_and_keeps_it() -> None:
     await cluster.end()
 
 
-async def test_a_key_that_cannot_be_opened_changes_nothing() -> None:
+async def test_gossip_key_that_cannot_be_decrypted_is_ignored() -> None:
     cluster = Cluster()
     await cluster.do(c.InstallGossipKey(sealed(TWO, cluster_key=b"other" + b"." * 27)))
     assert cluster.used == []
-    assert cluster.keyring.known == MINE
+    assert cluster.keyring.known == NODE_KEYS
     assert not cluster.task.done()
     await cluster.end()
 
@@ -166,14 +166,14 @@ def keyed(in_use: bytes, *secrets: bytes, index: int = 7) -> TrustState:
     [
         (TrustState(), [9, 9], None),
         (keyed(ONE, ONE), [9, 9], None),
-        (keyed(ONE, ONE, TWO), [9, 6], None),  # one has not installed it
+        (keyed(ONE, ONE, TWO), [9, 6], None),  # a node has not installed the new key
         (keyed(ONE, ONE, TWO), [7, 9], c.UseGossipKey(key_id(TWO))),
-        (keyed(TWO, ONE, TWO), [9, 6], None),  # one may still seal with the old key
+        (keyed(TWO, ONE, TWO), [9, 6], None),  # a node may still use the old key
         (keyed(TWO, ONE, TWO), [7, 7], c.RemoveGossipKey(key_id(ONE))),
         (keyed(TWO, TWO, ONE), [7], c.UseGossipKey(key_id(ONE))),
     ],
 )
-def test_a_rotation_waits_for_all_at_each_step(
+def test_gossip_key_rotation_waits_for_all_nodes_at_each_step(
     trust: TrustState, applied: list[int], step: object
 ) -> None:
     assert rotation_step(trust, applied) == step
@@ -187,38 +187,39 @@ def member(name: str, state: str, applied_index: int) -> MemberView:
     )  # fmt: skip
 
 
-def test_whoever_leads_goes_on_with_a_rotation_to_its_end() -> None:
+def test_new_leader_completes_a_gossip_key_rotation_in_progress() -> None:
     async def main() -> None:
         cluster = Cluster()
-        leads = False
+        is_leader = False
         behind = [member("id-b", "suspect", 0)]
         await cluster.do(c.RegisterNode(facts("b")))
-        asked: list[c.Body] = []
+        proposed: list[c.Body] = []
 
         async def propose(body: c.Body) -> None:
-            asked.append(body)
-            if len(asked) == 1:
+            proposed.append(body)
+            if len(proposed) == 1:
                 raise Unavailable("no quorum")
             await cluster.do(body)
 
         def members() -> list[MemberView]:
             index = cluster.machine.state.index
-            removed = member("removed", "alive", 0)  # it keeps running, and gets no more of the log
+            # A removed node keeps running but receives no more log entries.
+            removed = member("removed", "alive", 0)
             return [member("a", "alive", index), member("x", "dead", 0), removed, *behind]
 
         rotation = asyncio.create_task(
-            rotate_keys(cluster.machine, lambda: leads, members, propose)
+            rotate_keys(cluster.machine, lambda: is_leader, members, propose)
         )  # fmt: skip
         for key in (ONE, TWO):
             await cluster.do(c.InstallGossipKey(sealed(key)))
         await asyncio.sleep(60)
-        leads = True
+        is_leader = True
         await asyncio.sleep(60)
-        assert asked == []
+        assert proposed == []
         behind.clear()
         await asyncio.sleep(60)
         use, remove = c.UseGossipKey(key_id(TWO)), c.RemoveGossipKey(key_id(ONE))
-        assert asked == [use, use, remove]
+        assert proposed == [use, use, remove]
         assert cluster.used[-1] == (TWO,)
         rotation.cancel()
         await cluster.end()

@@ -1,4 +1,4 @@
-"""Handshakes over real sockets: who gets in, under which name, and after which renewal."""
+"""Tests for TLS handshakes over real sockets: authentication, identity and renewal."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Authority:
     def node(
         self, directory: Path, name: str, *, at_ms: int | None = None, cluster: str = ""
     ) -> Path:
-        """A data directory with the node's files."""
+        """Write a node's key, certificate and CA into `directory` and return it."""
         directory.mkdir(exist_ok=True)
         key = make_key()
         identity = CertificateIdentity(
@@ -53,15 +53,15 @@ class Authority:
 
 @contextlib.asynccontextmanager
 async def server(node: NodeTls, context: ssl.SSLContext | None = None) -> AsyncIterator[int]:
-    """Tells each peer who it is; hangs up on those that it may not know. Yields the port."""
+    """Yield the port of a server that replies with each peer's node id or a rejection."""
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
-            said = str(node.peer(writer.get_extra_info("ssl_object")).node_id)
+            reply = str(node.peer(writer.get_extra_info("ssl_object")).node_id)
         except BadPacket as error:
-            said = f"no: {error}"
+            reply = f"no: {error}"
         with contextlib.suppress(OSError):
-            writer.write(said.encode() + b"\n")
+            writer.write(reply.encode() + b"\n")
             await writer.drain()
             writer.close()
             await writer.wait_closed()
@@ -72,37 +72,42 @@ async def server(node: NodeTls, context: ssl.SSLContext | None = None) -> AsyncI
 
 
 async def ask(port: int, context: ssl.SSLContext) -> tuple[str, ssl.SSLObject]:
-    """What the server says, and the connection. Raises OSError (ssl.SSLError) when refused."""
+    """Return the server's reply and the TLS connection.
+
+    Raise OSError (or its subclass ssl.SSLError) if the connection is rejected.
+    """
     async with asyncio.timeout(DEADLINE_S):
         reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
         try:
-            said = await reader.readline()
+            reply = await reader.readline()
         finally:
             writer.transport.abort()
             with contextlib.suppress(
                 OSError
-            ):  # gone before the loop is: nothing is left to collect
+            ):  # Close before the loop does, so no transport is leaked.
                 await writer.wait_closed()
-        if not said:
+        if not reply:
             raise ConnectionResetError("hung up")
-        return said.decode().strip(), writer.get_extra_info("ssl_object")
+        return reply.decode().strip(), writer.get_extra_info("ssl_object")
 
 
-async def test_two_nodes_know_each_other(tmp_path: Path) -> None:
+async def test_two_nodes_authenticate_each_other(tmp_path: Path) -> None:
     ca = Authority()
     a, b = (NodeTls(ca.node(tmp_path / name, name), CLUSTER) for name in "ab")
     async with server(a) as port:
-        said, connection = await ask(port, b.client)
-    assert said == "b"
+        reply, connection = await ask(port, b.client)
+    assert reply == "b"
     assert a.peer(connection) == b.peer(connection)
     assert b.peer(connection).node_id == "a"
     assert connection.version() == "TLSv1.3"
 
 
-async def test_strangers_do_not_get_in(tmp_path: Path) -> None:
+async def test_handshake_fails_without_a_valid_cluster_certificate_or_tls_1_3(
+    tmp_path: Path,
+) -> None:
     ca, other = Authority(), Authority()
     a = NodeTls(ca.node(tmp_path / "a", "a"), CLUSTER)
-    stranger = NodeTls(other.node(tmp_path / "s", "a"), CLUSTER)
+    foreign_node = NodeTls(other.node(tmp_path / "s", "a"), CLUSTER)
     past = now_ms() - 91 * DAY_MS
     expired = NodeTls(ca.node(tmp_path / "e", "e", at_ms=past), CLUSTER)
     future = NodeTls(ca.node(tmp_path / "f", "f", at_ms=now_ms() + 400 * DAY_MS), CLUSTER)
@@ -111,18 +116,18 @@ async def test_strangers_do_not_get_in(tmp_path: Path) -> None:
     old.maximum_version = ssl.TLSVersion.TLSv1_2
     async with server(a) as port:
         for context in (
-            ca_only_context(ca.pem), unverified_context(), stranger.client, expired.client,
+            ca_only_context(ca.pem), unverified_context(), foreign_node.client, expired.client,
             future.client, old,
         ):  # fmt: skip
             with pytest.raises(OSError):
                 await ask(port, context)
-    for node in (stranger, expired, future):
+    for node in (foreign_node, expired, future):
         async with server(node) as port:
             with pytest.raises(ssl.SSLError):
                 await ask(port, a.client)
 
 
-async def test_a_nodes_certificate_cannot_sign_others(tmp_path: Path) -> None:
+async def test_certificate_signed_by_a_node_certificate_is_rejected(tmp_path: Path) -> None:
     ca = Authority()
     a = NodeTls(ca.node(tmp_path / "a", "a"), CLUSTER)
     evil = ca.node(tmp_path / "evil", "evil")
@@ -138,7 +143,9 @@ async def test_a_nodes_certificate_cannot_sign_others(tmp_path: Path) -> None:
             await ask(port, client)
 
 
-async def test_the_same_ca_key_does_not_join_two_clusters(tmp_path: Path) -> None:
+async def test_certificate_of_another_cluster_is_rejected_despite_the_same_ca(
+    tmp_path: Path,
+) -> None:
     ca = Authority()
     a = NodeTls(ca.node(tmp_path / "a", "a"), CLUSTER)
     b = NodeTls(ca.node(tmp_path / "b", "b", cluster="cluster-2"), CLUSTER)
@@ -146,22 +153,22 @@ async def test_the_same_ca_key_does_not_join_two_clusters(tmp_path: Path) -> Non
         assert (await ask(port, b.client))[0] == "no: a certificate of another cluster"
 
 
-async def test_users_come_without_a_certificate_and_nodes_with_theirs(tmp_path: Path) -> None:
+async def test_api_accepts_users_without_a_certificate_and_identifies_nodes(tmp_path: Path) -> None:
     ca, other = Authority(), Authority()
     a, b = (NodeTls(ca.node(tmp_path / name, name), CLUSTER) for name in "ab")
-    stranger = NodeTls(other.node(tmp_path / "s", "s"), CLUSTER)
-    stranger.client.now.check_hostname = False
-    stranger.client.now.verify_mode = ssl.CERT_NONE
+    foreign_node = NodeTls(other.node(tmp_path / "s", "s"), CLUSTER)
+    foreign_node.client.now.check_hostname = False
+    foreign_node.client.now.verify_mode = ssl.CERT_NONE
     async with server(a, a.api_server) as port:
         assert (await ask(port, ca_only_context(ca.pem)))[0] == "no: a peer without a certificate"
         assert (await ask(port, b.client))[0] == "b"
         with pytest.raises(OSError):
-            await ask(port, stranger.client)
-        users = ssl.create_default_context(cadata=ca.pem)  # as curl --cacert: checks the host
+            await ask(port, foreign_node.client)
+        users = ssl.create_default_context(cadata=ca.pem)  # checks the host, like curl --cacert
         assert (await ask(port, users))[0].startswith("no:")
 
 
-async def test_a_renewed_certificate_is_shown_without_a_restart(tmp_path: Path) -> None:
+async def test_renewed_certificate_is_presented_without_a_restart(tmp_path: Path) -> None:
     ca = Authority()
     a, b = (NodeTls(ca.node(tmp_path / name, name), CLUSTER) for name in "ab")
     async with server(a) as port:
@@ -174,8 +181,8 @@ async def test_a_renewed_certificate_is_shown_without_a_restart(tmp_path: Path) 
     assert first["serialNumber"] != second["serialNumber"]
 
 
-async def test_a_context_that_another_thread_uses_is_replaced_not_changed(tmp_path: Path) -> None:
-    """Changed while it makes a connection, it crashes the process (OpenSSL 3.0)."""
+async def test_renewal_replaces_raft_tls_contexts_instead_of_mutating_them(tmp_path: Path) -> None:
+    """With OpenSSL 3.0, changing a context while another thread connects crashes the process."""
     ca = Authority()
     a, b = (NodeTls(ca.node(tmp_path / name, name), CLUSTER) for name in "ab")
     old = a.raft_server, a.raft_client
@@ -187,14 +194,14 @@ async def test_a_context_that_another_thread_uses_is_replaced_not_changed(tmp_pa
     async with server(a, old[0]) as port:
         _, still = await ask(port, b.raft_client)
     async with server(a, a.raft_server) as port:
-        said, after = await ask(port, b.raft_client)
+        reply, after = await ask(port, b.raft_client)
     shown = [connection.getpeercert() for connection in (before, still, after)]
     serials = [one and one["serialNumber"] for one in shown]
-    assert said == "b"
+    assert reply == "b"
     assert serials[0] == serials[1] != serials[2]
 
 
-def test_files_that_do_not_fit_are_said(tmp_path: Path) -> None:
+def test_missing_or_mismatched_tls_files_are_reported(tmp_path: Path) -> None:
     with pytest.raises(Unavailable, match=r"ca\.crt"):
         NodeTls(tmp_path, CLUSTER)
     ca = Authority()
@@ -206,8 +213,8 @@ def test_files_that_do_not_fit_are_said(tmp_path: Path) -> None:
         ca_only_context("no certificate")
 
 
-async def test_a_ca_is_believed_for_as_long_as_it_is_in_the_file(tmp_path: Path) -> None:
-    """By servers and clients that were made long before."""
+async def test_ca_is_trusted_only_while_it_is_in_the_ca_file(tmp_path: Path) -> None:
+    """This also applies to servers and clients that were created before the file changed."""
     old, new = Authority(), Authority()
     a, b = (NodeTls(old.node(tmp_path / name, name), CLUSTER) for name in "ab")
     thief = NodeTls(old.node(tmp_path / "thief", "b"), CLUSTER)
@@ -229,14 +236,14 @@ async def test_a_ca_is_believed_for_as_long_as_it_is_in_the_file(tmp_path: Path)
             (tmp_path / name / tls.CA).write_text(new.pem)
             node.renew()
             assert (await ask(port, b.client))[0] == (await ask(api, b.client))[0] == "b"
-        for door in (port, api):
+        for server_port in (port, api):
             with pytest.raises(OSError):
-                await ask(door, thief.client)
+                await ask(server_port, thief.client)
         with pytest.raises(ssl.SSLError):
             await ask(fake, b.client)
 
 
-async def test_who_is_objected_to_is_not_the_node_that_it_says(tmp_path: Path) -> None:
+async def test_peer_is_rejected_when_the_identity_callback_objects(tmp_path: Path) -> None:
     ca = Authority()
     objections: dict[str, str] = {}
     a = NodeTls(

@@ -1,4 +1,4 @@
-"""Certificates are renewed at half their life, and failures are tried again long before the end."""
+"""Tests for renewing node certificates at half their lifetime, and for retrying failures."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ DAY_S = 86_400
 
 @pytest.fixture
 def _looks_seldom(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Months pass here."""
+    """Poll less often, because these tests simulate months."""
     monkeypatch.setattr(certificates, "RENEW_LOOK_S", 600.0)
 
 
@@ -51,7 +51,7 @@ class Node:
         self.certificate = self.issued()
 
 
-async def lives(node: Node, days: float) -> None:
+async def run_renewal(node: Node, days: float) -> None:
     task = asyncio.create_task(Renewal(node.clock, lambda: node.certificate, node.renew).run())
     await asyncio.sleep(days * DAY_S)
     assert not task.done()
@@ -61,23 +61,23 @@ async def lives(node: Node, days: float) -> None:
 
 
 @pytest.mark.usefixtures("_looks_seldom")
-def test_a_certificate_is_renewed_at_half_its_life() -> None:
+def test_certificate_is_renewed_at_half_its_lifetime() -> None:
     async def main() -> None:
         node = Node(VirtualClock())
-        born_ms = node.clock.now_ms()
-        await lives(node, 44.9)
+        issued_ms = node.clock.now_ms()
+        await run_renewal(node, 44.9)
         assert node.renewed_ms == []
-        await lives(node, 0.2)
+        await run_renewal(node, 0.2)
         assert len(node.renewed_ms) == 1
-        assert abs(node.renewed_ms[0] - born_ms - 45 * DAY_S * 1000) < 60_000 * 10
-        await lives(node, 46)
+        assert abs(node.renewed_ms[0] - issued_ms - 45 * DAY_S * 1000) < 60_000 * 10
+        await run_renewal(node, 46)
         assert len(node.renewed_ms) == 2
 
     run_virtual(main())
 
 
-def test_a_certificate_of_the_future_is_renewed_at_once() -> None:
-    """It was made while the clock was ahead: nobody may accept it yet, and it lasts for too long."""
+def test_certificate_dated_in_the_future_is_renewed_immediately() -> None:
+    """A certificate issued while the clock was ahead may not be valid yet, and lasts too long."""
 
     async def main() -> None:
         node = Node(VirtualClock())
@@ -87,14 +87,14 @@ def test_a_certificate_of_the_future_is_renewed_at_once() -> None:
                 node.issued(), not_after_ms=future + NODE_CERTIFICATE_MS
             )
             node.renewed_ms.clear()
-            await lives(node, 1 / 1440)
+            await run_renewal(node, 1 / 1440)
             assert len(node.renewed_ms) == 1
 
     run_virtual(main())
 
 
-def test_a_clock_that_is_behind_replaces_no_good_certificate() -> None:
-    """For everybody else the new one would have expired."""
+def test_good_certificate_is_not_replaced_when_local_clock_is_behind() -> None:
+    """The other nodes would consider the replacement expired."""
 
     async def main() -> None:
         node, is_sure = Node(VirtualClock()), False
@@ -105,7 +105,7 @@ def test_a_clock_that_is_behind_replaces_no_good_certificate() -> None:
         runs = asyncio.create_task(renewal.run())
         await asyncio.sleep(60)
         assert node.certificate == good and not runs.done()
-        is_sure = True  # the others agree: it is the certificate that is wrong
+        is_sure = True  # other nodes confirm the clock, so the certificate is wrong
         await asyncio.sleep(60)
         assert len(node.renewed_ms) == 1
 
@@ -113,18 +113,18 @@ def test_a_clock_that_is_behind_replaces_no_good_certificate() -> None:
 
 
 @pytest.mark.usefixtures("_looks_seldom")
-def test_a_cluster_that_cannot_sign_is_asked_again() -> None:
+def test_failed_certificate_renewal_is_retried() -> None:
     async def main() -> None:
         node = Node(VirtualClock())
         node.failures = [Unavailable("no quorum"), BadPacket("nonsense"), Unavailable("no")]
-        await lives(node, 46)
+        await run_renewal(node, 46)
         assert (node.tries, len(node.renewed_ms)) == (4, 1)
 
     run_virtual(main())
 
 
 @pytest.mark.usefixtures("_looks_seldom")
-def test_a_certificate_that_is_old_at_once_is_no_circle() -> None:
+def test_renewal_that_yields_no_fresh_certificate_does_not_busy_loop() -> None:
     async def main() -> None:
         node = Node(VirtualClock())
 
@@ -143,7 +143,7 @@ def test_a_certificate_that_is_old_at_once_is_no_circle() -> None:
     run_virtual(main())
 
 
-def test_a_certificate_for_another_address_is_renewed_at_once() -> None:
+def test_certificate_for_another_address_is_renewed_immediately() -> None:
     async def main() -> None:
         node = Node(VirtualClock())
         renewal = Renewal(

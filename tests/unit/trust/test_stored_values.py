@@ -1,4 +1,4 @@
-"""Secrets sealed on the way in, and opened for the driver of the task's own node."""
+"""Tests for encrypting secrets when they are stored and decrypting them on the task's node."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ CONF = StoredRef(StoredKind.CONFIG, "conf")
 
 
 class World:
-    """A state, and a node with these keys."""
+    """A cluster state and one node that holds the given cluster key."""
 
     def __init__(self, key: bytes = b"k" * 32) -> None:
         self.machine = Machine()
@@ -55,7 +55,7 @@ def file(ref: StoredRef, version: int = 1) -> LaunchFile:
     return LaunchFile(value=LaunchValue(ref, version), target="/f", mode=0o400)
 
 
-def test_a_launch_gets_the_versions_it_names() -> None:
+def test_launch_receives_the_secret_and_config_versions_it_references() -> None:
     world = World()
     for value in (b"one", b"two"):
         world.put(value)
@@ -71,21 +71,21 @@ def test_a_launch_gets_the_versions_it_names() -> None:
     assert (found.login, found.login_from, found.env_from) == ("two", None, {})
 
 
-def test_what_needs_nothing_is_left_alone() -> None:
+def test_launch_without_secrets_is_returned_unchanged() -> None:
     plain = launch(env={"A": "b"})
     assert World().values.complete(plain) is plain
     assert World().values.with_login(plain) is plain
 
 
-def test_an_image_is_pulled_with_the_login_and_with_nothing_else() -> None:
+def test_image_pull_resolves_the_registry_login_but_no_other_secret() -> None:
     world = World()
     world.put(b"user:pw", "login")
-    asked = launch(
+    requested = launch(
         login_from=LaunchValue(StoredRef(StoredKind.SECRET, "login"), 0),
         env_from={"P": LaunchValue(DB, 1)},
     )
-    found = world.values.with_login(asked)
-    assert (found.login, found.env_from, found.env) == ("user:pw", asked.env_from, {})
+    found = world.values.with_login(requested)
+    assert (found.login, found.env_from, found.env) == ("user:pw", requested.env_from, {})
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_an_image_is_pulled_with_the_login_and_with_nothing_else() -> None:
         ({"env_from": {"P": LaunchValue(DB, 2)}}, "secret_not_text", "mount it as a file"),
     ],
 )
-def test_what_cannot_be_given_is_said_without_the_value(
+def test_unusable_secret_or_config_is_reported_without_its_value(
     asked: dict[str, Any], code: str, words: str
 ) -> None:
     world = World()
@@ -117,7 +117,7 @@ def test_what_cannot_be_given_is_said_without_the_value(
     assert not is_shown, "a traceback would show the value"
 
 
-def test_another_cluster_s_keys_open_nothing() -> None:
+def test_secret_cannot_be_decrypted_with_another_clusters_key() -> None:
     world, other = World(), World(b"x" * 32)
     world.put(b"value")
     other.machine = world.machine
@@ -126,7 +126,7 @@ def test_another_cluster_s_keys_open_nothing() -> None:
     assert caught.value.code == "secret_sealed"
 
 
-def test_an_envelope_opens_under_its_own_name_only() -> None:
+def test_secret_cannot_be_decrypted_under_a_different_name() -> None:
     world = World()
     data, fingerprint = world.values.seal("db", b"value")
     moved = c.StoreVersion(StoredKind.SECRET, "other", data, 5, fingerprint)
@@ -135,7 +135,7 @@ def test_an_envelope_opens_under_its_own_name_only() -> None:
         _ = world.values.complete(launch(files=(file(StoredRef(StoredKind.SECRET, "other")),)))
 
 
-def test_a_fingerprint_tells_equal_values_of_a_name_and_nothing_else() -> None:
+def test_secret_fingerprints_match_only_for_the_same_name_value_and_key() -> None:
     world = World()
     (first, one), (second, two) = (world.values.seal("db", b"value") for _ in range(2))
     assert one == two and len(one) == FINGERPRINT_BYTES
@@ -146,12 +146,12 @@ def test_a_fingerprint_tells_equal_values_of_a_name_and_nothing_else() -> None:
     assert b"value" not in first
 
 
-def test_the_largest_value_fits_in_its_envelope() -> None:
+def test_largest_allowed_secret_fits_the_envelope_size_limit() -> None:
     data, _ = World().values.seal("db", bytes(SECRET_BYTES_MAX))
     assert len(data) <= SEALED_BYTES_MAX
 
 
-def test_a_node_without_keys_seals_nothing() -> None:
+def test_node_without_keys_cannot_encrypt_secrets() -> None:
     values = StoredValues(
         lambda: Machine().state, Keyring(FakeDisk()), open_envelope, seal_envelope
     )
@@ -159,7 +159,7 @@ def test_a_node_without_keys_seals_nothing() -> None:
         _ = values.seal("db", b"value")
 
 
-def test_no_repr_of_a_completed_launch_shows_a_value() -> None:
+def test_launch_repr_does_not_reveal_secret_values() -> None:
     world = World()
     world.put(b"canary")
     found = world.values.complete(
@@ -169,8 +169,8 @@ def test_no_repr_of_a_completed_launch_shows_a_value() -> None:
     assert "canary" not in f"{found!r} {found.files!r}"
 
 
-def test_while_the_cluster_key_is_replaced_the_same_value_stays_the_same_version() -> None:
-    """Whichever of the two keys its newest version is sealed with, and this node seals with."""
+def test_unchanged_secret_keeps_its_version_during_cluster_key_rotation() -> None:
+    """This holds whichever key sealed the newest version, and whichever key this node seals with."""
     world = World()
     world.put(b"value")
     old, new = b"k" * 32, b"n" * 32

@@ -1,4 +1,4 @@
-"""Keys that are made of tokens' secrets."""
+"""Tests for the signing keys that are derived from token secrets."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from cube.trust.adapters.tickets import Ed25519Tickets, token_key
 SECRET = b"s" * 32
 
 
-def test_a_key_is_the_same_for_ever() -> None:
-    """The log keeps it: another way to make it would shut out every token that there is."""
+def test_token_key_derivation_never_changes() -> None:
+    """Keys are stored in the log, so changing the derivation would invalidate every existing token."""
     assert len(token_key(SECRET)) == TOKEN_KEY_BYTES
     assert (
         token_key(SECRET).hex()
@@ -22,7 +22,7 @@ def test_a_key_is_the_same_for_ever() -> None:
     assert SECRET not in token_key(SECRET)
 
 
-def test_only_the_secret_signs_and_only_what_was_signed_is_signed() -> None:
+def test_ticket_signature_verifies_only_for_the_right_key_and_message() -> None:
     signer = Ed25519Tickets()
     signature = signer.sign(SECRET, b"this")
     key = token_key(SECRET)
@@ -33,14 +33,14 @@ def test_only_the_secret_signs_and_only_what_was_signed_is_signed() -> None:
         assert not signer.is_signed(bad_key, b"this", bad)
 
 
-def test_what_older_versions_wrote_is_read() -> None:
+def test_tokens_and_tasks_written_by_older_versions_still_decode() -> None:
     def without(value: object, field: str) -> bytes:
         tree = msgspec.to_builtins(value)
         del tree[field]
         return msgspec.json.encode(tree)
 
-    made = CreateToken("00000000", b"h" * 32, TokenRole.VIEWER)
-    assert msgspec.json.decode(without(made, "key"), type=CreateToken) == made
+    command = CreateToken("00000000", b"h" * 32, TokenRole.VIEWER)
+    assert msgspec.json.decode(without(command, "key"), type=CreateToken) == command
     record = TokenRecord(id="00000000", hash=b"h" * 32, role=TokenRole.VIEWER)
     assert msgspec.json.decode(without(record, "key"), type=TokenRecord) == record
     fields = {

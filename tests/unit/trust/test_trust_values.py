@@ -1,4 +1,4 @@
-"""Tokens as text, and the names that certificates carry."""
+"""Tests for the text formats of tokens and of the node identities in certificates."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ HEX = "0123456789abcdef" * 4
 
 
 @given(st.binary(min_size=32, max_size=32), st.binary(min_size=16, max_size=16))
-def test_join_tokens_survive_their_text(fingerprint: bytes, secret: bytes) -> None:
+def test_join_token_round_trips_through_text(fingerprint: bytes, secret: bytes) -> None:
     token = JoinToken(fingerprint.hex(), secret)
     text = format_join_token(token)
     assert parse_join_token(f" {text}\n") == token
@@ -36,7 +36,7 @@ def test_join_tokens_survive_their_text(fingerprint: bytes, secret: bytes) -> No
 
 
 @given(st.binary(min_size=4, max_size=4), st.binary(min_size=32, max_size=32))
-def test_api_tokens_survive_their_text(id_: bytes, secret: bytes) -> None:
+def test_api_token_round_trips_through_text(id_: bytes, secret: bytes) -> None:
     token = ApiToken(id_.hex(), secret)
     assert parse_api_token(format_api_token(token)) == token
     assert secret.hex() not in repr(token)
@@ -55,7 +55,9 @@ def test_api_tokens_survive_their_text(id_: bytes, secret: bytes) -> None:
         (f"cube_{HEX[:8]}_{HEX}", "API token"),
     ],
 )
-def test_what_is_wrong_with_a_join_token_is_said_without_it(text: str, word: str) -> None:
+def test_join_token_parse_error_explains_the_problem_without_the_token(
+    text: str, word: str
+) -> None:
     with pytest.raises(ValueError, match=word) as found:
         parse_join_token(text)
     assert HEX[:16] not in str(found.value)
@@ -64,27 +66,27 @@ def test_what_is_wrong_with_a_join_token_is_said_without_it(text: str, word: str
 @pytest.mark.parametrize(
     "text", ["", "cube_", f"cube_{HEX[:8]}_{HEX[:63]}", f"CUBE_{HEX[:8]}_{HEX}"]
 )
-def test_what_is_no_api_token(text: str) -> None:
+def test_malformed_api_token_is_rejected_without_echoing_it(text: str) -> None:
     with pytest.raises(ValueError, match="an API token is") as found:
         parse_api_token(text)
     assert HEX[:16] not in str(found.value)
 
 
 @given(st.text(max_size=200))
-def test_any_text_is_a_token_or_a_sentence(text: str) -> None:
+def test_parsing_arbitrary_text_as_token_or_node_uri_raises_value_error(text: str) -> None:
     for parse in (parse_join_token, parse_api_token, parse_node_uri):
         with pytest.raises(ValueError):
             parse(text)
 
 
-def test_secrets_match_their_hash_and_nothing_else() -> None:
+def test_secret_matches_only_its_own_hash() -> None:
     assert secret_matches(b"secret", secret_hash(b"secret"))
     assert not secret_matches(b"Secret", secret_hash(b"secret"))
     assert not secret_matches(b"", b"")
     assert not secret_matches(b"secret", b"")
 
 
-def test_node_names_survive_their_uri() -> None:
+def test_node_identity_round_trips_through_its_uri() -> None:
     identity = CertificateIdentity(ClusterId("c-1"), NodeRole.NODE, NodeId("n-1"))
     assert node_uri(identity) == "cube://c-1/node/n-1"
     assert parse_node_uri(node_uri(identity)) == identity
@@ -100,12 +102,12 @@ def test_node_names_survive_their_uri() -> None:
         "cube://c/node/é",
     ],
 )
-def test_other_uris_name_no_node(text: str) -> None:
+def test_malformed_node_uri_is_rejected(text: str) -> None:
     with pytest.raises(ValueError):
         parse_node_uri(text)
 
 
-def test_a_nodes_keys_are_whole_and_do_not_show() -> None:
+def test_node_keys_are_validated_and_hidden_from_repr() -> None:
     keys = NodeKeys(cluster_key=b"c" * 32, gossip_keys=(b"g" * 32,))
     assert "ccc" not in repr(keys)
     assert "ggg" not in repr(keys)

@@ -1,4 +1,4 @@
-"""What a failing check says: what was asked, and what came."""
+"""Tests for health check messages, which show both the request and the response."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, cast
 import msgspec
 import pytest
 
-from cube.model.diagnostics.checks import ASKED_CHARS_MAX
+from cube.model.diagnostics.checks import DESCRIPTION_CHARS_MAX
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.job import CheckSpec, CheckType
@@ -27,7 +27,7 @@ H, T, X = CheckType.HTTP, CheckType.TCP, CheckType.EXEC
 
 
 class Answer:
-    """A prober and a driver that have one answer."""
+    """A fake prober and driver that always return the same result."""
 
     def __init__(self, answer: Any) -> None:
         self.answer = answer
@@ -75,22 +75,24 @@ CASES: list[tuple[CheckSpec, Any, str]] = [
 
 
 @pytest.mark.parametrize(("check", "answer", "said"), CASES, ids=[case[2] for case in CASES])
-def test_a_failing_check_says_what_it_asked(check: CheckSpec, answer: Any, said: str) -> None:
-    there = Answer(answer)
+def test_failing_check_message_shows_the_request_and_the_result(
+    check: CheckSpec, answer: Any, said: str
+) -> None:
+    fake = Answer(answer)
     probe = Probe(1, "fake", TaskId("t"), 1, check, "10.0.0.1", 20_001, 8000)
-    result = named(probe, asyncio.run(run_check(probe, cast("Driver", there), there)))
+    result = named(probe, asyncio.run(run_check(probe, cast("Driver", fake), fake)))
     assert (result.is_healthy, result.message) == (False, said)
 
 
-def test_a_long_command_leaves_room_for_the_answer() -> None:
-    there = Answer(ExecResult(1, b"no"))
+def test_long_check_command_is_truncated_to_leave_space_for_the_result() -> None:
+    fake = Answer(ExecResult(1, b"no"))
     check = CheckSpec("c", X, command=("long", "x" * 1000))
     probe = Probe(1, "fake", TaskId("t"), 1, check, "10.0.0.1", 0)
-    message = named(probe, asyncio.run(run_check(probe, cast("Driver", there), there))).message
-    assert len(message) == ASKED_CHARS_MAX + len(" → exit code 1: no")
+    message = named(probe, asyncio.run(run_check(probe, cast("Driver", fake), fake))).message
+    assert len(message) == DESCRIPTION_CHARS_MAX + len(" → exit code 1: no")
 
 
-SAID = [
+MESSAGE_CASES = [
     (H, ProbeResult(1, True, "200"), "200 OK in 4ms"),
     (H, ProbeResult(1, False, "404"), "404 Not Found"),
     (H, ProbeResult(1, False, "599"), "599"),
@@ -100,8 +102,10 @@ SAID = [
 ]
 
 
-@pytest.mark.parametrize(("kind", "result", "said"), SAID, ids=[case[2] for case in SAID])
-def test_the_last_answer_is_remembered(kind: CheckType, result: ProbeResult, said: str) -> None:
+@pytest.mark.parametrize(
+    ("kind", "result", "said"), MESSAGE_CASES, ids=[case[2] for case in MESSAGE_CASES]
+)
+def test_latest_check_result_is_remembered(kind: CheckType, result: ProbeResult, said: str) -> None:
     clock, [task] = FakeClock(), World().running(job_spec())
     answers = CheckAnswers(clock)
     probe = Probe(1, "fake", task.id, task.attempt, CheckSpec("c", kind), "", 1)
@@ -109,10 +113,13 @@ def test_the_last_answer_is_remembered(kind: CheckType, result: ProbeResult, sai
     answers.note(probe, result, 4)
     assert answers.of(task, "c") == CheckAnswer(result.is_healthy, said, clock.now_ms())
     assert answers.of(task, "other") is None
-    assert answers.of(msgspec.structs.replace(task, attempt=2), "c") is None  # that one runs now
+    # Results from an earlier attempt do not apply to the current one.
+    assert answers.of(msgspec.structs.replace(task, attempt=2), "c") is None
 
 
-def test_checks_that_have_ended_make_room(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_least_recently_updated_check_result_is_evicted_at_the_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(checks, "ANSWERS_MAX", 2)
     [one, two, three] = World().running(job_spec(web={"count": 3}))
     answers = CheckAnswers(FakeClock())

@@ -1,4 +1,4 @@
-"""A disk that is nearly full keeps new tasks away, with a reason, until there is room again."""
+"""Tests that a nearly full disk blocks new tasks, with a reason, until space is freed."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from cube.host import machine
-from cube.images.core.disk import DiskFloor
+from cube.images.core.disk import LowSpaceDetector
 from cube.model import commands as c
 from cube.model.launch import DISK_FACT, DISK_SHORT, ROOT_FACT, DriverInfo
 from cube.scheduler.why.explain import explain
@@ -16,12 +16,12 @@ from tests.support.builders import World, job_spec, node_facts
 GIB = 1 << 30
 
 
-def test_a_disk_is_short_below_its_floor_until_a_quarter_more_is_free() -> None:
-    floor = DiskFloor(1000)
+def test_disk_pressure_starts_below_minimum_and_ends_a_quarter_above_it() -> None:
+    floor = LowSpaceDetector(1000)
     assert [floor.step(free) for free in (5000, 1000, 999, 1000, 1249, 1250, 1000, 999, 0, 9999)] == [
         False, False, True, True, True, False, False, True, True, False,
     ]  # fmt: skip
-    assert not DiskFloor(0).step(0)
+    assert not LowSpaceDetector(0).step(0)
 
 
 @pytest.mark.parametrize(
@@ -34,7 +34,7 @@ def test_a_disk_is_short_below_its_floor_until_a_quarter_more_is_free() -> None:
         ({}, None),
     ],
 )
-def test_a_driver_is_not_healthy_while_a_disk_it_needs_is_short(
+def test_driver_is_unhealthy_while_a_disk_it_needs_is_low_on_space(
     free: dict[str, int], short_on: str | None
 ) -> None:
     watch = DiskPressure("/data", GIB, free.get)
@@ -53,7 +53,7 @@ def test_a_driver_is_not_healthy_while_a_disk_it_needs_is_short(
     assert watch.judge(info) is info
 
 
-def test_a_driver_that_is_down_says_why_itself_and_processes_need_no_engine() -> None:
+def test_disk_pressure_leaves_down_drivers_and_unaffected_drivers_unchanged() -> None:
     watch = DiskPressure("/data", GIB, {"/engine": 0, "/data": 9 * GIB}.get)
     down = DriverInfo("docker", False, "no engine", {ROOT_FACT: "/engine"})
     assert watch.judge(down) is down
@@ -61,7 +61,7 @@ def test_a_driver_that_is_down_says_why_itself_and_processes_need_no_engine() ->
     assert watch.judge(process) is process
 
 
-def test_why_says_what_is_full() -> None:
+def test_why_names_the_disk_that_is_full() -> None:
     watch = DiskPressure("/data", GIB, lambda _: 0)
     drivers = {"process": watch.judge(DriverInfo("process", True))}
     world = World(node_facts("n1", 1, drivers=drivers))
@@ -76,7 +76,7 @@ def test_why_says_what_is_full() -> None:
     assert "is free on" not in str(explain(world.state, world.state.now_ms, "shop"))
 
 
-def test_this_machine_says_how_much_is_free() -> None:
+def test_disk_free_bytes_reads_the_real_disk_and_is_none_for_missing_path() -> None:
     free = machine.disk_free_bytes("/")
     assert free is not None
     assert free > 0

@@ -1,5 +1,8 @@
-"""Commands beside tasks in the cluster's history: each of a few, the number of many, none of them in
-the way of who runs it."""
+"""Tests for the audit trail of exec sessions.
+
+The first few sessions are recorded individually and the rest are only counted. Recording never
+blocks the user.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ from cube.model.sessions import (
 from cube.worker import exec_audit
 from cube.worker.exec_audit import (
     NOTES_MAX,
-    NOTES_OF_TASK_MAX,
+    NOTES_PER_TASK_MAX,
     WAITING_MAX,
     WINDOW_MS,
     ExecAudit,
@@ -54,39 +57,39 @@ def note_of(task: str, number: int = 0) -> ExecNote:
     return ExecNote(body, "somebody")
 
 
-def told(tally: ExecTally, task: str, count: int, now_ms: int) -> list[ExecNote]:
+def take_notes(tally: ExecTally, task: str, count: int, now_ms: int) -> list[ExecNote]:
     taken = [tally.take(note_of(task, n), now_ms, has_room=True) for n in range(count)]
     return [note for note in taken if note is not None]
 
 
-def test_a_loop_is_told_a_few_times_and_then_as_a_number() -> None:
+def test_repeated_execs_are_recorded_a_few_times_and_then_only_counted() -> None:
     tally = ExecTally()
-    assert len(told(tally, "a", 1_000, 0)) == NOTES_OF_TASK_MAX
-    assert len(told(tally, "b", 1, 0)) == 1
+    assert len(take_notes(tally, "a", 1_000, 0)) == NOTES_PER_TASK_MAX
+    assert len(take_notes(tally, "b", 1, 0)) == 1
     assert tally.due(WINDOW_MS - 1) == []
     [number] = tally.due(WINDOW_MS)
     assert (number.actor, number.body.program, number.body.more) == (
-        "", "", 1_000 - NOTES_OF_TASK_MAX,
+        "", "", 1_000 - NOTES_PER_TASK_MAX,
     )  # fmt: skip
     assert tally.due(10 * WINDOW_MS) == []
-    [again] = told(tally, "a", 1, 10 * WINDOW_MS)
-    assert again.body.more == 0
+    [note] = take_notes(tally, "a", 1, 10 * WINDOW_MS)
+    assert note.body.more == 0
 
 
-def test_who_comes_again_tells_what_was_counted_before() -> None:
+def test_next_exec_note_includes_the_count_of_suppressed_ones() -> None:
     tally = ExecTally()
-    told(tally, "a", NOTES_OF_TASK_MAX + 3, 0)
-    [note] = told(tally, "a", 1, WINDOW_MS)
+    take_notes(tally, "a", NOTES_PER_TASK_MAX + 3, 0)
+    [note] = take_notes(tally, "a", 1, WINDOW_MS)
     assert (note.body.program, note.body.more) == ("p0", 3)
     assert tally.due(2 * WINDOW_MS) == []
 
 
-def test_a_loop_over_tasks_is_a_loop() -> None:
+def test_execs_across_many_tasks_are_rate_limited_too() -> None:
     tally = ExecTally()
-    notes = [told(tally, f"t{n}", 1, 0) for n in range(exec_audit.TASKS_MAX + 5)]
+    notes = [take_notes(tally, f"t{n}", 1, 0) for n in range(exec_audit.TASKS_MAX + 5)]
     assert sum(map(len, notes)) == NOTES_MAX
     counted = exec_audit.TASKS_MAX - max(0, NOTES_MAX - 5)
-    for minute in range(1, 3):  # numbers are notes, too: some now, some later
+    for minute in range(1, 3):  # Counts are notes too, so they are spread over several windows.
         numbers = tally.due(minute * WINDOW_MS)
         assert {note.body.more for note in numbers} == {1} and len(numbers) == NOTES_MAX
         assert tally.due(minute * WINDOW_MS + 1) == []
@@ -109,7 +112,7 @@ async def audited(
     await asyncio.wait({running})
 
 
-async def test_it_is_in_the_events_and_in_the_tasks_history(
+async def test_exec_is_recorded_in_events_and_on_the_task_without_arguments(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with audited(monkeypatch) as (cluster, audit, _):
@@ -130,7 +133,7 @@ async def test_it_is_in_the_events_and_in_the_tasks_history(
         assert b"SECRET" not in msgspec.json.encode(events)
 
 
-async def test_nobody_waits_for_a_quorum_and_it_is_told_later_once(
+async def test_exec_without_a_quorum_is_recorded_later_exactly_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with audited(monkeypatch) as (cluster, audit, clock):
@@ -148,40 +151,40 @@ async def test_nobody_waits_for_a_quorum_and_it_is_told_later_once(
         assert len(world.state.tasks[task.id].execs) == 3
 
 
-async def test_what_may_have_run_is_told_and_what_was_refused_is_not() -> None:
-    told: list[ExecCaller] = []
+async def test_exec_that_may_have_run_is_recorded_but_a_rejected_one_is_not() -> None:
+    recorded: list[ExecCaller] = []
     world = World()
     [task] = world.running(job_spec())
-    begun = asyncio.Event()
+    started = asyncio.Event()
 
     class Driver(FakeDriver):
         async def open_exec(self, task_id: TaskId, attempt: int, order: ExecOrder) -> FakeSession:
             if order.argv[0] == "no":
                 raise DriverFailed("not_running", "no", transient=False)
-            begun.set()
+            started.set()
             await asyncio.sleep(3600)
             raise AssertionError
 
     tasks = DriverTasks(
-        {task.driver: make_driver(Driver)}, FakeClock(), lambda *said: told.append(said[2])
+        {task.driver: make_driver(Driver)}, FakeClock(), lambda *said: recorded.append(said[2])
     )
     with pytest.raises(DriverFailed):
         async with tasks.exec(task, ExecOrder(argv=("no",)), ALICE):
             pass
-    assert told == []
+    assert recorded == []
 
     async def hang() -> None:
         async with tasks.exec(task, ORDER, ALICE):
             pass
 
     hanging = asyncio.create_task(hang())
-    await begun.wait()
+    await started.wait()
     hanging.cancel()
     await asyncio.wait({hanging})
-    assert told == [ALICE]
+    assert recorded == [ALICE]
 
 
-async def test_what_waits_is_bounded_and_said_when_it_is_lost(
+async def test_pending_exec_notes_are_bounded_and_their_loss_is_logged(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING)
@@ -192,23 +195,26 @@ async def test_what_waits_is_bounded_and_said_when_it_is_lost(
             audit.note(task, ORDER, ALICE)
             clock.advance(WINDOW_MS)
         assert len(audit._waiting) <= WAITING_MAX + 1
-        await asyncio.sleep(0)  # its loop has begun
+        await asyncio.sleep(0)  # let the audit loop start
     assert "exec_notes_untold" in caplog.text
 
 
-def test_a_program_is_told_cut_and_clean() -> None:
+def test_recorded_program_name_is_truncated_and_sanitized() -> None:
     assert program_of(ExecOrder(argv=("\x1b[2J" + "x" * 200,))) == "?[2J" + "x" * 96
 
 
-def test_files_are_not_taken_for_a_command_nor_a_command_for_files() -> None:
-    """Which of the two it is, the driver decides: both are told, or `date` would copy /etc/shadow."""
+def test_exec_note_records_both_the_program_and_the_file_transfer() -> None:
+    """The driver decides which of the two to run.
+
+    Recording only one would let a request logged as `date` copy /etc/shadow.
+    """
     path = "/etc/shadow"
-    for name, told in (
+    for name, expected in (
         ("date", "date (cube cp get /etc/shadow)"),
         ("x" * 300, "x" * 30 + " (cube "),
     ):
         order = ExecOrder(argv=(name,), files=FileOrder(action="get", path=path))
-        assert program_of(order).startswith(told)
+        assert program_of(order).startswith(expected)
     order = ExecOrder(argv=("\n" * 300,), files=FileOrder(action="get", path="\x1b" * 300))
     assert is_one_line(program_of(order), PROGRAM_CHARS_MAX)
 
@@ -217,7 +223,7 @@ def test_files_are_not_taken_for_a_command_nor_a_command_for_files() -> None:
     {"program": "x" * 101}, {"program": "a\nb"}, {"name": "\x1b"}, {"remote": "x" * 251},
     {"arguments": -1}, {"more": 1 << 62},
 ])  # fmt: skip
-def test_a_note_that_is_none_changes_nothing(changes: dict[str, object]) -> None:
+def test_invalid_exec_note_is_rejected_and_changes_nothing(changes: dict[str, object]) -> None:
     world = World()
     [task] = world.running(job_spec())
     body = NoteExec(task_id=task.id, task="t", job="j", node_id=NodeId("n"), attempt=1, program="p")
@@ -227,7 +233,7 @@ def test_a_note_that_is_none_changes_nothing(changes: dict[str, object]) -> None
     assert world.state.tasks == before
 
 
-def test_notes_of_one_task_are_bounded_and_a_forgotten_one_has_its_event() -> None:
+def test_exec_notes_per_task_are_bounded_and_unknown_task_still_emits_event() -> None:
     world = World()
     [task] = world.running(job_spec())
     body = NoteExec(task_id=task.id, task="t", job="j", node_id=NodeId("n"), attempt=1, program="p")

@@ -1,4 +1,4 @@
-"""Ports that the kernel leads to tasks are nobody else's."""
+"""Tests for reserving the host ports that the kernel forwards to tasks."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ HERE = "127.0.0.1"
 
 
 @pytest.mark.parametrize("protocol", list(Protocol))
-def test_nobody_else_gets_a_held_port_until_it_is_free_again(protocol: Protocol) -> None:
+def test_held_port_cannot_be_bound_by_others_until_released(protocol: Protocol) -> None:
     [port] = free_ports(1)
     kind = socket.SOCK_STREAM if protocol is Protocol.TCP else socket.SOCK_DGRAM
     held = HeldPorts()
     assert held.hold(frozenset({(protocol, port)})) == frozenset()
-    assert held.port_free(HERE, port, protocol)  # for the task whose port it is
+    assert held.port_free(HERE, port, protocol)  # still free for the task that owns it
     with socket.socket(socket.AF_INET, kind) as other:
         if kind == socket.SOCK_STREAM:
             other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -29,7 +29,7 @@ def test_nobody_else_gets_a_held_port_until_it_is_free_again(protocol: Protocol)
         other.bind((HERE, port))
 
 
-def test_loopback_port_is_held_at_its_own_address_only() -> None:
+def test_loopback_port_is_held_only_at_its_own_address() -> None:
     [port] = free_ports(1)
     wanted = frozenset({(Protocol.TCP, port)})
     held = HeldPorts()
@@ -39,13 +39,15 @@ def test_loopback_port_is_held_at_its_own_address_only() -> None:
         assert held.port_free(HERE, port, Protocol.TCP)
         with pytest.raises(OSError, match="in use"):
             rival.bind((HERE, port))
-        assert held.hold(wanted) == wanted  # the same number, now for all addresses
+        assert held.hold(wanted) == wanted  # the same port, now on all addresses
         rival.bind((HERE, port))
         assert held.hold(wanted, dict.fromkeys(wanted, frozenset({HERE}))) == wanted
 
 
 @pytest.mark.parametrize(("listener", "is_free"), [("127.0.0.53", False), (HERE, True)])
-def test_port_at_another_loopback_address_is_tested_there(listener: str, is_free: bool) -> None:
+def test_port_on_another_loopback_address_is_checked_at_that_address(
+    listener: str, is_free: bool
+) -> None:
     [port] = free_ports(1)
     wanted = frozenset({(Protocol.UDP, port)})
     held = HeldPorts()
@@ -57,7 +59,7 @@ def test_port_at_another_loopback_address_is_tested_there(listener: str, is_free
     held.hold(frozenset())
 
 
-def test_a_port_with_a_listener_is_left_to_it() -> None:
+def test_port_with_an_existing_listener_is_reported_as_taken() -> None:
     with socket.socket() as sshd:
         sshd.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         sshd.bind((HERE, 0))
@@ -70,7 +72,7 @@ def test_a_port_with_a_listener_is_left_to_it() -> None:
 
 
 @pytest.mark.parametrize("is_first", [True, False])
-def test_the_port_of_names_can_be_published_beside_the_agents_own_resolver(
+def test_dns_port_can_be_published_alongside_the_agents_resolver(
     is_first: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cube.worker.adapters.held_ports.RANGES", ("127.0.0.2/32",))  # the gateway
@@ -89,16 +91,19 @@ def test_the_port_of_names_can_be_published_beside_the_agents_own_resolver(
     held.hold(frozenset())
 
 
-def test_the_port_of_names_is_left_to_the_hosts_own_resolver() -> None:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as theirs:
-        theirs.bind(("127.0.0.53", 0))
-        wanted = frozenset({(Protocol.UDP, theirs.getsockname()[1])})
-        assert HeldPorts(HERE, names_port=theirs.getsockname()[1]).hold(wanted) == wanted
+def test_dns_port_used_by_the_hosts_resolver_is_reported_as_taken() -> None:
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as host_resolver:
+        host_resolver.bind(("127.0.0.53", 0))
+        wanted = frozenset({(Protocol.UDP, host_resolver.getsockname()[1])})
+        assert HeldPorts(HERE, names_port=host_resolver.getsockname()[1]).hold(wanted) == wanted
 
 
 @pytest.mark.parametrize("at_loopback", [False, True])
-def test_tunnel_port_is_refused_before_the_tunnel_exists(at_loopback: bool) -> None:
-    """After a reboot ports are held first, and a tunnel without its port fails every update."""
+def test_tunnel_port_cannot_be_held_even_before_the_tunnel_exists(at_loopback: bool) -> None:
+    """After a reboot, ports are held before the tunnel is created.
+
+    If the tunnel could not bind its port, every network update would fail.
+    """
     [port] = free_ports(1)
     wanted = frozenset({(Protocol.UDP, port)})
     held = HeldPorts(tunnel_ports=(port,))
@@ -113,7 +118,9 @@ def test_tunnel_port_is_refused_before_the_tunnel_exists(at_loopback: bool) -> N
 @pytest.mark.parametrize(
     ("listener", "is_used"), [("127.0.0.53", True), (HERE, False), ("0.0.0.0", False)]
 )
-def test_listener_at_another_address_than_the_nodes_is_found(listener: str, is_used: bool) -> None:
+def test_listener_on_an_address_other_than_the_nodes_is_detected(
+    listener: str, is_used: bool
+) -> None:
     [port] = free_ports(1)
     target = "127.0.0.53" if listener == "0.0.0.0" else listener  # connections must not count
     with socket.create_server((listener, port)), socket.create_connection((target, port)):

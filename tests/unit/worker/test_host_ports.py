@@ -12,7 +12,7 @@ KINDS = {Protocol.TCP: socket.SOCK_STREAM, Protocol.UDP: socket.SOCK_DGRAM}
 
 @pytest.mark.parametrize("protocol", list(Protocol))
 @pytest.mark.parametrize("address", ["127.0.0.1", "0.0.0.0"])
-def test_a_bound_port_is_taken_and_then_free_again(protocol: Protocol, address: str) -> None:
+def test_port_is_taken_while_bound_and_free_after_close(protocol: Protocol, address: str) -> None:
     with socket.socket(socket.AF_INET, KINDS[protocol]) as owner:
         owner.bind((address, 0))
         port = owner.getsockname()[1]
@@ -22,7 +22,7 @@ def test_a_bound_port_is_taken_and_then_free_again(protocol: Protocol, address: 
     assert port_free("127.0.0.1", port, protocol)
 
 
-def test_the_other_protocol_and_the_other_address_do_not_matter() -> None:
+def test_bound_port_stays_free_for_other_protocols_and_addresses() -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as owner:
         owner.bind(("127.0.0.1", 0))
         owner.listen()
@@ -31,7 +31,7 @@ def test_the_other_protocol_and_the_other_address_do_not_matter() -> None:
         assert port_free("127.0.0.2", port, Protocol.TCP)
 
 
-def test_a_connection_that_lingers_is_no_obstacle() -> None:
+def test_connection_in_time_wait_does_not_block_the_port() -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as owner:
         owner.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as servers do
         owner.bind(("127.0.0.1", 0))
@@ -39,12 +39,12 @@ def test_a_connection_that_lingers_is_no_obstacle() -> None:
         port = owner.getsockname()[1]
         client = socket.create_connection(("127.0.0.1", port))
         served, _ = owner.accept()
-        served.close()  # the listening side closes first: its end waits in TIME_WAIT
+        served.close()  # closing the server side first leaves it in TIME_WAIT
         client.close()
     assert port_free("127.0.0.1", port, Protocol.TCP)
 
 
-def test_an_address_of_another_host_asks_for_all_of_ours() -> None:
+def test_port_on_a_non_local_address_is_checked_on_all_local_addresses() -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as owner:
         owner.bind(("127.0.0.1", 0))
         owner.listen()

@@ -1,4 +1,4 @@
-"""What a container is told of the network: as the state has it when it starts."""
+"""Tests for the network settings that a container gets from the cluster state at start."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.fakes.mesh_cluster import ON, MeshCluster
 from tests.fakes.network import ME, World, in_mesh, networked, switched
 from tests.support.builders import group, job
 
-ASKED = LaunchNetwork(("db",), ("shop",))
+REQUESTED = LaunchNetwork(("db",), ("shop",))
 
 
 def launch_of(task: Task) -> Launch:
@@ -35,42 +35,42 @@ def launch_of(task: Task) -> Launch:
         job=task.job,
         group=task.group,
         attempt=1,
-        network=ASKED,
+        network=REQUESTED,
     )
 
 
-def told(machine: MeshCluster) -> LaunchNetwork | None:
+def launch_network(machine: MeshCluster) -> LaunchNetwork | None:
     networks = LaunchNetworks(ME, machine, None, lambda number: f"cube{number}p")
     return networks.complete(launch_of(machine.state.tasks_of_node(ME)[0])).network
 
 
-def test_a_task_of_the_mesh_has_an_address_and_who_answers_for_names() -> None:
+def test_mesh_task_gets_an_address_a_gateway_and_its_dns_names() -> None:
     machine = networked("b", "a")  # the second node
-    found = told(machine)
+    found = launch_network(machine)
     assert found is not None
     assert (found.gateway, found.parent) == ("10.212.2.1", "cube2p")
     assert found.address.startswith("10.212.2.")
-    assert found.names == ASKED.names
+    assert found.names == REQUESTED.names
 
 
-def test_tasks_that_are_older_than_the_network_are_as_before() -> None:
+def test_task_placed_before_the_network_was_enabled_gets_no_network() -> None:
     machine = networked("a", settings=NetworkSettings())
-    assert told(machine) is None
+    assert launch_network(machine) is None
     machine.do(switched(ON, on=True))
-    assert told(machine) is None  # it has no number; its successor will
+    assert launch_network(machine) is None  # only its replacement will get an address
 
 
-def test_a_node_without_mesh_has_networks_of_its_engine_or_none() -> None:
+def test_node_without_mesh_uses_engine_networks_or_none() -> None:
     machine = networked("a", settings=NetworkSettings())
-    for kind, expected in ((MeshKind.ENGINE, ASKED), (MeshKind.NONE, None)):
+    for kind, expected in ((MeshKind.ENGINE, REQUESTED), (MeshKind.NONE, None)):
         machine.do(c.RegisterNode(msgspec.structs.replace(in_mesh("a"), mesh=Mesh(kind))))
-        assert told(machine) is None
+        assert launch_network(machine) is None
         machine.do(switched(ON, on=True))
-        assert told(machine) == expected
+        assert launch_network(machine) == expected
         machine.do(switched(ON, on=False))
 
 
-async def test_a_task_does_not_start_into_a_network_that_is_not_there(
+async def test_task_does_not_start_until_the_network_is_ready(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("cube.network.network_loop.STANDS_S", 0)
@@ -80,7 +80,7 @@ async def test_a_task_does_not_start_into_a_network_that_is_not_there(
         await networks.ready(launch_of(world.machine.state.tasks_of_node(ME)[0]))
 
 
-def test_a_node_that_is_out_of_addresses_takes_tasks_all_the_same() -> None:
+def test_node_that_is_out_of_addresses_still_accepts_tasks() -> None:
     machine = networked("a")
     count = TASK_NUMBER_MAX - TASK_NUMBER_MIN + 5
     many = group(driver=DriverName.DOCKER, image="x", count=count, resources=group().resources)

@@ -1,4 +1,4 @@
-"""How much is asked of tasks at once: commands beside them that have not ended, and looks at their use."""
+"""Tests for the concurrency limits on exec sessions and on task stats requests."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from tests.support.waiting import until
 from tests.unit.worker.test_worker_loop import make_driver
 
 ORDER = ExecOrder(argv=("hang",))
-SOMEBODY = ExecCaller("somebody")
+CALLER = ExecCaller("somebody")
 
 
 @pytest.mark.parametrize("cancels", [0, 1, 3])
-async def test_a_command_that_has_not_ended_keeps_its_place(
+async def test_exec_session_counts_against_the_limit_until_it_has_closed(
     cancels: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also when its caller has gone, and when whoever waits for its end is told to hurry."""
+    """This holds even if the caller disconnects or the wait for the close is cancelled."""
     monkeypatch.setattr(local_tasks, "SESSIONS_MAX", 1)
     may_end, ended = asyncio.Event(), list[FakeSession]()
 
@@ -47,14 +47,14 @@ async def test_a_command_that_has_not_ended_keeps_its_place(
     inside = asyncio.Event()
 
     async def caller() -> None:
-        async with tasks.exec(task, ORDER, SOMEBODY):
+        async with tasks.exec(task, ORDER, CALLER):
             inside.set()
             if cancels:
                 await asyncio.sleep(3600)
 
-    async def is_let_in() -> bool:
+    async def is_admitted() -> bool:
         try:
-            async with tasks.exec(task, ORDER, SOMEBODY):
+            async with tasks.exec(task, ORDER, CALLER):
                 return True
         except DriverFailed:
             return False
@@ -66,16 +66,16 @@ async def test_a_command_that_has_not_ended_keeps_its_place(
         await asyncio.wait({first}, timeout=0)
         for _ in range(3):
             await asyncio.sleep(0)
-    async with asyncio.timeout(10):  # who is let in waits for its own end
-        assert not await is_let_in()
+    async with asyncio.timeout(10):  # an admitted session would block on close
+        assert not await is_admitted()
     may_end.set()
     await until(lambda: len(ended) == 1)
     await asyncio.wait({first})
-    assert await is_let_in()
+    assert await is_admitted()
 
 
-async def test_however_many_look_at_what_tasks_use_others_have_half_of_the_driver() -> None:
-    """Two Prometheus, some open pages, or a viewer who means harm."""
+async def test_concurrent_stats_requests_use_at_most_half_the_drivers_capacity() -> None:
+    """The requests may come from two Prometheus servers, open web pages or a malicious viewer."""
     at_once = highest = 0
 
     class Driver(FakeDriver):
@@ -90,4 +90,4 @@ async def test_however_many_look_at_what_tasks_use_others_have_half_of_the_drive
     [task] = World().running(job_spec())
     tasks = DriverTasks({task.driver: make_driver(Driver)}, FakeClock())
     await asyncio.gather(*(tasks.stats(task) for _ in range(50)))
-    assert highest == local_tasks.LOOKS_MAX
+    assert highest == local_tasks.STATS_REQUESTS_MAX

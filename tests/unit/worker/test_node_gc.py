@@ -1,4 +1,4 @@
-"""What `cube node gc` is told and does: as the node would by itself, but for the room."""
+"""Tests for `cube node gc`, which cleans up like automatic GC but ignores free disk space."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from cube.model.errors import DriverFailed
 from cube.model.images.references import ImageSeen
 from cube.model.lifecycle import TaskState
-from cube.worker.node_gc import CLEAN_S, NOT_YET, REMEMBERED
+from cube.worker.node_gc import CLEAN_WAIT_S, NOT_YET, REMEMBERED
 from tests.fakes.driver import FakeDriver
 from tests.fakes.gc_node import CLUSTER, FULL_BYTES, N1, GcNode
 from tests.fakes.images import SIZE_BYTES
@@ -28,7 +28,7 @@ async def leave_output(rig: GcNode, task_id: str) -> None:
     await rig.driver.remove(launch.task_id, keep_logs=True)
 
 
-async def test_the_plan_has_everything_with_its_reason_and_changes_nothing() -> None:
+async def test_gc_preview_lists_every_item_with_its_reason_and_removes_nothing() -> None:
     rig = GcNode()
     await rig.pull("r.test/old:1")
     rig.clock.advance(2 * DAY_MS)
@@ -57,7 +57,7 @@ async def test_the_plan_has_everything_with_its_reason_and_changes_nothing() -> 
     assert (rig.host.images.seen(), dict(rig.host.output)) == before
 
 
-async def test_what_may_go_goes_whatever_room_there_is_and_is_told_once() -> None:
+async def test_gc_removes_eligible_items_regardless_of_free_space_and_reports_once() -> None:
     rig = GcNode()
     await rig.pull("r.test/a:1")
     rig.host.images.pull("r.test/theirs:1", "")
@@ -66,17 +66,17 @@ async def test_what_may_go_goes_whatever_room_there_is_and_is_told_once() -> Non
     rig.world.submit(job_spec("shop"))
     [task] = rig.world.assign("shop", "web", [0])
     await leave_output(rig, task.id)
-    done = await rig.node_gc.clean("alice")
-    assert [one.names for one in done.images] == [("r.test/a:1",)]
-    assert [one.task_id for one in done.outputs] == ["forgotten"]
-    assert (done.freed_bytes, done.is_more, done.problems) == (SIZE_BYTES, False, ())
-    again = await rig.node_gc.clean("alice")
-    assert (again.images, again.outputs, again.freed_bytes) == ((), (), 0)
+    result = await rig.node_gc.clean("alice")
+    assert [one.names for one in result.images] == [("r.test/a:1",)]
+    assert [one.task_id for one in result.outputs] == ["forgotten"]
+    assert (result.freed_bytes, result.is_more, result.problems) == (SIZE_BYTES, False, ())
+    second_result = await rig.node_gc.clean("alice")
+    assert (second_result.images, second_result.outputs, second_result.freed_bytes) == ((), (), 0)
     assert set(rig.host.output) == {(N1, task.id)}
     assert list(rig.host.images.names.values()) == [{"r.test/theirs:1"}]
 
 
-async def test_a_node_that_does_not_know_what_is_wanted_does_nothing() -> None:
+async def test_gc_removes_nothing_until_the_node_has_caught_up() -> None:
     rig = GcNode()
     await rig.pull("r.test/a:1")
     rig.clock.advance(2 * DAY_MS)
@@ -88,19 +88,19 @@ async def test_a_node_that_does_not_know_what_is_wanted_does_nothing() -> None:
 
 
 @pytest.mark.parametrize(("path", "is_told"), [("/engine", True), ("", False)])
-async def test_an_engine_that_is_down_is_told_once_where_there_is_one(
+async def test_gc_reports_a_down_engine_once_and_only_if_the_node_has_one(
     path: str, is_told: bool
 ) -> None:
     rig = GcNode(path=path)
     rig.host.engine_down = True
     wanted = ("fake: the fake engine is down",) if is_told else ()
     assert (await rig.node_gc.waste()).problems == wanted
-    done = await rig.node_gc.clean("alice")
-    assert (done.problems, done.is_more) == (wanted, False)
+    result = await rig.node_gc.clean("alice")
+    assert (result.problems, result.is_more) == (wanted, False)
 
 
 class Slow(FakeDriver):
-    """A removal takes half of what one answer may."""
+    """A driver whose image removals each take half of a GC request's time limit."""
 
     hangs = False
 
@@ -110,13 +110,13 @@ class Slow(FakeDriver):
         return await super().images()
 
     async def remove_image(self, image_id: str, names: Sequence[str]) -> bool:
-        await asyncio.sleep(CLEAN_S / 2 + 1)
+        await asyncio.sleep(CLEAN_WAIT_S / 2 + 1)
         if "bad" in image_id:
             raise DriverFailed("image_in_use", "no", transient=True)
         return await super().remove_image(image_id, names)
 
 
-def test_an_answer_comes_in_time_and_the_next_one_tells_the_rest() -> None:
+def test_slow_gc_responds_in_time_and_reports_the_rest_in_later_responses() -> None:
     async def main() -> list[tuple[list[str], bool]]:
         rig = GcNode()
         slow = Slow(CLUSTER, N1, rig.host, rig.clock)
@@ -125,10 +125,10 @@ def test_an_answer_comes_in_time_and_the_next_one_tells_the_rest() -> None:
         rig.clock.advance(2 * DAY_MS)
         answers = []
         while True:
-            # Two who ask at once share what is done, and each thing is told once.
-            both = await asyncio.gather(*(rig.node_gc.clean(who) for who in "ab"))
+            # Concurrent requests share the work, and each removal is reported once.
+            both = await asyncio.gather(*(rig.node_gc.clean(actor) for actor in "ab"))
             answers.append(
-                (sorted(one.id for done in both for one in done.images), both[0].is_more)
+                (sorted(one.id for result in both for one in result.images), both[0].is_more)
             )
             if not both[0].is_more:
                 return answers
@@ -140,13 +140,13 @@ def test_an_answer_comes_in_time_and_the_next_one_tells_the_rest() -> None:
     ]
 
 
-def test_a_hung_engine_keeps_no_answer_waiting() -> None:
+def test_gc_responds_in_time_when_the_engine_hangs() -> None:
     async def main() -> bool:
         rig = GcNode()
         slow = Slow(CLUSTER, N1, rig.host, rig.clock)
         slow.hangs = True
         rig.start(slow)
-        async with asyncio.timeout(CLEAN_S + 1):
+        async with asyncio.timeout(CLEAN_WAIT_S + 1):
             return (await rig.node_gc.clean("alice")).is_more
 
     assert run_virtual(main())

@@ -1,4 +1,4 @@
-"""What removed nodes left is ended after each removal, and again later."""
+"""Tests for stopping the tasks of removed nodes, after each removal and periodically."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ME, ONE, OTHER = NodeId("me"), NodeId("one"), NodeId("other")
 
 
 async def remove(machine: Machine, *removed: NodeId) -> None:
-    """Another state comes, in which these nodes are removed, too."""
+    """Publish a new state in which these nodes are also removed."""
     trust, index = machine.state.trust, machine.state.index + 1
     if removed:
         nodes = dict.fromkeys((*trust.removed_nodes, *removed), 0)
@@ -41,14 +41,14 @@ class Recorder:
         return 1
 
 
-def test_each_removal_is_followed_by_a_look_and_others_by_none(
+def test_orphans_are_stopped_after_each_node_removal_and_periodically(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO, "cube.worker.orphans")
 
     async def main() -> None:
         machine, engine, host = Machine(), Recorder(), Recorder()
-        engine.is_down = True  # does not keep the other driver from its work, nor end the loop
+        engine.is_down = True  # A failing driver must not block the other driver or stop the loop.
         orphans = Orphans(machine, ME, {"docker": engine, "process": host})
         task = asyncio.create_task(orphans.run())
         await remove(machine)
@@ -62,8 +62,8 @@ def test_each_removal_is_followed_by_a_look_and_others_by_none(
         await asyncio.sleep(2.5 * LOOK_S)
         assert host.asked[2:] == engine.asked[2:] == [{ONE, OTHER}] * 2
         task.cancel()
-        said = [record.getMessage() for record in caplog.records]
-        assert sum(line.startswith("orphans_left driver=docker") for line in said) == 1
-        assert sum(line == "orphans_ended driver=process count=1" for line in said) == 4
+        messages = [record.getMessage() for record in caplog.records]
+        assert sum(line.startswith("orphans_left driver=docker") for line in messages) == 1
+        assert sum(line == "orphans_ended driver=process count=1" for line in messages) == 4
 
     run_virtual(main())

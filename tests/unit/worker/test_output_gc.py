@@ -1,4 +1,4 @@
-"""Output of tasks that went while no agent was here is removed; that of tasks that are known never is."""
+"""Tests for removing the output of tasks that were deleted while the agent was down."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import Any, cast
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.ports.driver import Driver
-from cube.worker.output_gc import FIRST_S, LOOK_S, REMOVED_AT_ONCE_MAX, OutputGc
+from cube.worker.output_gc import INITIAL_DELAY_S, REMOVED_AT_ONCE_MAX, SWEEP_INTERVAL_S, OutputGc
 from tests.support.builders import World, job_spec
 from tests.support.virtual_time import run_virtual
 
 
-class Keeper:
+class OutputDriver:
     def __init__(self, *kept: str) -> None:
         self.ids = [TaskId(one) for one in kept]
         self.removed: list[tuple[str, bool]] = []
@@ -30,49 +30,49 @@ class Keeper:
 
 
 class Silent:
-    """A driver that does not say what it keeps."""
+    """A driver that cannot list the task output it keeps."""
 
 
-def forgotten(world: World, *, caught_up: bool = True, **drivers: Any) -> OutputGc:
+def output_gc(world: World, *, caught_up: bool = True, **drivers: Any) -> OutputGc:
     known = {name: cast("Driver", driver) for name, driver in drivers.items()}
     return OutputGc(lambda: world.state, lambda: caught_up, known)
 
 
-async def test_only_what_no_task_has_is_removed() -> None:
+async def test_output_gc_removes_only_output_of_unknown_tasks() -> None:
     world = World()
     task, ended = world.running(job_spec("shop", web={"count": 2}))
-    keeper = Keeper(task.id, "gone-1", ended.id, "gone-2")
-    assert await forgotten(world, a=keeper, b=Silent()).sweep() == 2
-    assert keeper.removed == [("gone-1", False), ("gone-2", False)]
-    assert keeper.ids == [task.id, ended.id]
+    driver = OutputDriver(task.id, "gone-1", ended.id, "gone-2")
+    assert await output_gc(world, a=driver, b=Silent()).sweep() == 2
+    assert driver.removed == [("gone-1", False), ("gone-2", False)]
+    assert driver.ids == [task.id, ended.id]
 
 
-async def test_a_driver_that_is_down_does_not_keep_the_others_from_it() -> None:
-    down, up = Keeper("x"), Keeper("y")
+async def test_output_gc_continues_with_other_drivers_when_one_is_down() -> None:
+    down, up = OutputDriver("x"), OutputDriver("y")
     down.is_down = True
-    assert await forgotten(World(), a=down, b=up).sweep() == 1
+    assert await output_gc(World(), a=down, b=up).sweep() == 1
     assert (down.removed, up.removed) == ([], [("y", False)])
 
 
-async def test_a_sweep_is_bounded() -> None:
-    keeper = Keeper(*(f"t{n:04}" for n in range(REMOVED_AT_ONCE_MAX + 5)))
-    assert await forgotten(World(), a=keeper).sweep() == REMOVED_AT_ONCE_MAX
-    assert len(keeper.ids) == 5
+async def test_output_gc_removes_a_limited_number_of_items_per_sweep() -> None:
+    driver = OutputDriver(*(f"t{n:04}" for n in range(REMOVED_AT_ONCE_MAX + 5)))
+    assert await output_gc(World(), a=driver).sweep() == REMOVED_AT_ONCE_MAX
+    assert len(driver.ids) == 5
 
 
-def test_nothing_is_removed_before_this_node_knows_what_there_is() -> None:
-    async def main(caught_up: bool) -> Keeper:
-        keeper = Keeper("gone")
-        loop = forgotten(World(), caught_up=caught_up, a=keeper)
+def test_output_gc_removes_nothing_until_the_node_has_caught_up() -> None:
+    async def main(caught_up: bool) -> OutputDriver:
+        driver = OutputDriver("gone")
+        loop = output_gc(World(), caught_up=caught_up, a=driver)
         running = asyncio.get_running_loop().create_task(loop.run())
-        await asyncio.sleep(FIRST_S - 1)
-        assert keeper.removed == []
+        await asyncio.sleep(INITIAL_DELAY_S - 1)
+        assert driver.removed == []
         await asyncio.sleep(2)
-        assert bool(keeper.removed) is caught_up
-        keeper.ids = [TaskId("later")]
-        await asyncio.sleep(LOOK_S)
+        assert bool(driver.removed) is caught_up
+        driver.ids = [TaskId("later")]
+        await asyncio.sleep(SWEEP_INTERVAL_S)
         running.cancel()
-        return keeper
+        return driver
 
     assert [one for one, _ in run_virtual(main(True)).removed] == ["gone", "later"]
     assert run_virtual(main(False)).removed == []

@@ -1,4 +1,4 @@
-"""Whose port it is that a task cannot have, in the words that `cube why` shows."""
+"""Tests for the message in `cube why` that names the user of a port a task needs."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ LAUNCH = Launch(
 
 
 class Engine:
-    """As much of a driver as is asked here."""
+    """A stub driver that implements only `publisher_of`."""
 
     def __init__(self, publishers: dict[int, str] | None) -> None:
         self.publishers = publishers
@@ -49,7 +49,7 @@ def ports_of(taken: dict[int, str], publishers: dict[int, str] | None) -> PortTe
         ({8080: ""}, {}, "tcp port 8080 of 10.0.0.1 is in use"),
     ],
 )  # fmt: skip
-async def test_a_taken_port_names_who_has_it(
+async def test_port_in_use_error_names_the_process_or_container(
     taken: dict[int, str], publishers: dict[int, str] | None, said: str
 ) -> None:
     with pytest.raises(DriverFailed) as caught:
@@ -58,14 +58,16 @@ async def test_a_taken_port_names_who_has_it(
     assert (failure.code, failure.transient, failure.message) == ("port_taken", False, said)
 
 
-async def test_what_only_the_engine_knows_is_named_too() -> None:
-    """Without a proxy nobody listens for a container: the host's rules lead to it."""
+async def test_port_in_use_error_names_container_known_only_to_the_engine() -> None:
+    """Without docker-proxy, no process listens on the port. Firewall rules forward it to the container."""
     ports = ports_of({}, {53: "container dns"})
     await ports.check(LAUNCH, "docker")
-    refused = DriverFailed("port_taken", "port is already allocated", transient=False)
-    told = await ports.explained(refused, LAUNCH)
-    assert told.message == "udp port 53 of 10.0.0.1 is in use by container dns"
-    assert await ports_of({}, {}).explained(refused, LAUNCH) is refused
+    port_error = DriverFailed("port_taken", "port is already allocated", transient=False)
+    explained = await ports.explained(port_error, LAUNCH)
+    assert explained.message == "udp port 53 of 10.0.0.1 is in use by container dns"
+    assert await ports_of({}, {}).explained(port_error, LAUNCH) is port_error
     other = DriverFailed("device_missing", "no /dev/x", transient=False)
     assert await ports.explained(other, LAUNCH) is other
-    assert await ports.explained(refused, msgspec.structs.replace(LAUNCH, ports=())) is refused
+    assert (
+        await ports.explained(port_error, msgspec.structs.replace(LAUNCH, ports=())) is port_error
+    )

@@ -1,4 +1,4 @@
-"""Who has a port of this host, as the kernel tells it."""
+"""Tests for asking the kernel which process uses a port on this host."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from cube.worker.adapters import port_users
 from cube.worker.adapters.port_users import user_of
 
 HERE = "127.0.0.1"
-# Listens on TCP, on UDP, and on IPv6 for both families; prints the ports.
+# A program that binds a TCP, a UDP and a dual-stack IPv6 port, and prints the port numbers.
 PROGRAM = """
 import socket, sys
 from socket import AF_INET, AF_INET6, SOCK_DGRAM, SOCK_STREAM
@@ -31,7 +31,7 @@ sys.stdin.read()
 """
 
 
-class Stranger:
+class OtherProgram:
     def __init__(self, **env: str) -> None:
         self.process = subprocess.Popen(
             [sys.executable, "-c", PROGRAM, "--password=hunter2"],
@@ -45,43 +45,43 @@ class Stranger:
 
 
 @pytest.fixture(scope="module")
-def stranger() -> Iterator[Stranger]:
-    one = Stranger()
-    yield one
-    one.end()
+def stranger() -> Iterator[OtherProgram]:
+    program = OtherProgram()
+    yield program
+    program.end()
 
 
-def test_a_program_is_named_and_its_arguments_are_not(stranger: Stranger) -> None:
+def test_port_user_is_named_without_its_command_line_arguments(stranger: OtherProgram) -> None:
     pid = stranger.process.pid
     name = Path(f"/proc/{pid}/comm").read_text().strip()
-    told = f"{name} (pid {pid})"
-    assert user_of(HERE, stranger.tcp, Protocol.TCP) == told
-    assert user_of("10.0.0.1", stranger.udp, Protocol.UDP) == told
-    assert user_of(HERE, stranger.both, Protocol.TCP) == told
-    assert user_of("host.example", stranger.tcp, Protocol.TCP) == told
+    expected = f"{name} (pid {pid})"
+    assert user_of(HERE, stranger.tcp, Protocol.TCP) == expected
+    assert user_of("10.0.0.1", stranger.udp, Protocol.UDP) == expected
+    assert user_of(HERE, stranger.both, Protocol.TCP) == expected
+    assert user_of("host.example", stranger.tcp, Protocol.TCP) == expected
 
 
-def test_who_has_the_port_elsewhere_or_of_another_kind_is_not_told(stranger: Stranger) -> None:
+def test_port_user_on_another_address_or_protocol_is_not_reported(stranger: OtherProgram) -> None:
     assert user_of("10.0.0.1", stranger.tcp, Protocol.TCP) == ""
     assert user_of(HERE, stranger.tcp, Protocol.UDP) == ""
 
 
-def test_a_task_is_known_by_its_name_whatever_that_is() -> None:
-    one = Stranger(CUBE_TASK_NAME="shop.web.0\x1b[2J")
+def test_task_using_a_port_is_identified_by_its_sanitized_name() -> None:
+    program = OtherProgram(CUBE_TASK_NAME="shop.web.0\x1b[2J")
     try:
-        told = f"task shop.web.0?[2J (pid {one.process.pid})"
-        assert user_of(HERE, one.tcp, Protocol.TCP) == told
+        expected = f"task shop.web.0?[2J (pid {program.process.pid})"
+        assert user_of(HERE, program.tcp, Protocol.TCP) == expected
     finally:
-        one.end()
+        program.end()
 
 
-def test_what_may_not_be_seen_or_takes_too_long_is_told_by_its_user(
-    stranger: Stranger, monkeypatch: pytest.MonkeyPatch
+def test_port_user_falls_back_to_account_name_when_process_is_not_found(
+    stranger: OtherProgram, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(port_users, "LOOKS_MAX", 0)
     assert user_of(HERE, stranger.tcp, Protocol.TCP).startswith("a program of ")
 
 
-def test_the_agent_knows_itself() -> None:
-    with socket.create_server((HERE, 0)) as mine:
-        assert user_of(HERE, mine.getsockname()[1], Protocol.TCP) == "this node's agent"
+def test_port_used_by_the_agent_itself_is_reported_as_such() -> None:
+    with socket.create_server((HERE, 0)) as server:
+        assert user_of(HERE, server.getsockname()[1], Protocol.TCP) == "this node's agent"

@@ -1,4 +1,4 @@
-"""The prober against real sockets on loopback: it looks at what it was told to, and no further."""
+"""Tests for the health check prober on loopback sockets. It must contact only its target."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def prober() -> AsyncIterator[SocketProber]:
 
 @asynccontextmanager
 async def server(answer: Answer) -> AsyncIterator[int]:
-    """Its port. Each connection is answered by `answer` and then closed."""
+    """Yield the port of a server that handles each connection with `answer` and closes it."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
@@ -39,11 +39,11 @@ async def server(answer: Answer) -> AsyncIterator[int]:
         yield listening.sockets[0].getsockname()[1]
 
 
-def says(response: bytes, heard: list[bytes] | None = None) -> Answer:
+def responds_with(response: bytes, received: list[bytes] | None = None) -> Answer:
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         request = await reader.readuntil(b"\r\n\r\n")
-        if heard is not None:
-            heard.append(request)
+        if received is not None:
+            received.append(request)
         writer.write(response)
         await writer.drain()
 
@@ -58,26 +58,30 @@ def status(code: int, extra: str = "") -> bytes:
     ("code", "is_healthy"),
     [(200, True), (204, True), (301, True), (399, True), (400, False), (404, False), (503, False)],
 )
-async def test_2xx_and_3xx_are_healthy(prober: SocketProber, code: int, is_healthy: bool) -> None:
-    async with server(says(status(code) if code != 204 else b"HTTP/1.1 204 x\r\n\r\n")) as port:
+async def test_http_check_treats_2xx_and_3xx_as_healthy(
+    prober: SocketProber, code: int, is_healthy: bool
+) -> None:
+    async with server(
+        responds_with(status(code) if code != 204 else b"HTTP/1.1 204 x\r\n\r\n")
+    ) as port:
         probed = await prober.http(HOST, port, "/", 5000)
     assert (probed.is_healthy, probed.message) == (is_healthy, str(code))
 
 
-async def test_the_path_and_its_query_are_asked_for_as_they_are(prober: SocketProber) -> None:
-    heard: list[bytes] = []
-    async with server(says(status(200), heard)) as port:
+async def test_http_check_sends_path_and_query_unchanged(prober: SocketProber) -> None:
+    received: list[bytes] = []
+    async with server(responds_with(status(200), received)) as port:
         assert (await prober.http(HOST, port, "/a%20b/../c?x=%2F", 5000)).is_healthy
-    lines = heard[0].split(b"\r\n")
+    lines = received[0].split(b"\r\n")
     assert lines[0] == b"GET /a%20b/../c?x=%2F HTTP/1.1"
     assert f"Host: {HOST}:{port}".encode() in lines
 
 
-async def test_a_redirect_is_an_answer_and_is_not_followed(prober: SocketProber) -> None:
+async def test_http_check_does_not_follow_redirects(prober: SocketProber) -> None:
     elsewhere: list[bytes] = []
-    async with server(says(status(200), elsewhere)) as other:
+    async with server(responds_with(status(200), elsewhere)) as other:
         redirect = status(302, f"Location: http://{HOST}:{other}/\r\n")
-        async with server(says(redirect)) as port:
+        async with server(responds_with(redirect)) as port:
             assert (await prober.http(HOST, port, "/", 5000)).is_healthy
     assert elsewhere == []
 
@@ -85,34 +89,41 @@ async def test_a_redirect_is_an_answer_and_is_not_followed(prober: SocketProber)
 @pytest.mark.parametrize(
     "path", ["@169.254.169.254/", "", "x", "//\r\nX: y", "/a b", ":80@[::1]/", "\\\\h", "/\x7f"]
 )
-async def test_a_path_that_leads_elsewhere_is_not_asked_for(
+async def test_http_check_sends_no_request_for_an_unsafe_path(
     prober: SocketProber, path: str
 ) -> None:
-    heard: list[bytes] = []
-    async with server(says(status(200), heard)) as port:
+    received: list[bytes] = []
+    async with server(responds_with(status(200), received)) as port:
         probed = await prober.http(HOST, port, path, 1000)
     assert not probed.is_healthy
     assert "is not a path" in probed.message
-    assert heard == []
+    assert received == []
 
 
-async def test_a_path_that_looks_like_a_host_is_still_a_path(prober: SocketProber) -> None:
-    heard: list[bytes] = []
-    async with server(says(status(200), heard)) as port:
+async def test_http_check_treats_double_slash_path_as_a_path_not_a_host(
+    prober: SocketProber,
+) -> None:
+    received: list[bytes] = []
+    async with server(responds_with(status(200), received)) as port:
         await prober.http(HOST, port, "//169.254.169.254/latest", 5000)
-    assert heard[0].startswith(b"GET //169.254.169.254/latest HTTP")
+    assert received[0].startswith(b"GET //169.254.169.254/latest HTTP")
 
 
-async def test_no_proxy_is_asked(prober: SocketProber, monkeypatch: pytest.MonkeyPatch) -> None:
-    asked: list[bytes] = []
-    async with server(says(status(200), asked)) as proxy, server(says(status(200))) as port:
+async def test_http_check_ignores_proxy_environment_variables(
+    prober: SocketProber, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    proxy_requests: list[bytes] = []
+    async with (
+        server(responds_with(status(200), proxy_requests)) as proxy,
+        server(responds_with(status(200))) as port,
+    ):
         monkeypatch.setenv("http_proxy", f"http://{HOST}:{proxy}")
         monkeypatch.setenv("no_proxy", "")
         assert (await prober.http(HOST, port, "/", 5000)).is_healthy
-    assert asked == []
+    assert proxy_requests == []
 
 
-async def test_an_endless_body_is_read_to_its_limit_and_no_further(prober: SocketProber) -> None:
+async def test_http_check_stops_reading_an_endless_body_at_the_limit(prober: SocketProber) -> None:
     sent = 0
     broken = asyncio.Event()
 
@@ -137,11 +148,13 @@ async def test_an_endless_body_is_read_to_its_limit_and_no_further(prober: Socke
 
 
 @pytest.mark.parametrize("stage", [b"", b"HTTP/1.1 200 x\r\n", b"HTTP/1.1 200 x\r\n\r\nsome"])
-async def test_an_answer_that_does_not_end_is_given_up(prober: SocketProber, stage: bytes) -> None:
+async def test_http_check_times_out_on_an_unfinished_response(
+    prober: SocketProber, stage: bytes
+) -> None:
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(stage)
-        await reader.read()  # until the prober goes away
+        await reader.read()  # until the prober disconnects
 
     async with server(answer) as port:
         probed = await prober.http(HOST, port, "/", 200)
@@ -162,44 +175,48 @@ async def test_an_answer_that_does_not_end_is_given_up(prober: SocketProber, sta
         b"",
     ],
 )
-async def test_nonsense_is_unhealthy_and_nothing_worse(prober: SocketProber, bad: bytes) -> None:
-    async with server(says(bad)) as port:
+async def test_http_check_reports_malformed_response_as_unhealthy(
+    prober: SocketProber, bad: bytes
+) -> None:
+    async with server(responds_with(bad)) as port:
         probed = await prober.http(HOST, port, "/", 5000)
     assert not probed.is_healthy
     assert 0 < len(probed.message) <= 200
 
 
-async def test_nobody_there(prober: SocketProber) -> None:
-    async with server(says(b"")) as port:
+async def test_check_on_a_closed_port_reports_connection_refused(prober: SocketProber) -> None:
+    async with server(responds_with(b"")) as port:
         pass
     for probed in (await prober.http(HOST, port, "/", 5000), await prober.tcp(HOST, port, 5000)):
         assert (probed.is_healthy, probed.message) == (False, "connection refused")
 
 
-async def test_tcp_sends_nothing(prober: SocketProber) -> None:
-    heard: asyncio.Queue[bytes] = asyncio.Queue()
+async def test_tcp_check_sends_no_data(prober: SocketProber) -> None:
+    received: asyncio.Queue[bytes] = asyncio.Queue()
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        heard.put_nowait(await reader.read())
+        received.put_nowait(await reader.read())
 
     async with server(answer) as port:
         assert (await prober.tcp(HOST, port, 5000)).is_healthy
         async with asyncio.timeout(20):
-            assert await heard.get() == b""
+            assert await received.get() == b""
 
 
 @pytest.mark.parametrize("port", [0, 65_536, -1])
-async def test_a_port_that_cannot_be_is_unhealthy(prober: SocketProber, port: int) -> None:
+async def test_check_on_an_invalid_port_number_is_unhealthy(
+    prober: SocketProber, port: int
+) -> None:
     assert not (await prober.tcp(HOST, port, 1000)).is_healthy
     assert not (await prober.http(HOST, port, "/", 1000)).is_healthy
 
 
-async def test_one_that_hangs_does_not_hold_up_the_others(prober: SocketProber) -> None:
+async def test_hanging_checks_do_not_delay_other_checks(prober: SocketProber) -> None:
     async def hang(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read()
         await reader.read()
 
-    async with server(hang) as slow, server(says(status(200))) as quick:
+    async with server(hang) as slow, server(responds_with(status(200))) as quick:
         hung = [asyncio.create_task(prober.http(HOST, slow, "/", 60_000)) for _ in range(150)]
         async with asyncio.timeout(20):
             assert (await prober.http(HOST, quick, "/", 15_000)).is_healthy

@@ -1,4 +1,4 @@
-"""What `cube status` and `cube why` say while an engine does not respond."""
+"""Tests for the output of `cube status` and `cube why` while Docker does not respond."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from tests.support.virtual_time import run_virtual
 from tests.unit.agent.test_peers import Node
 
 
-def test_running_tasks_of_a_silent_engine_are_a_warning_and_a_reason() -> None:
+def test_tasks_on_unresponsive_engine_appear_in_status_warnings_and_why() -> None:
     cluster = Cluster("a")
     cluster.submit(web(1, driver=DriverName.DOCKER, image="i"))
     cluster.settle()
-    was = cluster.state.nodes[cluster.node("a")].facts
-    drivers = {**was.drivers, "docker": DriverInfo("docker", False, "not responding")}
-    cluster.do(c.RegisterNode(msgspec.structs.replace(was, drivers=drivers)))
+    old_facts = cluster.state.nodes[cluster.node("a")].facts
+    drivers = {**old_facts.drivers, "docker": DriverInfo("docker", False, "not responding")}
+    cluster.do(c.RegisterNode(msgspec.structs.replace(old_facts, drivers=drivers)))
 
     async def main() -> None:
         node = Node(FakeLogCluster(), "n1")

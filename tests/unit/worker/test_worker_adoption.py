@@ -1,4 +1,4 @@
-"""The agent dies and comes back; the control plane goes away: what happens to tasks."""
+"""Tests for what happens to tasks when the agent restarts or the control plane is unavailable."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ from tests.fakes.worker_world import CLUSTER, NODE, World, history, in_world
 from tests.support.virtual_time import VirtualClock
 
 S = TaskState
-# The agent dies and comes back
+# Agent crashes and restarts
 
 
-def test_running_tasks_are_adopted_as_they_are() -> None:
+def test_restarted_agent_adopts_running_tasks_unchanged() -> None:
     async def scenario(world: World) -> None:
         ids = world.run(
             count=3,
@@ -46,7 +46,7 @@ def test_running_tasks_are_adopted_as_they_are() -> None:
     in_world(scenario)
 
 
-def test_what_ended_while_the_agent_was_away_is_an_end() -> None:
+def test_task_that_exited_while_agent_was_down_is_handled_as_a_normal_exit() -> None:
     async def scenario(world: World) -> None:
         [service] = world.run("web")
         [batch] = world.run("sum", type=JobType.BATCH, env={"FAKE_RUN_FOR_MS": "5000"})
@@ -64,7 +64,7 @@ def test_what_ended_while_the_agent_was_away_is_an_end() -> None:
     in_world(scenario)
 
 
-def test_what_vanished_while_the_agent_was_away_is_started_again_as_a_new_attempt() -> None:
+def test_task_that_vanished_while_agent_was_down_restarts_as_a_new_attempt() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run()
         await world.until_state(id_, S.RUNNING)
@@ -79,7 +79,7 @@ def test_what_vanished_while_the_agent_was_away_is_started_again_as_a_new_attemp
 
 
 @pytest.mark.parametrize("after_ms", range(0, 60, 3))
-def test_an_agent_killed_at_any_moment_of_a_start_starts_it_once(after_ms: int) -> None:
+def test_task_starts_exactly_once_if_agent_is_killed_during_its_start(after_ms: int) -> None:
     async def scenario(world: World) -> None:
         env = {"FAKE_PREPARE_BLOCK_MS": "10", "FAKE_START_BLOCK_MS": "10"}
         [id_] = world.run(env=env)
@@ -93,7 +93,7 @@ def test_an_agent_killed_at_any_moment_of_a_start_starts_it_once(after_ms: int) 
 
 
 @pytest.mark.parametrize("after_ms", range(0, 60, 3))
-def test_a_batch_task_runs_once_whenever_the_agent_is_killed(after_ms: int) -> None:
+def test_batch_task_runs_exactly_once_whenever_the_agent_is_killed(after_ms: int) -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(type=JobType.BATCH, env={"FAKE_RUN_FOR_MS": "1000"})
         await world.until(lambda: world.starts(id_) == 1)
@@ -106,7 +106,7 @@ def test_a_batch_task_runs_once_whenever_the_agent_is_killed(after_ms: int) -> N
     in_world(scenario)
 
 
-def test_what_is_here_and_of_no_task_is_ended_and_removed() -> None:
+def test_container_without_a_task_is_stopped_and_removed() -> None:
     async def scenario(world: World) -> None:
         [kept] = world.run("kept")
         [gone] = world.run("gone")
@@ -131,7 +131,7 @@ def _without(world: World, task_id: TaskId) -> ClusterState:
     return draft.finish()
 
 
-def test_nothing_is_touched_before_the_replica_has_caught_up() -> None:
+def test_worker_changes_nothing_until_the_replica_has_caught_up() -> None:
     async def scenario(world: World) -> None:
         [a, b] = world.run(count=2)
         await world.until(lambda: world.task(b).state is S.RUNNING)
@@ -142,7 +142,7 @@ def test_nothing_is_touched_before_the_replica_has_caught_up() -> None:
         world.run("more")
         await world.pass_ms(120_000)
         assert sum(world.host.starts.values()) == 2
-        world.caught_up = True  # which by itself is no change of the state
+        world.caught_up = True  # catching up does not change the state by itself
         assert world.loop is not None
         world.loop.on_caught_up()
         await world.until_state(a, S.RUNNING, attempt=2)
@@ -151,7 +151,7 @@ def test_nothing_is_touched_before_the_replica_has_caught_up() -> None:
     in_world(scenario)
 
 
-def test_a_driver_that_is_not_open_yet_does_not_keep_the_tasks_of_another_waiting() -> None:
+def test_driver_that_hangs_on_open_does_not_block_tasks_of_other_drivers() -> None:
     class Hung(FakeDriver):
         opens = 0
 
@@ -176,7 +176,7 @@ def test_a_driver_that_is_not_open_yet_does_not_keep_the_tasks_of_another_waitin
     in_world(scenario)
 
 
-def test_tasks_of_an_engine_that_does_not_answer_at_boot_are_left_alone() -> None:
+def test_running_tasks_are_left_alone_when_engine_is_down_at_agent_start() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run()
         await world.until_state(id_, S.RUNNING)
@@ -200,10 +200,10 @@ def test_tasks_of_an_engine_that_does_not_answer_at_boot_are_left_alone() -> Non
     in_world(scenario)
 
 
-# The control plane goes away
+# Control plane outages
 
 
-def test_without_a_leader_tasks_go_on_and_are_restarted_and_all_is_told_later() -> None:
+def test_tasks_run_and_restart_without_a_leader_and_are_reported_later() -> None:
     async def scenario(world: World) -> None:
         [a, b] = world.run(count=2)
         await world.until(lambda: world.task(b).state is S.RUNNING)
@@ -222,7 +222,7 @@ def test_without_a_leader_tasks_go_on_and_are_restarted_and_all_is_told_later() 
     in_world(scenario)
 
 
-def test_reports_whose_fate_is_unknown_are_said_again() -> None:
+def test_task_reports_with_unknown_outcome_are_resent() -> None:
     async def scenario(world: World) -> None:
         world.lose_answers = True
         [id_] = world.run()
@@ -237,7 +237,7 @@ def test_reports_whose_fate_is_unknown_are_said_again() -> None:
     in_world(scenario)
 
 
-def test_a_lost_task_that_still_runs_is_told_to_run() -> None:
+def test_lost_task_that_is_still_running_is_reported_as_running() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run()
         handle = (await world.until_state(id_, S.RUNNING)).handle
@@ -249,7 +249,7 @@ def test_a_lost_task_that_still_runs_is_told_to_run() -> None:
     in_world(scenario)
 
 
-def test_a_lost_task_that_was_replaced_is_stopped_without_delay_and_its_end_told() -> None:
+def test_replaced_lost_task_is_stopped_without_shutdown_delay_and_reported() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(shutdown_delay_ms=60_000)
         await world.until_state(id_, S.RUNNING)

@@ -1,4 +1,4 @@
-"""Restarts in place that somebody asked for."""
+"""Tests for in-place task restarts that a user requests."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from tests.fakes.worker_world import NODE, World, in_world
 from tests.support.virtual_time import VirtualClock
 
 S = TaskState
-EXACT = WorkerSettings(loop_delay_ms=20)  # histories are to be exact
+EXACT = WorkerSettings(loop_delay_ms=20)  # keeps task histories exact
 
 
-def test_what_runs_is_stopped_and_runs_again_whatever_its_policy() -> None:
+def test_manual_restart_restarts_running_task_regardless_of_restart_policy() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(restart=RestartPolicy(policy=RestartCondition.NEVER, attempts=0))
         await world.until_state(id_, S.RUNNING)
@@ -28,16 +28,16 @@ def test_what_runs_is_stopped_and_runs_again_whatever_its_policy() -> None:
             )
             assert world.starts(id_) == attempt
         assert world.task(id_).desired is Desired.RUN
-        asked = [e for e in world.task(id_).history if e.reason == RESTART_ASKED]
-        assert {e.attempt for e in asked} == {2, 3}
-        assert "on request" in asked[0].message
+        requested = [e for e in world.task(id_).history if e.reason == RESTART_ASKED]
+        assert {e.attempt for e in requested} == {2, 3}
+        assert "on request" in requested[0].message
         await world.pass_ms(120_000)
         assert world.starts(id_) == 3, "asked for once, done once"
 
     in_world(scenario, EXACT)
 
 
-def test_restarts_by_hand_are_no_failures_of_the_policy() -> None:
+def test_manual_restarts_do_not_count_as_failures_for_the_restart_policy() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(restart=RestartPolicy(attempts=1))
         await world.until_state(id_, S.RUNNING)
@@ -57,7 +57,7 @@ def test_restarts_by_hand_are_no_failures_of_the_policy() -> None:
     in_world(scenario, EXACT)
 
 
-def test_what_backs_off_starts_now() -> None:
+def test_manual_restart_skips_the_current_backoff() -> None:
     async def scenario(world: World) -> None:
         hour_ms = 3_600_000
         policy = RestartPolicy(attempts=3, delay_ms=hour_ms, max_delay_ms=hour_ms)
@@ -68,7 +68,7 @@ def test_what_backs_off_starts_now() -> None:
         world.states.do(c.RestartTask(id_))
         await world.until(lambda: world.task(id_).state is S.RUNNING, 5_000)
         assert world.task(id_).attempt == 2 and world.starts(id_) == 2
-        world.host.end(NODE, id_, 1, VirtualClock().now_ms())  # the next wait is a wait again
+        world.host.end(NODE, id_, 1, VirtualClock().now_ms())  # the next failure backs off as usual
         await world.until_state(id_, S.PENDING)
         await world.pass_ms(hour_ms // 2)
         assert world.starts(id_) == 2
@@ -76,7 +76,7 @@ def test_what_backs_off_starts_now() -> None:
     in_world(scenario, EXACT)
 
 
-def test_an_agent_that_dies_in_between_does_it_once_it_is_back() -> None:
+def test_restart_requested_while_agent_is_down_happens_once_when_it_returns() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run()
         await world.until_state(id_, S.RUNNING)

@@ -1,4 +1,4 @@
-"""Whether a task is healthy, and what follows from it."""
+"""Tests for how health checks determine a task's health and trigger restarts."""
 
 from __future__ import annotations
 
@@ -13,10 +13,9 @@ from tests.fakes.worker_world import PORTS, World, in_world, tcp_check
 from tests.support.virtual_time import VirtualClock
 
 S = TaskState
-# Health
 
 
-def test_healthy_soon_after_it_answers_whatever_the_interval() -> None:
+def test_new_task_becomes_healthy_quickly_regardless_of_check_interval() -> None:
     async def scenario(world: World) -> None:
         world.prober.bad.add(20_001)
         [id_] = world.run(host_ports=(20_001,), ports=PORTS, checks=(tcp_check(),))
@@ -30,7 +29,7 @@ def test_healthy_soon_after_it_answers_whatever_the_interval() -> None:
     in_world(scenario)
 
 
-def test_unhealthy_after_so_many_failures_at_its_interval_restarts_it() -> None:
+def test_task_is_restarted_after_enough_consecutive_check_failures() -> None:
     async def scenario(world: World) -> None:
         check = tcp_check(interval_ms=5000, start_period_ms=20_000, unhealthy_after=3)
         [id_] = world.run(host_ports=(20_001,), ports=PORTS, checks=(check,))
@@ -49,7 +48,7 @@ def test_unhealthy_after_so_many_failures_at_its_interval_restarts_it() -> None:
     in_world(scenario)
 
 
-def test_a_task_that_never_answers_gets_its_start_period() -> None:
+def test_task_that_never_responds_gets_its_full_start_period() -> None:
     async def scenario(world: World) -> None:
         world.prober.bad.add(20_001)
         check = tcp_check(interval_ms=1000, start_period_ms=30_000, unhealthy_after=3)
@@ -60,7 +59,7 @@ def test_a_task_that_never_answers_gets_its_start_period() -> None:
     in_world(scenario)
 
 
-def test_a_check_that_is_only_watched_restarts_nothing() -> None:
+def test_failing_check_with_ignore_policy_does_not_restart_the_task() -> None:
     async def scenario(world: World) -> None:
         world.prober.bad.add(20_001)
         check = tcp_check(interval_ms=1000, on_failure=OnCheckFailure.IGNORE)
@@ -76,7 +75,7 @@ def test_a_check_that_is_only_watched_restarts_nothing() -> None:
     in_world(scenario)
 
 
-def test_checks_that_hang_delay_no_other() -> None:
+def test_hanging_checks_do_not_delay_the_tasks_other_checks() -> None:
     async def scenario(world: World) -> None:
         ports = {f"p{n}": PortSpec(80 + n) for n in range(8)}
         hanging = tuple(
@@ -94,7 +93,7 @@ def test_checks_that_hang_delay_no_other() -> None:
     in_world(scenario)
 
 
-def test_exec_checks_run_in_the_task_and_an_engine_that_is_away_is_not_its_fault() -> None:
+def test_exec_check_does_not_fail_the_task_while_the_engine_is_down() -> None:
     async def scenario(world: World) -> None:
         check = CheckSpec("x", CheckType.EXEC, command=("say", "no", "0"), interval_ms=1000)
         [id_] = world.run(checks=(check,))
@@ -109,7 +108,7 @@ def test_exec_checks_run_in_the_task_and_an_engine_that_is_away_is_not_its_fault
     in_world(scenario)
 
 
-def test_an_exec_check_that_says_no_is_quoted() -> None:
+def test_output_of_failing_exec_check_appears_in_the_task_message() -> None:
     async def scenario(world: World) -> None:
         check = CheckSpec(
             "x",
@@ -125,7 +124,7 @@ def test_an_exec_check_that_says_no_is_quoted() -> None:
     in_world(scenario)
 
 
-def test_a_check_that_has_never_passed_says_why_before_it_is_unhealthy() -> None:
+def test_check_that_never_passed_reports_why_before_task_is_unhealthy() -> None:
     async def scenario(world: World) -> None:
         world.prober.bad.add(20_001)
         check = tcp_check(interval_ms=5000, unhealthy_after=3)

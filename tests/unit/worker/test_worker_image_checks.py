@@ -1,4 +1,4 @@
-"""What an image says of itself: its own health check, where the job has none; and a digest that is gone."""
+"""Tests for an image's own HEALTHCHECK, and for image digests that are no longer available."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ S = TaskState
 CHECKED: dict[str, Any] = {"env": {"FAKE_HEALTHCHECK": "1"}}
 
 
-def test_a_task_is_as_healthy_as_its_image_says() -> None:
+def test_task_without_checks_takes_its_health_from_the_image_healthcheck() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(**CHECKED)
         task = await world.until_state(id_, S.RUNNING)
@@ -28,7 +28,8 @@ def test_a_task_is_as_healthy_as_its_image_says() -> None:
         world.host.judge(NODE, id_, Health.HEALTHY)
         await world.until(lambda: world.task(id_).serving)
         assert world.task(id_).message == ""
-        for is_new_agent in (False, True):  # an engine that was restarted begins anew; it serves on
+        # A restarted engine resets the health status, but the task keeps serving.
+        for is_new_agent in (False, True):
             if is_new_agent:
                 await world.kill_agent()
             world.host.judge(NODE, id_, Health.UNKNOWN)
@@ -43,7 +44,7 @@ def test_a_task_is_as_healthy_as_its_image_says() -> None:
     in_world(scenario)
 
 
-def test_failed_image_check_marks_the_task_and_restarts_nothing() -> None:
+def test_failed_image_healthcheck_marks_task_unhealthy_without_restart() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(**CHECKED)
         await world.until_state(id_, S.RUNNING)
@@ -59,7 +60,7 @@ def test_failed_image_check_marks_the_task_and_restarts_nothing() -> None:
 
 
 @pytest.mark.parametrize("group", [{"one_shot": True}, {"type": JobType.BATCH}])
-def test_another_program_of_a_servers_image_is_no_server(group: dict[str, Any]) -> None:
+def test_image_healthcheck_is_ignored_for_batch_and_one_shot_tasks(group: dict[str, Any]) -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(**CHECKED, **group)
         await world.until_state(id_, S.RUNNING)
@@ -70,7 +71,7 @@ def test_another_program_of_a_servers_image_is_no_server(group: dict[str, Any]) 
     in_world(scenario)
 
 
-def test_the_jobs_own_checks_count_in_its_place_also_when_they_come_or_go() -> None:
+def test_job_checks_override_image_healthcheck_even_when_changed_in_place() -> None:
     async def scenario(world: World) -> None:
         def check(*checks: CheckSpec) -> None:
             spec = world.states.state.jobs[world.task(id_).job_id].spec
@@ -97,10 +98,10 @@ def test_the_jobs_own_checks_count_in_its_place_also_when_they_come_or_go() -> N
     in_world(scenario)
 
 
-def test_a_new_agent_hears_it_too_but_not_of_what_an_older_release_began() -> None:
+def test_restarted_agent_follows_image_healthcheck_except_for_legacy_tasks() -> None:
     async def scenario(world: World) -> None:
         [new] = world.run("new", **CHECKED)
-        [old] = world.run("old")  # whose image has a check that nobody has asked about
+        [old] = world.run("old")  # as if started by a release that ignored HEALTHCHECK
         await world.until(lambda: world.task(new).state is world.task(old).state is S.RUNNING)
         await world.kill_agent()
         for id_ in (new, old):
@@ -113,7 +114,7 @@ def test_a_new_agent_hears_it_too_but_not_of_what_an_older_release_began() -> No
     in_world(scenario)
 
 
-def test_a_version_whose_digest_is_gone_runs_what_its_tag_means_now() -> None:
+def test_task_falls_back_to_the_tag_when_its_pinned_digest_is_unavailable() -> None:
     first, second = ("sha256:" + 64 * digit for digit in "12")
 
     async def scenario(world: World) -> None:

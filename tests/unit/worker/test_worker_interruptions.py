@@ -1,4 +1,4 @@
-"""Ends that somebody else caused, and what exit codes mean."""
+"""Tests for task exits with an external cause, and for the messages derived from exit codes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.fakes.worker_world import NODE, World, in_world
 from tests.support.virtual_time import VirtualClock
 
 S = TaskState
-EXACT = WorkerSettings(loop_delay_ms=20)  # histories are to be exact
+EXACT = WorkerSettings(loop_delay_ms=20)  # keeps task histories exact
 STOPPED = "its engine was stopped"
 NEVER = RestartPolicy(policy=RestartCondition.NEVER)
 
@@ -33,17 +33,17 @@ NEVER = RestartPolicy(policy=RestartCondition.NEVER)
         (JobType.SYSTEM, RestartPolicy(attempts=1)),
     ],
 )
-def test_what_was_interrupted_runs_again_however_often_and_soon(
+def test_interrupted_task_restarts_promptly_regardless_of_restart_policy(
     type_: JobType, restart: RestartPolicy, exit_code: int | None
 ) -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(type=type_, restart=restart)
         await world.until_state(id_, S.RUNNING)
         for attempt in range(2, 7):  # more often than any policy here allows
-            begun_ms = VirtualClock().monotonic_ms()
+            start_ms = VirtualClock().monotonic_ms()
             world.host.end(NODE, id_, exit_code, 0, interrupted=STOPPED)
             await world.until_state(id_, S.RUNNING, attempt)
-            assert VirtualClock().monotonic_ms() - begun_ms < 2_000, "the pause does not grow"
+            assert VirtualClock().monotonic_ms() - start_ms < 2_000, "the pause does not grow"
         task = world.task(id_)
         assert (task.reason, task.message) == (
             INTERRUPTED,
@@ -54,7 +54,7 @@ def test_what_was_interrupted_runs_again_however_often_and_soon(
     in_world(scenario, EXACT)
 
 
-def test_an_interruption_that_is_found_at_boot_is_none_of_the_tasks_failures() -> None:
+def test_interruption_found_at_agent_start_does_not_count_as_a_failure() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(type=JobType.BATCH, restart=RestartPolicy(attempts=1))
         await world.until_state(id_, S.RUNNING)
@@ -74,7 +74,7 @@ def test_an_interruption_that_is_found_at_boot_is_none_of_the_tasks_failures() -
     in_world(scenario, EXACT)
 
 
-def test_what_was_interrupted_while_it_was_to_stop_has_stopped() -> None:
+def test_interrupted_task_that_should_stop_is_completed_not_restarted() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run()
         await world.until_state(id_, S.RUNNING)
@@ -89,26 +89,24 @@ def test_what_was_interrupted_while_it_was_to_stop_has_stopped() -> None:
     in_world(scenario)
 
 
-def test_an_engine_that_is_away_uses_up_no_attempts_and_one_that_stays_away_loses_its_tasks() -> (
-    None
-):
+def test_engine_outage_uses_no_attempts_but_a_long_one_rejects_the_task() -> None:
     async def scenario(world: World) -> None:
         [id_, other] = world.run(count=2, restart=RestartPolicy(attempts=1))
-        for one in (id_, other):
-            await world.until_state(one, S.RUNNING)
-            world.host.end(NODE, one, 1, 0)
-            await world.until_state(one, S.PENDING, 2)
+        for task_id in (id_, other):
+            await world.until_state(task_id, S.RUNNING)
+            world.host.end(NODE, task_id, 1, 0)
+            await world.until_state(task_id, S.PENDING, 2)
         world.host.engine_down = True
         await world.pass_ms(240_000)
         assert "retrying" in world.task(id_).message
         world.host.engine_down = False
-        for one in (id_, other):
-            await world.until_state(one, S.RUNNING, 2)
+        for task_id in (id_, other):
+            await world.until_state(task_id, S.RUNNING, 2)
         world.host.end(NODE, id_, 0, 0, interrupted=STOPPED)
         await world.until_state(id_, S.PENDING, 3)
         world.host.engine_down = True
         await world.pass_ms(240_000)
-        await world.until_state(id_, S.REJECTED, 3)  # so that another node gets it
+        await world.until_state(id_, S.REJECTED, 3)  # so that it is placed on another node
         assert world.task(id_).reason == "engine_down"
         assert world.task(other).state is S.RUNNING, "nobody knows that it does not"
         world.host.engine_down = False
@@ -118,7 +116,7 @@ def test_an_engine_that_is_away_uses_up_no_attempts_and_one_that_stays_away_lose
     in_world(scenario, EXACT)
 
 
-def test_a_task_that_others_may_have_by_now_is_not_begun_again() -> None:
+def test_rejected_task_is_not_restarted_when_the_engine_returns() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(restart=RestartPolicy(policy=RestartCondition.NEVER))
         await world.until_state(id_, S.RUNNING)
@@ -134,7 +132,7 @@ def test_a_task_that_others_may_have_by_now_is_not_begun_again() -> None:
     in_world(scenario)
 
 
-def test_a_task_whose_template_is_forgotten_is_stopped_as_it_was_begun() -> None:
+def test_task_without_group_spec_is_stopped_with_its_containers_signal() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run()
         forgotten = local_of(AssignedTask(world.task(id_), None, JobType.SERVICE))
@@ -159,11 +157,15 @@ def test_a_task_whose_template_is_forgotten_is_stopped_as_it_was_begun() -> None
         (-1, "exited with code -1"),
     ],
 )
-def test_only_codes_that_can_stand_for_a_signal_do(exit_code: int, message: str) -> None:
-    seen = Observation(task_id=TaskId("t"), attempt=1, state=RunState.EXITED, exit_code=exit_code)
-    assert cause_of(seen).message == message
+def test_only_exit_codes_in_the_signal_range_are_reported_as_signals(
+    exit_code: int, message: str
+) -> None:
+    observation = Observation(
+        task_id=TaskId("t"), attempt=1, state=RunState.EXITED, exit_code=exit_code
+    )
+    assert cause_of(observation).message == message
 
 
-def test_a_code_that_is_part_of_another_number_is_not_told_yet() -> None:
+def test_exit_code_is_appended_if_message_has_it_only_within_another_number() -> None:
     assert with_exit_code("failed: port 8001", 1, "") == "failed: port 8001 (exit code 1)"
     assert with_exit_code("exited with code 255", 255, "") == "exited with code 255"

@@ -1,38 +1,38 @@
-"""Processes that the kernel kills while their task runs on: told soon, not for ever, not one by one."""
+"""Tests for reporting OOM kills in running tasks: promptly, in batches and for a limited time."""
 
 from __future__ import annotations
 
 import itertools
 
 from cube.model.lifecycle import Health, TaskState
-from cube.worker.core.kills import GAP_MS, GAP_MS_MAX, QUIET_MS, Kills
+from cube.worker.core.kills import QUIET_PERIOD_MS, REPORT_DELAY_MAX_MS, REPORT_DELAY_MS, Kills
 from cube.worker.core.settings import WorkerSettings
 from tests.fakes.worker_world import NODE, PORTS, World, in_world, tcp_check
 
 
-def test_the_first_is_told_at_once_and_more_of_them_now_and_then() -> None:
-    kills, said, told_ms = Kills(), 0, []
+def test_first_oom_kill_is_reported_at_once_and_later_ones_with_backoff() -> None:
+    kills, reported, reported_ms = Kills(), 0, []
     for now_ms in range(0, 3_600_000, 1_000):
         kills.see(now_ms // 1_000 + 1, now_ms)
-        count = kills.current(said, now_ms)
-        if count != said:
+        count = kills.current(reported, now_ms)
+        if count != reported:
             assert count == kills.seen
-            said = count
-            told_ms.append(now_ms)
-    gaps = [after - before for before, after in itertools.pairwise(told_ms)]
-    assert told_ms[0] == 0
-    assert gaps[0] == GAP_MS
+            reported = count
+            reported_ms.append(now_ms)
+    gaps = [after - before for before, after in itertools.pairwise(reported_ms)]
+    assert reported_ms[0] == 0
+    assert gaps[0] == REPORT_DELAY_MS
     assert gaps == sorted(gaps)
-    assert gaps[-1] == GAP_MS_MAX
-    assert len(told_ms) < 20, "an hour of a kill each second"
+    assert gaps[-1] == REPORT_DELAY_MAX_MS
+    assert len(reported_ms) < 20, "an hour of a kill each second"
 
 
-def test_an_hour_without_one_and_the_task_is_well() -> None:
+def test_oom_kill_count_resets_after_an_hour_without_kills() -> None:
     kills = Kills()
     kills.see(33, 1_000)
     assert kills.current(0, 1_000) == 33
     due_ms = kills.due_ms(33)
-    assert due_ms == 1_000 + QUIET_MS
+    assert due_ms == 1_000 + QUIET_PERIOD_MS
     kills.see(33, due_ms - 1)
     assert kills.current(33, due_ms - 1) == 33
     assert kills.current(33, due_ms) == 0
@@ -41,7 +41,7 @@ def test_an_hour_without_one_and_the_task_is_well() -> None:
     assert kills.current(0, due_ms + 5) == 1, "the old ones are not told again"
 
 
-def test_what_is_due_is_when_the_answer_changes() -> None:
+def test_oom_report_is_due_exactly_when_the_reported_count_changes() -> None:
     kills = Kills()
     assert kills.due_ms(0) is None
     kills.see(1, 10)
@@ -49,16 +49,16 @@ def test_what_is_due_is_when_the_answer_changes() -> None:
     kills.see(2, 20)
     assert kills.current(1, 20) == 1
     due_ms = kills.due_ms(1)
-    assert due_ms == 10 + GAP_MS
+    assert due_ms == 10 + REPORT_DELAY_MS
     assert kills.current(1, due_ms - 1) == 1
     assert kills.current(1, due_ms) == 2
 
 
-def test_a_new_attempt_starts_at_none() -> None:
+def test_oom_kill_count_starts_at_zero_despite_an_earlier_report() -> None:
     assert Kills().current(7, 0) == 0
 
 
-def test_a_server_that_loses_workers_all_the_time_is_reported_now_and_then() -> None:
+def test_constant_oom_kills_produce_only_occasional_reports() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(host_ports=(20000,), ports=PORTS, checks=(tcp_check(),))
         await world.until(lambda: world.task(id_).health is Health.HEALTHY)
@@ -76,19 +76,19 @@ def test_a_server_that_loses_workers_all_the_time_is_reported_now_and_then() -> 
         await world.pass_ms(120_000)
         assert world.task(id_).oom_kills == 1_200
         assert len(world.reports) == before, "the next agent has nothing new to say"
-        await world.pass_ms(QUIET_MS)
+        await world.pass_ms(QUIET_PERIOD_MS)
         await world.until(lambda: world.task(id_).oom_kills == 0, 60_000)
 
     in_world(scenario)
 
 
-def test_the_next_agent_does_not_tell_of_what_was_long_ago() -> None:
+def test_restarted_agent_does_not_report_expired_oom_kills() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run()
         await world.until_state(id_, TaskState.RUNNING)
         world.host.kill_children(NODE, id_, 3)
         await world.until(lambda: world.task(id_).oom_kills == 3)
-        await world.pass_ms(QUIET_MS)
+        await world.pass_ms(QUIET_PERIOD_MS)
         await world.until(lambda: world.task(id_).oom_kills == 0, 60_000)
         await world.restart_agent()
         await world.pass_ms(120_000)
@@ -99,7 +99,7 @@ def test_the_next_agent_does_not_tell_of_what_was_long_ago() -> None:
     in_world(scenario)
 
 
-def test_the_next_attempt_has_lost_none() -> None:
+def test_oom_kill_count_is_reset_when_the_task_restarts() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run()
         await world.until_state(id_, TaskState.RUNNING)
@@ -112,7 +112,7 @@ def test_the_next_attempt_has_lost_none() -> None:
     in_world(scenario)
 
 
-def test_kills_that_nobody_told_of_are_found_at_the_next_resync() -> None:
+def test_missed_oom_kills_are_found_at_the_next_resync() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run()
         await world.until_state(id_, TaskState.RUNNING)

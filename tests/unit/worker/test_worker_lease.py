@@ -1,4 +1,4 @@
-"""Tasks that need a lease run while leaders acknowledge their node, and `lost_after` longer."""
+"""Tests for leased tasks, which stop `lost_after` after a leader last acknowledged their node."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ STOP_TIMEOUT_MS = 3_000
 
 
 def leased(world: World, **group: object) -> TaskId:
-    """A task whose group needs a lease, which it has not got yet."""
+    """Create a task that needs a lease but has none yet, and return its id."""
     settings = {
         "on_partition": OnPartition.STOP,
         "lost_after_ms": LOST_AFTER_MS,
@@ -31,7 +31,7 @@ def attempt_of(world: World, task: TaskId):  # type: ignore[no-untyped-def]
     return world.host.attempts.get((NODE, task))
 
 
-def runs(world: World, task: TaskId) -> bool:
+def is_running(world: World, task: TaskId) -> bool:
     attempt = attempt_of(world, task)
     return attempt is not None and attempt.seen.state is RunState.RUNNING
 
@@ -40,14 +40,14 @@ def now_ms() -> int:
     return VirtualClock().monotonic_ms()
 
 
-def test_it_is_started_once_a_leader_acknowledged_the_node() -> None:
+def test_leased_task_starts_only_after_a_leader_acknowledges_the_node() -> None:
     async def scenario(world: World) -> None:
-        asked: list[int] = []
+        lease_requests: list[int] = []
         assert world.loop is not None
-        world.loop.on_lease_wanted = lambda: asked.append(now_ms())
+        world.loop.on_lease_wanted = lambda: lease_requests.append(now_ms())
         task = leased(world)
         await world.until_state(task, TaskState.STARTING)
-        assert asked, "nobody is told that a lease is wanted"
+        assert lease_requests, "nobody is told that a lease is wanted"
         await world.pass_ms(60_000)
         assert world.starts(task) == 0
         world.lease()
@@ -59,8 +59,8 @@ def test_it_is_started_once_a_leader_acknowledged_the_node() -> None:
     in_world(scenario)
 
 
-def test_a_lease_counts_once_the_state_that_goes_with_it_is_known() -> None:
-    """A leader that has placed a replacement says so in that state."""
+def test_lease_takes_effect_only_once_the_replica_reaches_its_log_index() -> None:
+    """If the leader has already replaced the task, the state at that index shows it."""
 
     async def scenario(world: World) -> None:
         task = leased(world)
@@ -68,7 +68,7 @@ def test_a_lease_counts_once_the_state_that_goes_with_it_is_known() -> None:
         world.lease(index=world.states.state.index + 1)
         await world.pass_ms(1_000)
         assert world.starts(task) == 0
-        world.stop(task)  # what the leader had committed before it gave the lease
+        world.stop(task)  # committed by the leader before it granted the lease
         await world.pass_ms(1_000)
         assert world.starts(task) == 0
         assert world.task(task).released
@@ -76,7 +76,7 @@ def test_a_lease_counts_once_the_state_that_goes_with_it_is_known() -> None:
     in_world(scenario)
 
 
-def test_renewed_it_runs_on_and_is_left_alone() -> None:
+def test_leased_task_keeps_running_while_the_lease_is_renewed() -> None:
     async def scenario(world: World) -> None:
         task = leased(world)
         for _ in range(100):
@@ -89,14 +89,14 @@ def test_renewed_it_runs_on_and_is_left_alone() -> None:
     in_world(scenario)
 
 
-def test_unacknowledged_it_is_stopped_on_time_and_has_failed() -> None:
+def test_leased_task_is_stopped_on_time_and_fails_when_the_lease_expires() -> None:
     async def scenario(world: World) -> None:
         task = leased(world)
         world.lease()
         sent_ms = world.leased_from_ms or 0
         await world.until_state(task, TaskState.RUNNING)
         world.leader = False
-        await world.until(lambda: not runs(world, task))
+        await world.until(lambda: not is_running(world, task))
         assert sent_ms + LOST_AFTER_MS <= now_ms() < sent_ms + LOST_AFTER_MS + 20
         await world.pass_ms(3_600_000)
         assert attempt_of(world, task) is not None, "its end is not known yet: that is evidence"
@@ -112,21 +112,21 @@ def test_unacknowledged_it_is_stopped_on_time_and_has_failed() -> None:
     in_world(scenario)
 
 
-def test_what_ignores_its_signal_is_killed_within_the_lease() -> None:
+def test_leased_task_ignoring_sigterm_is_killed_before_the_lease_deadline() -> None:
     async def scenario(world: World) -> None:
         task = leased(world, env={"FAKE_IGNORE_SIGTERM": "1"})
         world.lease()
         sent_ms = world.leased_from_ms or 0
         await world.until_state(task, TaskState.RUNNING)
-        await world.until(lambda: not runs(world, task))
+        await world.until(lambda: not is_running(world, task))
         assert now_ms() <= sent_ms + LOST_AFTER_MS + STOP_TIMEOUT_MS + 20
 
     in_world(scenario)
 
 
 @pytest.mark.parametrize("late_ms", [0, 1_000, STOP_TIMEOUT_MS, 60_000])
-def test_an_agent_that_is_back_late_has_less_time_to_stop_it(late_ms: int) -> None:
-    """The agent was dead meanwhile; its lease file says when the lease began."""
+def test_late_restarting_agent_shortens_stop_timeout_of_expired_lease(late_ms: int) -> None:
+    """The lease expires while the agent is down. The lease file records when it started."""
 
     async def scenario(world: World) -> None:
         task = leased(world, env={"FAKE_IGNORE_SIGTERM": "1"})
@@ -135,16 +135,16 @@ def test_an_agent_that_is_back_late_has_less_time_to_stop_it(late_ms: int) -> No
         await world.until_state(task, TaskState.RUNNING)
         await world.kill_agent()
         await world.pass_ms(LOST_AFTER_MS + late_ms)
-        assert runs(world, task)
+        assert is_running(world, task)
         world.start_agent()
-        await world.until(lambda: not runs(world, task))
+        await world.until(lambda: not is_running(world, task))
         limit_ms = max(sent_ms + LOST_AFTER_MS + STOP_TIMEOUT_MS, sent_ms + LOST_AFTER_MS + late_ms)
         assert now_ms() <= limit_ms + 200
 
     in_world(scenario)
 
 
-def test_an_agent_that_is_back_in_time_takes_it_up_again() -> None:
+def test_leased_task_survives_an_agent_restart_within_the_lease() -> None:
     async def scenario(world: World) -> None:
         task = leased(world)
         world.lease()
@@ -160,14 +160,14 @@ def test_an_agent_that_is_back_in_time_takes_it_up_again() -> None:
     in_world(scenario)
 
 
-def test_it_is_not_restarted_in_place_without_a_lease() -> None:
+def test_leased_task_is_not_restarted_in_place_without_a_valid_lease() -> None:
     async def scenario(world: World) -> None:
         task = leased(world, restart=RestartPolicy(delay_ms=2 * LOST_AFTER_MS))
         world.lease()
         await world.until_state(task, TaskState.RUNNING)
         world.host.end(NODE, task, 1, 0)
         await world.until_state(task, TaskState.PENDING, 2)
-        await world.pass_ms(60_000)  # the restart's delay is over, and so is the lease
+        await world.pass_ms(60_000)  # outlasts both the restart delay and the lease
         assert world.starts(task) == 1
         world.lease()
         await world.until_state(task, TaskState.RUNNING, 2)
@@ -175,7 +175,7 @@ def test_it_is_not_restarted_in_place_without_a_lease() -> None:
     in_world(scenario)
 
 
-def test_lost_and_not_replaced_it_ends_for_everybody_when_its_node_is_back() -> None:
+def test_lost_leased_task_is_reported_as_failed_when_its_node_reconnects() -> None:
     async def scenario(world: World) -> None:
         task = leased(world)
         world.lease()
@@ -183,7 +183,7 @@ def test_lost_and_not_replaced_it_ends_for_everybody_when_its_node_is_back() -> 
         world.leader = False
         world.states.do(c.SetNodeStatus(1, NODE, NodeStatus.DOWN))
         await world.pass_ms(LOST_AFTER_MS + STOP_TIMEOUT_MS)
-        assert not runs(world, task)
+        assert not is_running(world, task)
         world.leader = True
         await world.until_state(task, TaskState.FAILED)
         assert world.task(task).reason == "partitioned"
@@ -192,7 +192,7 @@ def test_lost_and_not_replaced_it_ends_for_everybody_when_its_node_is_back() -> 
     in_world(scenario)
 
 
-def test_its_withdrawal_is_cut_short_by_the_end_of_the_lease() -> None:
+def test_lease_expiry_cuts_the_shutdown_delay_short() -> None:
     async def scenario(world: World) -> None:
         task = leased(world, shutdown_delay_ms=60_000)
         world.lease()
@@ -200,13 +200,13 @@ def test_its_withdrawal_is_cut_short_by_the_end_of_the_lease() -> None:
         await world.until_state(task, TaskState.RUNNING)
         world.stop(task, "scale_down")
         await world.until_state(task, TaskState.STOPPING)
-        await world.until(lambda: not runs(world, task))
+        await world.until(lambda: not is_running(world, task))
         assert now_ms() <= sent_ms + LOST_AFTER_MS + 20
 
     in_world(scenario)
 
 
-def test_others_do_not_care() -> None:
+def test_task_that_needs_no_lease_keeps_running_without_a_leader() -> None:
     async def scenario(world: World) -> None:
         [task] = world.run()
         await world.until_state(task, TaskState.RUNNING)
@@ -214,6 +214,6 @@ def test_others_do_not_care() -> None:
         assert not world.loop.wants_lease
         world.leader = False
         await world.pass_ms(3_600_000)
-        assert runs(world, task)
+        assert is_running(world, task)
 
     in_world(scenario)

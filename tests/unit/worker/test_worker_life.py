@@ -1,4 +1,7 @@
-"""Whole lives of tasks on one node: real apply, worker and loop, the fake driver, virtual time."""
+"""Tests for the full lifecycle of tasks on one node.
+
+They use the real state machine, worker and loop, with the fake driver and virtual time.
+"""
 
 from __future__ import annotations
 
@@ -24,22 +27,22 @@ S = TaskState
 # Attempts
 
 
-def test_a_command_that_ends_before_its_start_is_answered_is_seen_to_end() -> None:
-    # Found end to end: `false` exits while the driver still writes down that it was started. The
-    # hint came before the answer, was dropped, and the task was "running" until the next resync,
-    # a minute later.
+def test_exit_is_noticed_when_task_exits_before_the_start_call_returns() -> None:
+    # Regression test: `false` exited while the driver was still recording its start. The exit hint
+    # arrived before the start result and was dropped, so the task stayed "running" until the next
+    # resync a minute later.
     async def scenario(world: World) -> None:
         env = {"FAKE_RUN_FOR_MS": "10", "FAKE_START_ANSWER_MS": "50", "FAKE_EXIT_CODE": "1"}
         [id_] = world.run(type=JobType.BATCH, restart=RestartPolicy(attempts=0), env=env)
-        began_ms = VirtualClock().now_ms()
+        start_ms = VirtualClock().now_ms()
         task = await world.until_state(id_, S.FAILED)
         assert task.exit_code == 1
-        assert VirtualClock().now_ms() - began_ms < 1_000, "only the resync saw it"
+        assert VirtualClock().now_ms() - start_ms < 1_000, "only the resync saw it"
 
     in_world(scenario)
 
 
-def test_a_service_that_ends_is_restarted_in_place_and_given_up_after_its_restarts() -> None:
+def test_exiting_service_restarts_in_place_until_its_attempts_run_out() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(env={"FAKE_RUN_FOR_MS": "50", "FAKE_EXIT_CODE": "3"})
         task = await world.until_state(id_, S.FAILED)
@@ -54,7 +57,7 @@ def test_a_service_that_ends_is_restarted_in_place_and_given_up_after_its_restar
         assert not world.host.attempts
         assert world.skipped == []
 
-    in_world(scenario, WorkerSettings(loop_delay_ms=20))  # its history is to be exact
+    in_world(scenario, WorkerSettings(loop_delay_ms=20))  # keeps the history exact
 
 
 @pytest.mark.parametrize(
@@ -70,7 +73,7 @@ def test_a_service_that_ends_is_restarted_in_place_and_given_up_after_its_restar
         (JobType.SYSTEM, RestartCondition.ALWAYS, 1, S.FAILED, 3),
     ],
 )
-def test_what_follows_an_end(
+def test_job_type_policy_and_exit_code_decide_whether_a_task_restarts(
     job_type: JobType, policy: RestartCondition, code: int, end: TaskState, starts: int
 ) -> None:
     async def scenario(world: World) -> None:
@@ -86,7 +89,7 @@ def test_what_follows_an_end(
     in_world(scenario)
 
 
-def test_old_restarts_are_forgotten_after_the_window() -> None:
+def test_restarts_outside_the_policy_window_do_not_count() -> None:
     async def scenario(world: World) -> None:
         restart = RestartPolicy(attempts=1, window_ms=10_000)
         [id_] = world.run(restart=restart, env={"FAKE_RUN_FOR_MS": "12000", "FAKE_EXIT_CODE": "1"})
@@ -95,7 +98,7 @@ def test_old_restarts_are_forgotten_after_the_window() -> None:
     in_world(scenario)
 
 
-def test_restarts_of_before_an_agents_death_count() -> None:
+def test_restart_count_survives_an_agent_restart() -> None:
     async def scenario(world: World) -> None:
         env = {"FAKE_RUN_FOR_MS": "3000", "FAKE_EXIT_CODE": "1"}
         [id_] = world.run(restart=RestartPolicy(attempts=2), env=env)
@@ -107,7 +110,7 @@ def test_restarts_of_before_an_agents_death_count() -> None:
     in_world(scenario)
 
 
-def test_out_of_memory_is_said() -> None:
+def test_oom_killed_task_is_reported_with_that_reason() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(
             restart=RestartPolicy(RestartCondition.NEVER),
@@ -119,7 +122,7 @@ def test_out_of_memory_is_said() -> None:
     in_world(scenario)
 
 
-def test_a_crash_loop_makes_a_bounded_number_of_reports() -> None:
+def test_crash_loop_produces_a_bounded_number_of_reports() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(
             restart=RestartPolicy(attempts=1_000_000, delay_ms=1, max_delay_ms=1),
@@ -136,7 +139,7 @@ def test_a_crash_loop_makes_a_bounded_number_of_reports() -> None:
 # Starting
 
 
-def test_a_taken_port_is_a_rejection_and_nothing_was_begun() -> None:
+def test_task_is_rejected_without_starting_when_its_port_is_in_use() -> None:
     async def scenario(world: World) -> None:
         world.ports.taken[20_001] = "nginx (pid 812)"
         [id_] = world.run(host_ports=(20_001,), ports=PORTS)
@@ -149,8 +152,8 @@ def test_a_taken_port_is_a_rejection_and_nothing_was_begun() -> None:
     in_world(scenario)
 
 
-def test_ports_are_not_tested_again_when_a_start_may_have_happened() -> None:
-    """The second try finds the port in use: by the task itself."""
+def test_ports_are_not_rechecked_when_an_earlier_start_may_have_succeeded() -> None:
+    """The retry would find the port in use by the task itself."""
 
     async def scenario(world: World) -> None:
         [id_] = world.run(
@@ -167,7 +170,7 @@ def test_ports_are_not_tested_again_when_a_start_may_have_happened() -> None:
 
 
 @pytest.mark.parametrize("step", ["PREPARE", "START"])
-def test_a_passing_failure_is_tried_again_and_then_left_to_another_node(step: str) -> None:
+def test_transient_start_failure_is_retried_and_then_the_task_is_rejected(step: str) -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(env={f"FAKE_{step}_ERROR": "image_busy:transient"})
         await world.until(lambda: "retrying" in world.task(id_).message)
@@ -182,7 +185,7 @@ def test_a_passing_failure_is_tried_again_and_then_left_to_another_node(step: st
 
 
 @pytest.mark.parametrize("step", ["PREPARE", "START"])
-def test_a_lasting_failure_is_an_attempt_that_failed(step: str) -> None:
+def test_permanent_start_failure_counts_as_a_failed_attempt(step: str) -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(
             restart=RestartPolicy(attempts=1), env={f"FAKE_{step}_ERROR": "image_missing"}
@@ -194,7 +197,7 @@ def test_a_lasting_failure_is_an_attempt_that_failed(step: str) -> None:
 
 
 @pytest.mark.parametrize("code", ["not_allowed", "registry_off"])
-def test_what_this_node_cannot_do_is_a_rejection(code: str) -> None:
+def test_task_is_rejected_when_the_node_forbids_or_cannot_run_it(code: str) -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(env={"FAKE_START_ERROR": code})
         await world.until_state(id_, S.REJECTED)
@@ -211,8 +214,8 @@ def test_what_this_node_cannot_do_is_a_rejection(code: str) -> None:
         ("port_taken", S.REJECTED),
     ],
 )
-def test_a_second_refusal_is_a_failure_unless_it_passes(error: str, state: S) -> None:
-    """Or a task that no node can start would be tried for ever."""
+def test_second_rejection_counts_as_a_failure_unless_it_is_temporary(error: str, state: S) -> None:
+    """Otherwise a task that no node can start would be retried forever."""
 
     async def scenario(world: World) -> None:
         never = RestartPolicy(attempts=0)
@@ -223,7 +226,7 @@ def test_a_second_refusal_is_a_failure_unless_it_passes(error: str, state: S) ->
     in_world(scenario)
 
 
-def test_a_driver_that_the_node_does_not_have_is_a_rejection() -> None:
+def test_task_is_rejected_when_the_node_lacks_its_driver() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(driver="docker")
         task = await world.until_state(id_, S.REJECTED)
@@ -232,8 +235,8 @@ def test_a_driver_that_the_node_does_not_have_is_a_rejection() -> None:
     in_world(scenario)
 
 
-def test_a_task_whose_driver_was_taken_away_is_over_once_it_is_to_stop() -> None:
-    """Its slot does not wait for an end that nobody can tell."""
+def test_task_whose_driver_was_removed_completes_when_asked_to_stop() -> None:
+    """The slot must not wait for an exit that no driver can report."""
 
     async def scenario(world: World) -> None:
         host = FakeHost()
@@ -264,7 +267,7 @@ def test_a_task_whose_driver_was_taken_away_is_over_once_it_is_to_stop() -> None
     in_world(scenario)
 
 
-def test_stopping_a_task_that_is_being_prepared_cancels_that() -> None:
+def test_stopping_a_preparing_task_cancels_the_preparation() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(env={"FAKE_PREPARE_BLOCK_MS": "600000"})
         await world.until_state(id_, S.PREPARING)
@@ -277,7 +280,7 @@ def test_stopping_a_task_that_is_being_prepared_cancels_that() -> None:
     in_world(scenario)
 
 
-def test_stopping_a_task_that_is_starting_waits_for_that_and_ends_it() -> None:
+def test_stopping_a_starting_task_waits_for_the_start_and_then_stops_it() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(env={"FAKE_START_BLOCK_MS": "5000"})
         await world.until_state(id_, S.STARTING)
@@ -291,7 +294,7 @@ def test_stopping_a_task_that_is_starting_waits_for_that_and_ends_it() -> None:
     in_world(scenario)
 
 
-# Planned endings
+# Stopping
 
 
 @pytest.mark.parametrize(
@@ -308,7 +311,7 @@ def test_stopping_a_task_that_is_starting_waits_for_that_and_ends_it() -> None:
         ("drain_deadline", False),
     ],
 )
-def test_the_signal_waits_for_shutdown_delay_when_others_may_still_be_on_their_way(
+def test_shutdown_delay_applies_only_when_traffic_may_still_arrive(
     reason: str, waits: bool
 ) -> None:
     async def scenario(world: World) -> None:
@@ -329,7 +332,7 @@ def test_the_signal_waits_for_shutdown_delay_when_others_may_still_be_on_their_w
     in_world(scenario)
 
 
-def test_a_removal_cuts_the_delay_short() -> None:
+def test_deleting_the_job_cuts_the_shutdown_delay_short() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(shutdown_delay_ms=60_000)
         await world.until_state(id_, S.RUNNING)
@@ -342,7 +345,7 @@ def test_a_removal_cuts_the_delay_short() -> None:
     in_world(scenario)
 
 
-def test_a_deaf_task_is_killed_after_stop_timeout_and_is_completed_all_the_same() -> None:
+def test_task_ignoring_sigterm_is_killed_after_stop_timeout_and_completes() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(stop_timeout_ms=3000, env={"FAKE_IGNORE_SIGTERM": "1"})
         await world.until_state(id_, S.RUNNING)
@@ -354,7 +357,7 @@ def test_a_deaf_task_is_killed_after_stop_timeout_and_is_completed_all_the_same(
     in_world(scenario)
 
 
-def test_output_is_kept_until_the_task_is_forgotten() -> None:
+def test_task_output_is_kept_until_the_task_is_reaped() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(env={"FAKE_STDOUT": "hello\n"})
         await world.until_state(id_, S.RUNNING)
@@ -371,7 +374,7 @@ def test_output_is_kept_until_the_task_is_forgotten() -> None:
     in_world(scenario)
 
 
-def test_a_stop_that_the_engine_does_not_answer_is_tried_until_it_does() -> None:
+def test_stop_is_retried_until_the_engine_responds() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run()
         await world.until_state(id_, S.RUNNING)
@@ -387,10 +390,10 @@ def test_a_stop_that_the_engine_does_not_answer_is_tried_until_it_does() -> None
     in_world(scenario)
 
 
-# Many
+# Many tasks
 
 
-def test_a_thousand_tasks_share_log_entries() -> None:
+def test_reports_of_a_thousand_tasks_are_batched_into_few_log_entries() -> None:
     async def scenario(world: World) -> None:
         ids = world.run(count=1000, resources=Resources(1, 1, 0))
         await world.until(lambda: all(world.task(id_).state is S.RUNNING for id_ in ids))
@@ -406,7 +409,7 @@ def test_a_thousand_tasks_share_log_entries() -> None:
 # Drift
 
 
-def test_a_lost_hint_is_made_up_for() -> None:
+def test_missed_exit_event_is_detected_by_the_next_resync() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run()
         await world.until_state(id_, S.RUNNING)
@@ -418,7 +421,7 @@ def test_a_lost_hint_is_made_up_for() -> None:
     in_world(scenario)
 
 
-def test_a_container_that_somebody_removed_is_replaced() -> None:
+def test_externally_removed_container_is_replaced() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run()
         await world.until_state(id_, S.RUNNING)
@@ -429,7 +432,7 @@ def test_a_container_that_somebody_removed_is_replaced() -> None:
     in_world(scenario)
 
 
-def test_an_update_in_place_changes_the_checks_and_nothing_else() -> None:
+def test_in_place_update_changes_checks_without_restarting_the_task() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(host_ports=(20_001,), ports=PORTS)
         await world.until_state(id_, S.RUNNING)
@@ -445,8 +448,8 @@ def test_an_update_in_place_changes_the_checks_and_nothing_else() -> None:
     in_world(scenario)
 
 
-def test_why_it_restarted_is_told_though_the_reports_were_merged() -> None:
-    """The next attempt runs before the node has said that there is one."""
+def test_restart_reason_is_reported_even_when_reports_are_merged() -> None:
+    """The next attempt is already running before the node reports the restart."""
 
     async def scenario(world: World) -> None:
         policy = RestartPolicy(attempts=1, delay_ms=100)

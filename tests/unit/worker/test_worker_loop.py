@@ -1,4 +1,4 @@
-"""The shell around the worker: what it does with answers, failures and floods."""
+"""Tests for how the worker's event loop handles results, failures and overload."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def in_world(scenario: Callable[[World], Any]) -> None:
     run_virtual(main())
 
 
-def test_a_bug_in_a_driver_ends_the_loop_instead_of_being_forgotten() -> None:
+def test_unexpected_driver_exception_crashes_the_worker_loop() -> None:
     async def scenario(world: World) -> None:
         async def broken(self: FakeDriver, launch: Launch) -> None:
             raise ZeroDivisionError("a bug")
@@ -55,7 +55,7 @@ def test_a_bug_in_a_driver_ends_the_loop_instead_of_being_forgotten() -> None:
     in_world(scenario)
 
 
-def test_starts_beyond_the_drivers_slots_wait_and_stops_do_not_wait_for_them() -> None:
+def test_starts_queue_at_the_driver_limit_without_blocking_stops() -> None:
     async def scenario(world: World) -> None:
         [old] = world.run("old")
         await world.until_state(old, S.RUNNING)
@@ -74,7 +74,7 @@ def test_starts_beyond_the_drivers_slots_wait_and_stops_do_not_wait_for_them() -
     in_world(scenario)
 
 
-def test_hints_above_the_limit_are_dropped_and_the_resync_makes_up_for_them(
+def test_hints_above_the_limit_are_dropped_and_recovered_by_resync(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(worker_loop, "HINTS_MAX", 0)
@@ -89,7 +89,7 @@ def test_hints_above_the_limit_are_dropped_and_the_resync_makes_up_for_them(
     in_world(scenario)
 
 
-def test_a_port_test_that_fails_is_a_taken_port() -> None:
+def test_error_while_checking_a_port_is_treated_as_port_in_use() -> None:
     async def scenario(world: World) -> None:
         world.ports.error = OSError("no such address")
         [id_] = world.run(host_ports=(20_001,), ports={"http": PortSpec(80)})
@@ -99,7 +99,7 @@ def test_a_port_test_that_fails_is_a_taken_port() -> None:
     in_world(scenario)
 
 
-def test_a_port_that_only_root_may_bind_is_left_to_the_engine() -> None:
+def test_privileged_port_is_left_for_the_engine_to_bind() -> None:
     async def scenario(world: World) -> None:
         world.ports.error = PermissionError("below 1024")
         [id_] = world.run(host_ports=(20_001,), ports={"http": PortSpec(80)})
@@ -108,22 +108,22 @@ def test_a_port_that_only_root_may_bind_is_left_to_the_engine() -> None:
     in_world(scenario)
 
 
-def test_every_answer_of_a_check_is_told() -> None:
+def test_every_check_result_is_passed_to_the_callback() -> None:
     async def scenario(world: World) -> None:
-        told: list[tuple[str, bool | None]] = []
+        results: list[tuple[str, bool | None]] = []
         assert world.loop is not None
-        world.loop.on_checked = lambda probe, result, _ms: told.append(
+        world.loop.on_checked = lambda probe, result, _ms: results.append(
             (probe.check.name, result.is_healthy)
         )
         check = CheckSpec("up", CheckType.TCP, port="http")
         world.run(host_ports=(20_001,), ports={"http": PortSpec(80)}, checks=(check,))
-        await world.until(lambda: len(told) == 2)
-        assert set(told) == {("up", True)}
+        await world.until(lambda: len(results) == 2)
+        assert set(results) == {("up", True)}
 
     in_world(scenario)
 
 
-def test_an_idle_node_is_idle() -> None:
+def test_idle_worker_wakes_only_to_resync() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run()
         await world.until_state(id_, S.RUNNING)
@@ -135,7 +135,7 @@ def test_an_idle_node_is_idle() -> None:
     in_world(scenario)
 
 
-def test_a_state_that_changes_for_others_does_not_wake_the_worker() -> None:
+def test_unrelated_state_changes_do_not_wake_the_worker() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run()
         await world.until_state(id_, S.RUNNING)
@@ -150,7 +150,7 @@ def test_a_state_that_changes_for_others_does_not_wake_the_worker() -> None:
     in_world(scenario)
 
 
-def test_of_many_states_only_the_newest_is_looked_at() -> None:
+def test_worker_receives_states_in_order_and_ends_with_the_newest() -> None:
     async def scenario(world: World) -> None:
         await world.pass_ms(100)
         assert world.loop is not None
@@ -159,16 +159,16 @@ def test_of_many_states_only_the_newest_is_looked_at() -> None:
             world.run(f"job{number}")
             await asyncio.sleep(0)
         await world.pass_ms(10)
-        seen = [
+        assignments = [
             x for _, inputs in world.loop.recent for x in inputs if isinstance(x, i.Assignments)
         ]
-        assert [len(wanted.tasks) for wanted in seen][-1] == 5
-        assert all(a.index < b.index for a, b in itertools.pairwise(seen))
+        assert [len(wanted.tasks) for wanted in assignments][-1] == 5
+        assert all(a.index < b.index for a, b in itertools.pairwise(assignments))
 
     in_world(scenario)
 
 
-def test_cancelling_closes_the_drivers_and_leaves_the_tasks_alone() -> None:
+def test_cancelling_the_worker_closes_drivers_but_leaves_tasks_running() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run()
         [slow] = world.run("slow", env={"FAKE_PREPARE_BLOCK_MS": "60000"})
@@ -183,7 +183,7 @@ def test_cancelling_closes_the_drivers_and_leaves_the_tasks_alone() -> None:
     in_world(scenario)
 
 
-# Its small neighbours
+# Driver facts, logs, secrets and applications
 
 
 class Facts(FakeDriver):
@@ -197,39 +197,39 @@ def make_driver(cls: type[FakeDriver] = FakeDriver) -> FakeDriver:
     return cls(ClusterId("c"), NodeId("n"), FakeHost(), VirtualClock())
 
 
-def test_driver_facts_are_told_at_first_and_then_only_when_they_change() -> None:
+def test_driver_facts_are_reported_initially_and_then_only_on_change() -> None:
     async def main() -> None:
         driver = make_driver(Facts)
         assert isinstance(driver, Facts)
-        told: list[dict[str, DriverInfo]] = []
+        reported: list[dict[str, DriverInfo]] = []
 
         async def on_change(infos: dict[str, DriverInfo]) -> None:
-            told.append(infos)
+            reported.append(infos)
 
         running = asyncio.get_running_loop().create_task(
             DriverFacts({"fake": driver}).run(on_change)
         )
         await asyncio.sleep(100)
-        assert told == [{"fake": DriverInfo("fake", True)}]
+        assert reported == [{"fake": DriverInfo("fake", True)}]
         driver.info = DriverInfo("fake", False, "gone")
         await asyncio.sleep(11)
-        assert told[1:] == [{"fake": DriverInfo("fake", False, "gone")}]
+        assert reported[1:] == [{"fake": DriverInfo("fake", False, "gone")}]
         running.cancel()
 
     run_virtual(main())
 
 
-async def test_logs_come_from_the_tasks_driver_and_a_missing_one_is_said() -> None:
+async def test_logs_come_from_the_tasks_driver_and_fail_if_it_is_missing() -> None:
     class Talker(FakeDriver):
         async def logs(self, task_id: str, **_: Any) -> AsyncIterator[LogChunk]:
             yield LogChunk("stdout", f"{task_id} says".encode())
 
     logs = DriverTasks({"fake": make_driver(Talker)}, VirtualClock())
-    what: dict[str, Any] = {"streams": ("stdout",), "tail": None, "since_ms": 0, "follow": False}
-    chunks = [chunk async for chunk in logs.logs(make_task(), **what)]
+    options: dict[str, Any] = {"streams": ("stdout",), "tail": None, "since_ms": 0, "follow": False}
+    chunks = [chunk async for chunk in logs.logs(make_task(), **options)]
     assert [chunk.data for chunk in chunks] == [b"task-1 says"]
     with pytest.raises(DriverFailed) as failure:
-        logs.logs(make_task(driver="docker"), **what)
+        logs.logs(make_task(driver="docker"), **options)
     assert failure.value.code == "no_driver"
 
 
@@ -238,7 +238,7 @@ def secret(world: World, value: bytes) -> None:
     world.states.do(c.StoreVersion(StoredKind.SECRET, "db", data, len(value), fingerprint))
 
 
-def test_a_driver_gets_the_secrets_and_nothing_else_does(
+def test_secret_values_reach_only_the_driver(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def scenario(world: World) -> None:
@@ -249,19 +249,19 @@ def test_a_driver_gets_the_secrets_and_nothing_else_does(
         launch = world.host.attempts[NODE, task_id].launch
         assert (launch.env["P"], launch.files[0].data) == ("canary", b"canary")
         assert "P" not in world.host.prepared[-1].env, "who pulls the image needs none"
-        secret(world, b"newer")  # the job's next version is for others to make real
+        secret(world, b"newer")  # only a rollout applies the new version
         world.host.end(NODE, task_id, 1, VirtualClock().now_ms())
         await world.until_state(task_id, S.RUNNING, attempt=2)
         assert world.host.attempts[NODE, task_id].launch.env["P"] == "canary"
         assert world.loop is not None
-        seen = repr((world.loop.recent, world.worker.tasks, world.states.state.tasks))
-        assert "canary" not in seen + caplog.text
+        dumped = repr((world.loop.recent, world.worker.tasks, world.states.state.tasks))
+        assert "canary" not in dumped + caplog.text
 
     caplog.set_level("DEBUG")
     in_world(scenario)
 
 
-def test_a_secret_that_does_not_open_fails_the_task_with_what_to_do() -> None:
+def test_unusable_secret_fails_the_task_with_advice() -> None:
     async def scenario(world: World) -> None:
         secret(world, b"canary\xff")
         [task_id] = world.run(env={"P": SecretRef("db")})
@@ -284,7 +284,7 @@ def test_a_secret_that_does_not_open_fails_the_task_with_what_to_do() -> None:
         ("postgres://app:Zq-password@db", "wrong: Zq-password"),
     ],
 )
-def test_check_output_reaches_the_state_without_secrets(value: str, printed: str) -> None:
+def test_secrets_are_redacted_from_check_output_in_the_state(value: str, printed: str) -> None:
     async def scenario(world: World) -> None:
         data, fingerprint = world.values.seal("db", value.encode())
         world.states.do(c.StoreVersion(StoredKind.SECRET, "db", data, len(value), fingerprint))
@@ -298,7 +298,7 @@ def test_check_output_reaches_the_state_without_secrets(value: str, printed: str
 
 
 @pytest.mark.parametrize("is_granted", [False, True])
-def test_driver_is_told_the_limits_of_the_jobs_application(is_granted: bool) -> None:
+def test_driver_receives_the_restrictions_of_the_jobs_application(is_granted: bool) -> None:
     async def scenario(world: World) -> None:
         world.states.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop",)))
         if is_granted:
@@ -317,7 +317,7 @@ def test_driver_is_told_the_limits_of_the_jobs_application(is_granted: bool) -> 
     in_world(scenario)
 
 
-def test_release_of_a_claimed_volume_does_not_open_it_to_the_job() -> None:
+def test_releasing_a_claimed_volume_does_not_lift_the_jobs_volume_check() -> None:
     async def scenario(world: World) -> None:
         world.states.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop",)))
         world.run("shop", mounts=(MountSpec(MountType.VOLUME, "/d", "shop_db"),))

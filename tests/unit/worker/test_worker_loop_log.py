@@ -1,4 +1,4 @@
-"""An engine that is not there is told of once, not once a second."""
+"""Tests that an unavailable engine is logged once rather than every second."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from tests.fakes.worker_world import World
 from tests.support.virtual_time import run_virtual
 
 
-def test_an_absent_engine_is_said_once_and_its_loss_is_a_warning(
+def test_absent_engine_is_logged_once_and_losing_it_later_is_a_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO, "cube.worker.worker_loop")
 
-    def said() -> list[tuple[str, str]]:
+    def logged() -> list[tuple[str, str]]:
         found = [(r.levelname, r.getMessage().split()[0]) for r in caplog.records]
         caplog.clear()
         return [line for line in found if line[1].startswith("recover")]
@@ -26,12 +26,12 @@ def test_an_absent_engine_is_said_once_and_its_loss_is_a_warning(
         world.host.engine_down = True
         async with world:
             await asyncio.sleep(600)
-            assert said() == [("INFO", "recover_failed")]
+            assert logged() == [("INFO", "recover_failed")]
             world.host.engine_down = False
             await asyncio.sleep(600)
-            assert said() == [("INFO", "recovered"), ("INFO", "recover_restored")]
+            assert logged() == [("INFO", "recovered"), ("INFO", "recover_restored")]
             world.host.engine_down = True
             await asyncio.sleep(600)
-            assert said() == [("WARNING", "recover_failed")]
+            assert logged() == [("WARNING", "recover_failed")]
 
     run_virtual(main())

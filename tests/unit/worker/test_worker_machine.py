@@ -1,4 +1,4 @@
-"""Inputs in, instructions out: the machine's answers, list by list."""
+"""Tests for the exact instructions that the worker state machine returns for its inputs."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def seen(state: RunState, attempt: int = 1, **changes: Any) -> Observation:
 
 
 class Bench:
-    """A worker, its tasks as the state has them, and what it asked for, by kind."""
+    """A worker under test, with helpers that feed it inputs and return its instructions."""
 
     def __init__(self, *tasks: Task, found: tuple[Observation, ...] = (), **group: Any) -> None:
         self.worker = Worker(WorkerSettings(), ClusterId("c"), NodeId("a"), "10.0.0.1", ["fake"])
@@ -57,7 +57,7 @@ class Bench:
         self.first = self.step(i.Recovered(recover.token, found))
 
     def step(self, *inputs: i.Input, after_ms: int = 0) -> list[Any]:
-        """All instructions but the alarm."""
+        """Step the worker and return all of its instructions except WakeAt."""
         self.now_ms += after_ms
         given = self.worker.step(inputs, self.now_ms)
         return [item for item in given if not isinstance(item, do.WakeAt)]
@@ -88,7 +88,7 @@ class Bench:
         return report.reports
 
 
-def test_the_way_of_a_task_from_placed_to_running() -> None:
+def test_placed_task_is_prepared_started_and_reported_as_running() -> None:
     bench = Bench(make_task())
     [prepare] = bench.first
     assert isinstance(prepare, do.Prepare)
@@ -100,7 +100,7 @@ def test_the_way_of_a_task_from_placed_to_running() -> None:
     assert (report.state, report.handle, report.attempt) == (S.RUNNING, "h1", 1)
 
 
-def test_nothing_happens_while_the_state_is_not_known_to_be_complete() -> None:
+def test_worker_does_nothing_while_its_assignments_are_incomplete() -> None:
     worker = Worker(WorkerSettings(), ClusterId("c"), NodeId("a"), "h", ["fake"])
     wanted = i.AssignedTask(make_task(), builders.group(), JobType.SERVICE)
     partial = i.Assignments(tasks=(wanted,), index=5, leader_now_ms=0, complete=False)
@@ -108,25 +108,25 @@ def test_nothing_happens_while_the_state_is_not_known_to_be_complete() -> None:
     assert worker.step([], 100_000) == []
 
 
-def test_an_older_view_of_the_state_is_not_listened_to() -> None:
+def test_worker_ignores_assignments_from_an_older_state() -> None:
     bench = Bench(make_task(S.RUNNING), found=(seen(RunState.RUNNING),))
     bench.step(i.Assignments(tasks=(), index=0, leader_now_ms=0, complete=True))
     assert bench.worker.tasks.keys() == {ID}
 
 
-def test_adoption_asks_for_nothing_and_says_nothing_when_all_is_as_it_was() -> None:
+def test_adopting_an_unchanged_task_issues_no_instructions_or_reports() -> None:
     bench = Bench(make_task(S.RUNNING, handle="h1"), found=(seen(RunState.RUNNING),))
     assert bench.first == []
     assert bench.step(after_ms=50_000) == []
 
 
-def test_a_new_attempt_that_was_never_reported_is_adopted_with_its_number() -> None:
+def test_unreported_new_attempt_is_adopted_with_its_attempt_number() -> None:
     bench = Bench(make_task(S.RUNNING), found=(seen(RunState.RUNNING, attempt=2),))
     [report] = bench.reported()
     assert (report.attempt, report.state, report.handle) == (2, S.RUNNING, "h2")
 
 
-def test_an_earlier_attempt_that_still_runs_is_ended_before_the_next() -> None:
+def test_earlier_attempt_still_running_is_stopped_before_the_next_starts() -> None:
     bench = Bench(make_task(S.PREPARING, attempt=2), found=(seen(RunState.RUNNING),))
     [stop] = bench.first
     assert stop == do.Stop(stop.token, "fake", ID, 1, "SIGTERM", 10_000)
@@ -134,7 +134,7 @@ def test_an_earlier_attempt_that_still_runs_is_ended_before_the_next() -> None:
     assert prepare.launch.attempt == 2
 
 
-def test_of_two_attempts_that_run_the_newest_is_kept() -> None:
+def test_newest_of_two_running_attempts_is_kept() -> None:
     bench = Bench(
         make_task(S.RUNNING, attempt=2, handle="h2"),
         found=(seen(RunState.RUNNING, attempt=1), seen(RunState.RUNNING, attempt=2)),
@@ -144,7 +144,7 @@ def test_of_two_attempts_that_run_the_newest_is_kept() -> None:
     assert bench.done(stop, seen(RunState.EXITED)) == []
 
 
-def test_something_of_no_task_is_ended_and_removed_and_nothing_is_reported() -> None:
+def test_container_of_unknown_task_is_stopped_and_removed_without_a_report() -> None:
     bench = Bench(found=(seen(RunState.RUNNING),))
     [stop] = bench.first
     assert isinstance(stop, do.Stop)
@@ -155,7 +155,7 @@ def test_something_of_no_task_is_ended_and_removed_and_nothing_is_reported() -> 
     assert not bench.worker.tasks
 
 
-def test_a_start_that_may_have_happened_is_ended_before_another_attempt() -> None:
+def test_attempt_that_may_have_started_is_killed_before_the_next_one() -> None:
     bench = Bench(make_task())
     [prepare] = bench.first
     [start] = bench.done(prepare)
@@ -170,7 +170,7 @@ def test_a_start_that_may_have_happened_is_ended_before_another_attempt() -> Non
     assert local.view.reason == "command_not_found"
 
 
-def test_a_start_that_cannot_have_happened_needs_no_kill() -> None:
+def test_attempt_that_definitely_failed_to_start_is_not_killed() -> None:
     bench = Bench(make_task())
     [prepare] = bench.first
     [start] = bench.done(prepare)
@@ -178,7 +178,7 @@ def test_a_start_that_cannot_have_happened_needs_no_kill() -> None:
     assert bench.worker.tasks[ID].view.state is S.PENDING
 
 
-def test_a_removal_refused_because_it_runs_kills_first() -> None:
+def test_container_is_killed_when_removal_fails_because_it_still_runs() -> None:
     bench = Bench(make_task(S.RUNNING, desired=Desired.STOP), found=(seen(RunState.RUNNING),))
     [stop] = bench.first
     [remove] = bench.done(stop, seen(RunState.EXITED))
@@ -190,7 +190,7 @@ def test_a_removal_refused_because_it_runs_kills_first() -> None:
     assert bench.worker.tasks[ID].view.released
 
 
-def test_a_hint_is_followed_by_a_look_and_the_look_is_believed() -> None:
+def test_exit_hint_triggers_an_inspection_whose_result_takes_precedence() -> None:
     bench = Bench(make_task(S.RUNNING, handle="h1"), found=(seen(RunState.RUNNING),))
     [inspect] = bench.step(i.Observed("fake", seen(RunState.EXITED, exit_code=1)))
     assert inspect == do.Inspect(inspect.token, "fake", ID, 1)
@@ -198,14 +198,14 @@ def test_a_hint_is_followed_by_a_look_and_the_look_is_believed() -> None:
     assert bench.worker.tasks[ID].view.state is S.RUNNING
 
 
-def test_hints_about_other_attempts_are_not_followed() -> None:
+def test_hints_about_other_attempts_are_ignored() -> None:
     bench = Bench(
         make_task(S.RUNNING, attempt=2, handle="h2"), found=(seen(RunState.RUNNING, attempt=2),)
     )
     assert bench.step(i.Observed("fake", seen(RunState.EXITED, attempt=1))) == []
 
 
-def test_a_look_that_fails_changes_nothing_and_is_taken_again() -> None:
+def test_failed_inspection_changes_nothing_and_is_retried() -> None:
     bench = Bench(make_task(S.RUNNING, handle="h1"), found=(seen(RunState.RUNNING),))
     [inspect] = bench.step(i.Observed("fake", seen(RunState.EXITED)))
     assert bench.failed(inspect, "engine_down", transient=True) == []
@@ -213,7 +213,7 @@ def test_a_look_that_fails_changes_nothing_and_is_taken_again() -> None:
     assert isinstance(again, do.Inspect)
 
 
-def test_how_it_ended_is_kept_until_the_state_knows() -> None:
+def test_exited_container_is_kept_until_the_state_records_its_exit() -> None:
     bench = Bench(make_task(S.RUNNING, handle="h1"), found=(seen(RunState.RUNNING),))
     bench.group = msgspec.structs.replace(
         bench.group, restart=msgspec.structs.replace(bench.group.restart, attempts=0)
@@ -231,7 +231,7 @@ def test_how_it_ended_is_kept_until_the_state_knows() -> None:
     assert (report.state, report.released) == (S.FAILED, True)
 
 
-def test_the_output_of_a_task_goes_when_the_cluster_forgets_it_and_not_before() -> None:
+def test_task_output_is_removed_only_when_the_cluster_forgets_the_task() -> None:
     bench = Bench(make_task(S.RUNNING, handle="h1"), found=(seen(RunState.RUNNING),))
     bench.group = msgspec.structs.replace(
         bench.group, restart=msgspec.structs.replace(bench.group.restart, attempts=0)
@@ -257,7 +257,7 @@ def test_the_output_of_a_task_goes_when_the_cluster_forgets_it_and_not_before() 
     assert not bench.worker.tasks
 
 
-def test_one_batch_of_reports_is_under_way_at_a_time() -> None:
+def test_only_one_batch_of_reports_is_in_flight_at_a_time() -> None:
     other = TaskId("task-2")
     bench = Bench(make_task(), make_task(id=other))
     one, two = bench.first
@@ -270,7 +270,7 @@ def test_one_batch_of_reports_is_under_way_at_a_time() -> None:
     assert [report.reason for report in again.reports] == ["no_route"] * 2, "what is true by now"
 
 
-def test_what_was_acknowledged_and_is_not_to_be_seen_is_said_again_ever_more_seldom() -> None:
+def test_acknowledged_report_missing_from_state_is_resent_with_backoff() -> None:
     bench = Bench(make_task(S.RUNNING, handle="old"), found=(seen(RunState.RUNNING),))
     bench.reported()
     times = []
@@ -287,7 +287,7 @@ def test_what_was_acknowledged_and_is_not_to_be_seen_is_said_again_ever_more_sel
         assert least <= gap <= least + 100
 
 
-def test_a_lost_task_that_was_replaced_says_nothing_until_it_has_ended() -> None:
+def test_replaced_lost_task_is_not_reported_until_it_has_exited() -> None:
     lost = make_task(S.LOST, desired=Desired.STOP, desired_reason="replaced", started_at_ms=1)
     bench = Bench(lost, found=(seen(RunState.RUNNING),))
     [stop] = bench.first
@@ -298,7 +298,7 @@ def test_a_lost_task_that_was_replaced_says_nothing_until_it_has_ended() -> None
     assert (report.state, report.released) == (S.COMPLETED, True)
 
 
-def test_probes_go_to_the_tasks_own_address_and_host_port() -> None:
+def test_probes_target_the_tasks_address_and_host_port() -> None:
     checks = (
         CheckSpec("web", CheckType.HTTP, port="http", path="/x"),
         CheckSpec("run", CheckType.EXEC, command=("ok",)),
@@ -314,7 +314,7 @@ def test_probes_go_to_the_tasks_own_address_and_host_port() -> None:
     assert run == do.Probe(run.token, "fake", ID, 1, checks[1], "10.0.0.1", 0)
 
 
-def test_a_port_for_its_host_alone_is_probed_where_it_is_bound() -> None:
+def test_loopback_port_is_probed_at_its_bound_address() -> None:
     check = CheckSpec("web", CheckType.TCP, port="http")
     ports = (TaskPort("http", 20_123, 80, Protocol.TCP, "127.0.0.1"),)
     task = make_task(S.RUNNING, handle="h1", ports=ports)
@@ -323,7 +323,7 @@ def test_a_port_for_its_host_alone_is_probed_where_it_is_bound() -> None:
     assert (web.address, web.port) == ("127.0.0.1", 20_123)
 
 
-def test_an_answer_to_a_probe_of_an_attempt_that_is_over_says_nothing_of_the_next() -> None:
+def test_late_probe_result_of_previous_attempt_is_ignored() -> None:
     check = CheckSpec("run", CheckType.EXEC, command=("ok",), unhealthy_after=1, interval_ms=1)
     bench = Bench(
         make_task(S.RUNNING, handle="h1"), found=(seen(RunState.RUNNING),), checks=(check,)
@@ -338,7 +338,7 @@ def test_an_answer_to_a_probe_of_an_attempt_that_is_over_says_nothing_of_the_nex
     assert bench.worker.tasks[ID].checks["run"].failures == 0
 
 
-def test_the_alarm_is_set_again_after_it_rang() -> None:
+def test_worker_schedules_a_new_wakeup_after_its_timer_fires() -> None:
     bench = Bench(make_task(S.RUNNING, handle="h1"), found=(seen(RunState.RUNNING),))
     at_ms = 1000 + WorkerSettings().resync_ms
     assert bench.worker.step([], at_ms - 1) == []
@@ -349,7 +349,7 @@ def test_the_alarm_is_set_again_after_it_rang() -> None:
     assert wake == do.WakeAt(at_ms + 1000)
 
 
-def test_every_instruction_can_describe_itself() -> None:
+def test_prepare_and_start_instructions_describe_their_task_and_attempt() -> None:
     bench = Bench(make_task())
     [prepare] = bench.first
     assert prepare.describe() == "prepare web.g.0 attempt 1"

@@ -1,4 +1,4 @@
-"""Tasks that have the network of another task's container."""
+"""Tests for tasks that share the network namespace of another task's container."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ S = TaskState
 
 
 def placed(world: World, *groups: str) -> list[TaskId]:
-    """Tasks of the job's groups here: `client` has the network of `vpn`."""
+    """Place one task of each named group on this node. `client` uses the network of `vpn`."""
     machine = world.states
     if machine.state.job_named("j") is None:
         vpn = builders.group(driver=DriverName.FAKE)
@@ -31,7 +31,7 @@ def network_of(world: World, task_id: TaskId) -> str:
     return world.host.attempts[NODE, task_id].launch.partner
 
 
-def test_it_waits_for_the_container_and_has_its_network() -> None:
+def test_task_waits_for_partner_container_and_joins_its_network() -> None:
     async def scenario(world: World) -> None:
         [client] = placed(world, "client")
         await world.until(lambda: world.task(client).reason == "no_partner")
@@ -45,11 +45,11 @@ def test_it_waits_for_the_container_and_has_its_network() -> None:
     in_world(scenario)
 
 
-def test_it_begins_anew_with_the_next_container_and_that_is_no_failure() -> None:
+def test_task_restarts_with_its_network_partner_without_counting_a_failure() -> None:
     async def scenario(world: World) -> None:
         vpn, client = placed(world, "vpn", "client")
         await world.until_state(client, S.RUNNING)
-        for attempt in range(2, 7):  # more often than its restart policy has attempts
+        for attempt in range(2, 7):  # more often than the restart policy allows
             world.states.do(c.RestartTask(vpn))
             await world.until(lambda n=attempt: world.task(client).attempt == n, 60_000)  # type: ignore[misc]
             await world.until_state(client, S.RUNNING)
@@ -59,14 +59,14 @@ def test_it_begins_anew_with_the_next_container_and_that_is_no_failure() -> None
     in_world(scenario)
 
 
-def test_an_agent_that_comes_back_leaves_both_alone() -> None:
+def test_agent_restart_leaves_task_and_its_network_partner_running() -> None:
     async def scenario(world: World) -> None:
         vpn, client = placed(world, "vpn", "client")
         await world.until_state(client, S.RUNNING)
         await world.restart_agent()
         await world.pass_ms(60_000)
         assert (world.starts(vpn), world.starts(client)) == (1, 1)
-        # While it is away again, the container ends.
+        # The partner's container exits while the agent is down again.
         await world.kill_agent()
         world.host.end(NODE, vpn, 1, VirtualClock().now_ms())
         world.start_agent()

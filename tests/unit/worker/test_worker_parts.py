@@ -1,4 +1,4 @@
-"""Launches, restarts and checks, each by itself."""
+"""Unit tests for building launches, deciding restarts and tracking health checks."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def launch_of(driver: str, node: LocalNode = NODE, **group: Any) -> Launch:
     return launch
 
 
-def test_the_environment_of_interface_md() -> None:
+def test_task_environment_has_the_documented_cube_variables() -> None:
     env = launch_of("docker", env={"A": "b", "CUBE_SLOT": "99", "CUBE_FENCE": "99"}).env
     assert env == {
         "A": "b",
@@ -71,13 +71,13 @@ def test_the_environment_of_interface_md() -> None:
     }
 
 
-def test_a_process_listens_on_its_host_port() -> None:
+def test_process_task_listens_directly_on_its_host_port() -> None:
     launch = launch_of("process")
     assert [port.target for port in launch.ports] == [20_001, 20_002]
     assert launch.env["CUBE_PORT_MY_HTTP"] == "20001"
 
 
-def test_a_port_for_its_host_alone_is_bound_and_told_there() -> None:
+def test_loopback_port_is_bound_and_advertised_on_loopback() -> None:
     port = TaskPort("db", 5432, 5432, Protocol.TCP, "127.0.0.1")
     launch = build_launch(make_task(ports=(port,)), builders.group(), 1, NODE)
     assert isinstance(launch, Launch)
@@ -85,34 +85,34 @@ def test_a_port_for_its_host_alone_is_bound_and_told_there() -> None:
     assert launch.env["CUBE_ADDR_DB"] == "127.0.0.1:5432"
 
 
-def test_an_ipv6_address_is_written_with_brackets() -> None:
+def test_ipv6_address_in_task_environment_is_bracketed() -> None:
     node = msgspec.structs.replace(NODE, advertise="fd00::1")
     assert launch_of("process", node).env["CUBE_ADDR_DNS"] == "[fd00::1]:20002"
 
 
 @pytest.mark.parametrize(("most", "limit"), [(0, 0), (128 << 20, 128 << 20)])
 @pytest.mark.parametrize("driver", ["docker", "process"])
-def test_what_is_reserved_is_no_limit(driver: str, most: int, limit: int) -> None:
+def test_reserved_resources_are_not_used_as_limits(driver: str, most: int, limit: int) -> None:
     launch = launch_of(driver, memory_max_bytes=most, cpu_max_milli=500, pids=7)
     assert (launch.memory_bytes, launch.memory_limit_bytes) == (64 << 20, limit)
     assert (launch.cpu_milli, launch.cpu_max_milli, launch.pids_limit) == (100, 500, 7)
     assert launch.attempt == 3
 
 
-def test_what_the_version_of_the_job_has_not_refuses_the_launch() -> None:
+def test_launch_is_rejected_if_job_version_lacks_a_secret_or_config() -> None:
     group = builders.group(env={"P": SecretRef("db")})
     for uses in ({}, {"secret/db": 0}, {"config/db": 1}):
-        refused = build_launch(make_task(), group, 1, NODE, uses=uses)
-        assert isinstance(refused, LaunchRefused)
-        assert refused.code == "secret_missing"
-        assert "secret db is missing; run `cube secret set db`" in refused.message
+        result = build_launch(make_task(), group, 1, NODE, uses=uses)
+        assert isinstance(result, LaunchRefused)
+        assert result.code == "secret_missing"
+        assert "secret db is missing; run `cube secret set db`" in result.message
     mounted = builders.group(mounts=(MountSpec(MountType.CONFIG, "/run/x", "c"),))
-    refused = build_launch(make_task(), mounted, 1, NODE, uses={"secret/c": 1})
-    assert isinstance(refused, LaunchRefused)
-    assert refused.code == "config_missing"
+    result = build_launch(make_task(), mounted, 1, NODE, uses={"secret/c": 1})
+    assert isinstance(result, LaunchRefused)
+    assert result.code == "config_missing"
 
 
-def test_a_launch_says_which_values_it_needs_and_has_none() -> None:
+def test_launch_references_secrets_and_configs_without_their_values() -> None:
     mounts = (
         MountSpec(MountType.SECRET, "/run/secrets/key", "tls", True, 0, 0o440, 101, 0),
         MountSpec(MountType.CONFIG, "/etc/app.toml", "app", True, 0, 0o444),
@@ -145,24 +145,24 @@ def test_a_launch_says_which_values_it_needs_and_has_none() -> None:
     assert launch.env["CUBE_CONFIGS_DIR"] == "/run/configs"
 
 
-def test_delays_double_are_spread_a_little_and_never_vanish() -> None:
+def test_restart_delays_double_with_jitter_and_have_a_minimum() -> None:
     policy = RestartPolicy(attempts=100, delay_ms=1000, max_delay_ms=8000)
     for restarts, delay_ms in enumerate((1000, 2000, 4000, 8000, 8000)):
         verdict = after_end(policy, JobType.SERVICE, False, restarts, TaskId("t"), restarts + 1)
         assert isinstance(verdict, RestartAfter)
         assert delay_ms <= verdict.delay_ms <= delay_ms * 1.1
-    hasty = RestartPolicy(delay_ms=0)
-    verdict = after_end(hasty, JobType.SERVICE, False, 0, TaskId("t"), 1)
+    no_delay = RestartPolicy(delay_ms=0)
+    verdict = after_end(no_delay, JobType.SERVICE, False, 0, TaskId("t"), 1)
     assert isinstance(verdict, RestartAfter)
     assert verdict.delay_ms >= 100
 
 
-def test_no_restarts_allowed_means_none() -> None:
+def test_task_fails_without_restart_when_policy_allows_zero_attempts() -> None:
     verdict = after_end(RestartPolicy(attempts=0), JobType.SERVICE, False, 0, TaskId("t"), 1)
     assert verdict == Final(TaskState.FAILED, exhausted=True)
 
 
-def test_the_spread_is_the_same_each_time_and_within_its_span() -> None:
+def test_jitter_is_deterministic_and_within_its_range() -> None:
     spreads = [spread_ms(f"task-{n}", 50) for n in range(200)]
     assert spreads == [spread_ms(f"task-{n}", 50) for n in range(200)]
     assert min(spreads) >= 0
@@ -170,7 +170,7 @@ def test_the_spread_is_the_same_each_time_and_within_its_span() -> None:
     assert len(set(spreads)) > 25
 
 
-def test_restarts_are_read_from_the_history() -> None:
+def test_restart_times_are_derived_from_the_task_history() -> None:
     history = tuple(
         HistoryEntry(TaskState.RUNNING, at_ms, attempt)
         for at_ms, attempt in ((1000, 1), (2000, 2), (2500, 2), (9000, 3))
@@ -182,7 +182,7 @@ def check(**changes: Any) -> CheckSpec:
     return CheckSpec("c", CheckType.EXEC, command=("x",), **changes)
 
 
-def test_the_first_counted_failures_come_at_the_interval_as_if_there_were_no_early_probes() -> None:
+def test_early_probes_do_not_count_towards_the_failure_threshold() -> None:
     state = fresh_checks(builders.group(checks=(check(interval_ms=10_000),)), 0)["c"]
     counted = []
     while state.status is Health.UNKNOWN:
@@ -194,7 +194,7 @@ def test_the_first_counted_failures_come_at_the_interval_as_if_there_were_no_ear
     assert state.status is Health.UNHEALTHY
 
 
-def test_healthy_needs_so_many_in_a_row() -> None:
+def test_check_becomes_healthy_only_after_enough_consecutive_passes() -> None:
     state = fresh_checks(builders.group(checks=(check(healthy_after=3),)), 0)["c"]
     for answer in (True, True, False, True, True):
         state.on_result(answer, "", state.due_ms, 500)
@@ -203,7 +203,7 @@ def test_healthy_needs_so_many_in_a_row() -> None:
     assert overall({"c": state}) is Health.HEALTHY
 
 
-def test_unhealthy_turns_once_and_recovers() -> None:
+def test_check_signals_turning_unhealthy_once_and_can_recover() -> None:
     state = CheckState(check(unhealthy_after=2), due_ms=0, grace_until_ms=0)
     turned = [state.on_result(False, "no", n, 500) for n in range(4)]
     assert turned == [False, True, False, False]
@@ -211,7 +211,7 @@ def test_unhealthy_turns_once_and_recovers() -> None:
     assert state.status is Health.HEALTHY
 
 
-def test_adopted_checks_go_on_from_healthy_without_grace() -> None:
+def test_adopted_healthy_check_stays_healthy_without_a_start_period() -> None:
     group = builders.group(checks=(check(unhealthy_after=1, start_period_ms=60_000),))
     state = adopted_checks(group, Health.HEALTHY, 100)["c"]
     assert (state.status, overall({"c": state})) == (Health.HEALTHY, Health.HEALTHY)
@@ -219,7 +219,7 @@ def test_adopted_checks_go_on_from_healthy_without_grace() -> None:
     assert adopted_checks(group, Health.UNHEALTHY, 100)["c"].status is Health.UNKNOWN
 
 
-def test_only_changed_checks_start_afresh() -> None:
+def test_update_resets_only_the_checks_that_changed() -> None:
     other = msgspec.structs.replace(check(), name="d")
     checks = fresh_checks(builders.group(checks=(check(), other)), 0)
     changed = msgspec.structs.replace(other, interval_ms=1)
@@ -238,7 +238,7 @@ def test_only_changed_checks_start_afresh() -> None:
         ([Health.UNKNOWN, Health.UNHEALTHY], Health.UNHEALTHY),
     ],
 )
-def test_the_worst_check_counts(statuses: list[Health], whole: Health) -> None:
+def test_task_health_is_that_of_its_worst_check(statuses: list[Health], whole: Health) -> None:
     checks = {
         str(n): CheckState(check(), due_ms=0, grace_until_ms=0, status=status)
         for n, status in enumerate(statuses)
@@ -246,7 +246,7 @@ def test_the_worst_check_counts(statuses: list[Health], whole: Health) -> None:
     assert overall(checks) is whole
 
 
-def test_a_container_is_known_by_its_groups_names_in_the_groups_networks() -> None:
+def test_container_gets_its_groups_dns_names_and_networks() -> None:
     launch = launch_of("docker", aliases=("database",))
     names = (
         "g",
@@ -258,12 +258,12 @@ def test_a_container_is_known_by_its_groups_names_in_the_groups_networks() -> No
         "2.g",
         "tasks.g",
     )
-    assert launch.network == LaunchNetwork(names, ("web",))  # none are named: that of the job
+    assert launch.network == LaunchNetwork(names, ("web",))  # defaults to the job's network
     named = launch_of("docker", networks=("front", "back")).network
     assert named is not None
     assert named.networks == ("front", "back")
 
 
-def test_processes_and_containers_with_a_network_of_their_own_are_in_none() -> None:
+def test_process_tasks_and_host_network_containers_join_no_cube_network() -> None:
     assert launch_of("process").network is None
     assert launch_of("docker", docker=DockerOptions(network_mode="host")).network is None

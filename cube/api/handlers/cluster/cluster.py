@@ -1,4 +1,4 @@
-"""/v1/status, health of this node, and what operators ask of Raft and gossip."""
+"""Handlers for /v1/status, this node's health checks, and the Raft and gossip routes for operators."""
 
 from __future__ import annotations
 
@@ -35,18 +35,19 @@ async def show_status(call: Call) -> Reply[StatusView]:
     node = call.state.nodes.get(here)
     if node is not None:
         name = node.name
-    else:  # joined, and its registration not applied yet
+    else:  # the node has joined, but its registration has not been applied yet
         name = next((member.name for member in members if member.node_id == here), "")
     identity = NodeIdentity(here, name, call.api.version)
     nodes = call.api.nodes_by_member.of(call.state.nodes)
     status = cluster.log_status()
     silent = silent_voters(status, members, node.facts.member if node is not None else "")
-    warnings = () if call.identity.app else cluster.warnings()  # they name jobs and sites
+    # warnings would reveal other applications' jobs and sites
+    warnings = () if call.identity.app else cluster.warnings()
     view = render.status_view(call.state, identity, nodes, status, members, warnings, silent)
     return call.json(msgspec.structs.replace(view, caller=_caller(call)))
 
 
-# What those who have no token's role may do is what such a token may.
+# Callers without a token are shown with the token role that has the same permissions.
 _ROLES = {CallerKind.TRUSTED: CallerKind.OPERATOR, CallerKind.NODE: CallerKind.VIEWER}
 
 
@@ -63,14 +64,17 @@ async def livez(call: Call) -> Reply[ReadyView]:
 
 async def readyz(call: Call) -> Reply[ReadyView]:
     """Check that this node is up to date and knows a leader."""
-    sentence = not_ready(call.api.cluster)
-    if sentence is not None:
-        raise Problem("not_ready", sentence, hint=call.api.cluster.joined_hint())
+    reason = not_ready(call.api.cluster)
+    if reason is not None:
+        raise Problem("not_ready", reason, hint=call.api.cluster.joined_hint())
     return call.json(ReadyView("ready"))
 
 
 class TransferBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """`node`: id, unique prefix or name; None: any voter that has the log."""
+    """A leadership transfer request.
+
+    `node` is an id, a unique id prefix or a name. If it is omitted, any up-to-date voter is chosen.
+    """
 
     node: str | None = None
 
@@ -78,7 +82,7 @@ class TransferBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 async def show_raft(call: Call) -> Reply[RaftView]:
     """Show voters and learners, and how far each is behind in the log."""
     cluster = call.api.cluster
-    progress: tuple[Progress, ...] = ()  # without a leader nobody knows
+    progress: tuple[Progress, ...] = ()  # stays empty if there is no leader to report it
     with contextlib.suppress(Unavailable):
         progress = await cluster.progress()
     nodes = call.api.nodes_by_member.of(call.state.nodes)
@@ -86,11 +90,11 @@ async def show_raft(call: Call) -> Reply[RaftView]:
 
 
 async def transfer_leadership(call: Call) -> Reply[RaftView]:
-    """Hand over leadership, to the node that is named or to any voter that is up to date.
+    """Hand over leadership to the named node, or to any up-to-date voter.
 
-    If the named node is the leader already, nothing changes.
+    If the named node is already the leader, nothing changes.
     """
-    to = await _heir(call)
+    to = await _transfer_target(call)
     status = call.api.cluster.log_status()
     voters = {voter.address for voter in status.voters}
     if to is not None and to.facts.member not in voters:
@@ -104,13 +108,13 @@ async def transfer_leadership(call: Call) -> Reply[RaftView]:
     return await show_raft(call)
 
 
-async def _heir(call: Call) -> Node | None:
+async def _transfer_target(call: Call) -> Node | None:
     body, _ = await read_json(call, TransferBody)
     return None if body.node is None else await call.find(find_node, body.node)
 
 
 async def show_gossip(call: Call) -> Reply[Page[GossipMemberView]]:
-    """List the cluster's members, as gossip of this node sees them."""
+    """List the cluster's members, as this node sees them through gossip."""
     members = call.api.cluster.members()
     page, following = query.sorted_page(members, lambda member: member.node_id, call.query)
     views = tuple(render.gossip_view(member) for member in page)

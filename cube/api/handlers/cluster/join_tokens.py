@@ -1,4 +1,4 @@
-"""/v1/cluster/join-tokens: how other hosts become nodes. A token is shown when it is made."""
+"""Handlers for /v1/cluster/join-tokens, which let hosts join. A secret is shown only on creation."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Annotated
 import msgspec
 
 from cube.api import query
-from cube.api.bodies import Duration, read_json, read_nothing, within
+from cube.api.bodies import Duration, read_empty_body, read_json, within
 from cube.api.call import Call, Reply
 from cube.api.handlers.tokens import check_description, lifetime_ms
 from cube.api.render import rfc3339
@@ -21,8 +21,11 @@ from cube.model.views.answers import Page
 
 
 class JoinTokenBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """`lifetime` None: until it is removed; `uses` None: any number of nodes. `rotate`: all older ones
-    are worth nothing from now on."""
+    """A request to create a join token.
+
+    A null `lifetime` means that the token never expires, and a null `uses` allows any number of
+    nodes. `rotate` revokes all older join tokens.
+    """
 
     lifetime: Duration | None = "1h"
     uses: Annotated[int | None, within(1)] = 1
@@ -57,7 +60,7 @@ def _view(state: ClusterState, token: JoinTokenRecord, now_ms: int) -> JoinToken
 
 
 async def create_join_token(call: Call) -> Reply[JoinTokenMade]:
-    """Create a token with which hosts join the cluster. No other answer shows its secret."""
+    """Create a token that lets hosts join the cluster. Its secret appears only in this response."""
     body, data = await read_json(call, JoinTokenBody)
     check_description(body.description)
     token = call.api.tokens.join_token(call.secret_seed)
@@ -70,14 +73,16 @@ async def create_join_token(call: Call) -> Reply[JoinTokenMade]:
     )
     proposed = await call.propose(command, data)
     id_ = join_token_id(command.hash)
-    made = next((one for one in call.state.trust.join_tokens if one.id == id_), None)
+    record = next(
+        (candidate for candidate in call.state.trust.join_tokens if candidate.id == id_), None
+    )
     node = call.state.nodes.get(call.api.cluster.node_id())
     view = JoinTokenMade(
         id=id_,
         token=format_join_token(token),
         join=None if node is None else node.facts.http_address,
         needed=call.api.access.tokens,
-        expires_at=None if made is None else rfc3339(made.expires_at_ms),
+        expires_at=None if record is None else rfc3339(record.expires_at_ms),
         uses=body.uses,
         index=proposed.index,
     )
@@ -86,7 +91,7 @@ async def create_join_token(call: Call) -> Reply[JoinTokenMade]:
 
 async def remove_join_token(call: Call) -> Reply[TokenChanged]:
     """Remove a join token."""
-    data = await read_nothing(call)
+    data = await read_empty_body(call)
     id_ = call.path("name")
     proposed = await call.propose(commands.RemoveJoinToken(id_), data)
     assert isinstance(proposed.outcome, Done), proposed.outcome

@@ -1,17 +1,17 @@
-"""/v1/cluster/ca, rotate-ca and rotate-keys: the cluster's CA and keys, and how far it is with new ones."""
+"""Handlers for /v1/cluster/ca, rotate-ca and rotate-keys, which show and rotate the CA and keys."""
 
 from __future__ import annotations
 
 import msgspec
 
-from cube.api.bodies import read_json, read_nothing
+from cube.api.bodies import read_empty_body, read_json
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem
 from cube.api.render import rfc3339
 from cube.model.security.rotation import ca_id
 from cube.model.security.trust import DESCRIPTION_CHARS_MAX
 from cube.model.views.cluster import CaView, KeyRotation, WaitedFor
-from cube.statemachine.handlers.rotation import behind, sealed_otherwise
+from cube.statemachine.handlers.rotation import behind, sealed_with_other_key
 
 
 class RotateBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -20,12 +20,12 @@ class RotateBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 async def show_ca(call: Call) -> Reply[CaView]:
-    """Show the cluster's CA certificates, and how far a rotation is."""
+    """Show the cluster's CA certificates and the progress of any rotation."""
     return call.json(_view(call))
 
 
 async def rotate_ca(call: Call) -> Reply[CaView]:
-    """Replace the cluster's CA and all its keys. If a rotation is under way, it is shown instead."""
+    """Replace the cluster's CA and all its keys. If a rotation is in progress, show it instead."""
     body, data = await read_json(call, RotateBody)
     if len(body.reason) > DESCRIPTION_CHARS_MAX or not body.reason.isprintable():
         raise Problem("invalid", f"reason: at most {DESCRIPTION_CHARS_MAX} printable characters")
@@ -47,19 +47,19 @@ def _view(call: Call, *, begun: bool = False) -> CaView:
     if rotation is None:
         return CaView(
             id=ca_id(trust.ca_certificate_pem),
-            certificates="".join(trust.believed_cas),
+            certificates="".join(trust.trusted_cas),
             index=state.index,
         )
     late = behind(state.nodes.values(), rotation)
     return CaView(
         id=ca_id(rotation.ca_certificate_pem),
-        certificates="".join(trust.believed_cas),
+        certificates="".join(trust.trusted_cas),
         phase=rotation.phase.value,
         begun_at=rfc3339(rotation.begun_at_ms),
         actor=rotation.actor,
         reason=rotation.reason,
         waiting=tuple(WaitedFor(node.name, node.status.value) for node in late),
-        secrets=len(sealed_otherwise(state.stored.values(), rotation.cluster_key_id)),
+        secrets=len(sealed_with_other_key(state.stored.values(), rotation.cluster_key_id)),
         nodes=tuple(sorted(state.node_names)),
         begun=begun,
         index=state.index,
@@ -67,8 +67,8 @@ def _view(call: Call, *, begun: bool = False) -> CaView:
 
 
 async def rotate_keys(call: Call) -> Reply[KeyRotation]:
-    """Replace the gossip key; nodes change over to the new one step by step."""
-    data = await read_nothing(call)
+    """Replace the gossip key. Nodes switch to the new key in stages."""
+    data = await read_empty_body(call)
     command = call.api.tokens.new_gossip_key(call.secret_seed)
     proposed = await call.propose(command, data)
     return call.json(KeyRotation(command.key.id, proposed.index))

@@ -1,4 +1,4 @@
-"""POST /v1/raft/snapshot: the cluster's state as one file, from any node."""
+"""The handler for POST /v1/raft/snapshot, which downloads the cluster's state as one file from any node."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from aiohttp import web
 
-from cube.api.bodies import read_nothing
+from cube.api.bodies import read_empty_body
 from cube.api.call import Call
 from cube.api.errors import Problem
 from cube.api.streams import ClientGone, abort, write
@@ -16,18 +16,18 @@ from cube.model.cluster import ClusterState
 from cube.model.encoding.saved_state import DigestOf, SavedHeader, encode_head
 from cube.statemachine import snapshot
 
-SAVES_MAX = 2  # at once on a node: each holds the whole encoded state
+SAVES_MAX = 2  # concurrent downloads per node; each keeps the whole encoded state in memory
 PIECE_BYTES = 64 << 10
-# Between two slices of the encoding: the Raft thread and the event loop wait for the interpreter.
+# Pause between encoded slices, so that the Raft thread and the event loop can take the GIL.
 PAUSE_S = 0.0005
 
 
 async def save_state(call: Call) -> web.StreamResponse:
     """Return a backup of the cluster's state, which `cube raft snapshot restore` reads.
 
-    It has every entry that was committed before the request, on any node.
+    The backup includes every entry that was committed before the request, whichever node serves it.
     """
-    await read_nothing(call)
+    await read_empty_body(call)
     api = call.api
     if api.saves >= SAVES_MAX:
         raise Problem("overloaded", f"this node is already saving {SAVES_MAX} snapshots")
@@ -47,12 +47,12 @@ def encoded(
     program: str,
     pause: Callable[[float], None] = time.sleep,
 ) -> tuple[SavedHeader, list[bytes]]:
-    """The state in pieces, and its header, which needs all of them first."""
-    found = DigestOf()
+    """Encode the state in chunks, and return them with a header that holds their size and digest."""
+    digest = DigestOf()
     pieces: list[bytes] = []
     piece = bytearray()
     for data in snapshot.dump_slices(state):
-        found.add(data)
+        digest.add(data)
         piece += data
         if len(piece) >= PIECE_BYTES:
             pieces.append(bytes(piece))
@@ -64,8 +64,8 @@ def encoded(
         cluster_name=state.cluster_name,
         index=state.index,
         term=state.term,
-        digest=found.hex,
-        size=found.size,
+        digest=digest.hex,
+        size=digest.size,
         saved_at_ms=saved_at_ms,
         jobs=len(state.job_names),
         nodes=len(state.nodes),

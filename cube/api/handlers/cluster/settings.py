@@ -1,4 +1,4 @@
-"""/v1/cluster/settings: what all nodes agree on."""
+"""Handlers for /v1/cluster/settings, the settings that all nodes share."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from cube.model.outcome import Done
 from cube.model.units import exact_duration, format_duration, parse_duration_ms
 from cube.model.views.cluster import SettingsChanged, SettingsView
 
-AUTO, HOLD = "auto", "hold"  # of the setting `level`
+AUTO, HOLD = "auto", "hold"  # values of the `level` setting
 _EMAIL = re.compile(r"[^\s@,]{1,200}@[^\s@,]{1,253}")
 _DIRECTORY = re.compile(r"https://[\x21-\x7e]{1,1000}")
 _CERTIFICATES = re.compile(
@@ -30,7 +30,7 @@ _CERTIFICATES = re.compile(
 
 
 class SettingsBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What is not given stays as it is."""
+    """A change to the cluster's settings. Omitted fields keep their current values."""
 
     policy: PlacementPolicy | None = None
     preemption: bool | None = None
@@ -54,7 +54,7 @@ async def show_settings(call: Call) -> Reply[SettingsView]:
 
 
 async def change_settings(call: Call) -> Reply[SettingsChanged]:
-    """Change settings of the cluster; those that are left out stay as they are."""
+    """Change the cluster's settings. Omitted settings keep their current values."""
     body, data = await read_json(call, SettingsBody)
     count = body.finished_per_slot
     if count is not None and not 1 <= count <= FINISHED_PER_SLOT_MAX:
@@ -63,7 +63,7 @@ async def change_settings(call: Call) -> Reply[SettingsChanged]:
     if finished_for_ms is not None and 0 < finished_for_ms < FINISHED_FOR_MS_MIN:
         least = format_duration(FINISHED_FOR_MS_MIN)
         raise invalid("finished_for", f"must be at least {least}, or 0 for no age limit")
-    # What belongs together is written together, with what others have changed.
+    # Related settings are written as a group, so catch up first to preserve other users' changes.
     await call.catch_up()
     command = commands.ChangeSettings(
         body.policy,
@@ -83,22 +83,25 @@ async def change_settings(call: Call) -> Reply[SettingsChanged]:
     return call.json(SettingsChanged(_view(call.state), outcome.changed, proposed.index))
 
 
-def _network(known: NetworkSettings, body: SettingsBody) -> NetworkSettings | None:
-    """Whoever turns it on may choose its range; nobody can afterwards."""
+def _network(current: NetworkSettings, body: SettingsBody) -> NetworkSettings | None:
+    """Return the new network settings, or None if the request does not change them.
+
+    The address range can be chosen when the network is first enabled, and never changed afterwards.
+    """
     if body.network is None and body.network_range is None and body.network_transport is None:
         return None
-    range_ = body.network_range or known.range or RANGES[0]
+    range_ = body.network_range or current.range or RANGES[0]
     if range_ not in RANGES:
         raise invalid("network_range", f"must be one of {', '.join(RANGES)}")
-    if known.range and range_ != known.range:
-        raise invalid("network_range", f"is {known.range} and cannot be changed")
-    enabled = known.enabled if body.network is None else body.network
+    if current.range and range_ != current.range:
+        raise invalid("network_range", f"is {current.range} and cannot be changed")
+    enabled = current.enabled if body.network is None else body.network
     return NetworkSettings(
-        enabled, range_ if enabled else known.range, body.network_transport or known.transport
+        enabled, range_ if enabled else current.range, body.network_transport or current.transport
     )
 
 
-def _certificates(known: CertificateSettings, body: SettingsBody) -> CertificateSettings | None:
+def _certificates(current: CertificateSettings, body: SettingsBody) -> CertificateSettings | None:
     email, acme, acme_ca = body.ingress_email, body.ingress_acme, body.ingress_acme_ca
     if email is None and acme is None and acme_ca is None:
         return None
@@ -113,19 +116,19 @@ def _certificates(known: CertificateSettings, body: SettingsBody) -> Certificate
     if acme_ca and (len(acme_ca) > CA_CHARS_MAX or not _CERTIFICATES.fullmatch(acme_ca)):
         raise invalid("ingress_acme_ca", "must be PEM certificates (BEGIN CERTIFICATE)")
     return CertificateSettings(
-        known.email if email is None else email,
-        known.acme if acme is None else acme,
-        known.acme_ca if acme_ca is None else acme_ca,
+        current.email if email is None else email,
+        current.acme if acme is None else acme,
+        current.acme_ca if acme_ca is None else acme_ca,
     )
 
 
-def _ingress(known: IngressSettings, body: SettingsBody) -> IngressSettings | None:
+def _ingress(current: IngressSettings, body: SettingsBody) -> IngressSettings | None:
     image = body.ingress_image
     if image is None:
         return None
     if not REFERENCE.fullmatch(image) or len(image) > REFERENCE_CHARS_MAX:
         raise invalid("ingress_image", 'is not an image: write a reference such as "caddy:2"')
-    return msgspec.structs.replace(known, image=image)
+    return msgspec.structs.replace(current, image=image)
 
 
 def _hold_level(level: str | None) -> bool | None:

@@ -1,4 +1,4 @@
-"""/v1/deployments: how versions of jobs are rolled out, and what a user may do about it."""
+"""Handlers for /v1/deployments, which show and control the rollout of job versions."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Annotated
 import msgspec
 
 from cube.api import query
-from cube.api.bodies import read_nothing, within
+from cube.api.bodies import read_empty_body, within
 from cube.api.call import Answer, Call, Reply, named
 from cube.api.errors import Problem, did_you_mean
 from cube.api.lookup import shown
@@ -24,38 +24,40 @@ from cube.model.views.answers import Page
 from cube.model.views.jobs import DeploymentGroupView, DeploymentView
 from cube.scheduler.deployments import deadline_ms, progress_ms
 
-_STEERED = {
+_ACTION_DOCS = {
     DeploymentAction.PROMOTE: "Let the other tasks follow the canaries.",
     DeploymentAction.PAUSE: "Pause a deployment: no more tasks are replaced.",
     DeploymentAction.RESUME: "Resume a paused deployment.",
     DeploymentAction.FAIL: "Abandon a deployment; where its update policy says so, it is rolled back.",
 }
-_VERSION_DIGITS = 9  # versions in the order of their numbers, not of their letters
+_VERSION_DIGITS = 9  # versions are zero-padded so that they sort numerically
 
 
 class RollBackBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """None: the last version that was healthy before the present one."""
+    """A rollback request. `version` defaults to the last healthy version before the current one."""
 
     version: Annotated[int | None, within(1)] = None
 
 
 async def list_deployments(call: Call) -> Reply[Page[DeploymentView]]:
-    """List deployments; with `latest=1`, only the newest of each job."""
+    """List deployments. With `latest=1`, list only the newest of each job."""
     state, name = call.state, call.query.get("job", "")
     first = -1 if query.flag(call.query, "latest") else 0
     found = [
-        (f"{job.name}/{one.version:0{_VERSION_DIGITS}}", job, one)
+        (f"{job.name}/{deployment.version:0{_VERSION_DIGITS}}", job, deployment)
         for job in call.api.slots.ordered(state)
         if job.listed and name in ("", job.name)
-        for one in job.deployments[first:]
+        for deployment in job.deployments[first:]
     ]
     page, following = query.page_by_name(found, lambda item: item[0], call.query)
 
     def answer() -> Reply[Page[DeploymentView]]:
         tasks = {
             job.id: state.tasks_of_job(job.id) for _, job, _ in page
-        }  # once for all its versions
-        views = tuple(deployment_view(state, job, one, tasks[job.id]) for _, job, one in page)
+        }  # looked up once per job, not per version
+        views = tuple(
+            deployment_view(state, job, deployment, tasks[job.id]) for _, job, deployment in page
+        )
         return call.json(Page(views, following, state.index))
 
     return await call.in_thread(answer)
@@ -68,33 +70,36 @@ async def show_deployment(call: Call) -> Reply[DeploymentView]:
 
 
 def steer(action: DeploymentAction) -> Answer:
-    """The handler of POST …/{action}: the deployment as it is afterwards."""
+    """Return the handler for POST …/{action}, which responds with the updated deployment."""
 
     async def answer(call: Call) -> Reply[DeploymentView]:
-        word = call.path("deployment")
-        job, deployment = await call.find(find_deployment, word)
-        data = await read_nothing(call)
+        reference = call.path("deployment")
+        job, deployment = await call.find(find_deployment, reference)
+        data = await read_empty_body(call)
         await call.propose(commands.SteerDeployment(job.name, deployment.version, action), data)
         job, deployment = find_deployment(call.state, deployment_id(job.name, deployment.version))
         return call.json(_view(call.state, job, deployment))
 
-    return named(answer, f"{action.value}_deployment", _STEERED[action])
+    return named(answer, f"{action.value}_deployment", _ACTION_DOCS[action])
 
 
-def find_deployment(state: ClusterState, word: str) -> tuple[Job, Deployment]:
-    """By id (`shop.v7`), or by the job's name: its newest. Raises Problem."""
-    parsed = parse_deployment_id(word)
-    name, version = parsed if parsed is not None else (word, 0)
+def find_deployment(state: ClusterState, reference: str) -> tuple[Job, Deployment]:
+    """Find a deployment by id (`shop.v7`), or a job's newest deployment by the job's name.
+
+    Raise Problem if there is no such deployment.
+    """
+    parsed = parse_deployment_id(reference)
+    name, version = parsed if parsed is not None else (reference, 0)
     job = state.job_named(name)
     if job is None:
         hint = did_you_mean(name, state.job_names) or "GET /v1/deployments lists them"
-        raise Problem("not_found", f"there is no deployment {shown(word)}", hint=hint)
-    for one in reversed(job.deployments):
-        if version in (0, one.version):
-            return job, one
-    kept = ", ".join(deployment_id(name, one.version) for one in job.deployments)
-    kept_hint = f"kept are {kept}" if kept else f"{job.spec.type.value} jobs have none"
-    raise Problem("not_found", f"there is no deployment {shown(word)}", hint=kept_hint)
+        raise Problem("not_found", f"there is no deployment {shown(reference)}", hint=hint)
+    for deployment in reversed(job.deployments):
+        if version in (0, deployment.version):
+            return job, deployment
+    kept_ids = ", ".join(deployment_id(name, deployment.version) for deployment in job.deployments)
+    kept_hint = f"kept are {kept_ids}" if kept_ids else f"{job.spec.type.value} jobs have none"
+    raise Problem("not_found", f"there is no deployment {shown(reference)}", hint=kept_hint)
 
 
 def _view(state: ClusterState, job: Job, deployment: Deployment) -> DeploymentView:
@@ -104,7 +109,7 @@ def _view(state: ClusterState, job: Job, deployment: Deployment) -> DeploymentVi
 def deployment_view(
     state: ClusterState, job: Job, deployment: Deployment, tasks: Sequence[Task]
 ) -> DeploymentView:
-    """As the job's tasks show it now: `tasks` are all of them."""
+    """Return the deployment's current progress, computed from all of the job's `tasks`."""
     spec = job.spec_of(deployment.version)
     is_newest = deployment.version == job.version
     by_group: dict[str, list[Task]] = {}
@@ -134,7 +139,7 @@ def deployment_view(
         groups=groups,
         deadline_at=rfc3339(due_ms),
         message=": ".join(
-            reworded(word) for word in (deployment.cause, deployment.message) if word
+            reworded(part) for part in (deployment.cause, deployment.message) if part
         ),
         created_at=rfc3339(deployment.created_at_ms),
         replaces=deployment.replaces,
@@ -146,11 +151,11 @@ def deployment_view(
 def _group_view(
     tasks: Sequence[Task], count: int, canaries: int, is_gated: bool
 ) -> DeploymentGroupView:
-    """`tasks`: of this version."""
+    """Summarise a group's progress from the `tasks` that belong to the deployed version."""
     live = [task for task in tasks if task.live]
     healthy = {task.slot for task in live if task.serving}
-    ill = {task.slot for task in live if task.health is Health.UNHEALTHY}
-    ill |= {
+    unhealthy = {task.slot for task in live if task.health is Health.UNHEALTHY}
+    unhealthy |= {
         task.slot
         for task in tasks
         if task.state is TaskState.FAILED and task.desired is Desired.RUN
@@ -159,7 +164,7 @@ def _group_view(
         desired=count,
         placed=len({task.slot for task in live}),
         healthy=len(healthy),
-        unhealthy=len(ill - healthy),
+        unhealthy=len(unhealthy - healthy),
         canaries=canaries,
         promoted=not is_gated,
     )

@@ -1,4 +1,4 @@
-"""/v1/jobs: from bytes to a command, and from state to the job's view."""
+"""Handlers for /v1/jobs, which turn request bodies into commands and render jobs from the state."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from cube.api.bodies import (
     check_media_type,
     media_type,
     read_body,
+    read_empty_body,
     read_json,
-    read_nothing,
     tree_of,
     within,
 )
@@ -28,7 +28,7 @@ from cube.api.slots import JobStatus, JobSummary
 from cube.compose.project import Composed, keep_volume_names, parse_compose
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render as render_spec
-from cube.jobfile.update import edits_of, taken_back
+from cube.jobfile.update import edits_of, reverted_edits
 from cube.model import commands
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.deployment import deployment_id
@@ -47,7 +47,7 @@ from cube.ports.cluster import Proposed
 from cube.scheduler import dependencies, ports
 from cube.sites.core import proxy_job
 
-LOOKED_AT_ONCE = 10_000  # tasks, before the loop turns: some milliseconds
+TASKS_PER_YIELD = 10_000  # tasks to process before yielding to the event loop (a few milliseconds)
 TOML = "application/toml"
 COMPOSE = "compose"
 BODY: dict[str, object] = {JSON: JobTree, TOML: str, "application/yaml": str}
@@ -62,8 +62,8 @@ class ScaleBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 async def list_jobs(call: Call) -> Reply[Page[JobView]]:
     """List jobs."""
     state = call.state
-    types = query.words(call.query, "type", [word.value for word in JobType])
-    statuses = query.words(call.query, "status", [word.value for word in JobStatus])
+    types = query.words(call.query, "type", [member.value for member in JobType])
+    statuses = query.words(call.query, "status", [member.value for member in JobStatus])
     prefix = call.query.get("prefix", "")
     jobs = [
         job
@@ -73,24 +73,30 @@ async def list_jobs(call: Call) -> Reply[Page[JobView]]:
         and (types is None or job.spec.type.value in types)
     ]
     if statuses is not None:
-        jobs = [job for job, one in await summaries(call, jobs) if one.status.value in statuses]
+        jobs = [
+            job for job, summary in await summaries(call, jobs) if summary.status.value in statuses
+        ]
     page, following = query.page_by_name(jobs, lambda job: job.name, call.query)
     views = tuple(
-        render.job_view(state, job, one, runs_max=1) for job, one in await summaries(call, page)
+        render.job_view(state, job, summary, runs_max=1)
+        for job, summary in await summaries(call, page)
     )
     return call.json(Page(views, following, state.index))
 
 
 async def summaries(call: Call, jobs: Sequence[Job]) -> list[tuple[Job, JobSummary]]:
-    """By one state. Others have their turns in between: a hundred large jobs take a while."""
+    """Summarise the jobs from one consistent state.
+
+    Yield to the event loop periodically, because a hundred large jobs take a while.
+    """
     state, slots = call.state, call.api.slots
     found: list[tuple[Job, JobSummary]] = []
-    enough = slots.looks + LOOKED_AT_ONCE
+    yield_at = slots.looks + TASKS_PER_YIELD
     for job in jobs:
         found.append((job, slots.summary(state, job)))
-        if slots.looks >= enough:
+        if slots.looks >= yield_at:
             await asyncio.sleep(0)
-            enough = slots.looks + LOOKED_AT_ONCE
+            yield_at = slots.looks + TASKS_PER_YIELD
     return found
 
 
@@ -104,14 +110,15 @@ async def show_job(call: Call) -> Reply[JobView]:
 async def submit_job(call: Call) -> Reply[JobChanged]:
     """Create a job, or roll out a new version of it.
 
-    The same job again changes nothing, and makes no new version.
+    Submitting an unchanged job has no effect and creates no new version.
     """
     expected = call.expected_version()
     format_, origin = _format(call), _origin(call)
     spec, data, notes, edited = await read_job(call)
     edits: tuple[str, ...] = ()
     same: tuple[str, ...] = ()
-    if edited is not None:  # the same job as before, but for what was changed by command
+    # an edit of the newest version, so keep that version's format and origin
+    if edited is not None:
         newest, edits, same = edited
         format_, origin = newest.format, newest.origin
         expected = newest.version if expected is None else expected
@@ -125,7 +132,7 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
 
 
 def _origin(call: Call) -> str:
-    """Where the job comes from, as the client says: JobVersion.origin."""
+    """Return the job's origin as reported by the client (see JobVersion.origin)."""
     text = call.query.get("origin", API)
     if not is_origin(text):
         raise Problem("bad_parameter", "origin: must be command, api or files PROJECT")
@@ -133,7 +140,7 @@ def _origin(call: Call) -> str:
 
 
 def _format(call: Call) -> str:
-    """Of the file that the job was written in: JobVersion.format."""
+    """Return the format of the file that the job was written in (see JobVersion.format)."""
     if media_type(call) in _YAML:
         return COMPOSE
     return "".join(query.words(call.query, "format", (COMPOSE,)) or ())
@@ -154,14 +161,18 @@ async def validate_job(call: Call) -> Reply[JobValid]:
 
 class _ReadJob(NamedTuple):
     spec: JobSpec
-    data: bytes  # the body
+    data: bytes  # the raw request body
     notes: tuple[str, ...]
     edited: _Edited | None = None
 
 
 class _Edited(NamedTuple):
-    """The version that `cube update` changes, JobVersion.edits of the next one, and the images that it has
-    from there: all but the one that was named."""
+    """The details of a `cube update` edit.
+
+    `version` is the version being edited, and `edits` becomes the next version's JobVersion.edits.
+    `same_images` lists the images that carry over unchanged, which is all except the one named in
+    the edit.
+    """
 
     version: JobVersion
     edits: tuple[str, ...]
@@ -169,11 +180,12 @@ class _Edited(NamedTuple):
 
 
 async def read_job(call: Call) -> _ReadJob:
-    """The job, the body, and what it asks for in vain, in this version of Cube and in this cluster.
-    The parameter `edit`: it is the newest version with a change, and not another file's; `image`: what that
-    change names.
+    """Parse the job in the request, with warnings for settings that will have no effect.
 
-    Raises Problem: not TOML, JSON or YAML (400), or not a job (422, every error of it)."""
+    The `edit` parameter marks the job as a change to its newest version rather than a new file, and
+    `image` is the image that the change names. Raise Problem with status 400 for invalid TOML, JSON
+    or YAML, and with 422 and all errors for an invalid job.
+    """
     if media_type(call) not in _YAML:
         check_media_type(call, JSON, TOML, _YAML[0])
     data = await _read_text(call)
@@ -188,7 +200,7 @@ async def read_job(call: Call) -> _ReadJob:
             same = tuple(sorted(named - {"", call.query.get("image", "")}))
             return _ReadJob(spec, data, notes, _Edited(newest, edits, same))
         known = state.job_named(spec.name)
-        lost = [] if known is None else taken_back(known.versions[-1].edits, known.spec, spec)
+        lost = [] if known is None else reverted_edits(known.versions[-1].edits, known.spec, spec)
         return _ReadJob(spec, data, (*lost, *notes))
 
     return await call.in_thread(read, len(data))
@@ -223,9 +235,9 @@ async def _read_text(call: Call) -> bytes:
 async def delete_job(call: Call) -> Reply[JobChanged]:
     """Remove a job and stop its tasks."""
     name = call.path("job")
-    data = await read_nothing(call)
+    data = await read_empty_body(call)
     if call.state.job_named(name) is None:
-        await call.catch_up()  # the answer tells its version
+        await call.catch_up()  # the response needs the job's version
     version = find_job_version(call, name)
     proposed = await call.propose(commands.DeleteJob(name), data)
     return _done(call, name, version, proposed, status=202)
@@ -246,7 +258,11 @@ async def scale_job(call: Call) -> Reply[JobChanged]:
 
 
 def _check_scale(job: Job | None, body: ScaleBody) -> None:
-    """Raises Problem. A sentence with all groups of a job is not for `apply`, whose refusals are kept."""
+    """Raise Problem if the group does not exist or the job would have too many tasks.
+
+    This is checked here because the message lists all groups, and `apply` stores its rejection
+    messages.
+    """
     if job is None:
         return
     groups = job.spec.groups
@@ -264,10 +280,10 @@ def _check_scale(job: Job | None, body: ScaleBody) -> None:
 
 
 async def restart_job(call: Call) -> Reply[JobChanged]:
-    """Restart all tasks of a job, as its update policies say."""
+    """Restart all tasks of a job according to its update policies."""
     name = call.path("job")
     expected = call.expected_version()
-    data = await read_nothing(call)
+    data = await read_empty_body(call)
     command = commands.RestartJob(name, expected, asks_anew=True)
     return _changed(call, name, await call.propose(command, data))
 
@@ -286,7 +302,7 @@ async def roll_back_job(call: Call) -> Reply[JobChanged]:
 async def stop_job(call: Call) -> Reply[JobChanged]:
     """Stop all tasks of a job, and keep the job."""
     name = call.path("job")
-    data = await read_nothing(call)
+    data = await read_empty_body(call)
     proposed = await call.propose(commands.StopJob(name), data)
     return _done(call, name, find_job_version(call, name), proposed)
 
@@ -294,7 +310,7 @@ async def stop_job(call: Call) -> Reply[JobChanged]:
 async def start_job(call: Call) -> Reply[JobChanged]:
     """Start a job that was stopped."""
     name = call.path("job")
-    data = await read_nothing(call)
+    data = await read_empty_body(call)
     proposed = await call.propose(commands.StartJob(name), data)
     return _done(call, name, find_job_version(call, name), proposed)
 
@@ -307,17 +323,17 @@ async def list_versions(call: Call) -> Reply[Page[JobVersionView]]:
 
 
 async def explain_job(call: Call) -> Reply[WhyView]:
-    """Explain why tasks of a job are not running as wanted, and suggest fixes."""
+    """Explain why a job's tasks are not running as specified, and suggest fixes."""
     job = find_job(call.state, call.path("job"))
     async with call.api.thinking.turn(call.actor):
         found = await call.api.cluster.why(call.state, job.name)
-    explanations = tuple(render.explanation_view(one) for one in found)
+    explanations = tuple(render.explanation_view(explanation) for explanation in found)
     status = (await call.slots_of(job)).status.value
     return call.json(WhyView(job.name, status, explanations, call.state.index))
 
 
 def find_job_version(call: Call, name: str) -> int:
-    """0 when there is no such job here: apply decides, this is for display."""
+    """Return the job's version for display, or 0 if this node does not know the job."""
     job = call.state.job_named(name)
     return 0 if job is None else job.version
 
@@ -339,7 +355,7 @@ def _changed(
 
 
 def _deployment_id(call: Call, name: str, version: int) -> str | None:
-    """Of the version, while it is the job's newest; None: jobs of this type have none."""
+    """Return the version's deployment id, or None unless that is the job's current deployment."""
     job = call.state.job_named(name)
     deployment = None if job is None else job.deployment
     if deployment is None or deployment.version != version:

@@ -1,7 +1,8 @@
-"""/v1/jobs/plan and /v1/nodes/{node}/plan: what would come of it, and nothing is changed.
+"""Handlers for /v1/jobs/plan and /v1/nodes/{node}/plan, which preview a change without making it.
 
-The node's scheduler does a dry run of the very command that a write would propose. So plans are POSTs
-that read: they take `min_index` and the like, and any viewer may ask.
+The node's scheduler does a dry run of the same command that a write would propose. Plans are
+therefore read-only POSTs. They accept `min_index` and the other read parameters, and any viewer may
+request them.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ from cube.statemachine.handlers.apps import free_names, not_owned
 
 ACTIONS = ("drain", "lose")
 STORED_MAX = GROUPS_MAX * MOUNTS_MAX  # more than a job can mount
-DRAIN_DEADLINE = "5m"  # what `cube node drain` gives
+DRAIN_DEADLINE = "5m"  # the default of `cube node drain`
 
 
 class NodePlanBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -64,13 +65,16 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
     state = _with_stored(call.state, call.query.get("stored", ""))
     if call.identity.app:
         state = _with_new_names(call, state, spec)
-    return await _foreseen(call, state, command, lambda found: _job_plan(state, spec, notes, found))
+    return await _dry_run_reply(
+        call, state, command, lambda found: _job_plan(state, spec, notes, found)
+    )
 
 
 def _with_new_names(call: Call, state: ClusterState, spec: JobSpec) -> ClusterState:
-    """Give the caller's application the names that `cube run` would take: a dry run has no actor.
+    """Return the state with the names that `cube run` would claim added to the caller's application.
 
-    Raise Problem if the job's name is not among them.
+    A dry run has no actor, so it cannot claim the names itself. Raise Problem if the application
+    cannot own the job's name.
     """
     app, job = call.identity.app, NameKind.JOB.of(spec.name)
     known = state.apps[app]
@@ -82,8 +86,10 @@ def _with_new_names(call: Call, state: ClusterState, spec: JobSpec) -> ClusterSt
 
 
 def _with_stored(state: ClusterState, text: str) -> ClusterState:
-    """The state as if each of these secrets and configs, KIND/NAME with commas between them, had another
-    value than now. Raises Problem."""
+    """Return the state as if each listed secret and config had a new version.
+
+    `text` is a comma-separated list of KIND/NAME. Raise Problem if it is malformed.
+    """
     keys = text.split(",") if text else []
     stored = state.stored
     for key in keys[:STORED_MAX]:
@@ -105,7 +111,7 @@ def _job_plan(
     assert isinstance(found.outcome, JobAccepted), found.outcome
     assert found.submitted is not None
     old = state.job_named(spec.name)
-    own = next((effect for effect in found.jobs if effect.job == spec.name), _NOTHING)
+    own = next((effect for effect in found.jobs if effect.job == spec.name), _NO_EFFECT)
     changes = spec_changes(None if old is None else old.spec, spec)
     return JobPlanView(
         name=spec.name,
@@ -130,7 +136,7 @@ def _job_plan(
 
 
 def _newer_images(state: ClusterState, old: Job | None, new: JobVersion) -> tuple[ChangeView, ...]:
-    """Of the groups that keep the image's name: those for which its tag means another one by now."""
+    """Return a change for each group whose image name is the same but whose tag has a new digest."""
     if old is None:
         return ()
     found, before = [], old.versions[-1]
@@ -145,7 +151,7 @@ def _newer_images(state: ClusterState, old: Job | None, new: JobVersion) -> tupl
 
 
 def _newer_values(state: ClusterState, old: Job | None, spec: JobSpec) -> tuple[ChangeView, ...]:
-    """Of the secrets and configs that the job has and keeps: those that it would get in a newer version."""
+    """Return a change for each secret or config that the job would get in a newer version."""
     uses = {} if old is None else old.versions[-1].uses
     found = []
     for ref in refs_of(spec):
@@ -172,7 +178,7 @@ async def plan_node(call: Call) -> Reply[NodePlanView]:
         except ValueError as error:
             raise invalid("deadline", str(error)) from None
         command = commands.SetDrain(node.id, deadline_ms)
-    return await _foreseen(
+    return await _dry_run_reply(
         call, call.state, command, lambda found: _node_plan(node.name, body.action, found)
     )
 
@@ -188,31 +194,38 @@ def _node_plan(node: str, action: str, found: DryRun) -> NodePlanView:
     )
 
 
-async def _foreseen(
+async def _dry_run_reply(
     call: Call,
     state: ClusterState,
     body: commands.SubmitJob | commands.SetDrain | commands.SetNodeStatus,
-    shown: Callable[[DryRun], View],
+    render_result: Callable[[DryRun], View],
 ) -> Reply[View]:
-    """What would come of the command, as `shown` tells it: with a hundred thousand tasks that takes a
-    while, too. Raises Problem when the command itself would be refused."""
+    """Dry-run the command and render the result with `render_result`.
+
+    Rendering runs on a thread, because it is slow with 100,000 tasks. Raise Problem if the command
+    would be rejected.
+    """
     async with call.api.thinking.turn(call.actor):
         found = await call.api.cluster.dry_run(state, body)
         if isinstance(found.outcome, Rejected):
             raise refused(found.outcome)
-        return await asyncio.to_thread(lambda: call.json(shown(found)))
+        return await asyncio.to_thread(lambda: call.json(render_result(found)))
 
 
-_NOTHING = JobEffect("", {})
+_NO_EFFECT = JobEffect("", {})
 
 
 def _groups(effect: JobEffect, names: tuple[str, ...] = ()) -> dict[str, GroupEffectView]:
-    """`names`: groups to tell of though nothing changes in them."""
+    """Return the effect on each group, including the groups in `names` even if they do not change."""
     found: dict[str, GroupEffectView] = {}
     for name in sorted({*effect.groups, *names}):
-        one = effect.groups.get(name, GroupEffect())
+        group_effect = effect.groups.get(name, GroupEffect())
         found[name] = GroupEffectView(
-            one.create, one.stop, one.update_in_place, one.replace, one.unplaced
+            group_effect.create,
+            group_effect.stop,
+            group_effect.update_in_place,
+            group_effect.replace,
+            group_effect.unplaced,
         )
     return found
 

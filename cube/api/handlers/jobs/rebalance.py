@@ -1,10 +1,10 @@
-"""/v1/rebalance: what second thoughts would move, and their beginning."""
+"""Handlers for /v1/rebalance, which preview and start a rebalance of running tasks."""
 
 from __future__ import annotations
 
 import asyncio
 
-from cube.api.bodies import read_nothing
+from cube.api.bodies import read_empty_body
 from cube.api.call import Call, Reply
 from cube.model import commands
 from cube.model.outcome import Done
@@ -33,7 +33,7 @@ async def show_rebalance(call: Call) -> Reply[RebalanceView]:
 
 async def start_rebalance(call: Call) -> Reply[RebalanceStarted]:
     """Start moving tasks to nodes that suit them better."""
-    data = await read_nothing(call)
+    data = await read_empty_body(call)
     proposed = await call.propose(commands.StartRebalance(), data)
     outcome = proposed.outcome
     assert isinstance(outcome, Done), outcome

@@ -1,9 +1,9 @@
-"""The runs of cron jobs: their history, and one more by hand."""
+"""Handlers that list the runs of a cron job and trigger a run manually."""
 
 from __future__ import annotations
 
 from cube.api import render
-from cube.api.bodies import read_nothing
+from cube.api.bodies import read_empty_body
 from cube.api.call import Call, Reply
 from cube.api.lookup import find_job
 from cube.model import commands
@@ -21,7 +21,7 @@ async def list_runs(call: Call) -> Reply[Page[RunView]]:
 async def trigger_run(call: Call) -> Reply[RunTriggered]:
     """Run a cron job now."""
     name = call.path("job")
-    data = await read_nothing(call)
+    data = await read_empty_body(call)
     proposed = await call.propose(commands.TriggerJob(name), data)
     outcome = proposed.outcome
     assert isinstance(outcome, RunStarted), outcome

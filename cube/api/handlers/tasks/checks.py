@@ -1,4 +1,4 @@
-"""A task's health checks with their last answers, which only the task's node has."""
+"""Render a task's health checks with their latest results, which only the task's node knows."""
 
 from __future__ import annotations
 
@@ -14,25 +14,25 @@ from cube.api.render import rfc3339
 from cube.api.security.auth import FORWARDED
 from cube.api.slots import Unplaced
 from cube.model.cluster import Node
-from cube.model.diagnostics.checks import asked, target_of
+from cube.model.diagnostics.checks import describe_check, target_of
 from cube.model.job import CheckSpec, GroupSpec
 from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.model.reasons import IMAGE_CHECK
 from cube.model.task import Task
 from cube.model.views.tasks import CheckView
 
-# Whoever asks for a task waits no longer for these: its node may have just died.
-ANSWER_S = 1.0
+# Wait only briefly for check results, because the task's node may have just died.
+REMOTE_TIMEOUT_S = 1.0
 
 
-class _Told(msgspec.Struct, frozen=True):
-    """What is read of another node's answer. Older ones say nothing of checks."""
+class _RemoteChecks(msgspec.Struct, frozen=True):
+    """The part of another node's task response that is used here. Older releases omit the checks."""
 
     checks: tuple[CheckView, ...] = ()
 
 
 async def check_views(call: Call, row: Task | Unplaced) -> tuple[CheckView, ...]:
-    """All that the group has."""
+    """Return a view of every health check that is defined for the task's group."""
     if isinstance(row, Unplaced):
         group = row.job.spec.groups[row.group]
         return tuple(_view(check, _planned_port(group, check)) for check in group.checks)
@@ -43,26 +43,27 @@ async def check_views(call: Call, row: Task | Unplaced) -> tuple[CheckView, ...]
     if row.state is not TaskState.RUNNING:
         return views
     if not views:
-        return _of_image(row)
+        return _image_check_views(row)
     if row.node_id == call.api.cluster.node_id():
-        return tuple(_answered(call, row, view) for view in views)
-    if FORWARDED in call.request.headers:  # it has moved: whoever passed this on does without
+        return tuple(_with_last_result(call, row, view) for view in views)
+    # the task has moved, and a request is never forwarded twice
+    if FORWARDED in call.request.headers:
         return views
     node = call.state.nodes.get(row.node_id)
     if node is None:
         return views
-    told = await _ask(call, row, node)
-    if told is None:
+    remote_views = await _fetch_checks(call, row, node)
+    if remote_views is None:
         silence = f"node {node.name} is not responding"
         return tuple(msgspec.structs.replace(view, answer=silence) for view in views)
-    return told or views
+    return remote_views or views
 
 
 def _view(check: CheckSpec, target: int) -> CheckView:
     return CheckView(
         name=check.name,
         type=check.type.value,
-        target=asked(check, target),
+        target=describe_check(check, target),
         every=check.interval_ms / 1000,
     )
 
@@ -76,7 +77,7 @@ def _planned_port(group: GroupSpec, check: CheckSpec) -> int:
     return 0 if port is None else port.target
 
 
-def _answered(call: Call, task: Task, view: CheckView) -> CheckView:
+def _with_last_result(call: Call, task: Task, view: CheckView) -> CheckView:
     answer = call.api.cluster.local_tasks.last_answer(task, view.name)
     if answer is None:
         return view
@@ -85,8 +86,8 @@ def _answered(call: Call, task: Task, view: CheckView) -> CheckView:
     )
 
 
-def _of_image(task: Task) -> tuple[CheckView, ...]:
-    """The engine makes it, and the state has what came of it."""
+def _image_check_views(task: Task) -> tuple[CheckView, ...]:
+    """Return the image's HEALTHCHECK, which the engine runs and whose result is in the state."""
     if task.health is Health.NONE:
         return ()
     passing = None if task.health is Health.UNKNOWN else task.health is Health.HEALTHY
@@ -98,18 +99,18 @@ def _of_image(task: Task) -> tuple[CheckView, ...]:
     return (view,)
 
 
-async def _ask(call: Call, task: Task, node: Node) -> tuple[CheckView, ...] | None:
-    """The task's node. None: it did not answer."""
+async def _fetch_checks(call: Call, task: Task, node: Node) -> tuple[CheckView, ...] | None:
+    """Fetch the check results from the task's node, or return None if it does not respond."""
     if node.status is not NodeStatus.READY:
         return None
     try:
         async with (
-            asyncio.timeout(ANSWER_S),
+            asyncio.timeout(REMOTE_TIMEOUT_S),
             forwarding.opened(call, node, f"/v1/tasks/{task.id}") as upstream,
         ):
             if upstream.status != 200:
                 return None
-            told = await forwarding.read_short(upstream)
-        return msgspec.json.decode(told, type=_Told).checks
+            body = await forwarding.read_short(upstream)
+        return msgspec.json.decode(body, type=_RemoteChecks).checks
     except (Problem, aiohttp.ClientError, TimeoutError, msgspec.MsgspecError):
         return None

@@ -1,9 +1,9 @@
-"""/v1/tasks/{task}/exec: a command beside a task over a WebSocket, through any node.
+"""The handler for /v1/tasks/{task}/exec, which runs a command in a task over a WebSocket, via any node.
 
-The first message is the order (cube.model.sessions); until it came, this end says nothing. Each side
-takes what it can pass on, and no more: a slow terminal makes the command wait, not the memory grow.
-
-TCP keepalive finds a dead host. There are no pings: somebody reading in a pager would look dead to them.
+The client's first message specifies the command (see cube.model.sessions), and the server sends
+nothing before it. Both directions apply backpressure, so a slow terminal blocks the command instead
+of growing a buffer. TCP keepalive detects dead hosts. WebSocket pings are not used, because a
+client blocked on a pager would appear dead.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from aiohttp import WSMsgType, web
 
 from cube.api import forwarding
 from cube.api.call import Call
-from cube.api.errors import IN_SHORT, Problem, problem_in_short, problem_of
+from cube.api.errors import PROBLEM_HEADER, Problem, decode_problem_header, problem_of
 from cube.api.security.browsers import EXEC_PROTOCOL, protocols_of
-from cube.api.streams import client_is_gone, lost_right, may_still
+from cube.api.streams import access_problem, client_is_gone, is_still_authorised
 from cube.model.cluster import Node
 from cube.model.errors import CubeError
 from cube.model.lifecycle import NodeStatus
@@ -34,9 +34,9 @@ from cube.model.sessions import (
 )
 from cube.model.task import Task
 from cube.ports.session import Session
-from cube.sockets import keep_alive, widen
+from cube.sockets import enlarge_receive_buffer, keep_alive
 
-GOODBYE_S = 2.0  # for the other end to close the socket as well
+CLOSE_TIMEOUT_S = 2.0  # time for the peer to complete the closing handshake
 Socket = web.WebSocketResponse | aiohttp.ClientWebSocketResponse
 
 _ORDER = msgspec.json.Decoder(ExecOrder)
@@ -47,9 +47,9 @@ _TO_COMMAND = msgspec.json.Decoder(ToCommand)
 async def open_exec(call: Call) -> web.StreamResponse:
     """Run a command in a task, over a WebSocket.
 
-    Send an ExecOrder as text, then input as binary messages. A ToCommand as text resizes the terminal or
-    ends the input. Output comes as binary messages, whose first byte is 1 for stdout or 2 for stderr. A
-    FromCommand as text tells that the command has started, or how it ended.
+    Send an ExecOrder as text, then input as binary messages. A ToCommand as text resizes the
+    terminal or ends the input. Output arrives as binary messages, whose first byte is 1 for stdout
+    or 2 for stderr. A FromCommand as text reports that the command has started, or how it exited.
     """
     if call.request.headers.get("Upgrade", "").lower() != "websocket":
         raise Problem(
@@ -58,7 +58,7 @@ async def open_exec(call: Call) -> web.StreamResponse:
     offered = protocols_of(call.request.headers)
     if (
         offered and EXEC_PROTOCOL not in offered
-    ):  # aiohttp would write them to the log, with the token
+    ):  # otherwise aiohttp would log the offered protocols, which include the token
         raise Problem("bad_request", f"this WebSocket speaks the protocol {EXEC_PROTOCOL}")
     try:
         task = forwarding.find_live_task(call, call.path("task"))
@@ -67,64 +67,70 @@ async def open_exec(call: Call) -> web.StreamResponse:
     except (Problem, CubeError) as error:
         if not offered:
             raise
-        # A browser tells a page nothing of an answer that opens no WebSocket.
+        # Browsers hide the response to a failed handshake from the page, so send the error over the
+        # socket.
         socket = await _accept(call)
-        await _refuse(call, socket, error if isinstance(error, Problem) else problem_of(error))
-        await _say_goodbye(call, socket, has_ended=True)
+        await _send_problem(
+            call, socket, error if isinstance(error, Problem) else problem_of(error)
+        )
+        await _close(call, socket, has_ended=True)
         return socket
     if node is not None and upstream is not None:
         return await _forward(call, node, upstream)
     socket = await _accept(call)
     await _until_one_ends(
-        lambda: client_is_gone(call) or not may_still(call), call, _serve(call, task, socket)
+        lambda: client_is_gone(call) or not is_still_authorised(call),
+        call,
+        _serve(call, task, socket),
     )
-    await _say_goodbye(call, socket)
+    await _close(call, socket)
     return socket
 
 
-async def _say_goodbye(
-    call: Call, socket: web.WebSocketResponse, *, has_ended: bool = False
-) -> None:
-    """It is closed. Whose right has ended is told so, if the last message was not sent before."""
-    problem = None if has_ended else lost_right(call)
+async def _close(call: Call, socket: web.WebSocketResponse, *, has_ended: bool = False) -> None:
+    """Close the socket, first notifying a client that lost access unless the final message was sent."""
+    problem = None if has_ended else access_problem(call)
     if problem is not None and not client_is_gone(call):
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(GOODBYE_S):  # it may take nothing any more
-                await _refuse(call, socket, problem)
+            async with asyncio.timeout(CLOSE_TIMEOUT_S):  # the client may have stopped reading
+                await _send_problem(call, socket, problem)
     with contextlib.suppress(ConnectionError, RuntimeError):
         await socket.close()
 
 
 async def _accept(call: Call) -> web.WebSocketResponse:
     socket = web.WebSocketResponse(
-        timeout=GOODBYE_S,
+        timeout=CLOSE_TIMEOUT_S,
         max_msg_size=MESSAGE_BYTES_MAX,
         compress=False,
         protocols=(EXEC_PROTOCOL,),
     )
     await socket.prepare(call.request)
     keep_alive(call.request.transport)
-    widen(call.request.transport)
+    enlarge_receive_buffer(call.request.transport)
     return socket
 
 
 async def _serve(call: Call, task: Task, socket: web.WebSocketResponse) -> None:
-    """Until either end is done. What goes wrong is the last message."""
+    """Run the exec session until either side finishes. Send any error as the final message."""
     try:
         order = await _read_order(call, socket)
         if order is None:
             return
         async with call.api.cluster.local_tasks.exec(task, order, _caller(call)) as session:
-            await _say(socket, FromCommand(started=True))
+            await _send(socket, FromCommand(started=True))
             await _until_one_ends(
-                lambda: False, call, _take(socket, session), _give(call, task, socket, session)
+                lambda: False,
+                call,
+                _pump_input(socket, session),
+                _pump_output(call, task, socket, session),
             )
     except Problem as problem:
-        await _refuse(call, socket, problem)
+        await _send_problem(call, socket, problem)
     except CubeError as error:
-        await _refuse(call, socket, problem_of(error))
+        await _send_problem(call, socket, problem_of(error))
     except ConnectionError:
-        pass  # the client has gone
+        pass  # the client disconnected
 
 
 def _caller(call: Call) -> ExecCaller:
@@ -142,7 +148,10 @@ def _caller(call: Call) -> ExecCaller:
 
 
 async def _read_order(call: Call, socket: web.WebSocketResponse) -> ExecOrder | None:
-    """None: the client has gone. Raises Problem."""
+    """Read the first message, which specifies the command, or return None if the client disconnected.
+
+    Raise Problem if the message is late or invalid.
+    """
     try:
         async with asyncio.timeout(call.api.settings.body_timeout_ms / 1000):
             message = await socket.receive()
@@ -169,8 +178,8 @@ async def _read_order(call: Call, socket: web.WebSocketResponse) -> ExecOrder | 
     return order
 
 
-async def _take(socket: Socket, session: Session) -> None:
-    """Input to the command, until the client goes. Raises Problem."""
+async def _pump_input(socket: Socket, session: Session) -> None:
+    """Pass the client's input to the command until the client disconnects. May raise Problem."""
     while True:
         message = await socket.receive()
         match message.type:
@@ -178,45 +187,45 @@ async def _take(socket: Socket, session: Session) -> None:
                 await session.write(message.data)
             case WSMsgType.TEXT:
                 try:
-                    told = _TO_COMMAND.decode(message.data)
+                    control = _TO_COMMAND.decode(message.data)
                 except msgspec.MsgspecError as error:
                     raise Problem("invalid", f"invalid message: {error}") from None
-                if told.resize is not None:
-                    await session.resize(*told.resize)
-                if told.end_input:
+                if control.resize is not None:
+                    await session.resize(*control.resize)
+                if control.end_input:
                     await session.end_input()
             case _:
                 return
 
 
-async def _give(call: Call, task: Task, socket: Socket, session: Session) -> None:
-    """Output of the command, then its exit code."""
+async def _pump_output(call: Call, task: Task, socket: Socket, session: Session) -> None:
+    """Send the command's output to the client, followed by its exit code."""
     async for piece in session.output():
         await socket.send_bytes(STREAM_BYTES[piece.stream] + piece.data)
     code = await session.exit_code()
     now = call.api.cluster.state().tasks.get(task.id)
     is_over = now is None or now.ended or now.attempt != task.attempt
     reason = "the task has finished" if code is None or is_over else ""
-    await _say(socket, FromCommand(ended=True, exit_code=code, reason=reason))
+    await _send(socket, FromCommand(ended=True, exit_code=code, reason=reason))
 
 
-async def _say(socket: Socket, message: FromCommand) -> None:
+async def _send(socket: Socket, message: FromCommand) -> None:
     await socket.send_str(msgspec.json.encode(message).decode())
 
 
-async def _refuse(call: Call, socket: Socket, problem: Problem) -> None:
+async def _send_problem(call: Call, socket: Socket, problem: Problem) -> None:
     view = msgspec.to_builtins(problem.view(call.request.headers.get("X-Request-Id", "")))
     with contextlib.suppress(ConnectionError):
-        await _say(socket, FromCommand(problem=view))
+        await _send(socket, FromCommand(problem=view))
 
 
 async def _connect(call: Call, task: Task, node: Node) -> aiohttp.ClientWebSocketResponse:
-    """To the same route of the task's node. Raises Problem."""
+    """Open a WebSocket to the exec route on the task's node. May raise Problem."""
     url = forwarding.url(call, node, f"/v1/tasks/{task.id}/exec")
     connecting = forwarding.session(call).ws_connect(
         url, params={"min_index": str(call.state.index)},
         headers=await forwarding.headers(call, node, "GET", url),
-        timeout=aiohttp.ClientWSTimeout(ws_close=GOODBYE_S), max_msg_size=MESSAGE_BYTES_MAX,
+        timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_TIMEOUT_S), max_msg_size=MESSAGE_BYTES_MAX,
     )  # fmt: skip
     try:
         async with asyncio.timeout(
@@ -224,8 +233,8 @@ async def _connect(call: Call, task: Task, node: Node) -> aiohttp.ClientWebSocke
         ):
             return await connecting
     except aiohttp.WSServerHandshakeError as error:
-        said = error.headers.get(IN_SHORT, "") if error.headers is not None else ""
-        raise problem_in_short(said) or forwarding.unreachable(node, error) from None
+        header = error.headers.get(PROBLEM_HEADER, "") if error.headers is not None else ""
+        raise decode_problem_header(header) or forwarding.unreachable(node, error) from None
     except (aiohttp.ClientError, TimeoutError) as error:
         raise forwarding.unreachable(node, error) from None
 
@@ -239,18 +248,21 @@ async def _forward(
         def is_gone() -> bool:
             now = call.api.cluster.state().nodes.get(node.id)
             is_down = now is None or now.status is NodeStatus.DOWN
-            return is_down or client_is_gone(call) or not may_still(call)
+            return is_down or client_is_gone(call) or not is_still_authorised(call)
 
         with contextlib.suppress(ConnectionError):
             keep_alive(upstream.get_extra_info("socket"))
-            back = _Copy(upstream, socket)
-            await _until_one_ends(is_gone, call, _Copy(socket, upstream).run(), back.run())
-        await _say_goodbye(call, socket, has_ended=back.has_ended)
+            back = _Relay(upstream, socket)
+            await _until_one_ends(is_gone, call, _Relay(socket, upstream).run(), back.run())
+        await _close(call, socket, has_ended=back.has_ended)
     return socket
 
 
-class _Copy:
-    """`has_ended`: the last message of a command has been passed on."""
+class _Relay:
+    """A one-way relay between two WebSockets.
+
+    `has_ended` becomes True once the command's final message has been relayed.
+    """
 
     def __init__(self, source: Socket, sink: Socket) -> None:
         self._source, self._sink = source, sink
@@ -267,18 +279,21 @@ class _Copy:
 
 def _is_last(text: str) -> bool:
     try:
-        told = _FROM_COMMAND.decode(text)
-    except msgspec.MsgspecError:  # not for us to judge
+        control = _FROM_COMMAND.decode(text)
+    except msgspec.MsgspecError:  # relay unknown messages without validating them
         return False
-    return told.ended or told.problem is not None
+    return control.ended or control.problem is not None
 
 
 async def _until_one_ends(
-    is_gone: Callable[[], bool], call: Call, *works: Coroutine[object, object, None]
+    is_gone: Callable[[], bool], call: Call, *coroutines: Coroutine[object, object, None]
 ) -> None:
-    """The first that ends is the end of all, or that `is_gone` says so: who waits to write does not
-    notice that nobody reads. Raises what the first one raised."""
-    tasks = {asyncio.create_task(work) for work in works}
+    """Run the coroutines until one finishes or `is_gone` returns True, then cancel the rest.
+
+    Polling `is_gone` is necessary because a blocked writer does not notice a disconnected reader.
+    An exception from a coroutine is re-raised.
+    """
+    tasks = {asyncio.create_task(work) for work in coroutines}
     poll_s = call.api.settings.stream_poll_ms / 1000
     done: set[asyncio.Task[None]] = set()
     try:

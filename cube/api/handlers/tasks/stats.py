@@ -1,4 +1,4 @@
-"""What running tasks are asked, and told, where they are, through any node: use and signals."""
+"""Handlers that report the resource usage of running tasks, forwarding to each task's node."""
 
 from __future__ import annotations
 
@@ -32,23 +32,24 @@ async def show_task_stats(call: Call) -> Reply[TaskStatsView]:
 
 
 async def show_node_stats(call: Call) -> Reply[NodeStatsView]:
-    """Show how much the running tasks of a node use."""
+    """Show the resource usage of a node's running tasks."""
     node = find_node(call.state, call.path("node"))
     if node.id != call.api.cluster.node_id():
-        forwarding.check_first(call, f"this is not node {node.id}")
+        forwarding.check_not_forwarded(call, f"this is not node {node.id}")
         return await forwarding.ask(call, node, f"/v1/nodes/{node.id}/stats")
     running = [t for t in call.state.tasks_of_node(node.id) if t.state is TaskState.RUNNING]
     failed: dict[str, str] = {}
 
-    async def look(task: Task) -> TaskStatsView | None:
+    async def measure(task: Task) -> TaskStatsView | None:
         try:
             return _view(task, await call.api.cluster.local_tasks.stats(task))
         except DriverFailed as failure:
-            if failure.code != "not_running":  # it has just ended
+            # not_running only means that the task has just exited
+            if failure.code != "not_running":
                 failed[task.id] = failure.message
             return None
 
-    found = await asyncio.gather(*(look(task) for task in sorted(running, key=place_of)))
+    found = await asyncio.gather(*(measure(task) for task in sorted(running, key=place_of)))
     tasks = tuple(view for view in found if view is not None)
     return call.json(NodeStatsView(id=node.id, name=node.name, tasks=tasks, failed=failed))
 

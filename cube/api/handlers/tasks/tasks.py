@@ -1,8 +1,8 @@
-"""/v1/tasks: placed tasks and the slots that wait for one, in one order.
+"""Handlers for /v1/tasks, which list placed tasks and unfilled slots in a single order.
 
-The order is job, group, slot, age: a cursor is a place in it, and survives changes. Tasks of a deleted
-job stay in the list until their nodes have said that they are gone. The state `pending` looks at every
-job; other rare states have an index.
+Rows are ordered by job, group, slot and age. A cursor is a position in that order and stays valid
+across changes. Tasks of a deleted job remain listed until their nodes report that they are gone.
+Filtering by `pending` scans every job, while the other rare states use an index.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Annotated
 import msgspec
 
 from cube.api import forwarding, query, render_tasks
-from cube.api.bodies import read_json, read_nothing
+from cube.api.bodies import read_empty_body, read_json
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem
 from cube.api.handlers.tasks.checks import check_views
@@ -36,17 +36,18 @@ from cube.ports.cluster import Proposed
 
 Row = Task | Unplaced
 
-# With more nodes a list does not say why a slot is empty, which takes a look at each of them.
+# Larger clusters omit the reason for an empty slot from lists, because finding it examines every
+# node.
 EXPLAINED_NODES_MAX = 1_000
 _CURSOR: msgspec.msgpack.Decoder[Place] = msgspec.msgpack.Decoder(Place)
 _STATES = [state.value for state in TaskState]
-# Most tasks are in one of these, or slots without a task count as it: jobs are gone through, in order,
-# until the page is full.
+# Most tasks are in one of these states, and empty slots count as pending. For these states, jobs
+# are scanned in order until the page is full.
 _COMMON = frozenset({TaskState.RUNNING.value, TaskState.PENDING.value})
 
 
 class TaskFilter(msgspec.Struct, frozen=True):
-    """None: any."""
+    """The criteria for listing tasks. A field that is None matches every task."""
 
     job: str | None = None
     group: str | None = None
@@ -108,7 +109,7 @@ async def list_tasks(call: Call) -> Reply[Page[TaskView]]:
 async def _rows(
     call: Call, wanted: TaskFilter, after: Place | None
 ) -> AsyncIterator[Iterable[tuple[Place, Row]]]:
-    """Candidates in the order of their places, from after `after` on; those of a job in one piece."""
+    """Yield the candidate rows after the cursor `after` in list order, one batch per job."""
     state, states = call.state, wanted.states
     if wanted.node_id is not None:
         yield _sorted_rows(state.tasks_of_node(wanted.node_id), after)
@@ -116,7 +117,8 @@ async def _rows(
     if wanted.job is None and states is not None and not states & _COMMON:
         ids = [id_ for text in states for id_ in state.tasks_by_state.get(TaskState(text), ())]
         found = [state.tasks[id_] for id_ in ids]
-        if TaskState.SCHEDULED.value in states:  # not indexed, and there are few in a page's time
+        # this state has no index, and few tasks are in it at any time
+        if TaskState.SCHEDULED.value in states:
             found.extend(t for t in state.tasks.values() if t.state is TaskState.SCHEDULED)
         yield _sorted_rows(found, after)
         return
@@ -134,7 +136,7 @@ def _sorted_rows(tasks: list[Task], after: Place | None) -> Iterator[tuple[Place
 
 
 def _jobs(call: Call, name: str | None, after: Place | None) -> list[Job]:
-    """Whose rows may come after `after`; None: all jobs'."""
+    """Return the jobs whose rows may follow the cursor `after`, limited to `name` if it is given."""
     jobs = call.api.slots.ordered(call.state)
     if name is not None:
         start = bisect.bisect_left(jobs, name, key=_name_of)
@@ -150,7 +152,10 @@ def _name_of(job: Job) -> str:
 
 
 async def show_task(call: Call) -> Reply[TaskView]:
-    """Show a task, with its health checks unless `checks=0`: only its node has their answers."""
+    """Show a task and its health checks.
+
+    With `checks=0`, omit the checks, whose results must be fetched from the task's node.
+    """
     state, row = call.state, find_task(call.state, call.api.slots, call.path("task"))
     if isinstance(row, Unplaced):
         view = render_tasks.unplaced_view(row, call.api.cluster.explain(state, row.job.name))
@@ -163,16 +168,19 @@ async def show_task(call: Call) -> Reply[TaskView]:
 
 
 async def stop_task(call: Call) -> Reply[TaskChanged]:
-    """Stop a task. A service replaces it."""
-    data = await read_nothing(call)
-    word = call.path("task")
+    """Stop a task. A service job starts a replacement."""
+    data = await read_empty_body(call)
+    task_ref = call.path("task")
     try:
-        row = await _named(call)
+        row = await _find_newest(call)
     except Problem as problem:
         if problem.code != "not_found" or not call.is_repeatable:
             raise
-        # Perhaps the first try did it and the task is gone: its outcome is remembered by the key.
-        return _stopped(call, await call.propose(commands.StopTask(TaskId(word)), data), word)
+        # An earlier attempt may have stopped the task, which is now gone. Its outcome is stored
+        # under the idempotency key.
+        return _stopped(
+            call, await call.propose(commands.StopTask(TaskId(task_ref)), data), task_ref
+        )
     if isinstance(row, Unplaced):
         raise Problem(
             "refused",
@@ -185,8 +193,8 @@ async def stop_task(call: Call) -> Reply[TaskChanged]:
 
 async def restart_task(call: Call) -> Reply[TaskChanged]:
     """Restart a task on its node."""
-    data = await read_nothing(call)
-    row = await _named(call)
+    data = await read_empty_body(call)
+    row = await _find_newest(call)
     if isinstance(row, Unplaced):
         raise Problem(
             "refused", f"{row.name} has no node yet, so there is nothing to restart",
@@ -198,8 +206,8 @@ async def restart_task(call: Call) -> Reply[TaskChanged]:
     return call.json(TaskChanged(row.id, row.name, outcome.changed, proposed.index), status=202)
 
 
-async def _named(call: Call) -> Task | Unplaced:
-    """The newest one of that name, of which this node may not have heard."""
+async def _find_newest(call: Call) -> Task | Unplaced:
+    """Catch up with the log, then return the newest task that has the name in the path."""
     await call.catch_up()
     return find_task(call.state, call.api.slots, call.path("task"))
 
@@ -233,9 +241,9 @@ async def signal_task(call: Call) -> Reply[TaskSignalled]:
     name = signal_name(str(body.signal))
     if not name:
         raise Problem("invalid", f"unknown signal {str(body.signal)[:32]!r}", hint=ACCEPTED)
-    word = call.path("task")
-    task = await call.find(lambda _: forwarding.find_live_task(call, word))
-    # A signal is not a command of the log, so the state machine cannot refuse it.
+    task_ref = call.path("task")
+    task = await call.find(lambda _: forwarding.find_live_task(call, task_ref))
+    # Signals do not go through the log, so the state machine cannot check this permission.
     proxy = call.state.job_named(INGRESS_JOB)
     if proxy and task.job_id == proxy.id and not is_operator(call.state.trust, call.actor):
         raise Problem("forbidden", RESERVED)

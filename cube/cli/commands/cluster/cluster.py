@@ -1,4 +1,4 @@
-"""`cube cluster`: its settings and keys, and what replaces the cluster as a whole."""
+"""The `cube cluster` commands for settings, keys, recovery and restore."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from cube.cli.commands.cluster.recover import recover
 from cube.cli.commands.cluster.rotate_ca import rotate_ca
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import CONFLICT, FAILED, USAGE, CommandError
-from cube.cli.output import answer, note, raw, table
+from cube.cli.output import note, print_json_result, raw, table
 from cube.model.units import whole_number
 
-SECRET_BYTES = 32  # of a new [cluster] secret_file, shown as hex
+SECRET_BYTES = 32  # size of a new [cluster] secret_file, before hex encoding
 
 
 @group("cluster")
@@ -32,7 +32,7 @@ def cluster() -> None:
 def rotate_keys(settings: Settings) -> None:
     """Replace the key of gossip, without an interruption. `cube cluster rotate-ca` replaces all keys."""
     changed = settings.client.rotate_keys()
-    answer(settings, changed)
+    print_json_result(settings, changed)
     note(
         f"rolling out gossip key {changed.key}; the old key is removed once every live node has it"
     )
@@ -56,13 +56,13 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
 
     level=auto: what is new in a release of Cube is used once every node has had it for 10 minutes; then
     no node can go back to an older one. level=hold: not yet."""
-    given = dict(_setting(word) for word in changes)
+    given = dict(_setting(assignment) for assignment in changes)
     if not given and settings.output == "json":
         raw(settings.client.read_raw("/v1/cluster/settings"))
         return
     if given:
         changed = settings.client.change_settings(given)
-        answer(settings, changed)
+        print_json_result(settings, changed)
         if settings.output == "json":
             return
         shown = changed.settings
@@ -87,7 +87,7 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
     table(["SETTING", "VALUE"], rows)
 
 
-NUMBER_CHARS_MAX = 9  # of a setting; seconds where it is a duration
+NUMBER_CHARS_MAX = 9  # most digits in a numeric setting; a bare duration is in seconds
 _SWITCH = {"on": True, "true": True, "off": False, "false": False}
 
 
@@ -101,11 +101,11 @@ _EXAMPLES = (
 _KEYS = tuple(example.partition("=")[0] for example in _EXAMPLES)
 
 
-def _setting(word: str) -> tuple[str, str | bool | int]:
-    key, equals, value = word.partition("=")
+def _setting(assignment: str) -> tuple[str, str | bool | int]:
+    key, equals, value = assignment.partition("=")
     if key not in _KEYS or not equals:
         near = difflib.get_close_matches(key, _KEYS, n=1)
-        what = f"expected {key}=VALUE" if key in _KEYS else f"unknown setting: {word}"
+        what = f"expected {key}=VALUE" if key in _KEYS else f"unknown setting: {assignment}"
         like = [example for example in _EXAMPLES if example.partition("=")[0] in near]
         raise CommandError(USAGE, what, "", ", ".join(like or _EXAMPLES))
     if key == "ingress_acme_ca" and value:

@@ -1,4 +1,4 @@
-"""`cube cluster join-token`: how other hosts become nodes."""
+"""The `cube cluster join-token` commands, which manage the tokens that let hosts join."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import click
 
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import USAGE, CommandError
-from cube.cli.output import answer, listing, note, out, table
+from cube.cli.output import listing, note, out, print_json_result, table
 from cube.model.parsing.addresses import is_loopback, split_address
 from cube.model.security.join_tokens import join_command
 from cube.model.units import whole_number
@@ -40,29 +40,29 @@ def join_token(
         return
     settings = ctx.find_object(Settings)
     assert settings is not None
-    made = settings.client.create_join_token(
+    created = settings.client.create_join_token(
         None if lifetime == "never" else lifetime, _count(uses), description, rotate=rotate
     )
-    answer(settings, made)
+    print_json_result(settings, created)
     if settings.output == "json":
         return
-    where = made.join or "HOST:7700"
-    if not made.needed:
+    where = created.join or "HOST:7700"
+    if not created.needed:
         out(f"cube agent --insecure --join {where}")
         note("this cluster runs with --insecure and needs no token")
         return
-    out(join_command(where, made.token, is_service=True))
+    out(join_command(where, created.token, is_service=True))
     note("run this as root of the next host; without systemd, without `install`")
     note(
         f"or: sudo cube agent install --join {where}    and paste the token, CUBE-1-…, when it asks"
     )
-    for_whom = {None: "for any number of nodes", 1: "for one node"}.get(
-        made.uses, f"for {made.uses} nodes"
+    uses_text = {None: "for any number of nodes", 1: "for one node"}.get(
+        created.uses, f"for {created.uses} nodes"
     )
-    until = f"until {made.expires_at}" if made.expires_at else "until it is removed"
-    note(f"join token {made.id}, {for_whom}, {until}; it is not shown again")
-    if made.join and is_loopback(split_address(made.join)[0]):
-        note(f"other hosts cannot reach {made.join}; restart its agent with --advertise ADDRESS")
+    until = f"until {created.expires_at}" if created.expires_at else "until it is removed"
+    note(f"join token {created.id}, {uses_text}, {until}; it is not shown again")
+    if created.join and is_loopback(split_address(created.join)[0]):
+        note(f"other hosts cannot reach {created.join}; restart its agent with --advertise ADDRESS")
 
 
 def _count(uses: str) -> int | None:

@@ -1,4 +1,4 @@
-"""`cube raft`: who holds the log, and copies of what it has made."""
+"""The `cube raft` commands for Raft membership, leadership and snapshots."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ import click
 from cube.cli.commands.cluster.raft_snapshot import snapshot
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import FAILED, NO_CLUSTER, CommandError
-from cube.cli.output import Style, answer, note, out, raw, table
+from cube.cli.output import Style, note, out, print_json_result, raw, table
 from cube.model.units import format_duration
 from cube.model.views.cluster import RaftMemberView
 
-ID_CHARS = 8  # of a node's id: enough to name it
+ID_CHARS = 8  # a node id prefix of this length is enough to identify the node
 
 
 @group("raft")
@@ -26,8 +26,8 @@ def raft_members(settings: Settings) -> None:
     if settings.output == "json":
         raw(client.read_raw("/v1/raft"))
         return
-    seen = client.raft()
-    members = [*seen.voters, *seen.learners]
+    view = client.raft()
+    members = [*view.voters, *view.learners]
     if settings.output == "name":
         for member in members:
             out(member.name)
@@ -46,8 +46,8 @@ def raft_members(settings: Settings) -> None:
         for member in members
     ]
     table(["ID", "NODE", "ADDRESS", "ROLE", "LOG", "ANSWERED"], rows)
-    note(f"term {seen.term}, commit {seen.commit_index}, applied here {seen.applied_index}")
-    if seen.leader is None:
+    note(f"term {view.term}, commit {view.commit_index}, applied here {view.applied_index}")
+    if view.leader is None:
         note("this node has no contact with a leader. next: cube status")
 
 
@@ -61,7 +61,7 @@ def _caught_up(member: RaftMemberView) -> str:
 
 
 def _since(seconds: float) -> str:
-    """To the second above one: below it a voter answers all the time."""
+    """Format a time in whole seconds, or in tenths below one second, where healthy voters usually are."""
     return format_duration(int(seconds) * 1000) if seconds >= 1 else f"{seconds:.1f}s"
 
 
@@ -72,9 +72,9 @@ def raft_transfer(settings: Settings, name: str) -> None:
     client = settings.client
     before = client.raft().leader
     wanted = client.node(name) if name else None
-    seen = client.transfer_leadership(wanted.id if wanted else "")
-    answer(settings, seen)
-    leader = seen.leader
+    view = client.transfer_leadership(wanted.id if wanted else "")
+    print_json_result(settings, view)
+    leader = view.leader
     if leader is None:
         raise CommandError(NO_CLUSTER, "there is no leader yet", hint="cube raft members")
     if wanted is not None and leader.id != wanted.id:

@@ -1,4 +1,4 @@
-"""`cube raft snapshot`: the cluster's state as a file, and back."""
+"""The `cube raft snapshot` commands, which save the cluster's state to a file and restore it."""
 
 from __future__ import annotations
 
@@ -83,28 +83,28 @@ def save(settings: Settings, file: str, yes: bool) -> None:
 
 
 def _new_file(path: Path) -> BinaryIO:
-    """For its owner only: it has the environment of every task."""
+    """Create a file that only its owner can read, since a snapshot holds every task's environment."""
     return open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb")
 
 
 def _receive(pieces: Iterator[bytes], write: Callable[[bytes], object]) -> SavedHeader:
-    """All of it was given to `write`, and is what its header says. Raises BadPacket."""
+    """Pass all chunks to `write`, and return the header. Raise BadPacket if they do not match it."""
     head = b""
     header: SavedHeader | None = None
-    found = DigestOf()
+    digest = DigestOf()
     for piece in pieces:
         write(piece)
         if header is not None:
-            found.add(piece)
+            digest.add(piece)
             continue
         head += piece
         if len(head) < PREFIX_BYTES or len(head) < head_bytes(head):
             continue
         header = decode_head(head)
-        found.add(head[head_bytes(head) :])
+        digest.add(head[head_bytes(head) :])
     if header is None:
         header = decode_head(head)
-    check(header, found)
+    check(header, digest)
     return header
 
 
@@ -203,13 +203,15 @@ def restore(
     """
     from cube.model.volume_claims import all_volumes
 
-    raft_address, names = _places(config, {**places, "data_dir": data_dir, "insecure": insecure})
+    raft_address, names = _agent_addresses(
+        config, {**places, "data_dir": data_dir, "insecure": insecure}
+    )
     given = "".join(f" --{name} {value}" for name, value in places.items() if value is not None)
     given = (" --insecure" if insecure else "") + given
     given += f" --config {config}" if config else ""
-    again = f"cube cluster restore {file} --data-dir {data_dir}{given}"
-    again += f" --keys {keys}" if keys else ""
-    node_keys = _read_keys(keys, data_dir, again)
+    retry_command = f"cube cluster restore {file} --data-dir {data_dir}{given}"
+    retry_command += f" --keys {keys}" if keys else ""
+    node_keys = _read_keys(keys, data_dir, retry_command)
     saved = _read(file, node_keys, yes=yes)
     aside = _restore(
         saved,
@@ -217,7 +219,7 @@ def restore(
         raft_address,
         names,
         node_keys,
-        again,
+        retry_command,
         is_insecure=insecure,
         is_forced=force,
     )
@@ -236,7 +238,7 @@ def restore(
         " cluster\nwith the same jobs. Delete their data directories first."
     )
     if volumes := all_volumes(saved.state):
-        shown = listed(sorted({one.name for one in volumes}), VOLUMES_SHOWN_MAX)
+        shown = listed(sorted({volume.name for volume in volumes}), VOLUMES_SHOWN_MAX)
         note(f"a snapshot has no volumes, so the tasks that use {shown} wait")
         note("once a node has the data: cube volume recover VOLUME --node NODE")
     if not insecure:
@@ -324,15 +326,15 @@ def _read(file: str, keys: NodeKeys, *, yes: bool) -> Saved:
         raise CommandError(FAILED, f"{file}: {error}") from None
 
 
-def _places(config_file: str | None, flags: dict[str, Any]) -> tuple[str, tuple[str, ...]]:
-    """The Raft address that the agent will have, and the names it will be found at."""
-    from cube.agent.addresses import SystemHost, find_place
+def _agent_addresses(config_file: str | None, flags: dict[str, Any]) -> tuple[str, tuple[str, ...]]:
+    """Return the restored agent's Raft address and the host names at which it will be reachable."""
+    from cube.agent.addresses import SystemHost, resolve_addresses
     from cube.agent.trust import host_names
     from cube.config import load
     from cube.model.parsing.addresses import join_address
 
     try:
-        config = find_place(load(config_file, os.environ, flags), "", SystemHost())
+        config = resolve_addresses(load(config_file, os.environ, flags), "", SystemHost())
     except BadConfig as bad:
         raise CommandError(
             USAGE, "invalid agent configuration",

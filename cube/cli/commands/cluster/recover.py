@@ -1,4 +1,4 @@
-"""`cube cluster recover`: a cluster that has lost its quorum permanently continues from one survivor."""
+"""The `cube cluster recover` command, which rebuilds a cluster from one survivor after quorum loss."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from cube.model.units import plural
 if TYPE_CHECKING:
     from cube.agent.offline.recovery import Findings, Recovery
 
-UNPROVED_SHOWN = 10  # entries; their number is always told
+UNPROVED_SHOWN = 10  # most entries to list; the total count is always shown
 
 
 @command("recover")
@@ -48,13 +48,13 @@ def recover(settings: Settings, data_dir: str, advertise: str | None, yes: bool)
     one.
     """
     _check_address(advertise)
-    found = _open(Path(data_dir))
+    recovery = _open(Path(data_dir))
     next_start = start_command(data_dir, f" --advertise {advertise}" if advertise else "")
     try:
-        findings = found.findings()
+        findings = recovery.findings()
         if findings.is_finished and advertise:
             with _writing(data_dir):
-                found.move(advertise)
+                recovery.move(advertise)
             note(f"moved {findings.node} to {advertise}. next: {next_start}")
             return
         if findings.is_finished:
@@ -69,11 +69,11 @@ def recover(settings: Settings, data_dir: str, advertise: str | None, yes: bool)
             hint=f"cube cluster recover --data-dir {findings.data_dir} --yes",
         )
         with _writing(data_dir):
-            copy = found.carry_out()
+            copy = recovery.carry_out()
             if advertise:
-                found.move(advertise)
+                recovery.move(advertise)
     finally:
-        found.close()
+        recovery.close()
     if settings.output == "json":
         raw(msgspec.json.encode({**msgspec.to_builtins(findings), "copy": str(copy)}))
     note(f"recovered: {findings.node or findings.raft_address} is the only voter now")

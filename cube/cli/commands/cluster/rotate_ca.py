@@ -1,4 +1,4 @@
-"""`cube cluster rotate-ca`, which `cube node rm --compromised` runs too."""
+"""The `cube cluster rotate-ca` command, which `cube node rm --compromised` also runs."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from cube.cli.commands.theft_advice import CERTIFICATES_REPLACED, next_steps
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command
 from cube.cli.exits import INTERRUPTED, TIMED_OUT, CommandError, clean
-from cube.cli.output import answer, note
+from cube.cli.output import note, print_json_result
 from cube.client.client import Client
 from cube.client.errors import ApiProblem, NoAgent
 from cube.model.levels import OWNERSHIP
@@ -24,9 +24,10 @@ from cube.model.units import plural
 from cube.model.views.cluster import CaView
 
 POLL_S = 0.5
-SILENCE_S = 60.0  # without an answer: an election and a restart are shorter
-PATIENCE_S = 5.0  # a node that is up has done its part by then
-AGAIN = "cube cluster rotate-ca"
+# give up after this long without a response; elections and restarts take less
+UNRESPONSIVE_TIMEOUT_S = 60.0
+REPORT_WAITING_AFTER_S = 5.0  # a healthy node finishes its step within this time
+ROTATE_COMMAND = "cube cluster rotate-ca"
 
 _DONE = {
     "spread": "every node has the new keys, and trusts both CAs",
@@ -69,33 +70,34 @@ def rotate(
     keep: Sequence[str] | None = None,
     compromised: bool = False,
 ) -> bool:
-    """The CA is being replaced, or has been unless `detach`. Return False if somebody else had begun.
+    """Start a CA rotation and, unless `detach` is set, wait for it to finish.
 
-    With `keep`, all other tokens are removed as soon as the old CA is refused, and again at the end.
-    With `compromised`, the certificates that Cube ordered are replaced afterwards.
+    Return False if a rotation was already in progress. With `keep`, all other tokens are removed as
+    soon as the old CA is rejected, and again at the end. With `compromised`, the certificates that
+    Cube ordered are replaced afterwards.
     """
-    shown = settings.client.rotate_ca(reason, compromised=compromised)
-    settings.follow_ca()  # soon no node shows a certificate of the old one
-    if keep is not None:  # until now, a thief could pass as a node and create tokens
+    status = settings.client.rotate_ca(reason, compromised=compromised)
+    settings.follow_ca()  # nodes will soon stop presenting certificates from the old CA
+    if keep is not None:  # until now, an attacker could pose as a node and create tokens
         revoke_others(settings.client, keep)
         list_recent_nodes(settings.client)
-    answer(settings, shown)
-    if shown.begun:
+    print_json_result(settings, status)
+    if status.begun:
         note("replacing the cluster's CA; all tasks run on")
-        note(f"the new keys go to {', '.join(map(clean, shown.nodes))}")
+        note(f"the new keys go to {', '.join(map(clean, status.nodes))}")
         note("join tokens made before are invalid now")
     else:
-        by = f" by {clean(shown.actor)}" if shown.actor else ""
-        why = f" ({clean(shown.reason)})" if shown.reason else ""
-        note(f"the cluster's CA is already being replaced, begun at {shown.begun_at}{by}{why}")
+        by = f" by {clean(status.actor)}" if status.actor else ""
+        why = f" ({clean(status.reason)})" if status.reason else ""
+        note(f"the cluster's CA is already being replaced, begun at {status.begun_at}{by}{why}")
         note("a node removed since then may have the new keys: run the command again afterwards")
     if detach:
-        note(f"next: {AGAIN} shows the progress")
-        return shown.begun
+        note(f"next: {ROTATE_COMMAND} shows the progress")
+        return status.begun
     try:
-        RotationWatch(settings, shown).until_done()
+        RotationWatch(settings, status).until_done()
     except KeyboardInterrupt:
-        note(f"\nthe rotation continues. next: {AGAIN} shows the progress")
+        note(f"\nthe rotation continues. next: {ROTATE_COMMAND} shows the progress")
         raise click.exceptions.Exit(INTERRUPTED) from None
     note("replaced the CA; the old one, and the old cluster key, are no longer valid")
     note(
@@ -106,7 +108,7 @@ def rotate(
         revoke_others(settings.client, keep)
     else:
         note("next: cube token ls   (API tokens stay valid: remove those that may have leaked)")
-    return shown.begun
+    return status.begun
 
 
 def rotate_after_theft(
@@ -115,60 +117,65 @@ def rotate_after_theft(
     """Revoke tokens, and rotate to keys that the removed node `node_id` has never had."""
     keep = None
     if settings.credentials.token:  # a cluster with --insecure has none
-        note(f"if this command is interrupted: {AGAIN} --revoke-tokens")
+        note(f"if this command is interrupted: {ROTATE_COMMAND} --revoke-tokens")
         keep = revoke_tokens(settings, keep_tokens=keep_tokens, stolen_node_id=node_id)
     replaces = settings.client.settings().feature_level >= OWNERSHIP
-    # Before the rotation, which may wait for a long time or be interrupted.
+    # Print the next steps before the rotation, which may take a long time or be interrupted.
     for line in next_steps(settings.client.stored("secret"), replaces_certificates=replaces):
         note(line)
     if rotate(settings, reason, detach=detach, keep=keep, compromised=replaces):
         return
     if detach:
-        note(f"the thief may have those new keys: run {AGAIN} --revoke-tokens after this rotation")
+        note(
+            f"the thief may have those new keys: run {ROTATE_COMMAND} --revoke-tokens after this rotation"
+        )
         return
     note("the thief may have had those new keys, so they are replaced as well")
     rotate(settings, reason, detach=False, keep=keep, compromised=replaces)
 
 
 class RotationWatch:
-    """One rotation, told a line per change."""
+    """A progress reporter for one CA rotation, which prints a line for each change."""
 
     def __init__(self, settings: Settings, shown: CaView) -> None:
         self._settings = settings
         self._client: Client = settings.client
         self._id = shown.id
-        self._shown = shown
+        self._status = shown
         self._phase = shown.phase
         self._waiting = ""
 
     def until_done(self) -> None:
-        """Raises CommandError when it takes longer than the timeout."""
-        began = since = heard = time.monotonic()
-        while self._shown.phase:
+        """Report progress until the rotation finishes. Raise CommandError on timeout."""
+        started = since = last_response = time.monotonic()
+        while self._status.phase:
             now = time.monotonic()
-            if self._shown.phase != self._phase:
-                self._tell_phases(self._shown.phase)
+            if self._status.phase != self._phase:
+                self._report_phases(self._status.phase)
                 since = now
-            if now - since > PATIENCE_S:
-                self._tell_waiting()
+            if now - since > REPORT_WAITING_AFTER_S:
+                self._report_waiting()
             timeout_s = self._settings.timeout_s
-            if timeout_s is not None and now - began > timeout_s:
+            if timeout_s is not None and now - started > timeout_s:
                 raise CommandError(
-                    TIMED_OUT, "the cluster's CA is still being replaced", self._waiting, AGAIN
+                    TIMED_OUT,
+                    "the cluster's CA is still being replaced",
+                    self._waiting,
+                    ROTATE_COMMAND,
                 )
             time.sleep(POLL_S)
             try:
-                self._shown = self._client.ca()
-                heard = time.monotonic()
+                self._status = self._client.ca()
+                last_response = time.monotonic()
             except (NoAgent, ApiProblem):
-                if time.monotonic() - heard > SILENCE_S:
+                if time.monotonic() - last_response > UNRESPONSIVE_TIMEOUT_S:
                     raise
-            if self._shown.phase and self._shown.id != self._id:
+            if self._status.phase and self._status.id != self._id:
                 note("the new keys were lost with the node that had them; continuing with others")
-                self._id = self._shown.id
-        self._tell_phases("")
+                self._id = self._status.id
+        self._report_phases("")
 
-    def _tell_phases(self, until: str) -> None:
+    def _report_phases(self, until: str) -> None:
         first = _PHASES.index(self._phase)
         last = _PHASES.index(until) if until else len(_PHASES)
         for phase in _PHASES[first:last]:
@@ -176,16 +183,16 @@ class RotationWatch:
         self._phase = until
         self._waiting = ""
 
-    def _tell_waiting(self) -> None:
-        shown = self._shown
-        names = ", ".join(f"{clean(node.name)} ({node.status})" for node in shown.waiting)
-        told = f"waiting for {names}" if names else ""
-        if not names and shown.secrets:
-            told = f"{plural(shown.secrets, 'value')} of secrets still to be encrypted with the new key"
-        if not told or told == self._waiting:
+    def _report_waiting(self) -> None:
+        status = self._status
+        names = ", ".join(f"{clean(node.name)} ({node.status})" for node in status.waiting)
+        message = f"waiting for {names}" if names else ""
+        if not names and status.secrets:
+            message = f"{plural(status.secrets, 'value')} of secrets still to be encrypted with the new key"
+        if not message or message == self._waiting:
             return
-        self._waiting = told
-        note(told)
-        down = next((node.name for node in shown.waiting if node.status == "down"), None)
+        self._waiting = message
+        note(message)
+        down = next((node.name for node in status.waiting if node.status == "down"), None)
         if down is not None:
             note(f"start {clean(down)} again, or remove it: cube node rm {clean(down)}")

@@ -1,4 +1,4 @@
-"""Revokes the cluster's tokens after a theft, without locking the caller out."""
+"""Revoke the cluster's tokens after a theft, without locking the caller out."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 
 from cube.cli.context import Settings
 from cube.cli.exits import FAILED, CommandError, clean
-from cube.cli.output import age, answer, note, out
+from cube.cli.output import age, note, out, print_json_result
 from cube.client.client import Client
 from cube.client.clustertime import now
 from cube.model.levels import OWNERSHIP
@@ -19,8 +19,8 @@ from cube.model.paths import NODE_RECORD_FILE, OPERATOR_TOKEN_FILE
 from cube.model.security.trust import FIRST_OPERATOR, RESTORED_OPERATOR, parse_api_token
 
 RECENT = datetime.timedelta(days=30)
-ROUNDS_MAX = 5  # of removing tokens singly, while a thief may create more
-# The state does not record which data directory has such a token, so all of them count as stolen.
+ROUNDS_MAX = 5  # rounds of removing tokens one by one, while an attacker may be creating more
+# The state does not record which data directory holds such a token, so all of them count as stolen.
 _ON_A_NODE = (FIRST_OPERATOR, RESTORED_OPERATOR)
 
 
@@ -32,7 +32,8 @@ def revoke_tokens(settings: Settings, *, keep_tokens: bool, stolen_node_id: str 
     own = parse_api_token(settings.credentials.token or "").id
     tokens = {token.id: token for token in settings.client.tokens()}
     keep = [id_ for id_, one in tokens.items() if keep_tokens and one.description not in _ON_A_NODE]
-    # First the others: a thief may have filled the table, so that no new token would fit.
+    # Revoke the other tokens first, because an attacker may have filled the table so that no new
+    # token fits.
     revoke_others(settings.client, [*keep, own])
     if own not in keep:
         description = tokens[own].description if own in tokens else ""
@@ -69,20 +70,20 @@ def _replace_own(settings: Settings, description: str, stolen_node_id: str) -> s
     source = settings.token_source()
     if source is not None and Path(source).name == OPERATOR_TOKEN_FILE:
         description = FIRST_OPERATOR
-    made = settings.client.create_token("operator", None, description)
-    if source is not None and _save(Path(source).resolve(), made.token, stolen_node_id):
+    created = settings.client.create_token("operator", None, description)
+    if source is not None and _save(Path(source).resolve(), created.token, stolen_node_id):
         note(f"saved your new API token in {source}")
     else:
         note("your new API token, which is not shown again:")
-        answer(settings, made)
+        print_json_result(settings, created)
         if settings.output != "json":
-            out(made.token)
-    settings.use_token(made.token)
-    return made.id
+            out(created.token)
+    settings.use_token(created.token)
+    return created.id
 
 
 def _save(path: Path, token: str, stolen_node_id: str) -> bool:
-    """Replace a token file atomically. Return False if that fails, or the file is the stolen node's."""
+    """Replace a token file atomically. Return False on failure, or if the file is on the stolen node."""
     from cube.host.file_disk import sync_path
 
     with contextlib.suppress(OSError):
@@ -97,7 +98,8 @@ def _save(path: Path, token: str, stolen_node_id: str) -> bool:
         fd, new = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
         try:
             with open(fd, "w") as file:
-                os.fchown(fd, path.stat().st_uid, -1)  # under sudo, the file stays its user's
+                # keep the file's owner when running under sudo
+                os.fchown(fd, path.stat().st_uid, -1)
                 file.write(f"{token}\n")
                 file.flush()
                 os.fsync(fd)
@@ -111,7 +113,7 @@ def _save(path: Path, token: str, stolen_node_id: str) -> bool:
 
 
 def list_recent_nodes(client: Client) -> None:
-    """Print the nodes that joined lately, because a thief may have added one."""
+    """Print the nodes that joined recently, because an attacker may have added one."""
     recent = [
         node
         for node in client.nodes()

@@ -1,4 +1,4 @@
-"""`cube deployment`, `cube rollback`, `cube restart`."""
+"""The `cube deployment`, `cube rollback` and `cube restart` commands."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from cube.cli.context import Settings, command, group
 from cube.cli.exits import FAILED, TIMED_OUT, CommandError, clean
 from cube.cli.job_state import version_number
 from cube.cli.names import job_or_task
-from cube.cli.output import Style, age, answer, listing, note, out, raw, table
+from cube.cli.output import Style, age, listing, note, out, print_json_result, raw, table
 from cube.cli.waiting.failures import last_output, logs_command, why_failed
 from cube.cli.waiting.rollout import POLL_S
-from cube.cli.waiting.watching import keep_watching
+from cube.cli.waiting.watching import retry_during_outages
 from cube.client.client import Client
 from cube.model.storage.stored_values import FROM_FILES
 from cube.model.views.jobs import DeploymentView
 
-OVER = ("successful", "failed", "rolled_back")
+FINAL_STATUSES = ("successful", "failed", "rolled_back")
 
 
 @command("restart", waits=True)
@@ -31,15 +31,17 @@ def restart(settings: Settings, name: str, detach: bool) -> None:
     """Replace every task of a job by a new one with the same spec, as its update policy says. A batch
     job runs again. A single TASK is restarted in place."""
     client = settings.client
-    instead = "cube restart {job}    all its tasks, one after the other"
-    job_name, task_id = job_or_task(client, name, instead)
+    hint = "cube restart {job}    all its tasks, one after the other"
+    job_name, task_id = job_or_task(client, name, hint)
     if task_id is not None:
         restarted = restart_task(settings, task_id)
         settings.report.change(restarted)
         settings.report.done(f"restarting {restarted.name}", "detached")
         return
-    began = time.monotonic()
-    follow(settings, client, client.restart_job(job_name), "restarts", began=began, detach=detach)
+    started_at = time.monotonic()
+    follow(
+        settings, client, client.restart_job(job_name), "restarts", began=started_at, detach=detach
+    )
 
 
 @command("rollback", waits=True)
@@ -56,21 +58,21 @@ def rollback(
     client = settings.client
     if not yes and (undone := _undone_rotations(client, job_name, number)):
         confirm(f"roll back job {job_name}{settings.at_cluster}", undone, yes=yes)
-    began = time.monotonic()
+    started_at = time.monotonic()
     changed = client.roll_back(job_name, number)
     verb = "is a copy of " + ("an older version" if number is None else f"v{number}")
-    follow(settings, client, changed, verb, began=began, detach=detach)
+    follow(settings, client, changed, verb, began=started_at, detach=detach)
 
 
 def _undone_rotations(client: Client, job: str, number: int | None) -> list[str]:
-    """Return a sentence for each manually set secret that a rollback would replace by an older value."""
+    """Return a warning for each manually set secret that a rollback would revert."""
     *older, newest = sorted(client.versions(job), key=lambda one: one.version)
-    if number is None:  # the same choice as in cube.statemachine.handlers.jobs.roll_back
+    if number is None:  # Pick the same version as cube.statemachine.handlers.jobs.roll_back.
         candidates = [one for one in older if one.stable] or older
     else:
         candidates = [one for one in older if one.version == number]
     if not candidates:
-        return []  # the API explains
+        return []  # the API will report the error
     target, found = candidates[-1], []
     for secret in client.stored("secret"):
         key = f"secret/{secret.name}"
@@ -96,7 +98,7 @@ def deployment_ls(settings: Settings, job: str | None) -> None:
 
     def read() -> list[DeploymentView]:
         if job:
-            client.job(job)  # says so when there is none
+            client.job(job)  # raises if the job does not exist
         return client.deployments(job or "")
 
     found = listing(settings, client, "/v1/deployments", read, "id", job=job or "")
@@ -107,18 +109,18 @@ def deployment_ls(settings: Settings, job: str | None) -> None:
 
 
 def print_deployments(settings: Settings, found: list[DeploymentView]) -> None:
-    """A line per deployment."""
+    """Print a table with one row per deployment."""
     style = Style(settings)
     rows = [
         [
-            one.id,
-            f"v{one.from_version}" if one.from_version else "–",
-            style.state(one.status),
-            _progress(one),
-            age(one.created_at),
-            clean(_said(one)),
+            item.id,
+            f"v{item.from_version}" if item.from_version else "–",
+            style.state(item.status),
+            _progress(item),
+            age(item.created_at),
+            clean(_status_message(item)),
         ]
-        for one in found
+        for item in found
     ]
     table(["DEPLOYMENT", "FROM", "STATUS", "TASKS", "AGE", "MESSAGE"], rows, below="MESSAGE")
 
@@ -128,7 +130,7 @@ def _progress(one: DeploymentView) -> str:
     return f"{sum(g.healthy for g in groups)}/{sum(g.desired for g in groups)}"
 
 
-def _said(one: DeploymentView) -> str:
+def _status_message(one: DeploymentView) -> str:
     if one.awaits_promotion:
         return "canaries are healthy, waiting for cube deployment promote"
     return one.message
@@ -143,34 +145,34 @@ def deployment_show(settings: Settings, name: str) -> None:
     if settings.output == "json":
         raw(client.read_raw(f"/v1/deployments/{found.id}"))
         return
-    _print_one(settings, found)
+    _print_details(settings, found)
     if found.status in ("failed", "rolled_back"):
         output = last_output(client, client.tasks(found.job), found.version)
         if output:
             out(f"\n{output}")
         note(f"next: {logs_command(found.job, found.version)}   cube why {found.job}")
     else:
-        _next(found)
+        _print_next_steps(found)
 
 
-def _print_one(settings: Settings, found: DeploymentView) -> None:
+def _print_details(settings: Settings, found: DeploymentView) -> None:
     print_deployments(settings, [found])
     out()
     rows = [
         [
             name,
-            str(one.desired),
-            str(one.placed),
-            str(one.healthy),
-            str(one.unhealthy),
-            "–" if not one.canaries else f"{one.canaries}{'' if one.promoted else ' waiting'}",
+            str(item.desired),
+            str(item.placed),
+            str(item.healthy),
+            str(item.unhealthy),
+            "–" if not item.canaries else f"{item.canaries}{'' if item.promoted else ' waiting'}",
         ]
-        for name, one in sorted(found.groups.items())
+        for name, item in sorted(found.groups.items())
     ]
     table(["GROUP", "DESIRED", "PLACED", "RUNNING", "UNHEALTHY", "CANARIES"], rows)
 
 
-def _next(found: DeploymentView) -> None:
+def _print_next_steps(found: DeploymentView) -> None:
     if found.awaits_promotion:
         note(f"next: cube deployment promote {found.id}   cube deployment fail {found.id}")
     elif found.status == "paused":
@@ -187,19 +189,19 @@ def deployment_watch(settings: Settings, name: str) -> None:
     """Follow a deployment to its end. Exit: 0 successful, 1 failed or rolled back."""
     client = settings.client
     found = client.deployment(name)
-    keep_watching(settings, client)
-    said = ""
-    began = time.monotonic()
+    retry_during_outages(settings, client)
+    last_line = ""
+    started_at = time.monotonic()
     while True:
         line = f"{found.id} {found.status.replace('_', ' ')}, {_progress(found)} tasks"
-        if _said(found):
-            line += f": {clean(_said(found))}"
-        if line != said:
+        if _status_message(found):
+            line += f": {clean(_status_message(found))}"
+        if line != last_line:
             note(line)
-            said = line
-        if found.status in OVER:
+            last_line = line
+        if found.status in FINAL_STATUSES:
             break
-        if settings.timeout_s is not None and time.monotonic() - began > settings.timeout_s:
+        if settings.timeout_s is not None and time.monotonic() - started_at > settings.timeout_s:
             raise CommandError(TIMED_OUT, f"timed out: {found.id} is still {found.status}")
         time.sleep(POLL_S)
         found = client.deployment(found.id)
@@ -211,16 +213,16 @@ def deployment_watch(settings: Settings, name: str) -> None:
         raise CommandError(FAILED, f"{found.id} {found.status.replace('_', ' ')}", why, hint)
 
 
-def _steering(action: str, sentence: str, done: str) -> click.Command:
+def _action_command(action: str, help_text: str, done: str) -> click.Command:
     @command(action)
     @click.argument("name", metavar="ID|JOB")
     def steer(settings: Settings, name: str) -> None:
         found = settings.client.steer(name, action)
-        answer(settings, found)
+        print_json_result(settings, found)
         note(f"{done} {found.id}")
-        _next(found)
+        _print_next_steps(found)
 
-    steer.help = sentence
+    steer.help = help_text
     return steer
 
 
@@ -228,9 +230,9 @@ for item in (
     deployment_ls,
     deployment_show,
     deployment_watch,
-    _steering("promote", "Accept the canaries and continue.", "promoted"),
-    _steering("pause", "Pause a deployment until it is resumed.", "paused"),
-    _steering("resume", "Resume a paused deployment.", "resumed"),
-    _steering("fail", "Abandon this version and return to the previous one.", "abandoned"),
+    _action_command("promote", "Accept the canaries and continue.", "promoted"),
+    _action_command("pause", "Pause a deployment until it is resumed.", "paused"),
+    _action_command("resume", "Resume a paused deployment.", "resumed"),
+    _action_command("fail", "Abandon this version and return to the previous one.", "abandoned"),
 ):
     deployment.add_command(item)

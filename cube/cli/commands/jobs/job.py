@@ -1,4 +1,4 @@
-"""`cube job`, and what users do to whole jobs: `cube scale`, `stop`, `start` and `rm`."""
+"""The `cube job` commands, plus `cube scale`, `stop`, `start` and `rm`."""
 
 from __future__ import annotations
 
@@ -15,21 +15,32 @@ from cube.cli.commands.jobs.run import follow
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import TIMED_OUT, USAGE, CommandError
-from cube.cli.files.job_files import job_files, named, read_spec
+from cube.cli.files.job_files import job_files, read_spec, resolve_job_files
 from cube.cli.job_state import stop_s
 from cube.cli.names import find_group, job_or_task, names_group
-from cube.cli.output import Style, actor_name, age, answer, listing, note, out, raw, table, until
+from cube.cli.output import (
+    Style,
+    actor_name,
+    age,
+    listing,
+    note,
+    out,
+    print_json_result,
+    raw,
+    table,
+    until,
+)
 from cube.cli.waiting.rollout import tasks_gone, wait_until
-from cube.cli.waiting.watching import keep_watching
+from cube.cli.waiting.watching import retry_during_outages
 from cube.client.client import Client
 from cube.model.units import listed, plural, whole_number
 from cube.model.views.jobs import JobVersionView, JobView
 from cube.model.views.nodes import DriverView
 from cube.model.views.volumes import VolumeView
 
-QUIET_S = 2.0  # a wait that is longer is told
+QUIET_S = 2.0  # print a message if a wait takes longer than this
 VOLUMES_SHOWN_MAX = 3
-STOP_WAIT_S = 60.0  # beside the stop_timeout: for the engine, and a node that does not respond
+STOP_WAIT_S = 60.0  # added to stop_timeout, to allow for the Docker Engine and unresponsive nodes
 
 
 @command("scale", waits=True)
@@ -40,21 +51,24 @@ def scale(settings: Settings, targets: tuple[str, ...], detach: bool) -> None:
     client = settings.client
     wanted = [_target(client, name, number) for name, number in read_targets(targets)]
     for job_name, group_name, count in wanted:
-        began = time.monotonic()
+        started_at = time.monotonic()
         changed = client.scale(job_name, group_name, count)
         verb = f"scaled, {group_name} to {count}"
-        follow(settings, client, changed, verb, began=began, detach=detach)
+        follow(settings, client, changed, verb, began=started_at, detach=detach)
 
 
-def read_targets(words: Sequence[str]) -> list[tuple[str, int]]:
-    """Of `shop/web=5`, and of `shop/web 5` and `shop/web = 5`, as others write it. Raises CommandError."""
+def read_targets(arguments: Sequence[str]) -> list[tuple[str, int]]:
+    """Parse scale arguments such as `shop/web=5` into (name, count) pairs.
+
+    The forms `shop/web 5` and `shop/web = 5` are accepted too. Raise CommandError on invalid input.
+    """
     found = []
-    rest = re.sub(r"\s*=\s*", "=", " ".join(words)).split()
+    rest = re.sub(r"\s*=\s*", "=", " ".join(arguments)).split()
     while rest:
         name, equals, number = rest.pop(0).partition("=")
         if not equals and rest and rest[0].isdecimal():
             number = rest.pop(0)
-        count = whole_number(number)  # the agent says what is too many
+        count = whole_number(number)  # the agent checks the upper limit
         if not name or count is None:
             given = f"{name}{equals}{number}"
             raise CommandError(
@@ -84,28 +98,28 @@ def _target(client: Client, name: str, count: int) -> tuple[str, str, int]:
 def stop(settings: Settings, name: str, detach: bool) -> None:
     """Stop a job, which keeps its spec, or one task, which a service replaces."""
     client = settings.client
-    instead = "cube scale {job}/{group}=0    stop this group\ncube stop {job}"
-    job, task_id = job_or_task(client, name, instead)
+    hint = "cube scale {job}/{group}=0    stop this group\ncube stop {job}"
+    job, task_id = job_or_task(client, name, hint)
     if task_id is not None:
         stopped = client.stop_task(task_id)
-        answer(settings, stopped)
+        print_json_result(settings, stopped)
         note(f"{stopped.name} is stopping. next: cube ps {job}")
         return
     changed = client.stop_job(job)
-    answer(settings, changed)
+    print_json_result(settings, changed)
     note(f"{job} is stopping" if changed.changed else f"{job} is already stopped")
     if not detach:
-        _await_end(settings, client.job(job))
+        _wait_until_stopped(settings, client.job(job))
     note(f"next: cube start {job}   cube rm {job}")
 
 
-def _await_end(settings: Settings, job: JobView, desired: str = "") -> None:
-    """`desired`: see tasks_gone."""
+def _wait_until_stopped(settings: Settings, job: JobView, desired: str = "") -> None:
+    """Wait until the job's tasks have stopped. `desired` is passed to `tasks_gone`."""
 
     def are_gone() -> bool:
         return tasks_gone(settings.client, job.name, desired)
 
-    keep_watching(settings, settings.client)
+    retry_during_outages(settings, settings.client)
     timeout_s = settings.timeout_s or STOP_WAIT_S + stop_s(job)
     is_quick = wait_until(are_gone, min(QUIET_S, timeout_s))
     if not is_quick:
@@ -125,9 +139,9 @@ def _await_end(settings: Settings, job: JobView, desired: str = "") -> None:
 def start(settings: Settings, job_name: str, detach: bool) -> None:
     """Start a stopped job again."""
     client = settings.client
-    began = time.monotonic()
+    started_at = time.monotonic()
     changed = client.start_job(job_name)
-    follow(settings, client, changed, "started", began=began, detach=detach, is_new=False)
+    follow(settings, client, changed, "started", began=started_at, detach=detach, is_new=False)
 
 
 @command("rm")
@@ -141,17 +155,21 @@ def rm(settings: Settings, job_name: str, yes: bool, detach: bool) -> None:
     running = plural(sum(group.running for group in found.groups.values()), "running task")
     confirm(f"remove job {job_name}{settings.at_cluster} and stop its {running}", yes=yes)
     left = volumes_left(client.volumes(), job_name)
-    answer(settings, client.delete_job(job_name))
+    print_json_result(settings, client.delete_job(job_name))
     note(f"removed job {job_name}{left}")
     if not detach:
-        _await_end(settings, found, desired="remove")
+        _wait_until_stopped(settings, found, desired="remove")
     note(f"next: cube {'volume' if left else 'job'} ls")
 
 
 def volumes_left(volumes: Sequence[VolumeView], job: str) -> str:
-    """Return a note on where the data of a removed job stays, or ""."""
+    """Return a note that says where a removed job's volumes remain, or "" if it has none."""
     places = sorted(
-        {f"{one.name} on {one.node_name}" for one in volumes if one.job == job and not one.lost}
+        {
+            f"{volume.name} on {volume.node_name}"
+            for volume in volumes
+            if volume.job == job and not volume.lost
+        }
     )
     return f"; its data stays: {listed(places, VOLUMES_SHOWN_MAX)}" if places else ""
 
@@ -183,14 +201,19 @@ def job_ls(settings: Settings, type_: str, status: str) -> None:
 
 
 def first_job(drivers: Sequence[Mapping[str, DriverView]]) -> str:
-    """What makes a job file that the nodes can run: those of a service run no plain processes unless told
-    to. `drivers`: of each node."""
-    working = {name for one in drivers for name, driver in one.items() if driver.healthy}
+    """Return a command that creates a job file which the cluster's nodes can run.
+
+    `drivers` holds the drivers of each node. Nodes installed as a system service do not run process
+    tasks by default.
+    """
+    working = {
+        name for node_drivers in drivers for name, driver in node_drivers.items() if driver.healthy
+    }
     return f"cube job init{' --driver docker' if working == {'docker'} else ''} > job.toml"
 
 
 def print_jobs(settings: Settings, jobs: list[JobView]) -> None:
-    """A line per job."""
+    """Print a table with one row per job."""
     style = Style(settings)
     rows = []
     for found in jobs:
@@ -225,15 +248,15 @@ def job_versions(settings: Settings, job_name: str) -> None:
         return
     versions = settings.client.versions(job_name)
     rows = [
-        [f"v{item.version}", age(item.created_at), "yes" if item.stable else "–", _by(item)]
+        [f"v{item.version}", age(item.created_at), "yes" if item.stable else "–", _author(item)]
         for item in versions
     ]
     table(["VERSION", "AGE", "WAS HEALTHY", "BY"], sorted(rows, key=lambda row: -int(row[0][1:])))
     note(f"next: cube rollback {job_name} [VERSION]")
 
 
-def _by(version: JobVersionView) -> str:
-    """Who submitted it, or set what it was made for."""
+def _author(version: JobVersionView) -> str:
+    """Return the user who submitted the version or made the change that caused it."""
     actor = actor_name(version.by, version.actor)
     return f"{actor}: {version.reason}" if version.reason else actor
 
@@ -250,14 +273,14 @@ def job_validate(
     project: str | None,
 ) -> None:
     """Check a job file or compose file and report all errors. Works without an agent."""
-    files = named(words, filenames, format_, profiles, "job validate", project)
+    files = resolve_job_files(words, filenames, format_, profiles, "job validate", project)
     spec = read_spec(files)
     if settings.output == "json":
         raw(json.dumps({"valid": True, "name": spec.name, "groups": sorted(spec.groups)}).encode())
     groups = plural(len(spec.groups), "group")
-    said = " with ".join(files.names)
+    file_names = " with ".join(files.names)
     verb = "is" if len(files.names) == 1 else "are"
-    note(f"{said} {verb} valid: job {spec.name}, {groups}. next: cube run {files.words()}")
+    note(f"{file_names} {verb} valid: job {spec.name}, {groups}. next: cube run {files.words()}")
 
 
 @command("convert")
@@ -272,7 +295,7 @@ def job_convert(
     project: str | None,
 ) -> None:
     """Print compose files, or a job in JSON, as a job file. Works without an agent."""
-    spec = read_spec(named(words, filenames, format_, profiles, "job convert", project))
+    spec = read_spec(resolve_job_files(words, filenames, format_, profiles, "job convert", project))
     if settings.output == "json":
         from cube.jobfile.render import render
 

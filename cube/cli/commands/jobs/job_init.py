@@ -1,4 +1,4 @@
-"""`cube job init`: a job file to begin with, or one that has every key."""
+"""The `cube job init` command, which prints a minimal job file or one with every key."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from cube.cli.context import Settings, command
 from cube.cli.exits import USAGE, CommandError
 from cube.cli.output import out
 
-SMALL = {"process": "hello", "docker": "nginx"}  # files of cube/examples/
+EXAMPLE_BY_DRIVER = {"process": "hello", "docker": "nginx"}  # names of files in cube/examples/
 
 
 @command("init")
@@ -18,7 +18,7 @@ SMALL = {"process": "hello", "docker": "nginx"}  # files of cube/examples/
 )
 @click.option(
     "--driver",
-    type=click.Choice(list(SMALL)),
+    type=click.Choice(list(EXAMPLE_BY_DRIVER)),
     help="Containers or processes (default: process; with --all docker).",
 )
 def job_init(settings: Settings, name: str, has_all: bool, driver: str | None) -> None:
@@ -35,7 +35,7 @@ def job_init(settings: Settings, name: str, has_all: bool, driver: str | None) -
     else:
         from importlib.resources import files
 
-        example = SMALL[driver or "process"]
+        example = EXAMPLE_BY_DRIVER[driver or "process"]
         text = (files("cube") / "examples" / f"{example}.toml").read_text()
         text = text.replace(f'name = "{example}"', f'name = "{name}"', 1)
     out(text.rstrip("\n"))

@@ -1,4 +1,4 @@
-"""Runs of cron jobs: shown, and begun by hand."""
+"""Commands that list the runs of a cron job and trigger a run manually."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import click
 
 from cube.cli.context import Settings, command
 from cube.cli.exits import FAILED, CommandError, clean
-from cube.cli.output import Style, age, answer, note, raw, table, until
+from cube.cli.output import Style, age, note, print_json_result, raw, table, until
 from cube.model.views.jobs import JobView, RunView
 
 
@@ -31,11 +31,11 @@ def job_runs(settings: Settings, job_name: str) -> None:
 
 
 def print_runs(settings: Settings, runs: Sequence[RunView]) -> None:
-    """A line per run."""
+    """Print a table with one row per run."""
     style = Style(settings)
     rows = []
     for run in runs:
-        many = f" ×{run.count}" if run.count > 1 else ""
+        repeat_suffix = f" ×{run.count}" if run.count > 1 else ""
         took = "–"
         if run.started_at is not None:
             ended = None if run.finished_at is None else datetime.fromisoformat(run.finished_at)
@@ -43,7 +43,7 @@ def print_runs(settings: Settings, runs: Sequence[RunView]) -> None:
         tasks = f"{run.completed} completed, {run.failed} failed" if run.finished_at else "–"
         trigger = "manual" if run.trigger == "hand" else ""
         rows.append(
-            [str(run.run or "–"), style.state(run.status) + many, f"{age(run.scheduled_at)} ago",
+            [str(run.run or "–"), style.state(run.status) + repeat_suffix, f"{age(run.scheduled_at)} ago",
              took, tasks, f"v{run.version}", clean(", ".join(filter(None, [trigger, run.message])))]
         )  # fmt: skip
     if rows:
@@ -51,7 +51,7 @@ def print_runs(settings: Settings, runs: Sequence[RunView]) -> None:
 
 
 def next_run(job: JobView) -> str:
-    """A sentence, and the next useful command."""
+    """Return a message that says when the next run is due and suggests a command."""
     if job.status in ("stopped", "stopping"):
         return f"{job.name} is stopped: no run is due. next: cube start {job.name}"
     if job.next_run_at is None:
@@ -68,5 +68,5 @@ def next_run(job: JobView) -> str:
 def job_trigger(settings: Settings, job_name: str) -> None:
     """Start a run of a cron job now. Its schedule does not change."""
     started = settings.client.trigger(job_name)
-    answer(settings, started)
+    print_json_result(settings, started)
     note(f"started run {started.run} of {job_name}. next: cube job runs {job_name}")

@@ -1,4 +1,4 @@
-"""`cube plan`: what would come of a job file, of a drain, of the loss of a node."""
+"""The `cube plan` command, which previews the effect of a job file, a drain or a node loss."""
 
 from __future__ import annotations
 
@@ -12,11 +12,17 @@ from cube.cli.commands.jobs.run_submission import review, submission_of
 from cube.cli.context import Settings, command
 from cube.cli.exits import FAILED, OK, UNPLACED, USAGE, CommandError, clean
 from cube.cli.explanations import print_explanations
-from cube.cli.files.compose import words_of
-from cube.cli.files.job_files import JobFiles, job_files, named, read_job, unnamed
+from cube.cli.files.compose import advice_translator
+from cube.cli.files.job_files import (
+    JobFiles,
+    default_compose_command,
+    job_files,
+    read_job,
+    resolve_job_files,
+)
 from cube.cli.files.stored_values import plan_to_store
 from cube.cli.job_state import from_cluster
-from cube.cli.output import Style, answer, note, out, table
+from cube.cli.output import Style, note, out, print_json_result, table
 from cube.client.base import JSON
 from cube.jobfile.keys import DURATION_KEYS, SIZE_KEYS
 from cube.model.units import exact_duration, exact_size, plural
@@ -30,8 +36,8 @@ from cube.model.views.dry_runs import (
 from cube.model.views.jobs import JobView
 from cube.model.views.why import ExplanationView
 
-ROWS_SHOWN = 100  # of a table of slots: more is for `-o json`
-VALUE_CHARS_MAX = 60  # of a value in the list of changes
+ROWS_SHOWN = 100  # maximum rows in the table of slots; `-o json` shows them all
+VALUE_CHARS_MAX = 60  # longer values are truncated in the list of changes
 _DIGEST_TAIL = re.compile(r"(@sha256:[0-9a-f]{12})[0-9a-f]{52}")
 _ACTIONS = ("drain", "lose")
 
@@ -63,16 +69,18 @@ def plan(
     if words in ((_ACTIONS[0],), (_ACTIONS[1],)) and not filenames:
         raise CommandError(USAGE, "missing NODE", hint=f"cube plan {words[0]} NODE\ncube node ls")
     if (not words and not filenames) or (len(words) > 1 and words[0] in _ACTIONS):
-        told = (
+        message = (
             f"{' '.join(words)!r} cannot be planned"
             if words
             else "nothing to plan: name a job file"
         )
         raise CommandError(
-            USAGE, told,
-            hint=f"{unnamed('plan') or 'cube plan FILE'}\ncube plan drain NODE\ncube plan lose NODE",
+            USAGE, message,
+            hint=f"{default_compose_command('plan') or 'cube plan FILE'}\ncube plan drain NODE\ncube plan lose NODE",
         )  # fmt: skip
-    ctx.exit(_plan_job(settings, named(words, filenames, format_, profiles, "plan", project)))
+    ctx.exit(
+        _plan_job(settings, resolve_job_files(words, filenames, format_, profiles, "plan", project))
+    )
 
 
 def _plan_job(settings: Settings, files: JobFiles) -> int:
@@ -81,33 +89,35 @@ def _plan_job(settings: Settings, files: JobFiles) -> int:
         settings.client, submission_of(files, read, is_built=bool(read.builds))
     )
     found = settings.client.plan_job(read.data, read.content_type, plan_to_store(values))
-    warnings = [files.advice(warning) for warning in found.warnings]  # these are printed below
+    warnings = [files.advice(warning) for warning in found.warnings]  # `_show` prints these later
     for sentence in () if loss is None else loss.sentences:
         if sentence not in warnings:
             note(clean(f"warning: {sentence}"))
     if read.builds:
-        services = ", ".join(name for one in read.builds for name in one.services)
+        services = ", ".join(name for item in read.builds for name in item.services)
         note(
             f"not in this plan: cube run --build also replaces {services} if the image comes out different"
         )
     options = "" if loss is None else "--yes "
     options += "--build " if read.builds else ""
-    again = f"cube run {options}--check-version {found.version} {files.words()}"
-    return _show(settings, found, files.advice, again)
+    apply_command = f"cube run {options}--check-version {found.version} {files.words()}"
+    return _show(settings, found, files.advice, apply_command)
 
 
 def plan_update(settings: Settings, job: JobView, data: bytes, words: str, image: str = "") -> int:
-    """What `cube update WORDS` would do to the job. `data`: its whole new spec. `image`: that
-    WORDS name. Return the exit code."""
+    """Print what `cube update WORDS` would do to the job, and return the exit code.
+
+    `data` is the complete new spec, and `image` is the image named in the arguments, if any.
+    """
     found = settings.client.plan_job(data, JSON, is_update=True, image=image)
-    again = f"cube update --check-version {found.version} {words}"
-    return _show(settings, found, words_of(job), again)
+    apply_command = f"cube update --check-version {found.version} {words}"
+    return _show(settings, found, advice_translator(job), apply_command)
 
 
 def _show(settings: Settings, found: JobPlanView, advice: Callable[[str], str], again: str) -> int:
-    """`again`: the command that does it."""
-    answer(settings, found)
-    groups = [group for group in found.groups.values() if _changes(group)]
+    """Print a job plan and return the exit code. `again` is the command that applies the plan."""
+    print_json_result(settings, found)
+    groups = [group for group in found.groups.values() if _has_changes(group)]
     code = FAILED if found.changed or groups else OK
     if settings.output == "json":
         return code
@@ -118,11 +128,11 @@ def _show(settings: Settings, found: JobPlanView, advice: Callable[[str], str], 
     _print_changes(style, found.changes, advice)
     if found.cluster_images:
         out(from_cluster(found.cluster_images))
-    if any(_changes(group) or group.unplaced for group in found.groups.values()):
+    if any(_has_changes(group) or group.unplaced for group in found.groups.values()):
         out()
         _print_groups(style, found.groups)
     _print_moves(style, found.moves, "")
-    _print_rest(found.explanations, found.cut, lambda line: out(advice(line)))
+    _print_explanations_and_cutoff(found.explanations, found.cut, lambda line: out(advice(line)))
     if found.fails:
         out(f"the rollout would fail: {clean(found.fails)}")
     for other in found.others:
@@ -141,7 +151,7 @@ def _show(settings: Settings, found: JobPlanView, advice: Callable[[str], str], 
 
 def _plan_node(settings: Settings, action: str, name: str, deadline: str) -> int:
     found = settings.client.plan_node(name, action, deadline)
-    answer(settings, found)
+    print_json_result(settings, found)
     code = OK if found.fits else UNPLACED
     if settings.output != "json":
         _print_node_plan(settings, found)
@@ -157,12 +167,12 @@ def _print_node_plan(settings: Settings, found: NodePlanView) -> None:
         out(f"{verb} {found.node} would change {plural(len(found.jobs), 'job')}:")
         moves = [(job, move) for job in found.jobs for move in job.moves]
         _print_rows(style, [(f"{job.job}.{move.group}.{move.slot}", move) for job, move in moves])
-    lacking = [job for job in found.jobs if job.displaced]
-    if lacking:
-        count = sum(job.displaced for job in lacking)
+    jobs_with_unplaced = [job for job in found.jobs if job.displaced]
+    if jobs_with_unplaced:
+        count = sum(job.displaced for job in jobs_with_unplaced)
         out()
         out(f"{plural(count, 'task')} could not be placed:")
-        print_explanations([one for job in lacking for one in job.explanations], out)
+        print_explanations([item for job in jobs_with_unplaced for item in job.explanations], out)
     elif found.jobs:
         out("all affected tasks fit on other nodes")
     if found.cut:
@@ -171,7 +181,7 @@ def _print_node_plan(settings: Settings, found: NodePlanView) -> None:
         out(f"next: cube node drain {found.node}")
 
 
-def _changes(group: GroupEffectView) -> bool:
+def _has_changes(group: GroupEffectView) -> bool:
     return bool(group.create or group.stop or group.update_in_place or group.replace)
 
 
@@ -189,12 +199,12 @@ def _print_title(found: JobPlanView) -> None:
 def _print_changes(
     style: Style, changes: Sequence[ChangeView], advice: Callable[[str], str]
 ) -> None:
-    changes = [part for change in changes for part in _by_mount(change)]
+    changes = [part for change in changes for part in _split_by_mount(change)]
     paths = [advice(change.path) for change in changes]
     width = max(map(len, paths), default=0)
-    for change, told in zip(changes, paths, strict=True):
-        path = f"{told:<{width}}"
-        old, new = (_value(change.path, value) for value in (change.old, change.new))
+    for change, label in zip(changes, paths, strict=True):
+        path = f"{label:<{width}}"
+        old, new = (_format_value(change.path, value) for value in (change.old, change.new))
         if change.old is None:
             out(style.paint(f"  + {path}  {new}", "green"))
         elif change.new is None:
@@ -203,8 +213,8 @@ def _print_changes(
             out(style.paint(f"  ~ {path}  {old} → {new}", "yellow"))
 
 
-def _by_mount(change: ChangeView) -> list[ChangeView]:
-    """Split a change of a group's mounts into a line for each mount, because the list is too long."""
+def _split_by_mount(change: ChangeView) -> list[ChangeView]:
+    """Split a change to a group's mounts into one change per mount, to keep lines short."""
     if not change.path.endswith(".mounts"):
         return [change]
     old, new = (value if isinstance(value, list) else [] for value in (change.old, change.new))
@@ -214,13 +224,13 @@ def _by_mount(change: ChangeView) -> list[ChangeView]:
         what = f"{mount.get('type')} {mount.get('source', '')}".rstrip()
         return f"{mount.get('target')}: {what}{', read-only' if is_read_only else ''}"
 
-    removed = [ChangeView(change.path, shown(one), None) for one in old if one not in new]
-    added = [ChangeView(change.path, None, shown(one)) for one in new if one not in old]
+    removed = [ChangeView(change.path, shown(item), None) for item in old if item not in new]
+    added = [ChangeView(change.path, None, shown(item)) for item in new if item not in old]
     return [*removed, *added] or [change]
 
 
-def _value(path: str, value: object) -> str:
-    """As a job file would say it, on one line."""
+def _format_value(path: str, value: object) -> str:
+    """Format a value on one line, in the notation of a job file."""
     key = path.rpartition(".")[2]
     if isinstance(value, str):
         text = value
@@ -245,11 +255,11 @@ def _print_groups(style: Style, groups: dict[str, GroupEffectView]) -> None:
                 name,
                 *(
                     str(number) if number else "–"
-                    for number in (one.create, one.replace, one.update_in_place, one.stop)
+                    for number in (item.create, item.replace, item.update_in_place, item.stop)
                 ),
-                style.paint(str(one.unplaced), "red") if one.unplaced else "–",
+                style.paint(str(item.unplaced), "red") if item.unplaced else "–",
             ]
-            for name, one in groups.items()
+            for name, item in groups.items()
         ],
     )
 
@@ -259,7 +269,11 @@ def _print_moves(style: Style, moves: Sequence[MoveView], prefix: str) -> None:
 
 
 def _print_rows(style: Style, rows: Sequence[tuple[str, MoveView]]) -> None:
-    """A slot that had no task and gets none is among what has no place, with the reasons."""
+    """Print a table of the slots that would move.
+
+    Slots that have no task and would get none are omitted. They are listed later as unplaced, with
+    the reasons.
+    """
     rows = [(name, move) for name, move in rows if move.came_from or move.node]
     if not rows:
         return
@@ -275,7 +289,7 @@ def _print_rows(style: Style, rows: Sequence[tuple[str, MoveView]]) -> None:
         out(f"… and {plural(len(rows) - ROWS_SHOWN, 'more slot')}: -o json shows all")
 
 
-def _print_rest(
+def _print_explanations_and_cutoff(
     explanations: Sequence[ExplanationView], cut: str, line: Callable[[str], None]
 ) -> None:
     if explanations:

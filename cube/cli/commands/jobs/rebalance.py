@@ -1,11 +1,11 @@
-"""`cube rebalance`."""
+"""The `cube rebalance` command, which moves tasks to better nodes."""
 
 from __future__ import annotations
 
 import click
 
 from cube.cli.context import Settings, command
-from cube.cli.output import answer, note, raw, table
+from cube.cli.output import note, print_json_result, raw, table
 from cube.model.units import plural
 
 
@@ -28,10 +28,10 @@ def rebalance(settings: Settings, plan: bool) -> None:
         ]
         table(["TASK", "FROM", "TO", "CROWDING", "USE"], rows)
         more = " or more" if found.cut else ""
-        doing = "started" if found.running else "next: cube rebalance"
-        note(f"{plural(len(found.moves), 'move')}{more}; {doing}")
+        status = "started" if found.running else "next: cube rebalance"
+        note(f"{plural(len(found.moves), 'move')}{more}; {status}")
         return
     started = client.start_rebalance()
-    answer(settings, started)
+    print_json_result(settings, started)
     note("rebalancing" if started.changed else "a rebalance is already running")
     note("next: cube rebalance --plan   cube ps")

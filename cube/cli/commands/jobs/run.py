@@ -1,4 +1,4 @@
-"""`cube run`."""
+"""The `cube run` command, which submits a job and waits until it is healthy."""
 
 from __future__ import annotations
 
@@ -17,12 +17,20 @@ from cube.cli.commands.jobs.run_directory import run_here
 from cube.cli.commands.jobs.run_submission import Submission, ask, submission_of, submit
 from cube.cli.context import Settings, command
 from cube.cli.exits import INTERRUPTED, USAGE, CommandError
-from cube.cli.files.compose import in_its_words, words_of
-from cube.cli.files.job_files import FORMATS, JobFiles, ReadJob, job_files, named, read_job, unnamed
+from cube.cli.files.compose import advice_translator, to_compose_terms
+from cube.cli.files.job_files import (
+    FORMATS,
+    JobFiles,
+    ReadJob,
+    default_compose_command,
+    job_files,
+    read_job,
+    resolve_job_files,
+)
 from cube.cli.job_state import from_cluster
 from cube.cli.output import note, out, raw
 from cube.cli.waiting.rollout import Watch
-from cube.cli.waiting.watching import display, keep_watching
+from cube.cli.waiting.watching import display, retry_during_outages
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.model.origin import COMMAND
@@ -76,7 +84,9 @@ def run_command(
     if not before and not filenames:
         _check_no_file(profiles, project, is_built=is_built)
         resources = {"memory": memory, "memory_max": memory_max, "cpu": cpu}
-        new, directory = _without_file(client, image, after, name, count, publish, env, resources)
+        new, directory = _submission_from_options(
+            client, image, after, name, count, publish, env, resources
+        )
         again = "the same command with --yes"
     else:
         _check_file_alone(
@@ -86,7 +96,7 @@ def run_command(
             is_given=bool(image or name or publish or env or count != 1),
             has_resources=bool(memory or memory_max or cpu),
         )
-        files = named(before, filenames, format_, profiles, "run", project)
+        files = resolve_job_files(before, filenames, format_, profiles, "run", project)
         read = read_job(files, client)
         if read.content_type == FORMATS["json"] and _is_book_task(read.data) and not is_built:
             _run_book_task(settings, client, read.data)
@@ -100,7 +110,7 @@ def run_command(
         changed = submit(client, new, check_version, consent, prepare)
     except ApiProblem as problem:
         if new.format_:
-            problem.detail = in_its_words(problem.detail)
+            problem.detail = to_compose_terms(problem.detail)
         raise
     if directory:
         note(directory)
@@ -108,29 +118,32 @@ def run_command(
 
 
 def _provide_images(settings: Settings, files: JobFiles, read: ReadJob, *, is_built: bool) -> None:
-    from cube.cli.images.build import make_sure
+    from cube.cli.images.build import ensure_images
 
-    make_sure(settings, files, read.builds, is_built=is_built)
+    ensure_images(settings, files, read.builds, is_built=is_built)
 
 
 WITHOUT_FILE = ("cube run --image IMAGE", "cube run -- CMD...", "cube job init > job.toml")
 
 
 def files_and_command(words: tuple[str, ...]) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """What are files, what the command. click has taken the `--` away; the command line has it."""
+    """Split the positional arguments into file names and the command after `--`.
+
+    click removes the `--`, so its position is taken from `sys.argv`.
+    """
     arguments = sys.argv[1:]
     after = arguments[arguments.index("--") + 1 :] if "--" in arguments else []
     return words[: len(words) - len(after)], tuple(after)
 
 
 def _check_no_file(profiles: Sequence[str], project: str | None, *, is_built: bool) -> None:
-    """Raises CommandError for options that only files take."""
+    """Raise CommandError if an option that requires a compose file was given."""
     if profiles:
         raise CommandError(USAGE, "--profile requires a compose file")
     if project is not None:
         raise CommandError(USAGE, "--project requires a compose file", hint="--name NAME")
     if is_built:
-        hint = unnamed("run --build") or "cube run --build compose.yaml"
+        hint = default_compose_command("run --build") or "cube run --build compose.yaml"
         raise CommandError(USAGE, "--build requires a compose file", hint=hint)
 
 
@@ -142,11 +155,11 @@ def _check_file_alone(
     is_given: bool,
     has_resources: bool,
 ) -> None:
-    """Raises CommandError for what only a job without a file takes: a command, and options."""
+    """Raise CommandError if a job file is combined with a command or with inline job options."""
     if words:
         what = "a command cannot be combined with a file"
         raise CommandError(USAGE, what, hint=f"cube run -- {shlex.join(words)}")
-    if is_given:  # `--image IMAGE CMD`, as `docker run` has it
+    if is_given:  # The user may have typed `--image IMAGE CMD`, as with `docker run`.
         hint = f"cube run --image {image} -- {shlex.join(files)}" if image and files else ""
         what = "--image, --name, --count, -p and -e cannot be combined with a file"
         raise CommandError(USAGE, what, hint=hint)
@@ -157,22 +170,27 @@ def _check_file_alone(
         )  # fmt: skip
 
 
-def _without_file(
+def _submission_from_options(
     client: Client, image: str | None, words: tuple[str, ...], name: str | None, count: int,
     publish: tuple[str, ...], env: tuple[str, ...], resources: Mapping[str, str | None],
 ) -> tuple[Submission, str]:  # fmt: skip
-    """The job that the options make, and a sentence about its directory, or ""."""
+    """Build a job from the command-line options.
+
+    Return the submission and a message about its working directory, which may be empty.
+    """
     if not words and not image:
-        hint = "\n".join([unnamed("run") or "cube run FILE", *WITHOUT_FILE])
+        hint = "\n".join([default_compose_command("run") or "cube run FILE", *WITHOUT_FILE])
         raise CommandError(
             USAGE, "nothing to run: name a job file, --image or a command", hint=hint
         )
-    data, directory = run_here(client, _made(image, words, name, count, publish, env, resources))
+    data, directory = run_here(
+        client, _job_from_options(image, words, name, count, publish, env, resources)
+    )
     line = shlex.join([*(["--image", image] if image else []), *(["--", *words] if words else [])])
     return Submission(data, FORMATS["json"], "", COMMAND, line, is_named=bool(name)), directory
 
 
-def _made(
+def _job_from_options(
     image: str | None, words: tuple[str, ...], name: str | None, count: int,
     publish: tuple[str, ...], env: tuple[str, ...], resources: Mapping[str, str | None],
 ) -> bytes:  # fmt: skip
@@ -205,11 +223,14 @@ def follow(
     detach: bool,
     is_new: bool = True,
 ) -> None:
-    """Wait until the new version's deployment is successful, or the batch complete, and show the way there.
-    `is_new` False: it is a version that there was before. Raises CommandError when it has failed."""
+    """Show progress until the deployment succeeds or the batch job completes.
+
+    `is_new` is False if the version existed before. Raise CommandError if the deployment or job
+    fails.
+    """
     settings.report.change(changed)
     found = client.job(changed.name)
-    advice = words_of(found)
+    advice = advice_translator(found)
     for warning in changed.warnings:
         note(advice(f"warning: {warning}"))
     if not changed.changed:
@@ -220,15 +241,15 @@ def follow(
         if found.cluster_images:
             note(from_cluster(found.cluster_images))
     if found.type == "cron" and (changed.changed or not detach):
-        # Its runs come when they are due: nothing to wait for.
-        _end(settings, client, changed.name, next_run(found))
+        # A cron job runs on its schedule, so there is nothing to wait for.
+        _print_result(settings, client, changed.name, next_run(found))
         return
     if detach:
-        _end(settings, client, changed.name, "", "detached")
+        _print_result(settings, client, changed.name, "", "detached")
         note(f"next: cube status {changed.name}")
         return
     shown = display(settings)
-    keep_watching(settings, client, shown.pause)
+    retry_during_outages(settings, client, shown.pause)
     watch = Watch(
         client, changed.name, changed.version, settings.timeout_s, changed.deployment_id,
         is_new and changed.changed, shown,
@@ -240,32 +261,34 @@ def follow(
         shown.interrupted()
         note(f"stopped watching; {changed.name} keeps running. next: cube status {changed.name}")
         raise click.exceptions.Exit(INTERRUPTED) from None
-    took = time.monotonic() - began
+    elapsed_s = time.monotonic() - began
     if watch.awaits_promotion:
-        told = f"canaries of {job.name} v{job.version} are healthy; promote them to continue"
-        _end(settings, client, job.name, told, "waiting")
+        message = f"canaries of {job.name} v{job.version} are healthy; promote them to continue"
+        _print_result(settings, client, job.name, message, "waiting")
         name = changed.deployment_id
         note(f"next: cube deployment promote {name}   cube deployment fail {name}")
         return
     if job.type == "batch":
-        told = f"{job.name} v{job.version} completed in {took:.1f}s"
+        message = f"{job.name} v{job.version} completed in {elapsed_s:.1f}s"
     else:
         state = "running" if any(group.running for group in job.groups.values()) else "done"
-        told = f"{job.name} v{job.version} is {state}: {watch.summary} ({took:.1f}s)"
-    _end(settings, client, job.name, told)
+        message = f"{job.name} v{job.version} is {state}: {watch.summary} ({elapsed_s:.1f}s)"
+    _print_result(settings, client, job.name, message)
     note(f"next: cube ps {job.name}   cube logs {job.name}   cube status {job.name}")
 
 
-def _end(settings: Settings, client: Client, name: str, told: str, result: str = "done") -> None:
-    """The result, and where the job answers."""
+def _print_result(
+    settings: Settings, client: Client, name: str, message: str, result: str = "done"
+) -> None:
+    """Print the result and the addresses at which the job can be reached."""
     services = client.services(name) if settings.output != "name" else []
     if settings.output == "json":
-        urls = [one.url for service in services for one in service.answers]
+        urls = [endpoint.url for service in services for endpoint in service.answers]
         sites = [f"https://{site.name}" for service in services for site in service.sites]
-        settings.report.done(told or f"did not wait for {name}", result, [*sites, *urls])
+        settings.report.done(message or f"did not wait for {name}", result, [*sites, *urls])
         return
-    if told:
-        note(told)
+    if message:
+        note(message)
     if settings.output == "name":
         out(name)
     else:

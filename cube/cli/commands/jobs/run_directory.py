@@ -1,5 +1,8 @@
-"""The directory of `cube run -- CMD`: this one, where the whole cluster is on this machine and the task may
-read it."""
+"""Choose the working directory for `cube run -- CMD`.
+
+The current directory is used if the whole cluster is on this machine and the task can read the
+directory.
+"""
 
 from __future__ import annotations
 
@@ -11,37 +14,44 @@ from pathlib import Path
 from cube.client.client import Client
 from cube.model.parsing.addresses import is_loopback, split_address
 
-_LISTENS = "0A"  # in /proc/net/tcp
-_KERNELS = ("/proc", "/sys", "/dev")  # a job cannot name these
+_TCP_LISTEN = "0A"  # the LISTEN state in /proc/net/tcp
+_KERNEL_DIRECTORIES = ("/proc", "/sys", "/dev")  # not allowed as a job's working directory
 
 
 def run_here(client: Client, job: bytes) -> tuple[bytes, str]:
-    """The job, a process made from the command line, with its directory; and a sentence that says which."""
+    """Set a process job's working directory to the current directory, if possible.
+
+    Return the job and a message that says where the command will run.
+    """
     tree = json.loads(job)
     (group,) = tree["groups"].values()
     if group["driver"] != "process":
         return job, ""
-    places = [split_address(node.http_address) for node in client.nodes()]
+    addresses = [split_address(node.http_address) for node in client.nodes()]
     try:
-        here = os.getcwd()
-    except OSError:  # it was deleted
-        here = ""
-    if not here or here.startswith(_KERNELS):
+        cwd = os.getcwd()
+    except OSError:  # the current directory was deleted
+        cwd = ""
+    if not cwd or cwd.startswith(_KERNEL_DIRECTORIES):
         why = ""
-    elif not all(is_loopback(host) for host, _ in places):
-        why = f"; {here} may not exist on other nodes"
-    elif not _may_read(here, {port for _, port in places}):
-        why = f"; the account that tasks run as cannot read {here}"
+    elif not all(is_loopback(host) for host, _ in addresses):
+        why = f"; {cwd} may not exist on other nodes"
+    elif not _may_read(cwd, {port for _, port in addresses}):
+        why = f"; the account that tasks run as cannot read {cwd}"
     else:
-        group["working_dir"] = here
-        return json.dumps(tree).encode(), f"the command runs in {here}"
+        group["working_dir"] = cwd
+        return json.dumps(tree).encode(), f"the command runs in {cwd}"
     return job, f"the command runs in an empty directory of its own{why}"
 
 
 def _may_read(directory: str, ports: set[int]) -> bool:
-    """An ordinary user's agents run tasks as that user; those of root give each an account of its own."""
-    me = os.geteuid()
-    if me != 0 and _owners(ports) == {me}:
+    """Return True if tasks will be able to read `directory`.
+
+    Unprivileged agents run tasks as their own user. Agents that run as root give each task a
+    separate account.
+    """
+    uid = os.geteuid()
+    if uid != 0 and _owners(ports) == {uid}:
         return True
     try:
         modes = [path.stat().st_mode for path in (Path(directory), *Path(directory).parents)]
@@ -51,8 +61,8 @@ def _may_read(directory: str, ports: set[int]) -> bool:
 
 
 def _owners(ports: set[int]) -> set[int]:
-    """Ids of the users whose programs listen on these ports of this machine."""
-    found: set[int] = set()
+    """Return the uids of the users whose programs listen on the given local ports."""
+    uids: set[int] = set()
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):
         try:
             lines = Path(table).read_text().splitlines()[1:]
@@ -60,6 +70,6 @@ def _owners(ports: set[int]) -> set[int]:
             continue
         for line in lines:
             _, local, _, state, _, _, _, owner, *_ = line.split()
-            if state == _LISTENS and int(local.rpartition(":")[2], 16) in ports:
-                found.add(int(owner))
-    return found
+            if state == _TCP_LISTEN and int(local.rpartition(":")[2], 16) in ports:
+                uids.add(int(owner))
+    return uids

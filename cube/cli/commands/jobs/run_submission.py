@@ -1,7 +1,8 @@
-"""Find out what `cube run` would replace, and ask before it does.
+"""Find out what `cube run` would replace, and ask for confirmation first.
 
-The command line asks, not the API: a client that sends a job means it. The versions that were looked at are
-sent along (`If-Match`), so the user's answer holds only for what they saw.
+The CLI asks for confirmation, whereas the API assumes that clients mean what they send. The
+reviewed versions are sent in `If-Match`, so the confirmation applies only to the state that the
+user saw.
 """
 
 from __future__ import annotations
@@ -14,14 +15,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from cube.cli.confirm import confirm
 from cube.cli.exits import CONFLICT, CommandError
-from cube.cli.files.compose import words_of
+from cube.cli.files.compose import advice_translator
 from cube.cli.files.job_files import FORMATS, JobFiles, ReadJob
 from cube.cli.files.origin import origin_of
 from cube.cli.files.stored_values import PendingValue, compare, overwritten, store
 from cube.cli.job_state import spec_of
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
-from cube.model.origin import is_elsewhere, told
+from cube.model.origin import describe_origin, origins_differ
 from cube.model.units import plural
 from cube.model.views.jobs import JobChanged, JobView
 
@@ -29,16 +30,20 @@ if TYPE_CHECKING:
     from cube.compose.preparation import ValueToStore
     from cube.model.job import JobSpec
 
-GROUPS_SHOWN = 3  # of those whose image may be meant
-LOOKS_MAX = 10  # others change the job each time between the look at it and the write
+GROUPS_SHOWN = 3  # maximum number of groups for which `cube update` is suggested
+ATTEMPTS_MAX = 10  # attempts when the job keeps changing between the read and the write
 
 _FILE = re.compile(r"(?!-)(?=.*[A-Za-z])\S*[./]\S*")
 
 
 class Submission(NamedTuple):
-    """What is about to be sent. `format_`, `origin`: as Client.submit takes them. `words`: of the command
-    line that it was made from, without its name; empty: from files. `is_named`: the user chose its name.
-    `to_store`: the values that come with it. `is_built`: its images are built anew."""
+    """A job that is about to be submitted.
+
+    `format_` and `origin` are passed to `Client.submit`. `words` holds the command-line arguments
+    that the job was built from, without its name, and is empty for a job from files. `is_named` is
+    True if the user chose the name. `to_store` holds the secrets and configs that come with the
+    job. `is_built` is True if its images are rebuilt.
+    """
 
     data: bytes
     content_type: str
@@ -63,7 +68,7 @@ def submission_of(files: JobFiles, read: ReadJob, *, is_built: bool) -> Submissi
 
 
 class Loss(NamedTuple):
-    """A change that needs confirmation. `instead` has commands that the user may have meant."""
+    """A change that needs confirmation. `instead` lists commands that the user may have meant."""
 
     action: str
     sentences: tuple[str, ...]
@@ -71,7 +76,11 @@ class Loss(NamedTuple):
 
 
 class Review(NamedTuple):
-    """`version` is the job's present one: 0 if there is no job, -1 if the submission is invalid."""
+    """The result of comparing a submission with the cluster.
+
+    `version` is the job's current version, 0 if the job does not exist, or -1 if the submission is
+    invalid.
+    """
 
     version: int
     values: Sequence[PendingValue] = ()
@@ -79,13 +88,13 @@ class Review(NamedTuple):
 
 
 def review(client: Client, new: Submission) -> Review:
-    """Compare a submission with what the cluster has. Nothing is changed."""
+    """Compare a submission with the cluster's current state, without changing anything."""
     from cube.cli.files.volumes import copy_conflicts
 
     tree = _tree(new)
     name, groups = tree.get("name"), tree.get("groups")
     if not isinstance(name, str) or not isinstance(groups, dict):
-        return Review(-1)  # the API says what is wrong with it
+        return Review(-1)  # the API will report the error
     values = compare(client, new.to_store)
     sentences = overwritten(name, values)
     try:
@@ -93,43 +102,45 @@ def review(client: Client, new: Submission) -> Review:
     except ApiProblem as problem:
         if problem.status != 404:
             raise
-        if any(one.stored is not None for one in values) and (spec := _spec_of(tree)):
-            sentences += copy_conflicts(client, None, spec, values)  # a removed job's volumes
+        if any(item.stored is not None for item in values) and (spec := _spec_of(tree)):
+            sentences += copy_conflicts(client, None, spec, values)  # volumes left by a removed job
         loss = Loss("replace these values", tuple(sentences))
         return Review(0, values, loss if sentences else None)
     old, spec = _spec_of(job.spec), _spec_of(tree)
-    is_same = spec is not None and spec == old and not any(one.is_changed for one in values)
-    mistaken = _other_job(job, new, tree, is_same=is_same and not new.is_built)
+    is_same = spec is not None and spec == old and not any(item.is_changed for item in values)
+    mistaken = _signs_of_unrelated_job(job, new, tree, is_same=is_same and not new.is_built)
     if old is not None and spec is not None:
         sentences += [*_undone_changes(job, old, spec), *copy_conflicts(client, old, spec, values)]
     if not mistaken and not sentences:
         return Review(job.version, values)
-    instead = tuple(_instead(job, new)) if mistaken else ()
+    instead = tuple(_alternative_commands(job, new)) if mistaken else ()
     return Review(
         job.version, values, Loss(f"replace job {name}", (*mistaken, *sentences), instead)
     )
 
 
-def _other_job(
+def _signs_of_unrelated_job(
     job: JobView, new: Submission, tree: Mapping[str, Any], *, is_same: bool
 ) -> list[str]:
-    """Return the signs that the submission is not a new version of this job, but another job."""
+    """Return the signs that the submission is an unrelated job that reuses this job's name."""
     if is_same or (job.type == "batch" and job.status in ("completed", "failed")):
         return []
-    gone = [
-        name for name, its in sorted(job.groups.items()) if name not in tree["groups"] and its.count
+    removed_groups = [
+        name
+        for name, group in sorted(job.groups.items())
+        if name not in tree["groups"] and group.count
     ]
     found = []
-    if is_elsewhere(job.origin, new.origin):
+    if origins_differ(job.origin, new.origin):
         found.append(
-            f"v{job.version} came from {told(job.origin)}, this run comes from {told(new.origin)}"
+            f"v{job.version} came from {describe_origin(job.origin)}, this run comes from {describe_origin(new.origin)}"
         )
-    if not new.is_named and not gone and (program := _other_program(job.spec, tree)):
+    if not new.is_named and not removed_groups and (program := _other_program(job.spec, tree)):
         found.append(f"it runs {program}, and this run has no name of its own")
-    if gone:
+    if removed_groups:
         each = [
             f"{name} ({plural(running, 'running task')})" if running else name
-            for name, running in ((one, job.groups[one].running) for one in gone)
+            for name, running in ((item, job.groups[item].running) for item in removed_groups)
         ]
         found.append(
             f"this run removes {'group' if len(each) == 1 else 'groups'} {', '.join(each)}"
@@ -138,21 +149,27 @@ def _other_job(
 
 
 def _undone_changes(job: JobView, old: JobSpec, new: JobSpec) -> list[str]:
-    """Return the changes by `cube update` that would be undone, and storage that would be replaced."""
-    from cube.jobfile.update import taken_back
+    """Describe the `cube update` changes and the storage that the new spec would discard."""
+    from cube.jobfile.update import reverted_edits
     from cube.model.storage.volumes import storage_changes
 
-    return [*map(words_of(job), taken_back(job.edits, old, new)), *storage_changes(old, new)]
+    return [
+        *map(advice_translator(job), reverted_edits(job.edits, old, new)),
+        *storage_changes(old, new),
+    ]
 
 
 def _other_program(old: Mapping[str, object], new: Mapping[str, object]) -> str:
-    """`app.py`, where the new job is called python3 as well and runs other.py."""
+    """Return the script that the old job runs if the new job runs a different one, else "".
+
+    For example, two jobs that are both named python3 may run app.py and other.py.
+    """
     before, after = _programs(old), _programs(new)
     return ", ".join(sorted(before - after)) if before and after and before != after else ""
 
 
 def _programs(tree: Mapping[str, object]) -> set[str]:
-    """The first word of each group's arguments that looks like a file."""
+    """Return, for each group, the first command argument that looks like a file name."""
     found = set()
     groups = tree.get("groups")
     for group in groups.values() if isinstance(groups, dict) else ():
@@ -163,7 +180,7 @@ def _programs(tree: Mapping[str, object]) -> set[str]:
 
 
 def _tree(new: Submission) -> Mapping[str, object]:
-    """Empty when it cannot be read."""
+    """Parse the submission into a mapping, which is empty if parsing fails."""
     from cube.model.errors import BadConfig
     from cube.model.parsing.tree_text import json_tree, toml_tree
 
@@ -186,17 +203,20 @@ def _spec_of(tree: Mapping[str, object]) -> JobSpec | None:
 
 
 def ask(loss: Loss, again: str) -> None:
-    """Return if the user agrees. `again` is the command that does not ask. Raises CommandError."""
+    """Ask the user to confirm a loss, and raise CommandError if they decline.
+
+    `again` is the equivalent command that skips the confirmation.
+    """
     hint = "\n".join([*loss.instead, f"{again}    to replace it"])
     shown = loss.instead if sys.stdin.isatty() else ()
     confirm(loss.action, [*loss.sentences, *shown], yes=False, hint=hint)
 
 
-def _instead(job: JobView, new: Submission) -> list[str]:
+def _alternative_commands(job: JobView, new: Submission) -> list[str]:
     """Return the commands that the user probably meant."""
     words = new.words
     if not words:
-        if not is_elsewhere(job.origin, new.origin):
+        if not origins_differ(job.origin, new.origin):
             return []
         if new.format_ == "compose":
             return ["the same command with --project NAME    to run it as another job"]
@@ -220,15 +240,15 @@ def submit(
     consent: Callable[[Loss], None] | None,
     prepare: Callable[[], None] | None = None,
 ) -> JobChanged:
-    """Store the submission's values and submit it.
+    """Store the submission's secrets and configs, then submit the job.
 
-    `consent` is called if something would be replaced, and raises CommandError if the user declines; pass
-    None not to ask. It is called again if the job or a value changes in the meantime. `prepare` is called
-    once, after the consent and before the first write.
+    `consent` is called if something would be replaced, and raises CommandError if the user
+    declines; pass None to skip the confirmation. It is called again if the job or a value changes
+    in the meantime. `prepare` is called once, after the confirmation and before the first write.
     """
     prepare = functools.cache(prepare or (lambda: None))
 
-    def look_and_write() -> JobChanged:
+    def read_and_write() -> JobChanged:
         found = Review(-1) if consent is None else review(client, new)
         if expected is not None and new.to_store:
             _check_version(client, new, expected)
@@ -240,11 +260,14 @@ def submit(
         version = found.version if expected is None and found.version >= 0 else expected
         return client.submit(new.data, new.content_type, version, new.format_, new.origin)
 
-    return for_its_version(look_and_write, expected)
+    return retry_on_conflict(read_and_write, expected)
 
 
 def _check_version(client: Client, new: Submission, expected: int) -> None:
-    """Raise CommandError if the job is at another version, before any of its values is replaced."""
+    """Raise CommandError unless the job is at the expected version.
+
+    This check runs before any of the job's secrets or configs are replaced.
+    """
     name = str(_tree(new)["name"])
     present = next((job.version for job in client.jobs() if job.name == name), 0)
     if present != expected:
@@ -252,13 +275,15 @@ def _check_version(client: Client, new: Submission, expected: int) -> None:
         raise CommandError(CONFLICT, what if present else f"there is no job {name}")
 
 
-def for_its_version(look_and_write: Callable[[], JobChanged], expected: int | None) -> JobChanged:
-    """Return what it writes for the version that it saw: again, when somebody else was faster. `expected`:
-    the only version that the user wants it for; None: any."""
-    for _ in range(LOOKS_MAX - 1 if expected is None else 0):
+def retry_on_conflict(read_and_write: Callable[[], JobChanged], expected: int | None) -> JobChanged:
+    """Call `read_and_write` and return its result, retrying on version conflicts.
+
+    If `expected` is not None, the user wants that version only, so there is no retry.
+    """
+    for _ in range(ATTEMPTS_MAX - 1 if expected is None else 0):
         try:
-            return look_and_write()
+            return read_and_write()
         except ApiProblem as problem:
             if problem.code != "conflict":
                 raise
-    return look_and_write()
+    return read_and_write()

@@ -1,4 +1,4 @@
-"""`cube update`: one thing of a running job changed, without its file."""
+"""The `cube update` command, which changes settings of a running job without its file."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import time
 import click
 
 from cube.cli.commands.jobs.run import files_and_command, follow
-from cube.cli.commands.jobs.run_submission import for_its_version
+from cube.cli.commands.jobs.run_submission import retry_on_conflict
 from cube.cli.context import Settings, command
 from cube.cli.exits import NOT_FOUND, USAGE, CommandError
 from cube.cli.job_state import spec_of
@@ -84,28 +84,32 @@ def update(
         tree = json.dumps(updated(found.spec, group, change)).encode()
         again = shlex.join([f"{found.name}/{group}", *_options(change)])
         ctx.exit(plan_update(settings, found, tree, again, change.image or ""))
-    began = time.monotonic()
+    started_at = time.monotonic()
     changed = _change(settings.client, names[0], change, check_version)
-    follow(settings, settings.client, changed, "submitted", began=began, detach=detach)
+    follow(settings, settings.client, changed, "submitted", began=started_at, detach=detach)
 
 
 def _change(
     client: Client, name: str, change: GroupUpdate, check_version: int | None
 ) -> JobChanged:
-    """Two updates at the same time both count: the second one begins again from the first one's result."""
+    """Apply the change to the job.
 
-    def look_and_write() -> JobChanged:
+    Concurrent updates do not overwrite each other, because the later one is retried on the earlier
+    one's result.
+    """
+
+    def read_and_write() -> JobChanged:
         found, group = _target(client, name, change)
         tree = updated(found.spec, group, change)
         version = found.version if check_version is None else check_version
         changed = client.update(tree, version, change.image or "")
-        _note_surprises(found, group, change)
+        _warn_about_surprises(found, group, change)
         return changed
 
-    return for_its_version(look_and_write, check_version)
+    return retry_on_conflict(read_and_write, check_version)
 
 
-def _note_surprises(found: JobView, group: str, change: GroupUpdate) -> None:
+def _warn_about_surprises(found: JobView, group: str, change: GroupUpdate) -> None:
     if found.status in ("stopping", "stopped"):
         note(f"{found.name} was stopped; this starts it")
     known = spec_of(found, group)["env"]
@@ -115,13 +119,13 @@ def _note_surprises(found: JobView, group: str, change: GroupUpdate) -> None:
 
 
 def _target(client: Client, text: str, change: GroupUpdate) -> tuple[JobView, str]:
-    """The job, and the group that is meant. Raises CommandError."""
+    """Resolve `JOB[/GROUP]` to a job and a group name, or raise CommandError."""
     name, slash, group = text.partition("/")
-    if "." in name and not slash:  # shop.web, or a task's name
+    if "." in name and not slash:  # `shop.web` or a task name
         job, rest = name.split(".", 1)
         what = f"{text} is not a job"
-        there = shlex.join([f"{job}/{rest.partition('.')[0]}", *_options(change)])
-        raise CommandError(USAGE, what, hint=f"cube update {there}")
+        corrected = shlex.join([f"{job}/{rest.partition('.')[0]}", *_options(change)])
+        raise CommandError(USAGE, what, hint=f"cube update {corrected}")
     found = client.job(name)
     groups = sorted(found.groups)
     if not group and len(groups) == 1:
@@ -129,7 +133,7 @@ def _target(client: Client, text: str, change: GroupUpdate) -> tuple[JobView, st
     if group not in groups:
         what = f"job {name} has {len(groups)} groups; choose one"
         what = f"job {name} has no group {group}" if group else what
-        each = [shlex.join([f"{name}/{one}", *_options(change)]) for one in groups]
+        each = [shlex.join([f"{name}/{group_name}", *_options(change)]) for group_name in groups]
         hint = "\n".join(f"cube update {words}" for words in each)
         raise CommandError(NOT_FOUND if group else USAGE, what, hint=hint)
     if change.image is not None and spec_of(found, group).get("driver") == "process":
@@ -139,17 +143,20 @@ def _target(client: Client, text: str, change: GroupUpdate) -> tuple[JobView, st
 
 
 def _options(change: GroupUpdate) -> list[str]:
-    """As they are written on a command line. (That of this process may have a token in it.)"""
-    found = [] if change.image is None else ["--image", change.image]
+    """Return the command-line options that describe `change`.
+
+    They are not copied from `sys.argv`, which may contain a token.
+    """
+    options = [] if change.image is None else ["--image", change.image]
     for name, value in change.env.items():
-        found += ["--env", f"{name}={value}"]
+        options += ["--env", f"{name}={value}"]
     for name in change.env_rm:
-        found += ["--env-rm", name]
+        options += ["--env-rm", name]
     for key, amount in change.resources.items():
-        found += [f"--{key.replace('_', '-')}", str(amount)]
+        options += [f"--{key.replace('_', '-')}", str(amount)]
     if change.count is not None:
-        found += ["--count", str(change.count)]
-    return [*found, "--", *change.command] if change.command else found
+        options += ["--count", str(change.count)]
+    return [*options, "--", *change.command] if change.command else options
 
 
 def _variables(pairs: tuple[str, ...]) -> dict[str, str]:

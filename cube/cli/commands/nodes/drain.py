@@ -1,4 +1,4 @@
-"""Draining a node: which tasks have no other place, known before it begins, and how the others move."""
+"""Commands that drain a node, warn about tasks that fit nowhere else, and show progress."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ import msgspec
 from cube.cli.confirm import confirm
 from cube.cli.context import Settings, command
 from cube.cli.exits import INTERRUPTED, TIMED_OUT, UNPLACED, CommandError, clean
-from cube.cli.job_state import ENDED, is_everywhere, rollout_of, serves, spec_of
-from cube.cli.output import answer, note
+from cube.cli.job_state import ENDED, is_everywhere, rollout_summary, serves, spec_of
+from cube.cli.output import note, print_json_result
 from cube.cli.waiting.progress import Display, Lines
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
@@ -22,17 +22,24 @@ from cube.model.views.nodes import NodeChanged
 from cube.model.views.tasks import TaskView
 
 POLL_S = 0.2
-PLACE_AFTER_S = 5.0  # after its old task has ended, a slot usually has a new one within a second
+# A slot usually gets a new task within a second after its old task has stopped.
+PLACE_AFTER_S = 5.0
 NAMED_MAX = 5
-LATE_S = 300.0  # after the deadline, tasks take their stop_timeout to end; no drain takes longer
-WHY_AFTER_S = 10.0  # a task that has not begun to move by then may have no place to go
+# Extra wait after the drain deadline, since tasks still get their stop_timeout to exit.
+DEADLINE_GRACE_S = 300.0
+# A task that has not started moving by this time may not fit on any other node.
+EXPLAIN_AFTER_S = 10.0
 
 
 def displaced(found: NodePlanView) -> tuple[str, ...]:
-    """Names of the tasks that would end and get no other place."""
+    """Return the names of the tasks that would stop and not fit on another node."""
     names = set()
     for job in found.jobs:
-        placeless = {(one.group, slot) for one in job.explanations for slot in one.slots}
+        placeless = {
+            (explanation.group, slot)
+            for explanation in job.explanations
+            for slot in explanation.slots
+        }
         names |= {
             f"{job.job}.{move.group}.{move.slot}"
             for move in job.moves
@@ -42,8 +49,8 @@ def displaced(found: NodePlanView) -> tuple[str, ...]:
     return tuple(sorted(names))
 
 
-def no_place(names: Sequence[str]) -> str:
-    """`2 tasks have no other place: shop.web.0, shop.web.1`"""
+def unplaced_message(names: Sequence[str]) -> str:
+    """Return a message such as `2 tasks have no other place: shop.web.0, shop.web.1`."""
     more = f", and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
     verb = "has" if len(names) == 1 else "have"
     return (
@@ -52,8 +59,11 @@ def no_place(names: Sequence[str]) -> str:
 
 
 class Left(msgspec.Struct, frozen=True):
-    """Names of tasks that were on the node. `moved`: another node has their slot's task. `placeless`:
-    none has. `over`: nobody wants one any more."""
+    """The names of the tasks that have left a drained node, by outcome.
+
+    Tasks in `moved` have a replacement on another node, tasks in `placeless` are waiting for a
+    node, and tasks in `over` need no replacement.
+    """
 
     moved: tuple[str, ...]
     placeless: tuple[str, ...]
@@ -61,8 +71,11 @@ class Left(msgspec.Struct, frozen=True):
 
 
 class DrainWatch:
-    """One drain, shown as the new tasks of its slots on other nodes. `staying`: what stays until the
-    deadline. `held`: by job, the rollout that keeps some of that there until a person decides."""
+    """A watcher that follows a drain and shows the replacement tasks on other nodes.
+
+    `staying` lists the tasks that remain on the node until the deadline. `held` maps job names to
+    rollouts that keep some of those tasks on the node until a user acts.
+    """
 
     def __init__(
         self,
@@ -79,27 +92,29 @@ class DrainWatch:
         self._node_id = node_id
         self._node = node
         self._timeout_s = timeout_s
-        self._leaving: dict[str, TaskView] = {}  # by name: what was here, and does not stay
-        self._stays: dict[str, bool] = {}  # by job/group
+        self._leaving: dict[str, TaskView] = {}  # tasks that must leave this node, by name
+        self._stays: dict[str, bool] = {}  # whether tasks stay until the deadline, by job/group
         self._explained: set[str] = set()
-        self._versions: dict[str, set[int]] = {}  # that serve, by name
+        self._versions: dict[str, set[int]] = {}  # versions that are serving, by task name
 
-    def until_empty(self, foreseen: Sequence[str] = ()) -> Left:
-        """Nothing is left on the node but what stays until the deadline. `foreseen`: tasks without
-        another place, which are not waited for. Raises CommandError when that takes longer than the
-        timeout."""
+    def until_empty(self, known_unplaced: Sequence[str] = ()) -> Left:
+        """Wait until the node has only the tasks that stay until the deadline.
+
+        `known_unplaced` names tasks that are known not to fit elsewhere, whose replacements are not
+        waited for. Raise CommandError on timeout.
+        """
         try:
-            return self._until_empty(set(foreseen))
+            return self._until_empty(set(known_unplaced))
         finally:
             self._shown.pause()
 
-    def _until_empty(self, foreseen: set[str]) -> Left:
-        began = time.monotonic()
+    def _until_empty(self, known_unplaced: set[str]) -> Left:
+        started_at = time.monotonic()
         emptied_at: float | None = None
         while True:
             at = time.monotonic()
-            here = self._here()
-            moving = {task.name: task for task in here if not self._does_stay(task)}
+            here = self._active_tasks()
+            moving = {task.name: task for task in here if not self._stays_until_deadline(task)}
             self._leaving |= moving
             successors = self._successors()
             for name in self._held(moving):
@@ -108,25 +123,25 @@ class DrainWatch:
             self.staying = tuple(sorted({task.name for task in here if task.name not in moving}))
             self._show(moving, successors)
             if not moving:
-                # What has ended here is moved only once another node has it.
+                # A stopped task counts as moved only once another node has its replacement.
                 emptied_at = emptied_at or at
-                left = self._left(successors)
-                waits = set(left.placeless) - foreseen
+                left = self._outcome(successors)
+                waits = set(left.placeless) - known_unplaced
                 if not waits or time.monotonic() - emptied_at > PLACE_AFTER_S:
                     return left
-            elif at - began > WHY_AFTER_S:
+            elif at - started_at > EXPLAIN_AFTER_S:
                 self._explain(moving.values())
-            if moving and self._timeout_s is not None and at - began > self._timeout_s:
+            if moving and self._timeout_s is not None and at - started_at > self._timeout_s:
                 names = ", ".join(sorted(moving)[:NAMED_MAX])
                 raise CommandError(
                     TIMED_OUT,
                     f"timed out: {plural(len(moving), 'task')} still on {self._node}: {names}",
                     hint=f"cube node show {self._node}   cube plan drain {self._node}",
                 )
-            time.sleep(max(POLL_S, time.monotonic() - at))  # looking takes half of the time
+            time.sleep(max(POLL_S, time.monotonic() - at))  # spend at most half of the time polling
 
     def _successors(self) -> dict[str, TaskView]:
-        """By name: the task that another node has of the same slot, or the slot that waits for a node."""
+        """Return the replacement of each leaving task by name, whether placed or still pending."""
         found: dict[str, TaskView] = {}
         self._versions = {}
         for job in sorted({task.job for task in self._leaving.values()}):
@@ -135,7 +150,7 @@ class DrainWatch:
             except ApiProblem as problem:
                 if problem.status != 404:
                     raise
-                continue  # removed meanwhile
+                continue  # the job was removed in the meantime
             for task in tasks:
                 is_wanted = task.desired == "run" and task.state not in ENDED
                 if is_wanted and serves(task):
@@ -146,22 +161,25 @@ class DrainWatch:
         return {name: task for name, task in found.items() if name in self._leaving}
 
     def _held(self, moving: Mapping[str, TaskView]) -> list[str]:
-        """Names of those that run in two versions, and one of them stops once a person has promoted or
-        resumed the rollout."""
-        twice = {
+        """Return the names of the tasks whose move is blocked by a waiting rollout.
+
+        These tasks run in two versions, and one version stops only when a user promotes or resumes
+        the rollout.
+        """
+        in_two_versions = {
             name: task for name, task in moving.items() if len(self._versions.get(name, ())) > 1
         }
         self.held = {}
-        for job in sorted({task.job for task in twice.values()}):
+        for job in sorted({task.job for task in in_two_versions.values()}):
             try:
                 found = self._client.deployment(job)
             except ApiProblem:
-                continue  # removed meanwhile
+                continue  # the job was removed in the meantime
             if found.awaits_promotion or found.status == "paused":
-                self.held[job] = rollout_of(found)
-        return [name for name, task in twice.items() if task.job in self.held]
+                self.held[job] = rollout_summary(found)
+        return [name for name, task in in_two_versions.items() if task.job in self.held]
 
-    def _left(self, successors: Mapping[str, TaskView]) -> Left:
+    def _outcome(self, successors: Mapping[str, TaskView]) -> Left:
         moved = {name for name, task in successors.items() if task.node_id is not None}
         over = set(self._leaving) - set(successors)
         return Left(
@@ -174,19 +192,22 @@ class DrainWatch:
         tasks = [shown[name] for name in sorted(shown)]
         self._shown.update(tasks, {task.id for task in moving.values()})
 
-    def _here(self) -> list[TaskView]:
+    def _active_tasks(self) -> list[TaskView]:
         tasks = self._client.tasks(node=self._node_id)
         return [task for task in tasks if task.state not in ENDED]
 
-    def _does_stay(self, task: TaskView) -> bool:
-        """Batch tasks may end by themselves; those of groups that run everywhere, and those with volumes,
-        have no other node."""
+    def _stays_until_deadline(self, task: TaskView) -> bool:
+        """Return True if the task stays on the node until the drain deadline.
+
+        Batch tasks stay because they may finish on their own. Tasks with volumes and tasks of
+        groups that run on every node stay because they cannot move.
+        """
         key = f"{task.job}/{task.group}"
         if key not in self._stays:
             try:
                 job = self._client.job(task.job)
             except ApiProblem:
-                return False  # removed meanwhile: on its way out
+                return False  # the job was removed, so the task is stopping
             mounts = spec_of(job, task.group).get("mounts", ())
             has_volume = any(
                 mount.get("type") == "volume" or mount.get("create") for mount in mounts
@@ -203,7 +224,7 @@ class DrainWatch:
                 note(f"  {job}.{item.group}: {clean(item.summary)}")
 
 
-JOBS_NAMED_MAX = 3  # in advice
+JOBS_NAMED_MAX = 3  # maximum number of jobs named in hints
 
 
 @command("drain", waits=True)
@@ -229,23 +250,23 @@ def node_drain(settings: Settings, name: str, deadline: str, yes: bool, detach: 
     Exit: 3 if a task has no other place; cube plan drain shows which and why, and changes nothing.
     """
     client = settings.client
-    lacking = displaced(client.plan_node(name, "drain", deadline))
-    if lacking:
-        those = "that task" if len(lacking) == 1 else "those tasks"
+    unplaced = displaced(client.plan_node(name, "drain", deadline))
+    if unplaced:
+        those = "that task" if len(unplaced) == 1 else "those tasks"
         hint = f"cube plan drain {name}\ncube node drain --yes {name}"
-        confirm(f"drain {name} and stop {those}", [no_place(lacking)], yes=yes, hint=hint)
+        confirm(f"drain {name} and stop {those}", [unplaced_message(unplaced)], yes=yes, hint=hint)
         if yes:
-            note(no_place(lacking))
+            note(unplaced_message(unplaced))
     changed = client.drain(name, deadline)
     settings.report.change(changed)
     note(f"draining {changed.name}; cube node undrain {changed.name} cancels it")
     if not detach:
-        lacking = _watch_drain(settings, changed, deadline, lacking)
-    if lacking:
-        jobs = sorted({task.partition(".")[0] for task in lacking})
+        unplaced = _watch_drain(settings, changed, deadline, unplaced)
+    if unplaced:
+        jobs = sorted({task.partition(".")[0] for task in unplaced})
         hints = [f"cube why {job}" for job in jobs[:JOBS_NAMED_MAX]]
         hints.append(f"cube node undrain {changed.name}")
-        raise CommandError(UNPLACED, no_place(lacking), hint="\n".join(hints))
+        raise CommandError(UNPLACED, unplaced_message(unplaced), hint="\n".join(hints))
     if detach:
         settings.report.done(f"draining {changed.name}", "detached")
         note(f"next: cube node show {changed.name}")
@@ -255,18 +276,18 @@ def node_drain(settings: Settings, name: str, deadline: str, yes: bool, detach: 
 
 
 def _watch_drain(
-    settings: Settings, node: NodeChanged, deadline: str, foreseen: tuple[str, ...]
+    settings: Settings, node: NodeChanged, deadline: str, known_unplaced: tuple[str, ...]
 ) -> tuple[str, ...]:
-    """Until nothing but what stays is there. Returns the tasks that have no other place."""
-    from cube.cli.waiting.watching import display, keep_watching
+    """Wait for the drain to finish and return the tasks that fit on no other node."""
+    from cube.cli.waiting.watching import display, retry_during_outages
     from cube.model.units import parse_duration_ms
 
     shown = display(settings)
-    keep_watching(settings, settings.client, shown.pause)
-    limit_s = settings.timeout_s or parse_duration_ms(deadline) / 1000 + LATE_S
+    retry_during_outages(settings, settings.client, shown.pause)
+    limit_s = settings.timeout_s or parse_duration_ms(deadline) / 1000 + DEADLINE_GRACE_S
     watch = DrainWatch(settings.client, node.id, node.name, limit_s, shown)
     try:
-        left = watch.until_empty(foreseen)
+        left = watch.until_empty(known_unplaced)
     except KeyboardInterrupt:
         shown.interrupted()
         note(f"stopped watching; {node.name} keeps draining. next: cube node show {node.name}")
@@ -285,7 +306,7 @@ def _watch_drain(
         note(f"{job}: {rollout}. next: cube deployment show {job}")
     if not (left.moved or left.over or left.placeless or watch.staying):
         note(f"{node.name} has no tasks")
-    return tuple(sorted({*left.placeless, *(set(watch.staying) & set(foreseen))}))
+    return tuple(sorted({*left.placeless, *(set(watch.staying) & set(known_unplaced))}))
 
 
 @command("undrain")
@@ -293,7 +314,7 @@ def _watch_drain(
 def node_undrain(settings: Settings, name: str) -> None:
     """Cancel a drain: the node accepts tasks again."""
     changed = settings.client.end_drain(name)
-    answer(settings, changed)
+    print_json_result(settings, changed)
     note(
         f"{changed.name} accepts tasks again"
         if changed.changed

@@ -1,4 +1,4 @@
-"""`cube node gc`: what nodes could be rid of, and its end."""
+"""The `cube node gc` command, which lists or removes unused images and task output."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ import click
 
 from cube.cli.context import Settings, command
 from cube.cli.exits import FAILED, CommandError, clean
-from cube.cli.output import age, answer, note, out, raw, table
+from cube.cli.output import age, note, out, print_json_result, raw, table
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.model.units import format_size, plural
 from cube.model.views.node_gc import GcDiskView, GcDoneView, GcImageView, GcOutputView
 from cube.model.views.nodes import NodeView
 
-ID_CHARS = 12  # of an image without a name, as docker shows it
+ID_CHARS = 12  # length of the id shown for an unnamed image, as in Docker
 
 
 @command("gc")
@@ -24,7 +24,7 @@ ID_CHARS = 12  # of an image without a name, as docker shows it
 def node_gc(settings: Settings, name: str | None, plan: bool) -> None:
     """Remove unused images that Cube pulled, and leftovers of old tasks, now: on one node or on all."""
     client = settings.client
-    nodes = [client.node(name)] if name else _that_can_be_asked(client)
+    nodes = [client.node(name)] if name else _reachable_nodes(client)
     rows: list[list[str]] = []
     notes: list[str] = []
     failed: list[str] = []
@@ -55,7 +55,7 @@ def node_gc(settings: Settings, name: str | None, plan: bool) -> None:
         )
 
 
-def _that_can_be_asked(client: Client) -> list[NodeView]:
+def _reachable_nodes(client: Client) -> list[NodeView]:
     found = []
     for node in client.nodes():
         if node.status in ("down", "left"):
@@ -65,40 +65,44 @@ def _that_can_be_asked(client: Client) -> list[NodeView]:
     return found
 
 
-# -- the plan ---------------------------------------------------------------------------------------
+# -- Planning --------------------------------------------------------------------------------------
 
 
 def _plan(
     settings: Settings, client: Client, node: NodeView, rows: list[list[str]], notes: list[str]
 ) -> tuple[str, ...]:
-    """Adds to what will be printed of all nodes. Returns what could not be looked at."""
+    """Append a node's cleanup plan to `rows` and `notes`, and return any problems found."""
     if settings.output == "json":
         raw(client.read_raw(f"/v1/nodes/{node.id}/gc"))
         return ()
     found = client.gc_plan(node.id)
-    goes = [one for one in found.images if one.keep is None]
-    left = [one for one in found.outputs if one.keep is None]
+    removable_images = [item for item in found.images if item.keep is None]
+    removable_outputs = [item for item in found.outputs if item.keep is None]
     if settings.output == "name":
-        for text in [*(_name(one) for one in goes), *(one.task_id for one in left)]:
+        for text in [
+            *(_name(item) for item in removable_images),
+            *(item.task_id for item in removable_outputs),
+        ]:
             out(text)
         return found.problems
-    mine = [_image_row(one) for one in goes]
-    mine += [
-        ["remove", "output", one.task_id, "–", "–", "its task no longer exists"] for one in left
+    node_rows = [_image_row(item) for item in removable_images]
+    node_rows += [
+        ["remove", "output", item.task_id, "–", "–", "its task no longer exists"]
+        for item in removable_outputs
     ]
-    mine += [_image_row(one) for one in found.images if one.keep is not None and one.names]
+    node_rows += [_image_row(item) for item in found.images if item.keep is not None and item.names]
     if settings.output == "wide":
-        mine += [_output_row(one) for one in found.outputs if one.keep is not None]
-    rows += [[found.node, *row] for row in mine]
+        node_rows += [_output_row(item) for item in found.outputs if item.keep is not None]
+    rows += [[found.node, *row] for row in node_rows]
     if found.disk is not None:
         notes.append(f"{found.node}: {_disk(found.disk)}")
-    if remembered := len(found.outputs) - len(left):
+    if kept_outputs := len(found.outputs) - len(removable_outputs):
         notes.append(
-            f"{found.node}: output of {plural(remembered, 'finished task')} is kept as long as the task's "
+            f"{found.node}: output of {plural(kept_outputs, 'finished task')} is kept as long as the task's "
             "record (cube cluster settings)"
         )
-    if goes or left:
-        what = _counted(len(goes), len(left))
+    if removable_images or removable_outputs:
+        what = _format_counts(len(removable_images), len(removable_outputs))
         notes.append(f"{found.node}: {what} would be removed. next: cube node gc {found.node}")
     elif not found.problems:
         notes.append(f"{found.node}: nothing to remove")
@@ -128,23 +132,23 @@ def _output_row(one: GcOutputView) -> list[str]:
 
 
 def _name(one: GcImageView) -> str:
-    """Its tag, where it has one."""
+    """Return an image's tag if it has one, else its digest reference or short id."""
     if not one.names:
         return one.id.removeprefix("sha256:")[:ID_CHARS]
     tags = [name for name in one.names if "@" not in name]
     return clean((tags or list(one.names))[0])
 
 
-# -- and its end ------------------------------------------------------------------------------------
+# -- Cleanup ---------------------------------------------------------------------------------------
 
 
 def _clean(settings: Settings, client: Client, node: NodeView) -> tuple[str, ...]:
-    """What could not be cleaned."""
+    """Run garbage collection on a node and return the problems that it reported."""
     images = outputs = freed_bytes = 0
     problems: dict[str, None] = {}
     while True:
         done = client.run_gc(node.id)
-        answer(settings, done)
+        print_json_result(settings, done)
         images += len(done.images)
         outputs += len(done.outputs)
         freed_bytes += done.freed_bytes
@@ -157,7 +161,7 @@ def _clean(settings: Settings, client: Client, node: NodeView) -> tuple[str, ...
         note(f"{node.name}: nothing was removed. next: cube node gc {node.name} --plan")
     elif images or outputs:
         freed = f", {format_size(freed_bytes)} freed" if images else ""
-        note(f"{node.name}: {_counted(images, outputs)} removed{freed}")
+        note(f"{node.name}: {_format_counts(images, outputs)} removed{freed}")
     return tuple(problems)
 
 
@@ -166,15 +170,15 @@ def _print(settings: Settings, done: GcDoneView) -> None:
     for image in done.images:
         size = format_size(image.size_bytes)
         out(_name(image) if is_bare else f"{done.node}  removed image {_name(image)}  {size}")
-    for one in done.outputs:
+    for item in done.outputs:
         out(
-            one.task_id
+            item.task_id
             if is_bare
-            else f"{done.node}  removed output of {one.task_id}  {one.driver}"
+            else f"{done.node}  removed output of {item.task_id}  {item.driver}"
         )
 
 
-def _counted(images: int, outputs: int) -> str:
+def _format_counts(images: int, outputs: int) -> str:
     parts = [plural(images, "image")] if images else []
     if outputs:
         parts.append(f"output of {plural(outputs, 'old task')}")

@@ -1,4 +1,4 @@
-"""`cube node`."""
+"""The `cube node` commands, which list, inspect, label and remove nodes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from cube.cli.commands.nodes.gc import node_gc
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import FAILED, USAGE, CommandError, clean
-from cube.cli.output import Style, age, answer, listing, note, out, raw, table
+from cube.cli.output import Style, age, listing, note, out, print_json_result, raw, table
 from cube.client.client import Client
 from cube.model.launch import DISK_FACT, DISK_SHORT
 from cube.model.levels import KEPT_DATA, OWNERSHIP
@@ -26,7 +26,8 @@ STILL_RUNNING = (
 @click.pass_context
 def node(ctx: click.Context) -> None:
     """Manage the nodes of the cluster."""
-    if ctx.invoked_subcommand is None:  # the book's `cube node` lists them
+    # A bare `cube node` lists the nodes, as in the book that Cube is based on.
+    if ctx.invoked_subcommand is None:
         settings = ctx.find_object(Settings)
         assert settings is not None
         _list(settings)
@@ -46,7 +47,7 @@ def _list(settings: Settings) -> None:
 
 
 def print_nodes(settings: Settings, nodes: list[NodeView]) -> None:
-    """A line per node."""
+    """Print a table with one row per node."""
     style = Style(settings)
     wide = settings.output == "wide"
     header = [
@@ -71,7 +72,7 @@ def print_nodes(settings: Settings, nodes: list[NodeView]) -> None:
             status += ",draining"
         elif not found.eligible:
             status += ",cordoned"
-        if _is_short(found):
+        if _is_low_on_disk(found):
             status += ",disk short"
         drivers = ",".join(name for name, info in sorted(found.drivers.items()) if info.healthy)
         memory = f"{format_size(found.reserved.memory)} / {format_size(found.capacity.memory)}"
@@ -107,19 +108,22 @@ def node_show(settings: Settings, name: str) -> None:
         facts = " ".join(f"{k}={clean(v)}" for k, v in sorted(info.attributes.items()))
         out(f"  {driver}: {'healthy' if info.healthy else clean(info.reason)}  {facts}".rstrip())
     if found.mesh is not None:
-        said = " ".join(filter(None, (found.mesh.kind, found.mesh.network)))
-        out(f"  network: {said}" + (f" ({clean(found.mesh.reason)})" if found.mesh.reason else ""))
+        network = " ".join(filter(None, (found.mesh.kind, found.mesh.network)))
+        out(
+            f"  network: {network}"
+            + (f" ({clean(found.mesh.reason)})" if found.mesh.reason else "")
+        )
     if found.images_full:
         out(f"  images: no room for more ({clean(found.images_full)})")
     tasks = present(client.tasks(node=found.id))
     if tasks:
         out()
         print_tasks(settings, tasks)
-    if _is_short(found):
+    if _is_low_on_disk(found):
         note(f"its disk is nearly full. next: cube node gc {found.name} --plan")
 
 
-def _is_short(node: NodeView) -> bool:
+def _is_low_on_disk(node: NodeView) -> bool:
     return any(info.attributes.get(DISK_FACT) == DISK_SHORT for info in node.drivers.values())
 
 
@@ -128,7 +132,7 @@ def _is_short(node: NodeView) -> bool:
 def node_cordon(settings: Settings, name: str) -> None:
     """Place no new tasks on a node. Its present tasks stay."""
     changed = settings.client.set_eligible(name, False)
-    answer(settings, changed)
+    print_json_result(settings, changed)
     note(f"cordoned {changed.name}. next: cube node uncordon {changed.name}")
 
 
@@ -137,7 +141,7 @@ def node_cordon(settings: Settings, name: str) -> None:
 def node_uncordon(settings: Settings, name: str) -> None:
     """Let a node accept new tasks again."""
     changed = settings.client.set_eligible(name, True)
-    answer(settings, changed)
+    print_json_result(settings, changed)
     note(f"{changed.name} accepts tasks again")
 
 
@@ -159,7 +163,7 @@ def node_label(settings: Settings, name: str, labels: tuple[str, ...]) -> None:
                 USAGE, f"{text!r} is neither K=V nor K-", hint=f"cube node label {name} zone=a"
             )
     changed = client.set_labels(name, wanted)
-    answer(settings, changed)
+    print_json_result(settings, changed)
     note(
         f"{changed.name}: "
         + (" ".join(f"{k}={v}" for k, v in sorted(wanted.items())) or "no labels")
@@ -191,19 +195,19 @@ def node_rm(
         raise CommandError(USAGE, "--keep-tokens needs --compromised", hint=f"cube node rm {name}")
     client = settings.client
     found = client.node(name)
-    losses = _losses(client, found)
+    losses = _volume_loss_warnings(client, found)
     consequences = [*losses, *(["the cluster's CA and keys are replaced"] if compromised else [])]
     if compromised and not keep_tokens:
         consequences.append("all API tokens are removed, and you get a new one")
     is_forced = compromised and client.settings().feature_level >= OWNERSHIP
     if is_forced:
         consequences += [CERTIFICATES_REPLACED, STILL_RUNNING]
-    # The API refuses to remove other nodes.
+    # Ask only if removal is possible, because the API rejects removing a live node.
     if consequences and (compromised or found.status in ("down", "left")):
         confirm(f"remove node {found.name}{settings.at_cluster}", consequences, yes=yes)
     advice = exposed(client, found.id) if compromised else []
     changed = client.remove_node(name, compromised=is_forced)
-    answer(settings, changed)
+    print_json_result(settings, changed)
     if not changed.changed:
         raise CommandError(FAILED, f"{name} was not removed")
     note(f"removed {changed.name}{settings.at_cluster}")
@@ -225,12 +229,12 @@ def node_rm(
     rotate_after_theft(settings, reason, keep_tokens=keep_tokens, node_id=found.id, detach=detach)
 
 
-def _losses(client: Client, node: NodeView) -> list[str]:
-    """Return sentences about the volumes that are lost with a node."""
+def _volume_loss_warnings(client: Client, node: NodeView) -> list[str]:
+    """Return warnings about the volumes that would be lost with a node."""
     owners = [
-        f"{one.name} of {one.job}.{one.group}.{one.slot}"
-        for one in client.volumes()
-        if one.node_id == node.id
+        f"{volume.name} of {volume.job}.{volume.group}.{volume.slot}"
+        for volume in client.volumes()
+        if volume.node_id == node.id
     ]
     if not owners:
         return []

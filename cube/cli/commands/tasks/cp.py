@@ -1,11 +1,10 @@
-"""`cube cp`: files and directories between a task and this machine, through any node.
+"""The `cube cp` command, which copies files between a task and this machine via any node.
 
-The other half is the engine of a container, which needs nothing in its image and can read and write all
-of it; for a plain process `tar`, run beside it as `cube exec` would: with the rights of the task's user.
-
-A copy is an exec whose order says what it is for, so it needs no route, ticket or audit of its own. Cost:
-with an engine it has root's reach inside the container, and paths that the engine does not see (/proc,
-tmpfs) still need `tar` there.
+For a container, the remote side is the Docker Engine, which needs no tools in the image and can
+read and write all of it. For a process task, the remote side is `tar`, run as the task's user in
+the same way as `cube exec`. A copy is an exec request that states its purpose, so it needs no
+separate route, ticket or audit code. The trade-off is that the engine has root access inside the
+container, and that paths which the engine cannot see (/proc, tmpfs) still need `tar` in the image.
 """
 
 from __future__ import annotations
@@ -28,12 +27,13 @@ from cube.cli.files.archives import ArchiveRefused, Counts, pack, unpack
 from cube.cli.files.task_files import capture, run_order
 from cube.cli.output import note
 from cube.client.client import Client
-from cube.model.sessions import IS_NO_DIRECTORY, NOT_EXECUTABLE, ExecOrder, FileOrder, FileOwner
+from cube.model.sessions import NOT_A_DIRECTORY, NOT_EXECUTABLE, ExecOrder, FileOrder, FileOwner
 from cube.model.sessions import NOT_FOUND as NO_COMMAND
 from cube.model.units import format_size, plural
 
-SAID_BYTES_MAX = 1024  # of who should own what is put into a task
-LINE_BYTES_MAX = 64 * 1024  # a longer complaint is printed in pieces
+# size limit of the reply that names the owner for files copied into a task
+OWNER_REPLY_BYTES_MAX = 1024
+LINE_BYTES_MAX = 64 * 1024  # longer error lines are printed in pieces
 
 
 class There(msgspec.Struct, frozen=True):
@@ -48,18 +48,18 @@ class There(msgspec.Struct, frozen=True):
 def cp(settings: Settings, source: str, target: str, yes: bool) -> None:
     """Copy a file or directory out of a task, or into it. A PATH that is not absolute is below the
     task's working directory. Links that lead out of what is copied are left out."""
-    one, other = _there(source), _there(target)
-    if (one is None) == (other is None):
+    remote_source, remote_target = _parse_remote_path(source), _parse_remote_path(target)
+    if (remote_source is None) == (remote_target is None):
         raise CommandError(
             USAGE, "expected TASK:PATH and a local file",
             hint="cube cp shop.web.0:log.txt .    cube cp page.html shop.web.0:/srv/",
         )  # fmt: skip
     client = settings.client
-    if one is not None:
-        counts = _from_task(client, one, Path(target), yes=yes)
+    if remote_source is not None:
+        counts = _from_task(client, remote_source, Path(target), yes=yes)
     else:
-        assert other is not None
-        counts = _to_task(client, Path(source), other, yes=yes)
+        assert remote_target is not None
+        counts = _to_task(client, Path(source), remote_target, yes=yes)
     left_out = f", {counts.skipped} devices or sockets left out" if counts.skipped else ""
     note(f"{plural(counts.files, 'file')}, {format_size(counts.bytes)}{left_out}")
     if counts.links:
@@ -70,16 +70,16 @@ def cp(settings: Settings, source: str, target: str, yes: bool) -> None:
         )
 
 
-def _there(text: str) -> There | None:
-    """TASK:PATH; None: a file here (`./a:b` is one, too)."""
+def _parse_remote_path(text: str) -> There | None:
+    """Parse `TASK:PATH`, or return None for a local path such as `./a:b`."""
     task, colon, path = text.partition(":")
     if not colon or "/" in task or not task or task.startswith("."):
         return None
     return There(task, path or ".")
 
 
-def _from_task(client: Client, there: There, target: Path, *, yes: bool) -> Counts:
-    path = there.path.rstrip("/") or "/"
+def _from_task(client: Client, remote: There, target: Path, *, yes: bool) -> Counts:
+    path = remote.path.rstrip("/") or "/"
     base = posixpath.basename(path)
     is_whole_directory = base in ("", ".", "..")
     directory = path if is_whole_directory else posixpath.dirname(path) or "."
@@ -97,8 +97,8 @@ def _from_task(client: Client, there: There, target: Path, *, yes: bool) -> Coun
     elif os.path.lexists(into / name):
         confirm(f"overwrite {into / name}", yes=yes)
     argv = ("tar", "-cf", "-", "-C", directory, "." if is_whole_directory else f"./{base}")
-    asked = posixpath.join(path, ".") if is_whole_directory else path
-    order = ExecOrder(argv=argv, files=FileOrder(action="get", path=asked))
+    requested_path = posixpath.join(path, ".") if is_whole_directory else path
+    order = ExecOrder(argv=argv, files=FileOrder(action="get", path=requested_path))
     read, write = os.pipe()
     into = into.resolve()
 
@@ -106,23 +106,23 @@ def _from_task(client: Client, there: There, target: Path, *, yes: bool) -> Coun
         with open(read, "rb") as archive:
             return unpack(archive, into, name, has_top=not is_whole_directory)
 
-    return _converse(client, there, order, None, write, work, lambda: os.close(write))
+    return _transfer(client, remote, order, None, write, work, lambda: os.close(write))
 
 
-def _to_task(client: Client, source: Path, there: There, *, yes: bool) -> Counts:
+def _to_task(client: Client, source: Path, remote: There, *, yes: bool) -> Counts:
     if not os.path.lexists(source):
         raise CommandError(NOT_FOUND, f"no local file {source}")
-    path = there.path
-    found, owner = _look(client, there)
+    path = remote.path
+    found, owner = _inspect_remote_path(client, remote)
     own = source.name or source.resolve().name
     if found == 0 or path.endswith("/"):
         directory, name = path, own
     else:
         directory, name = posixpath.dirname(path) or ".", posixpath.basename(path)
-    written = There(there.task, posixpath.join(directory, name))
+    written = There(remote.task, posixpath.join(directory, name))
     if not yes and found == 0:
-        found, _ = _look(client, written)
-    if found in (0, IS_NO_DIRECTORY):
+        found, _ = _inspect_remote_path(client, written)
+    if found in (0, NOT_A_DIRECTORY):
         what = "files of the same names in " if found == 0 else ""
         confirm(f"overwrite {what}{written.task}:{written.path}", yes=yes)
     argv = ("tar", "-xof", "-", "-C", directory)
@@ -133,86 +133,95 @@ def _to_task(client: Client, source: Path, there: There, *, yes: bool) -> Counts
         with open(write, "wb") as archive:
             return pack(source, name, archive, owner)
 
-    return _converse(client, there, order, read, None, work, lambda: os.close(read))
+    return _transfer(client, remote, order, read, None, work, lambda: os.close(read))
 
 
-def _look(client: Client, there: There) -> tuple[int | None, FileOwner]:
-    """Return the kind of a path in the task, and the owner that new files in it should get.
+def _inspect_remote_path(client: Client, remote: There) -> tuple[int | None, FileOwner]:
+    """Return the kind of a path in the task, and the owner that new files there should get.
 
-    The kind is 0 for a directory, IS_NO_DIRECTORY for another file, and anything else if there is none.
+    The kind is 0 for a directory, IS_NO_DIRECTORY for any other file, and some other value if the
+    path does not exist.
     """
-    look = FileOrder(action="look", path=there.path)
-    script = f'test -d "$1" || {{ test -e "$1" && exit {IS_NO_DIRECTORY}; }}'
-    order = ExecOrder(argv=("sh", "-c", script, "sh", there.path), files=look)
-    code, output = capture(client, there.task, order, SAID_BYTES_MAX)
+    look = FileOrder(action="look", path=remote.path)
+    script = f'test -d "$1" || {{ test -e "$1" && exit {NOT_A_DIRECTORY}; }}'
+    order = ExecOrder(argv=("sh", "-c", script, "sh", remote.path), files=look)
+    code, output = capture(client, remote.task, order, OWNER_REPLY_BYTES_MAX)
     owner = FileOwner()
-    with contextlib.suppress(msgspec.MsgspecError):  # without an engine nothing is said
+    with contextlib.suppress(msgspec.MsgspecError):  # only the Docker Engine reports an owner
         owner = msgspec.json.decode(output, type=FileOwner)
     return code, owner
 
 
-def _converse(
-    client: Client, there: There, order: ExecOrder, stdin: int | None, stdout: int | None,
+def _transfer(
+    client: Client, remote: There, order: ExecOrder, stdin: int | None, stdout: int | None,
     work: Callable[[], Counts], close: Callable[[], None],
 ) -> Counts:  # fmt: skip
-    """The task's tar and this machine's half run at the same time, a pipe between them: whichever is
-    slower makes the other wait."""
+    """Run the task's tar and the local packing or unpacking concurrently.
+
+    The two sides are connected by a pipe, so the slower side throttles the other.
+    """
     counts, failures = Counts(), list[Exception]()
 
-    def run_half() -> None:
+    def run_local_side() -> None:
         nonlocal counts
         try:
             counts = work()
         except (ArchiveRefused, OSError) as error:
             failures.append(error)
 
-    half = threading.Thread(target=run_half, daemon=True)
-    half.start()
+    local_thread = threading.Thread(target=run_local_side, daemon=True)
+    local_thread.start()
     code: int | None = None
     try:
-        with _complaints() as complaints:
-            code = run_order(client, there.task, order, stdin, stdout, complaints)
+        with _remote_stderr() as stderr_fd:
+            code = run_order(client, remote.task, order, stdin, stdout, stderr_fd)
     except BrokenPipeError:
-        pass  # our half has given up, and says why
+        pass  # the local side failed, and its error is raised below
     finally:
         close()
-        half.join()
-    refusal = next((error for error in failures if not isinstance(error, BrokenPipeError)), None)
-    if isinstance(refusal, ArchiveRefused) and code in (0, None):
-        raise CommandError(FAILED, str(refusal))
+        local_thread.join()
+    local_error = next(
+        (error for error in failures if not isinstance(error, BrokenPipeError)), None
+    )
+    if isinstance(local_error, ArchiveRefused) and code in (0, None):
+        raise CommandError(FAILED, str(local_error))
     if code not in (0, None):
-        raise _tar_failed(there, code)
-    if refusal is not None:
+        raise _tar_failed(remote, code)
+    if local_error is not None:
         raise CommandError(
-            FAILED, f"{getattr(refusal, 'filename', '') or 'this machine'}: {refusal}"
+            FAILED, f"{getattr(local_error, 'filename', '') or 'this machine'}: {local_error}"
         )
     return counts
 
 
-def _tar_failed(there: There, code: int | None) -> CommandError:
+def _tar_failed(remote: There, code: int | None) -> CommandError:
     if code in (NO_COMMAND, NOT_EXECUTABLE):
         return CommandError(
-            FAILED, f"{there.task} has no `tar`, which copying {there.path} needs",
+            FAILED, f"{remote.task} has no `tar`, which copying {remote.path} needs",
             hint="the engine copies what is in the image, on volumes and on binds, not /proc and tmpfs",
         )  # fmt: skip
-    return CommandError(FAILED, f"tar in {there.task} ended with code {code}; see its output above")
+    return CommandError(
+        FAILED, f"tar in {remote.task} ended with code {code}; see its output above"
+    )
 
 
 @contextlib.contextmanager
-def _complaints() -> Iterator[int]:
-    """The descriptor for what the task's tar complains of: it goes to standard error, and does not drive
-    a terminal there."""
+def _remote_stderr() -> Iterator[int]:
+    """Yield a file descriptor that forwards the error output of the task's tar to stderr.
+
+    If stderr is a terminal, control characters are removed.
+    """
     if not sys.stderr.isatty():
         yield sys.stderr.fileno()
         return
     read, write = os.pipe()
 
-    def pass_on() -> None:
+    def forward() -> None:
         with open(read, "rb") as pipe:
             while line := pipe.readline(LINE_BYTES_MAX):
                 note(clean(line.decode(errors="replace").rstrip("\r\n")))
 
-    thread = threading.Thread(target=pass_on, daemon=True)
+    thread = threading.Thread(target=forward, daemon=True)
     thread.start()
     try:
         yield write

@@ -1,4 +1,4 @@
-"""`cube exec`."""
+"""The `cube exec` command, which runs a command in a running task."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from cube.cli.output import note
 from cube.client.client import Client
 from cube.model.sessions import COLUMNS_DEFAULT, ROWS_DEFAULT, ExecOrder
 
-SHELL = ("sh",)  # what a terminal gets when no command is said
-REASON_CHARS_MAX = 500  # of the agent's sentence on the end
-_ENDS = (signal.SIGTERM, signal.SIGHUP)
+SHELL = ("sh",)  # default command for a terminal session
+REASON_CHARS_MAX = 500  # length limit of the agent's explanation of why the command ended
+_EXIT_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 
 
 @command("exec", context_settings={"allow_interspersed_args": False})
@@ -54,13 +54,13 @@ def exec_command(
     job has only one running task, its name is enough."""
     if argv[:1] == ("--",):
         argv = argv[1:]
-    can = sys.stdin.isatty() and sys.stdout.isatty() and not no_stdin
-    with_terminal = can if is_terminal is None else is_terminal
+    has_terminal = sys.stdin.isatty() and sys.stdout.isatty() and not no_stdin
+    with_terminal = has_terminal if is_terminal is None else is_terminal
     if not argv and not with_terminal:
         raise CommandError(
             USAGE, "nothing to run: name a command", hint=f"cube exec {name} -- COMMAND"
         )
-    rows, columns = _size()
+    rows, columns = _terminal_size()
     order = ExecOrder(
         argv=argv or SHELL, tty=with_terminal, rows=rows, columns=columns,
         term=os.environ.get("TERM", "")[:64] if with_terminal else "",
@@ -70,15 +70,15 @@ def exec_command(
     client = settings.client
     task_id = _task_of(client, name)
     conversation = client.exec(task_id, order)
-    with contextlib.closing(conversation), _wake_ups() as wake:
+    with contextlib.closing(conversation), _resize_wakeup_fd() as wake:
 
         def on_wake() -> None:
             if with_terminal:
-                conversation.resize(*_size())
+                conversation.resize(*_terminal_size())
 
         outs = {1: sys.stdout.fileno(), 2: sys.stderr.fileno()}
         stdin = None if no_stdin else sys.stdin.fileno()
-        with _raw(with_terminal and sys.stdin.isatty()):
+        with _raw_terminal(with_terminal and sys.stdin.isatty()):
             ended = conversation.run(stdin, outs, wake, on_wake)
     reason = ended.reason[:REASON_CHARS_MAX]
     if ended.exit_code is None:
@@ -104,15 +104,15 @@ def _task_of(client: Client, name: str) -> str:
     return running[0].id
 
 
-def _size() -> tuple[int, int]:
-    """Rows and columns of this terminal."""
+def _terminal_size() -> tuple[int, int]:
+    """Return the terminal's size as (rows, columns)."""
     columns, rows = shutil.get_terminal_size((COLUMNS_DEFAULT, ROWS_DEFAULT))
     return max(1, rows), max(1, columns)
 
 
 @contextlib.contextmanager
-def _raw(wanted: bool) -> Iterator[None]:
-    """Keys go through as they are typed; however it ends, the terminal is as it was."""
+def _raw_terminal(wanted: bool) -> Iterator[None]:
+    """Put the terminal in raw mode if `wanted` is True, and restore its settings on exit."""
     if not wanted:
         yield
         return
@@ -126,23 +126,25 @@ def _raw(wanted: bool) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _wake_ups() -> Iterator[int]:
-    """A descriptor that can be read when the terminal's size has changed. Signals that end this
-    program raise meanwhile, so that it ends in order."""
-    ours, theirs = os.pipe()
-    os.set_blocking(theirs, False)
+def _resize_wakeup_fd() -> Iterator[int]:
+    """Yield a file descriptor that becomes readable when the terminal is resized.
+
+    Inside the block, SIGTERM and SIGHUP raise SystemExit so that cleanup code runs.
+    """
+    read_fd, write_fd = os.pipe()
+    os.set_blocking(write_fd, False)
 
     def end(number: int, _: Any) -> None:
         raise SystemExit(128 + number)
 
-    before: dict[int, Any] = {number: signal.signal(number, end) for number in _ENDS}
+    before: dict[int, Any] = {number: signal.signal(number, end) for number in _EXIT_SIGNALS}
     before[signal.SIGWINCH] = signal.signal(signal.SIGWINCH, lambda *_: None)
-    fd_before = signal.set_wakeup_fd(theirs, warn_on_full_buffer=False)
+    fd_before = signal.set_wakeup_fd(write_fd, warn_on_full_buffer=False)
     try:
-        yield ours
+        yield read_fd
     finally:
         signal.set_wakeup_fd(fd_before)
         for number, handler in before.items():
             signal.signal(number, handler)
-        os.close(ours)
-        os.close(theirs)
+        os.close(read_fd)
+        os.close(write_fd)

@@ -1,4 +1,4 @@
-"""`cube logs`."""
+"""The `cube logs` command, which prints and follows the output of tasks."""
 
 from __future__ import annotations
 
@@ -20,14 +20,18 @@ from cube.client.client import Client
 from cube.client.errors import ApiProblem, ClientError
 from cube.model.views.tasks import TaskView
 
-TASKS_MAX = 50  # at once: each holds a connection at two nodes, and a thread here
-LOOK_S = 1.0  # for tasks that have come, when following
-JOB_OVER = ("completed", "failed", "stopped")
+# Maximum number of tasks read at once. Each needs a local thread and a connection on two nodes.
+TASKS_MAX = 50
+POLL_INTERVAL_S = 1.0  # how often to check for new tasks when following
+FINAL_JOB_STATUSES = ("completed", "failed", "stopped")
 
 
 class Wanted(msgspec.Struct, frozen=True):
-    """Whose output. `task_id`: this one and no other; else of these group, slot and version, None: any.
-    With a version: of all its tasks, finished ones too."""
+    """A filter that selects the tasks whose output is shown.
+
+    `task_id` selects exactly one task. Otherwise `group`, `slot` and `version` must match, and None
+    matches anything. If a version is given, its finished tasks are included.
+    """
 
     job: str
     group: str | None = None
@@ -76,44 +80,44 @@ def logs(
 ) -> None:  # fmt: skip
     """Print the output of a task, or of all tasks of a job or group, merged by time."""
     client = settings.client
-    wanted = _what(client, name)
+    selector = _parse_selector(client, name)
     if version is not None:
-        number = version_number(version, wanted.job)
-        wanted = msgspec.structs.replace(wanted, version=number)
-    tasks = _tasks_of(client, wanted)
-    if not tasks and wanted.version is not None:
-        what = f"no tasks of {wanted.job} v{wanted.version} are kept"
-        raise CommandError(NOT_FOUND, what, hint=f"cube job versions {wanted.job}")
+        number = version_number(version, selector.job)
+        selector = msgspec.structs.replace(selector, version=number)
+    tasks = _tasks_of(client, selector)
+    if not tasks and selector.version is not None:
+        what = f"no tasks of {selector.job} v{selector.version} are kept"
+        raise CommandError(NOT_FOUND, what, hint=f"cube job versions {selector.job}")
     if not tasks and not follow:
         raise CommandError(
-            NOT_FOUND, f"no output: no task of {name} has run yet", hint=f"cube why {wanted.job}"
+            NOT_FOUND, f"no output: no task of {name} has run yet", hint=f"cube why {selector.job}"
         )
     streams = (stream,) if stream else ()
     query = Query(streams, None if all_ else tail, since, follow)
-    is_one = wanted.task_id is not None or (wanted.slot is not None and version is None)
-    printer = _Printer(settings, timestamps, not (no_prefix or is_one), raw)
-    if is_one and not follow and not printer.changes_lines:
-        _copy(client, tasks[0], query)  # as fast as it comes
+    is_single_task = selector.task_id is not None or (selector.slot is not None and version is None)
+    printer = _Printer(settings, timestamps, not (no_prefix or is_single_task), raw)
+    if is_single_task and not follow and not printer.changes_lines:
+        _copy(client, tasks[0], query)  # No merging or formatting is needed, so copy at full speed.
         return
     if len(tasks) > TASKS_MAX:
         note(f"cube: only {TASKS_MAX} of {len(tasks)} tasks are shown; name a group or a task")
     sources = Sources(settings.another_client, query)
     for task in tasks[:TASKS_MAX]:
         sources.add(task)
-    looks = _Looks(settings.another_client(), wanted, sources)
-    for item in sources.lines(looks.is_over if follow else lambda: True):
+    poller = _NewTaskPoller(settings.another_client(), selector, sources)
+    for item in sources.lines(poller.is_over if follow else lambda: True):
         if item is None:
             sys.stdout.flush()
         else:
             printer.show(*item)
         if follow:
-            looks.look()
+            poller.look()
     sys.stdout.flush()
-    if sources.unread:  # told where it happened
+    if sources.unread:  # the errors were already printed when they occurred
         raise click.exceptions.Exit(FAILED)
 
 
-def _what(client: Client, name: str) -> Wanted:
+def _parse_selector(client: Client, name: str) -> Wanted:
     if names_group(name):
         found, group = find_group(client, name)
         return Wanted(found.name, group)
@@ -121,21 +125,25 @@ def _what(client: Client, name: str) -> Wanted:
     if task_id is None:
         return Wanted(job)
     task = client.task(task_id)
-    if task.name == name:  # a slot has a name, whoever is in it
+    if task.name == name:  # A task name refers to the slot, including future tasks in it.
         return Wanted(job, task.group, task.slot)
     return Wanted(job, task_id=task.id)
 
 
-def _tasks_of(client: Client, wanted: Wanted) -> list[TaskView]:
-    """Those that run or should; of a job that has ended, the last one of each slot."""
-    if wanted.task_id is not None:
-        return [client.task(wanted.task_id)]
-    tasks = [task for task in client.tasks(wanted.job) if wanted.takes(task)]
-    if wanted.version is not None:
+def _tasks_of(client: Client, selector: Wanted) -> list[TaskView]:
+    """Return the tasks whose output should be shown.
+
+    These are the tasks that run or should run. For a finished job, they are the last task of each
+    slot.
+    """
+    if selector.task_id is not None:
+        return [client.task(selector.task_id)]
+    tasks = [task for task in client.tasks(selector.job) if selector.takes(task)]
+    if selector.version is not None:
         return sorted(tasks, key=lambda task: (task.created_at or "", task.group, task.slot))
     newest = {task.name: task for task in sorted(tasks, key=lambda task: task.created_at or "")}
     shown = sorted(newest.values(), key=lambda task: (task.group, task.slot))
-    return shown if wanted.slot is not None else present(tasks) or shown
+    return shown if selector.slot is not None else present(tasks) or shown
 
 
 def _copy(client: Client, task: TaskView, query: Query) -> None:
@@ -145,80 +153,84 @@ def _copy(client: Client, task: TaskView, query: Query) -> None:
     sys.stdout.buffer.flush()
 
 
-class _Looks:
-    """Finds tasks that have come since: replacements, and more of them."""
+class _NewTaskPoller:
+    """A poller that finds replacement and additional tasks while logs are being followed."""
 
     def __init__(self, client: Client, wanted: Wanted, sources: Sources) -> None:
-        self._client, self._wanted, self._sources = client, wanted, sources
+        self._client, self._selector, self._sources = client, wanted, sources
         self._known = set(sources.tasks)
         self._is_first = True
         self._next = time.monotonic()
-        self._told = False
+        self._has_warned = False
 
     def look(self) -> None:
-        if self._wanted.task_id is not None or time.monotonic() < self._next:
+        if self._selector.task_id is not None or time.monotonic() < self._next:
             return
-        self._next = time.monotonic() + LOOK_S
+        self._next = time.monotonic() + POLL_INTERVAL_S
         try:
             tasks = [
-                task for task in self._client.tasks(self._wanted.job) if self._wanted.takes(task)
+                task
+                for task in self._client.tasks(self._selector.job)
+                if self._selector.takes(task)
             ]
         except ClientError:
-            return  # no agent answers now: the readers say so
+            return  # No agent responds right now. The reader threads report that.
         for task in tasks:
             if task.id in self._known:
                 continue
             self._known.add(task.id)
             if self._is_first and task.state in ENDED:
-                continue  # of the past, which was looked at already
+                continue  # Tasks that had already finished were handled by the initial listing.
             self._join(task)
         self._is_first = False
 
     def _join(self, task: TaskView) -> None:
         if len(self._sources.tasks) >= 4 * TASKS_MAX:
-            if not self._told:
+            if not self._has_warned:
                 note("cube: too many tasks have come and gone: run the command again")
-            self._told = True
+            self._has_warned = True
             return
         self._sources.add(task, is_new=True)
 
     def is_over(self) -> bool:
-        """Nothing more can come of what is wanted."""
-        wanted = self._wanted
-        if wanted.task_id is not None:
+        """Return True if the selected tasks can produce no more output."""
+        selector = self._selector
+        if selector.task_id is not None:
             return True
         self._next = 0.0
         self.look()
         try:
-            job = self._client.job(wanted.job)
-            tasks = self._client.tasks(wanted.job)
+            job = self._client.job(selector.job)
+            tasks = self._client.tasks(selector.job)
         except ApiProblem as problem:
             return problem.status == 404
         except ClientError:
             return False
-        if any(task.state not in ENDED for task in tasks if wanted.takes(task)):
+        if any(task.state not in ENDED for task in tasks if selector.takes(task)):
             return False
-        if wanted.version not in (None, job.version):
+        if selector.version not in (None, job.version):
             return True
-        group = None if wanted.group is None else job.groups.get(wanted.group)
-        is_gone = wanted.group is not None and (
+        group = None if selector.group is None else job.groups.get(selector.group)
+        is_gone = selector.group is not None and (
             group is None
             or (
-                wanted.slot is not None
-                and wanted.slot >= group.count
-                and not is_everywhere(job, wanted.group)
+                selector.slot is not None
+                and selector.slot >= group.count
+                and not is_everywhere(job, selector.group)
             )
         )
-        return is_gone or job.status in JOB_OVER
+        return is_gone or job.status in FINAL_JOB_STATUSES
 
 
 class _Printer:
-    """Lines with the name of their task, a colour for each; control characters made harmless on a
-    terminal, bytes as they are otherwise."""
+    """A printer that prefixes each line with its task's name, in one colour per task.
+
+    Control characters are neutralized on a terminal. Otherwise the bytes are written unchanged.
+    """
 
     def __init__(self, settings: Settings, timestamps: bool, prefixed: bool, raw: bool) -> None:
         self._style = Style(settings)
-        self._is_tamed = sys.stdout.isatty() and not raw
+        self._sanitizes = sys.stdout.isatty() and not raw
         self._json = settings.output == "json"
         self._timestamps = timestamps
         self._prefixed = prefixed
@@ -227,29 +239,30 @@ class _Printer:
 
     @property
     def changes_lines(self) -> bool:
-        return self._is_tamed or self._json or self._timestamps or self._prefixed
+        return self._sanitizes or self._json or self._timestamps or self._prefixed
 
     def show(self, task: TaskView, line: Line) -> None:
         write, data = sys.stdout.buffer.write, line.text
         if self._json:
             write(self._as_json(task, line).encode())
             return
-        if self._is_tamed:
-            data = self._tamed(data.decode(errors="replace")).encode()
+        if self._sanitizes:
+            data = self._sanitize(data.decode(errors="replace")).encode()
         start = self._prefix(task) + (f"{line.at or '-'} ".encode() if self._timestamps else b"")
         write(start + data.replace(b"\n", b"\n" + start) + b"\n")
 
     def _as_json(self, task: TaskView, line: Line) -> str:
-        told = {"task": task.name, "id": task.id, "node": task.node_name, "line": ""}
-        told |= {"at": line.at} if self._timestamps else {}
-        head, _, tail = json.dumps(told).partition('"line": ""')
+        fields = {"task": task.name, "id": task.id, "node": task.node_name, "line": ""}
+        fields |= {"at": line.at} if self._timestamps else {}
+        head, _, tail = json.dumps(fields).partition('"line": ""')
         lines = line.text.decode(errors="replace").split("\n")
         return "".join([f'{head}"line": {json.dumps(text)}{tail}\n' for text in lines])
 
-    def _tamed(self, text: str) -> str:
+    def _sanitize(self, text: str) -> str:
         if clean(text) == text:
             return text
-        lines = (one.removesuffix("\r") for one in text.split("\n"))  # of a task with a terminal
+        # Tasks with a terminal end their lines with CRLF.
+        lines = (line.removesuffix("\r") for line in text.split("\n"))
         return "\n".join(map(self._style.output, lines))
 
     def _prefix(self, task: TaskView) -> bytes:

@@ -1,7 +1,8 @@
-"""Lines of many tasks as one stream, by time; the reading half of `cube logs`.
+"""Read the output of many tasks for `cube logs` and merge it by timestamp.
 
-Merge decides the order and knows no thread. Sources reads each task on a thread of its own and makes
-it wait when its lines are not printed: nothing is dropped here, and nothing piles up.
+`Merge` decides the order and uses no threads. `Sources` reads each task on its own thread and
+blocks that thread while its lines wait to be printed, so no line is dropped and buffers stay
+bounded.
 """
 
 from __future__ import annotations
@@ -23,55 +24,62 @@ from cube.client.client import Client
 from cube.client.errors import ApiProblem, ClientError
 from cube.model.views.tasks import TaskView
 
-PATIENCE_MS = 300  # how long a line waits for an earlier one of another task, when following
-WAITING_LINES_MAX = 500  # of a task; then it is not read
+# how long a line waits for an earlier line from another task, when following
+REORDER_DELAY_MS = 300
+WAITING_LINES_MAX = 500  # reading a task pauses when this many of its lines are buffered
 WAITING_BYTES_MAX = 256 * 1024
-LINE_BYTES_MAX = 64 * 1024  # a longer line is printed in pieces
-STAMP = re.compile(rb"-|[0-9T:.Z+-]{10,32}")  # what a task says in its place is a part of its line
-STAMP_BYTES = 25  # of the agent's own, with the blank after it: 2006-01-02T15:04:05.000Z
-TRIES_MAX = 5  # to go on with a stream that broke off
+LINE_BYTES_MAX = 64 * 1024  # longer lines are printed in pieces
+# Text that does not match this timestamp pattern is treated as part of the line.
+STAMP = re.compile(rb"-|[0-9T:.Z+-]{10,32}")
+# length of the agent's timestamp (2006-01-02T15:04:05.000Z) plus the following space
+STAMP_BYTES = 25
+TRIES_MAX = 5  # attempts to resume an interrupted stream
 TRY_DELAY_S = 1.0
 
 
 class Line(msgspec.Struct, frozen=True):
-    """What a task printed at one time: a line without its end, or several with line ends between them.
-    `at`: RFC 3339, which sorts as text; "" when nobody knows."""
+    """One or more lines that a task printed at the same time, without a trailing newline.
+
+    `at` is an RFC 3339 timestamp, which sorts correctly as text, or "" if the time is unknown.
+    """
 
     at: str
     text: bytes
 
 
-class _Waiting:
+class _SourceBuffer:
     def __init__(self) -> None:
-        self.lines: deque[tuple[Line, int]] = deque()  # with the time it came
+        self.lines: deque[tuple[Line, int]] = deque()  # each line with its arrival time in ms
         self.bytes = 0
         self.is_open = True
-        self.latest = ""  # a line never sorts before one of its own task that came earlier
+        self.latest = ""  # latest timestamp, used to keep a task's own lines in arrival order
 
 
 class Merge:
-    """Of sources that are each in order. `patience_ms` None: a line waits until no earlier one can
-    come any more."""
+    """A merger that orders the lines of several sorted sources by timestamp.
+
+    If `patience_ms` is None, a line is held back until no earlier line can arrive.
+    """
 
     def __init__(self, patience_ms: int | None) -> None:
         self._patience_ms = patience_ms
-        self._sources: dict[str, _Waiting] = {}
-        self._heads: list[tuple[str, int, str]] = []  # at, number, source
+        self._sources: dict[str, _SourceBuffer] = {}
+        self._heads: list[tuple[str, int, str]] = []  # heap of (timestamp, sequence number, source)
         self._number = 0
-        self._silent: set[str] = set()  # open, and nothing of theirs waits
+        self._silent: set[str] = set()  # open sources with no buffered lines
 
     def open(self, source: str) -> None:
-        self._sources[source] = _Waiting()
+        self._sources[source] = _SourceBuffer()
         self._silent.add(source)
 
     def close(self, source: str) -> None:
-        """Nothing more comes of it."""
+        """Mark a source as having no more lines."""
         self._sources[source].is_open = False
         self._silent.discard(source)
 
     @property
     def is_over(self) -> bool:
-        return not self._heads and not any(one.is_open for one in self._sources.values())
+        return not self._heads and not any(buffer.is_open for buffer in self._sources.values())
 
     def is_full(self, source: str) -> bool:
         waiting = self._sources[source]
@@ -86,15 +94,18 @@ class Merge:
         waiting.bytes += len(line.text)
         if len(waiting.lines) == 1:
             self._silent.discard(source)
-            self._show_head(source)
+            self._push_head(source)
 
-    def _show_head(self, source: str) -> None:
+    def _push_head(self, source: str) -> None:
         self._number += 1
         at = self._sources[source].lines[0][0].at
         heapq.heappush(self._heads, (at, self._number, source))
 
     def wait_ms(self, now_ms: int) -> int | None:
-        """Until the next line may be printed: 0 now, None when something must come first."""
+        """Return the milliseconds until the next line may be printed.
+
+        Return 0 if a line is ready now, or None if more input is needed first.
+        """
         if not self._heads:
             return None
         if not self._silent:
@@ -105,13 +116,13 @@ class Merge:
         return max(0, oldest + self._patience_ms - now_ms)
 
     def pop(self) -> tuple[str, Line]:
-        """The earliest that waits, and whose it is."""
+        """Remove the earliest buffered line and return its source and the line."""
         _, _, source = heapq.heappop(self._heads)
         waiting = self._sources[source]
         line, _ = waiting.lines.popleft()
         waiting.bytes -= len(line.text)
         if waiting.lines:
-            self._show_head(source)
+            self._push_head(source)
         elif waiting.is_open:
             self._silent.add(source)
         return source, line
@@ -125,19 +136,19 @@ class Query(msgspec.Struct, frozen=True):
 
 
 class Sources:
-    """Reads tasks; `lines()` gives what they print, in order of time."""
+    """A reader of several tasks' output, which `lines()` yields in timestamp order."""
 
     def __init__(self, new_client: Callable[[], Client], query: Query) -> None:
         self._new_client = new_client
         self._query = query
-        self._merge = Merge(PATIENCE_MS if query.follow else None)
+        self._merge = Merge(REORDER_DELAY_MS if query.follow else None)
         self._changed = threading.Condition()
-        self._refusal: ApiProblem | None = None
-        self.unread: set[str] = set()  # ids of tasks whose output could not be read to its end
+        self._fatal_error: ApiProblem | None = None
+        self.unread: set[str] = set()  # ids of tasks whose output could not be read completely
         self.tasks: dict[str, TaskView] = {}
 
     def add(self, task: TaskView, *, is_new: bool = False) -> None:
-        """It is read from now on; `is_new`: from its beginning."""
+        """Start reading a task's output, from the very beginning if `is_new` is True."""
         query = msgspec.structs.replace(self._query, tail=None, since="") if is_new else self._query
         with self._changed:
             self.tasks[task.id] = task
@@ -145,8 +156,11 @@ class Sources:
         threading.Thread(target=self._read, args=(task, query), daemon=True).start()
 
     def lines(self, may_end: Callable[[], bool]) -> Iterator[tuple[TaskView, Line] | None]:
-        """None: nothing waits now. Ends when nothing can come any more and `may_end` says so. Raises
-        ApiProblem for who may not read them, or not any more."""
+        """Yield (task, line) pairs in timestamp order, and None whenever no line is ready.
+
+        Stop when all streams have ended and `may_end` returns True. Raise ApiProblem if the request
+        is rejected, for example because the token was revoked.
+        """
         while True:
             found: list[tuple[str, Line]] = []
             with self._changed:
@@ -164,12 +178,14 @@ class Sources:
                 wait_ms = self._merge.wait_ms(_now_ms())
                 if not is_over and wait_ms != 0:
                     self._changed.wait(1.0 if wait_ms is None else wait_ms / 1000)
-            if self._refusal is not None:  # after is_over: whoever ends has said so before
-                raise self._refusal
+            # Check this after `is_over`, because a reader records its error before it closes its
+            # stream.
+            if self._fatal_error is not None:
+                raise self._fatal_error
             if is_over:
                 if may_end():
                     return
-                time.sleep(PATIENCE_MS / 1000)
+                time.sleep(REORDER_DELAY_MS / 1000)
 
     def _read(self, task: TaskView, query: Query) -> None:
         try:
@@ -180,14 +196,16 @@ class Sources:
                 self._changed.notify_all()
 
     def _read_to_the_end(self, task: TaskView, query: Query) -> None:
-        """A stream that broke off is gone on with where it was: the lines of the last millisecond that
-        were there before are not said again."""
+        """Read a task's output to the end, resuming the stream if it is interrupted.
+
+        After resuming, lines of the last millisecond that were already received are skipped.
+        """
         latest, repeated, failures = "", 0, 0
         while True:
-            resumed, to_skip = latest, repeated  # at first: nothing, and none
+            resumed, to_skip = latest, repeated  # "" and 0 on the first attempt
             try:
                 with self._new_client() as client:
-                    for lines in _stamped(client, task, query):
+                    for lines in _timestamped_lines(client, task, query):
                         fresh = []
                         for line in lines:
                             count = line.text.count(b"\n") + 1
@@ -206,10 +224,10 @@ class Sources:
                 return
             except ApiProblem as problem:
                 if problem.code == "not_found" and latest:
-                    return  # forgotten meanwhile
+                    return  # the task was deleted in the meantime
                 if problem.status in (400, 401, 403):
-                    self._refusal = (
-                        problem  # of one is of all: `--since 5min`, or the token has gone
+                    self._fatal_error = (
+                        problem  # affects all tasks, e.g. a bad --since or a revoked token
                     )
                     return
                 error: ClientError = problem
@@ -234,16 +252,16 @@ class Sources:
             self._changed.notify_all()
 
 
-def _stamped(client: Client, task: TaskView, query: Query) -> Iterator[list[Line]]:
+def _timestamped_lines(client: Client, task: TaskView, query: Query) -> Iterator[list[Line]]:
     pieces = client.logs(
         task.id, streams=query.streams, tail=query.tail, since=query.since, follow=query.follow,
         timestamps=True,
     )  # fmt: skip
-    return map(timed, whole_lines(pieces))
+    return map(parse_timestamps, whole_lines(pieces))
 
 
-def timed(lines: list[bytes]) -> list[Line]:
-    """The lines, each of which begins with its time; neighbours that have the same are one."""
+def parse_timestamps(lines: list[bytes]) -> list[Line]:
+    """Parse timestamped lines, combining consecutive lines that have the same timestamp."""
     found: list[Line] = []
     start = operator.itemgetter(slice(0, STAMP_BYTES))
     for stamp, same in itertools.groupby(lines, start):
@@ -251,19 +269,22 @@ def timed(lines: list[bytes]) -> list[Line]:
             texts = [line[STAMP_BYTES:] for line in same]
             found.append(Line(stamp[:-1].decode(), b"\n".join(texts)))
         else:
-            found += map(_timed, same)
+            found += map(_parse_timestamp, same)
     return found
 
 
-def _timed(line: bytes) -> Line:
+def _parse_timestamp(line: bytes) -> Line:
     stamp, separator, text = line.partition(b" ")
     if not separator or not STAMP.fullmatch(stamp):
-        return Line("", line)  # the rest of a line that was too long, or between other lines
+        return Line("", line)  # no timestamp, e.g. the rest of an overlong line
     return Line("" if stamp == b"-" else stamp.decode(), text)
 
 
 def whole_lines(pieces: Iterator[bytes]) -> Iterator[list[bytes]]:
-    """Without their ends, as many at a time as have come. A line that is too long comes in pieces."""
+    """Split a byte stream into batches of complete lines, without their newlines.
+
+    Overlong lines are split into pieces.
+    """
     rest = b""
     for piece in pieces:
         *whole, rest = (rest + piece).split(b"\n")

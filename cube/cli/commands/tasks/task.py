@@ -1,4 +1,4 @@
-"""`cube ps` and `cube task`."""
+"""The `cube ps` and `cube task` commands, which list and manage individual tasks."""
 
 from __future__ import annotations
 
@@ -9,7 +9,17 @@ import click
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import clean
 from cube.cli.job_state import ENDED
-from cube.cli.output import Style, age, answer, listing, note, out, raw, room, table
+from cube.cli.output import (
+    Style,
+    age,
+    listing,
+    note,
+    out,
+    print_json_result,
+    raw,
+    table,
+    terminal_width,
+)
 from cube.model.parsing.addresses import join_address
 from cube.model.views.jobs import JobView
 from cube.model.views.tasks import TaskChanged, TaskView
@@ -25,7 +35,8 @@ LOOPBACK = "127.0.0.1"
 def ps(settings: Settings, job: str | None, all_: bool, node: str, state: str) -> None:
     """List running and pending tasks, and the last failure of each slot that has no newer task."""
     client = settings.client
-    found = client.job(job) if job else None  # that it does not exist is an error, no empty list
+    # An unknown job must be an error rather than an empty list.
+    found = client.job(job) if job else None
 
     def read() -> list[TaskView]:
         tasks = client.tasks(job or "", "", node, state)
@@ -42,7 +53,7 @@ def ps(settings: Settings, job: str | None, all_: bool, node: str, state: str) -
 
 
 def _tally(job: JobView) -> str:
-    """Of a job that ends: what became of its slots, and where the ended tasks are."""
+    """Return a summary of how many slots of a batch or cron job have completed or failed."""
     groups = job.groups.values()
     count, completed = sum(g.count for g in groups), sum(g.completed for g in groups)
     failed = sum(g.failed for g in groups)
@@ -50,7 +61,7 @@ def _tally(job: JobView) -> str:
 
 
 def present(tasks: Sequence[TaskView]) -> list[TaskView]:
-    """Without the past: ended tasks are left out where the slot has a newer one, or is done."""
+    """Return the active tasks, plus each failed task that is still the newest in its slot."""
     newest: dict[str, str] = {}
     for task in tasks:
         newest[task.name] = max(newest.get(task.name, ""), task.created_at or "~")
@@ -63,22 +74,23 @@ def present(tasks: Sequence[TaskView]) -> list[TaskView]:
 
 
 def print_tasks(settings: Settings, tasks: Sequence[TaskView]) -> None:
-    """A line per task."""
+    """Print a table with one row per task."""
     if not tasks:
         return
     style = Style(settings)
     wide = settings.output == "wide"
     header = ["TASK", "NODE", "STATE", "HEALTH", "RESTARTS", "AGE", "RUNS", "PORTS"]
     header += ["VERSION", "ID", "HANDLE", "MESSAGE"] if wide else ["MESSAGE"]
-    is_short = room() is not None
+    is_short = terminal_width() is not None
     hosts = {port.address or task.address for task in tasks for port in task.ports.values()}
-    is_here = is_short and hosts == {LOOPBACK}  # which everybody knows
+    # Omit the address if all ports are on the loopback address.
+    is_loopback_only = is_short and hosts == {LOOPBACK}
     rows = []
     for task in tasks:
         ports = " ".join(
             (
                 str(port.host)
-                if is_here
+                if is_loopback_only
                 else join_address(port.address or task.address or "?", port.host)
             )
             + (f"→{port.target}" if port.host != port.target else "")
@@ -103,10 +115,13 @@ def print_tasks(settings: Settings, tasks: Sequence[TaskView]) -> None:
 
 
 def message_of(task: TaskView) -> str:
-    """Why it is as it is. A task that was asked to stop and did so says why it was asked."""
+    """Return the text that explains a task's state.
+
+    For a task that stopped on request, this is the reason for the request.
+    """
     reason = task.reason.replace("_", " ")
-    is_asked = task.state == "completed" and task.desired != "run"
-    if is_asked and task.message in ("", "stopped", "killed by signal 15"):
+    stopped_on_request = task.state == "completed" and task.desired != "run"
+    if stopped_on_request and task.message in ("", "stopped", "killed by signal 15"):
         return clean(f"stopped ({reason})" if reason else "stopped")
     return clean(task.message or reason)
 
@@ -136,11 +151,11 @@ def task_show(settings: Settings, name: str) -> None:
     table(["AGO", "STATE", "ATTEMPT", "REASON", "MESSAGE"], rows, below="MESSAGE")
     if found.checks:
         out()
-        asked = [
-            [clean(one.name), clean(one.target), age(one.at), clean(one.answer) or "–"]
-            for one in found.checks
+        check_rows = [
+            [clean(check.name), clean(check.target), age(check.at), clean(check.answer) or "–"]
+            for check in found.checks
         ]
-        table(["CHECK", "ASKS", "AGO", "ANSWER"], asked, below="ANSWER")
+        table(["CHECK", "ASKS", "AGO", "ANSWER"], check_rows, below="ANSWER")
 
 
 @command("stop")
@@ -148,7 +163,7 @@ def task_show(settings: Settings, name: str) -> None:
 def task_stop(settings: Settings, name: str) -> None:
     """Stop a task. A service replaces it."""
     stopped = settings.client.stop_task(name)
-    answer(settings, stopped)
+    print_json_result(settings, stopped)
     note(
         f"{stopped.name} is stopping" if stopped.changed else f"{stopped.name} has already finished"
     )
@@ -158,11 +173,11 @@ def task_stop(settings: Settings, name: str) -> None:
 @click.argument("name", metavar="TASK")
 def task_restart(settings: Settings, name: str) -> None:
     """Restart a task in place, on its node."""
-    answer(settings, restart_task(settings, name))
+    print_json_result(settings, restart_task(settings, name))
 
 
 def restart_task(settings: Settings, name: str) -> TaskChanged:
-    """By id or name."""
+    """Restart the task with the given id or name and report the result."""
     restarted = settings.client.restart_task(name)
     note(
         f"restarting {restarted.name}. next: cube task show {restarted.name}"
@@ -178,9 +193,9 @@ def restart_task(settings: Settings, name: str) -> TaskChanged:
 def task_signal(settings: Settings, name: str, signal: str) -> None:
     """Send a signal to one task, by name or number (default: SIGHUP). If the task exits, its restart policy
     applies."""
-    told = settings.client.signal_task(name, signal)
-    answer(settings, told)
-    note(f"sent {told.signal} to {told.name}")
+    result = settings.client.signal_task(name, signal)
+    print_json_result(settings, result)
+    note(f"sent {result.signal} to {result.name}")
 
 
 for item in (task_show, task_restart, task_stop, task_signal):

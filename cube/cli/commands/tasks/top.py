@@ -1,6 +1,7 @@
-"""`cube top`: who uses what, now.
+"""The `cube top` command, which shows the current resource usage of nodes and tasks.
 
-Each look is one request a node. A rate is the difference between two looks at the same attempt.
+Each sample takes one request per node. Rates are computed from two samples of the same task
+attempt.
 """
 
 from __future__ import annotations
@@ -28,18 +29,18 @@ from cube.model.views.nodes import NodeView
 from cube.model.views.tasks import TaskStatsView
 
 REFRESH_S = 2.0
-SAMPLE_S = 1.0  # between the two looks that make one table
-# Key, order, its word: largest first, but names.
+SAMPLE_S = 1.0  # interval between the two samples needed for one table
+# Sort orders by key press. Names sort ascending, and everything else sorts largest first.
 _SORTS = {"c": "cpu", "m": "memory", "i": "io", "w": "network", "p": "pids", "n": "name"}
 
 
 class Row(msgspec.Struct, frozen=True):
-    """Of one task. Rates are per second; None: nobody knows."""
+    """The resource usage of one task. Rates are per second, and None means unknown."""
 
     task: str
     id: str
     node: str
-    cpu: float | None  # cores
+    cpu: float | None  # in cores
     memory_bytes: int | None
     memory_limit_bytes: int | None
     pids: int | None
@@ -52,7 +53,7 @@ class Row(msgspec.Struct, frozen=True):
 class Sample(msgspec.Struct, frozen=True):
     nodes: tuple[NodeView, ...]
     tasks: dict[str, TaskStatsView]
-    silent: tuple[str, ...]  # nodes that were not heard
+    silent: tuple[str, ...]  # names of nodes that did not respond
 
 
 @command("top")
@@ -69,12 +70,12 @@ def top(settings: Settings, job: str | None, sort: str, once: bool) -> None:
     it; c, m, i, w, p, n sort by cpu, memory, io, network, pids, name."""
     client = settings.client
     if job is not None:
-        client.job(job)  # that it does not exist is an error, no empty list
-    first = take(client, job)
+        client.job(job)  # An unknown job must be an error rather than an empty list.
+    first = take_sample(client, job)
     is_live = sys.stdout.isatty() and sys.stdin.isatty() and not once and settings.output != "json"
     if not is_live:
         time.sleep(SAMPLE_S)
-        second = take(client, job)
+        second = take_sample(client, job)
         rows = sorted_rows(rates(first, second), sort)
         if settings.output == "json":
             raw(msgspec.json.encode({"nodes": second.nodes, "tasks": rows}))
@@ -86,8 +87,8 @@ def top(settings: Settings, job: str | None, sort: str, once: bool) -> None:
     _live(settings, client, job, sort, first)
 
 
-def take(client: Client, job: str | None) -> Sample:
-    """One request to each node that is not down."""
+def take_sample(client: Client, job: str | None) -> Sample:
+    """Collect a usage sample with one request to each node that is not down."""
     nodes = tuple(client.nodes())
     tasks: dict[str, TaskStatsView] = {}
     silent = []
@@ -108,13 +109,13 @@ def take(client: Client, job: str | None) -> Sample:
 
 
 def rates(before: Sample, now: Sample) -> list[Row]:
-    """Each task of now, with what it used per second since before."""
+    """Return a row for each task in `now`, with its usage per second since `before`."""
     names = {node.id: node.name for node in now.nodes}
     rows = []
     for item in now.tasks.values():
         old = before.tasks.get(item.id)
         if old is not None and old.attempt != item.attempt:
-            old = None  # another process or container, which counts from nothing
+            old = None  # a new process or container, whose counters start at zero
 
         rate = _rate_of(old, item)
         rows.append(
@@ -161,14 +162,14 @@ def sorted_rows(rows: Sequence[Row], by: str) -> list[Row]:
 
 
 def show(settings: Settings, sample: Sample, rows: Sequence[Row]) -> None:
-    """Nodes, each with what its whole host uses and has; then tasks, with what they may use."""
+    """Print host usage and capacity for each node, then usage and limits for each task."""
     style = Style(settings)
     table(
         ["NODE", "STATUS", "CPU", "OF", "MEMORY", "OF", "TASKS"],
         [
             [
                 node.name, style.state(node.status),
-                *_of_host(node), str(node.tasks),
+                *_host_cells(node), str(node.tasks),
             ]
             for node in sample.nodes
         ],
@@ -189,8 +190,11 @@ def show(settings: Settings, sample: Sample, rows: Sequence[Row]) -> None:
     )  # fmt: skip
 
 
-def _of_host(node: NodeView) -> list[str]:
-    """Cores used, cores, memory used, memory. Whose agent is older does not say what the host has."""
+def _host_cells(node: NodeView) -> list[str]:
+    """Return the table cells for a node's used cores, total cores, used memory and total memory.
+
+    Older agents do not report the totals.
+    """
     used, host = node.used, node.host
     if used is None:
         return ["–"] * 4
@@ -208,7 +212,7 @@ def _size(value: float | None) -> str:
 
 def _live(settings: Settings, client: Client, job: str | None, sort: str, first: Sample) -> None:
     before, now, notice = first, first, ""
-    with _screen():
+    with _alternate_screen():
         while True:
             rows = sorted_rows(rates(before, now), sort)
             height = shutil.get_terminal_size((80, 24)).lines - len(now.nodes) - 5
@@ -218,7 +222,7 @@ def _live(settings: Settings, client: Client, job: str | None, sort: str, first:
             silent += f"not responding: {', '.join(now.silent)}; " if now.silent else ""
             sys.stdout.write(f"\n{notice or silent}by {sort}; q ends, c m i w p n sort")
             sys.stdout.flush()
-            key = _key()
+            key = _read_key()
             if key in ("q", "Q", "\x03", "\x04"):
                 return
             if key in _SORTS:
@@ -227,22 +231,22 @@ def _live(settings: Settings, client: Client, job: str | None, sort: str, first:
             if key:
                 continue
             try:
-                before, now, notice = now, take(client, job), ""
+                before, now, notice = now, take_sample(client, job), ""
             except ClientError as error:
                 notice = f"{error}; "[: shutil.get_terminal_size((80, 24)).columns - 40]
 
 
-def _key() -> str:
-    """What was typed before the next look is due; empty: nothing."""
+def _read_key() -> str:
+    """Return the key pressed before the next refresh is due, or "" if there was none."""
     fd = sys.stdin.fileno()
     if not select.select([fd], [], [], REFRESH_S)[0]:
         return ""
-    return os.read(fd, 1).decode(errors="replace") or "q"  # its end is an end as well
+    return os.read(fd, 1).decode(errors="replace") or "q"  # treat end of input as quit
 
 
 @contextlib.contextmanager
-def _screen() -> Iterator[None]:
-    """The terminal's other screen, keys as they are typed; afterwards all is as it was."""
+def _alternate_screen() -> Iterator[None]:
+    """Switch to the terminal's alternate screen in cbreak mode, and restore it on exit."""
     fd = sys.stdin.fileno()
     before = termios.tcgetattr(fd)
     try:

@@ -1,4 +1,4 @@
-"""`cube why`."""
+"""The `cube why` command, which explains why a job or task is not running."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import click
 from cube.cli.context import Settings, command
 from cube.cli.exits import clean
 from cube.cli.explanations import print_explanations
-from cube.cli.files.compose import words_of
-from cube.cli.job_state import serves, word_of
+from cube.cli.files.compose import advice_translator
+from cube.cli.job_state import display_state, serves
 from cube.cli.names import job_of
 from cube.cli.output import Style, age, out, raw, table
 from cube.model.diagnostics.explain import ExplanationKind
@@ -35,24 +35,27 @@ def why(settings: Settings, name: str) -> None:
         )
         _print_task(settings, task)
     found = client.job(job)
-    advice = words_of(found)
-    is_as_wanted = all(item.kind == ExplanationKind.ROLLED_BACK for item in explanations)
-    if is_as_wanted and task_id is None:
-        out(_as_wanted(settings, found, answer.status))
+    advice = advice_translator(found)
+    has_no_problems = all(item.kind == ExplanationKind.ROLLED_BACK for item in explanations)
+    if has_no_problems and task_id is None:
+        out(_status_line(settings, found, answer.status))
     print_explanations(explanations, lambda line: out(advice(line)))
-    if is_as_wanted and task_id is None:
+    if has_no_problems and task_id is None:
         out(f"next: cube ps {job}")
 
 
-def _as_wanted(settings: Settings, job: JobView, status: str) -> str:
-    """Healthy is said of tasks whose checks pass, running of those without checks."""
+def _status_line(settings: Settings, job: JobView, status: str) -> str:
+    """Return the status line for a job that has no problems.
+
+    Tasks are called healthy if their checks pass, and running if they have no checks.
+    """
     if status == "completed":
         return f"{job.name} {Style(settings).state(status)}"
-    told = f"{job.name} is {Style(settings).state(status)}"
+    summary = f"{job.name} is {Style(settings).state(status)}"
     if status != "running":
-        return told
-    words = {word_of(task) for task in settings.client.tasks(job.name) if serves(task)}
-    return f"{told}; all tasks are {'healthy' if words == {'healthy'} else 'running'}"
+        return summary
+    states = {display_state(task) for task in settings.client.tasks(job.name) if serves(task)}
+    return f"{summary}; all tasks are {'healthy' if states == {'healthy'} else 'running'}"
 
 
 def _print_task(settings: Settings, task: Any) -> None:

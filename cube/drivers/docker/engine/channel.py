@@ -1,4 +1,7 @@
-"""From a blocking reader on a thread to a coroutine: in order, bounded, and closable from either end."""
+"""An ordered, bounded channel from a blocking reader thread to a coroutine.
+
+Either end can close it.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +19,15 @@ from cube.model.errors import DriverFailed
 
 T = TypeVar("T")
 
-WAITING_BYTES_MAX = 256 * 1024  # between thread and coroutine; then the engine is made to wait
-GATHER_S = (
-    0.005  # between two batches: to be woken for each line costs more than all that is done with it
-)
+BUFFER_BYTES_MAX = 256 * 1024  # buffer limit; beyond it, the engine gets backpressure
+BATCH_INTERVAL_S = 0.005  # pause between batches; waking for each line costs more than handling it
 
 
 class Channel(Generic[T]):
-    """One thread puts, one coroutine takes. Closing it wakes a thread that is blocked in a read."""
+    """A channel with one producer thread and one consumer coroutine.
+
+    Closing it wakes the thread if it is blocked in a read.
+    """
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -36,19 +40,19 @@ class Channel(Generic[T]):
         self._response: requests.Response | None = None
         self.is_closed = False
 
-    # -- the thread's end -------------------------------------------------------------------------
+    # -- producer thread ---------------------------------------------------------------------------
 
     def attach(self, response: requests.Response) -> None:
-        """`response` is what the thread is going to block on."""
+        """Register the response that the thread will read, so that close() can abort it."""
         with self._changed:
             self._response = response
             if self.is_closed:
                 abort(response)
 
     def put(self, item: T, size_bytes: int) -> bool:
-        """False: nobody wants any more. Blocks while too much waits."""
+        """Add an item, blocking while the buffer is full. Return False if the channel is closed."""
         with self._changed:
-            while self._waiting_bytes >= WAITING_BYTES_MAX and not self.is_closed:
+            while self._waiting_bytes >= BUFFER_BYTES_MAX and not self.is_closed:
                 self._changed.wait()
             if self.is_closed:
                 return False
@@ -60,15 +64,15 @@ class Channel(Generic[T]):
         return True
 
     def finish(self, error: DriverFailed | None = None) -> None:
-        """Nothing follows: the last thing the thread does here."""
+        """Mark the end of the stream. This must be the thread's last call on the channel."""
         with self._changed:
             self._is_done, self._error = True, error
         soon(self._loop, self._wake.set)
 
-    # -- the coroutine's end ----------------------------------------------------------------------
+    # -- consumer coroutine ------------------------------------------------------------------------
 
     async def batches(self) -> AsyncIterator[list[T]]:
-        """All that came, some at a time; ends when the thread finished, or raises what it met."""
+        """Yield the items in batches until the thread finishes, then raise its error, if any."""
         next_s = 0.0
         while True:
             if (pause_s := next_s - self._loop.time()) > 0:
@@ -81,7 +85,7 @@ class Channel(Generic[T]):
                 self._changed.notify()
             if items:
                 yield items
-                next_s = self._loop.time() + GATHER_S
+                next_s = self._loop.time() + BATCH_INTERVAL_S
             elif not is_done:
                 await self._wake.wait()
             elif error is not None:
@@ -90,7 +94,7 @@ class Channel(Generic[T]):
                 return
 
     def close(self) -> None:
-        """The thread ends soon: its read ends, its put says False. Idempotent."""
+        """Abort the thread's read and make put() return False, so that it exits. Idempotent."""
         with self._changed:
             if not self.is_closed:
                 self.is_closed = True
@@ -100,12 +104,13 @@ class Channel(Generic[T]):
 
 
 def socket_of(response: requests.Response) -> socket.socket | None:
-    """Where a streamed answer comes from. None once it was read to its end.
+    """Return the socket of a streamed response, or None once it has been fully read.
 
-    Source: docker.types.daemon.CancellableStream.close, which knows the same private path."""
+    Source: docker.types.daemon.CancellableStream.close, which uses the same private attributes.
+    """
     with contextlib.suppress(AttributeError):
-        answer: Any = response.raw
-        raw = answer._fp.fp.raw
+        raw_response: Any = response.raw
+        raw = raw_response._fp.fp.raw
         found = getattr(raw, "_sock", None) or getattr(raw, "sock", None)
         if isinstance(found, socket.socket):
             return found
@@ -113,15 +118,15 @@ def socket_of(response: requests.Response) -> socket.socket | None:
 
 
 def abort(response: requests.Response) -> None:
-    """Whoever reads it, on whatever thread, finds its end now."""
+    """Shut down the response's socket, so that a reader on any thread gets EOF immediately."""
     connection = socket_of(response)
     if connection is not None:
         with contextlib.suppress(OSError):
             connection.shutdown(socket.SHUT_RDWR)
 
 
-def wait_for_ever(response: requests.Response) -> None:
-    """The headers came in time; what follows may be silent for days."""
+def disable_read_timeout(response: requests.Response) -> None:
+    """Disable the read timeout after the headers arrive, because the body may be idle for days."""
     connection = socket_of(response)
     if connection is not None:
         with contextlib.suppress(OSError):

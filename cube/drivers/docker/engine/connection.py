@@ -1,7 +1,8 @@
-"""Connections to the engine on the event loop itself, for what goes both ways or is large.
+"""Async connections to the engine, for bidirectional streams and large transfers.
 
-The SDK blocks a thread, and loses what comes together with an answer's head. Here a slow reader makes the
-engine wait. Everything else goes through the SDK (engine.py).
+The SDK blocks a thread and loses data that arrives together with the response headers. These
+connections run on the event loop, and a slow reader applies backpressure to the engine. All other
+requests use the SDK (engine.py).
 """
 
 from __future__ import annotations
@@ -22,29 +23,29 @@ from cube.drivers.docker.engine.tls import TlsStream
 from cube.model.errors import DriverFailed
 from cube.tls import client_context
 
-HEAD_BYTES_MAX = 64 * 1024  # of an answer's head, and of a line between two chunks of its body
-PROBLEM_BYTES_MAX = 64 * 1024  # of an answer that says no; a piece more may come
+HEAD_BYTES_MAX = 64 * 1024  # limit on response headers and on a chunk's header line
+ERROR_BODY_BYTES_MAX = 64 * 1024  # limit on an error body; may be exceeded by one read
 READ_BYTES = 32 * 1024
 DEFAULT_SOCKET = "/var/run/docker.sock"
-SWITCHED = 101  # the connection now belongs to what the request has asked for
-WEATHER = (OSError, ValueError, h11.RemoteProtocolError)
+SWITCHING_PROTOCOLS = 101  # HTTP Switching Protocols: the connection is now a raw stream
+CONNECTION_ERRORS = (OSError, ValueError, h11.RemoteProtocolError)
 
 
 class Connection:
-    """One connection, for one request and its answer. Its methods raise what is in WEATHER."""
+    """A connection for one request and its response. Methods raise the errors in `CONNECTION_ERRORS`."""
 
     def __init__(
         self, reader: asyncio.StreamReader | TlsStream, writer: asyncio.StreamWriter | TlsStream
     ) -> None:
         self._reader, self._writer = reader, writer
         self._http = h11.Connection(h11.CLIENT, max_incomplete_event_size=HEAD_BYTES_MAX)
-        self._early = b""  # came together with the head of an answer that changed the protocol
-        self.status = 0  # of the answer
+        self._early = b""  # data that arrived with the headers of a protocol switch
+        self.status = 0  # HTTP status of the response
 
     async def request(
         self, method: str, target: str, headers: dict[str, str], body: bytes = b""
     ) -> None:
-        """Send a whole request, and read the head of the answer."""
+        """Send a complete request and read the response headers."""
         await self.begin(method, target, {"Content-Length": str(len(body)), **headers})
         if body:
             await self.send(body)
@@ -56,21 +57,21 @@ class Connection:
         await self._send(h11.Request(method=method, target=target, headers=fields))
 
     async def send(self, data: bytes) -> None:
-        """Send more of the request's body. No data: it ends here."""
+        """Send part of the request body. Empty data ends the body."""
         await self._send(h11.Data(data=data) if data else h11.EndOfMessage())
 
     async def _send(self, event: h11.Request | h11.Data | h11.EndOfMessage) -> None:
         await self.write(self._http.send(event) or b"")
 
     async def read_head(self) -> None:
-        answer = await self._receive()
-        assert isinstance(answer, h11.Response | h11.InformationalResponse)
-        self.status = answer.status_code
-        if self.status == SWITCHED:
+        response = await self._receive()
+        assert isinstance(response, h11.Response | h11.InformationalResponse)
+        self.status = response.status_code
+        if self.status == SWITCHING_PROTOCOLS:
             self._early = self._http.trailing_data[0]
 
     async def body(self) -> AsyncIterator[bytes]:
-        """The answer's body, in pieces. Raises, too, when it ends too soon."""
+        """Yield the response body in chunks. Raise an error if it is truncated."""
         while isinstance(event := await self._receive(), h11.Data):
             yield bytes(event.data)
 
@@ -82,27 +83,27 @@ class Connection:
             self._http.receive_data(await self._reader.read(READ_BYTES))
 
     async def read(self) -> bytes:
-        """What comes after an answer that changed the protocol. Nothing: the other end has ended."""
+        """Read raw data after a protocol switch. Return b"" at EOF."""
         data, self._early = self._early, b""
         return data or await self._reader.read(READ_BYTES)
 
     async def write(self, data: bytes) -> None:
-        """To the other end as it is: after an answer that changed the protocol."""
+        """Write raw data after a protocol switch."""
         self._writer.write(data)
         await self._writer.drain()
 
     def write_eof(self) -> None:
-        """The other end finds that nothing follows. What it sends can still be read."""
+        """Close the sending half of the connection. Reading is still possible."""
         self._writer.write_eof()
 
     async def problem(self) -> DriverFailed:
-        """What the answer that was no success means."""
-        with contextlib.suppress(*WEATHER, TimeoutError):
+        """Convert an error response to a DriverFailed exception."""
+        with contextlib.suppress(*CONNECTION_ERRORS, TimeoutError):
             async with asyncio.timeout(CONNECT_S):
                 data = b""
                 async for piece in self.body():
                     data += piece
-                    if len(data) > PROBLEM_BYTES_MAX:
+                    if len(data) > ERROR_BODY_BYTES_MAX:
                         break
                 text = shorten(str(json.loads(data)["message"]))
                 code, transient, _ = explain(text) or ("engine_error", self.status >= 500, "")
@@ -113,19 +114,19 @@ class Connection:
 
     async def close(self) -> None:
         self._writer.close()
-        with contextlib.suppress(*WEATHER):
+        with contextlib.suppress(*CONNECTION_ERRORS):
             await self._writer.wait_closed()
 
 
 async def connect(engine: Engine) -> Connection:
-    """Raises DriverFailed."""
+    """Open a connection to the engine, or raise DriverFailed."""
     await engine.check()
     where = engine.where
     url = str(where.get("base_url") or f"unix://{DEFAULT_SOCKET}")
     try:
         async with asyncio.timeout(CONNECT_S):
             return await _open(url, where)
-    except (*WEATHER, TimeoutError) as error:
+    except (*CONNECTION_ERRORS, TimeoutError) as error:
         raise engine_down(f"the Docker Engine at {url}: {str(error) or 'timed out'}") from None
 
 
@@ -155,7 +156,7 @@ async def _open(url: str, where: dict[str, Any]) -> Connection:
 
 
 def _context(where: dict[str, Any]) -> ssl.SSLContext:
-    """As the SDK's TLSConfig says it."""
+    """Build an SSL context that matches the SDK's TLSConfig."""
     config = where.get("tls")
     is_verified = getattr(config, "verify", True)
     context = client_context(getattr(config, "ca_cert", None) if is_verified else None)

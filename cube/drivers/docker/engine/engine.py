@@ -1,8 +1,8 @@
-"""The way to one Docker Engine: threads, deadlines, and whether it is well.
+"""Access to one Docker Engine, with thread pools, deadlines and health tracking.
 
-Everything that blocks runs on threads of our own, through the docker SDK's low-level client. A call
-that the engine does not answer ends by its socket's timeout, so no thread is stuck for longer; and
-once one was, every further call first asks, by a cheap ping that all share, whether it is back.
+All blocking calls run on dedicated threads through the Docker SDK's low-level client. If the engine
+does not respond, the socket timeout ends the call, so no thread stays stuck. After such a failure,
+each call first checks that the engine is back, using a cheap ping that all callers share.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import docker
 import docker.errors
 import docker.utils
 
-from cube.drivers.docker.engine.failures import WEATHER, engine_down, refused, shorten
+from cube.drivers.docker.engine.failures import ENGINE_ERRORS, engine_down, refused, shorten
 from cube.drivers.docker.engine.operations import timed
 from cube.drivers.docker.engine.settings import DockerSettings
 from cube.drivers.docker.engine.transport import connect
@@ -30,27 +30,26 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-STREAMS_MAX = 64  # execs and pulls at once: each has a thread
-LOGS_MAX = (
-    256  # likewise; apart, for who watches a large job must not keep checks and pulls waiting
-)
-STREAM_WAIT_S = 10.0  # for one of them to end
-CONNECT_S = 5.0  # to the socket: what listens accepts at once
-FACTS_S = 60.0  # an engine that reloads its settings (SIGHUP) keeps its connections
-PING_REUSE_S = 1.0  # a failed ping answers for all who ask within this time
+STREAMS_MAX = 64  # concurrent execs and pulls, each on its own thread
+LOGS_MAX = 256  # separate limit, so that following a large job's logs cannot block checks and pulls
+STREAM_WAIT_S = 10.0  # wait for a free stream slot
+CONNECT_S = 5.0  # a listening engine accepts connections immediately
+# Refresh interval for facts. An engine that reloads its settings (SIGHUP) keeps its connections.
+FACTS_S = 60.0
+PING_REUSE_S = 1.0  # how long the result of a failed ping is reused
 
 Client = docker.APIClient
 
 
 class Engine:
-    """Owned by one event loop. Made when the loop runs."""
+    """A handle to a Docker Engine. Create and use it on one running event loop."""
 
     def __init__(
         self,
         settings: DockerSettings,
         on_answer: Callable[[str, float], None] = lambda _operation, _seconds: None,
     ) -> None:
-        """`on_answer`: is told on any thread how long the engine took."""
+        """Create the handle. `on_answer` receives each request's duration, on any thread."""
         self._settings = settings
         self._on_answer = on_answer
         if settings.host is None:
@@ -66,45 +65,48 @@ class Engine:
         self._logs_slots = asyncio.Semaphore(LOGS_MAX)
         self._client: Client | None = None
         self._client_lock = threading.Lock()
-        self._facts: dict[str, str] = {}  # of the engine behind _client
+        self._facts: dict[str, str] = {}  # facts about the engine that _client is connected to
         self._facts_at = 0.0
-        # Why it may not be well, or empty. Written by any thread; a stale read costs one ping.
+        # Why the engine may be unhealthy, or empty. Any thread may write it, and a stale read only
+        # costs one ping.
         self._down = "not checked yet"
         self._probe: asyncio.Task[str] | None = None
         self._probed_at = 0.0
         self._is_closed = False
-        # Ids of the commands beside tasks that this process looks after. What else has an agent's mark
-        # was left by one that was killed.
+        # Ids of the execs that this process manages. Any other exec that carries the agent's marker
+        # was left behind by an agent that was killed.
         self.commands: set[str] = set()
 
     async def call(self, what: Callable[[Client], T], timeout_ms: int = 0) -> T:
-        """What `what` returns, run on a thread of the pool. Raises only DriverFailed.
+        """Run `what` on a pool thread and return its result. Raise only DriverFailed.
 
-        `timeout_ms` is for all requests of `what` together (0: the settings' call timeout); it does
-        not count the wait for a free thread, which ends because every other call does.
+        `timeout_ms` covers all requests that `what` makes, and 0 selects the configured call
+        timeout. It excludes the wait for a free thread, which is bounded because every other call
+        has a timeout.
         """
         await self.check()
         await self._slots.acquire()
         try:
-            await self.check()  # it may have hung while we waited
+            await self.check()  # the engine may have hung during the wait
             future = self._pool.submit(self._run, what)
         except BaseException:
             self._slots.release()
             raise
-        # Held until the thread is free, whoever stops waiting: a stuck thread is not given out.
+        # Hold the slot until the thread is free, even if the caller gives up, so that a stuck
+        # thread is never handed out.
         future.add_done_callback(lambda _: soon(self._loop, self._slots.release))
         timeout_s = (timeout_ms or self._settings.call_timeout_ms) / 1000
         try:
-            # A little more than the socket's own timeout, which says better what happened.
+            # Slightly longer than the socket's timeout, which gives a more specific error.
             async with asyncio.timeout(timeout_s + 1):
                 return await asyncio.wrap_future(future)
         except TimeoutError:
-            if future.done() and not future.cancelled():  # it was this loop that was late
+            if future.done() and not future.cancelled():  # the event loop was slow, not the engine
                 return future.result()
             raise self._failed(None, f"no response within {timeout_s:g}s") from None
 
     async def check(self) -> None:
-        """Returns at once when the last call was answered, else asks. Raises DriverFailed."""
+        """Raise DriverFailed if the engine is down. Ping it only if the last call failed."""
         if self._is_closed:
             raise engine_down("the driver is closed")
         if not self._down:
@@ -115,7 +117,7 @@ class Engine:
             raise engine_down(reason)
 
     async def ping(self) -> str:
-        """Empty when the engine answers, else why not. Never raises; bounded by the ping timeout."""
+        """Return "" if the engine responds within the ping timeout, else the reason. Never raise."""
         if self._is_closed:
             return "the driver is closed"
         if self._probe is None or self._probe.done():
@@ -123,26 +125,31 @@ class Engine:
         return await asyncio.shield(self._probe)
 
     async def facts(self) -> dict[str, str]:
-        """Of the engine that answers now, for constraints. Asked for each connection, and each minute."""
+        """Return the engine's facts for placement constraints.
+
+        They are refreshed once a minute and after each reconnection.
+        """
         if not self._facts or self._loop.time() - self._facts_at >= FACTS_S:
             self._facts_at = self._loop.time()
             self._facts = await self.call(_read_facts)
         return self._facts
 
     async def spawn(self, name: str, body: Callable[[], None]) -> None:
-        """`body` runs on a thread of its own, one of STREAMS_MAX, or of LOGS_MAX. It must not raise.
+        """Run `body`, which must not raise, on its own thread.
 
-        Raises DriverFailed "too_many_streams" when none ended in time."""
+        The number of threads is limited by STREAMS_MAX, or by LOGS_MAX for logs. Raise
+        DriverFailed("too_many_streams") if no slot becomes free in time.
+        """
         await self.check()
-        slots, what = self._stream_slots, f"running {STREAMS_MAX} commands and pulls"
+        slots, activity = self._stream_slots, f"running {STREAMS_MAX} commands and pulls"
         if name == "logs":
-            slots, what = self._logs_slots, f"reading {LOGS_MAX} logs"
+            slots, activity = self._logs_slots, f"reading {LOGS_MAX} logs"
         try:
             async with asyncio.timeout(STREAM_WAIT_S):
                 await slots.acquire()
         except TimeoutError:
             raise DriverFailed(
-                "too_many_streams", f"this node is already {what}", transient=True
+                "too_many_streams", f"this node is already {activity}", transient=True
             ) from None
 
         def run() -> None:
@@ -154,7 +161,10 @@ class Engine:
         threading.Thread(target=run, name=f"docker-{name}", daemon=True).start()
 
     def client(self) -> Client:
-        """On any thread. Blocks for a few ping timeouts at most. Raises what is in WEATHER."""
+        """Return the SDK client, connecting if necessary. May be called from any thread.
+
+        This blocks for at most a few ping timeouts. Connection errors are not translated.
+        """
         with self._client_lock:
             if self._client is None:
                 ping_s = self._settings.ping_timeout_ms / 1000
@@ -165,7 +175,10 @@ class Engine:
             return self._client
 
     def lose(self, client: Client | None) -> None:
-        """Whoever answers next may be another engine: its API version is asked for anew."""
+        """Discard the client, so that the next call negotiates the API version again.
+
+        A different engine may answer next time.
+        """
         with self._client_lock:
             if client is None or self._client is not client:
                 return
@@ -174,7 +187,7 @@ class Engine:
         client.close()
 
     async def close(self) -> None:
-        """No call is taken any more. Those under way end by themselves."""
+        """Stop accepting calls. Calls in progress are left to finish."""
         self._is_closed = True
         if self._probe is not None:
             await asyncio.wait({self._probe})
@@ -182,7 +195,7 @@ class Engine:
         self._prober.shutdown(wait=False)
         self.lose(self._client)
 
-    # -- on threads -------------------------------------------------------------------------------
+    # -- run on worker threads ---------------------------------------------------------------------
 
     def _run(self, what: Callable[[Client], T]) -> T:
         client: Client | None = None
@@ -194,7 +207,7 @@ class Engine:
             if failure.code == "engine_down":
                 self.lose(client)
             raise failure from error
-        except WEATHER as error:
+        except ENGINE_ERRORS as error:
             raise self._failed(client, describe(error)) from error
         self._down = ""
         return result
@@ -208,15 +221,15 @@ class Engine:
         return engine_down(reason)
 
     def _ping_blocking(self) -> str:
-        """Empty, or why not."""
+        """Ping the engine. Return "" on success, or the reason for the failure."""
         client: Client | None = None
         try:
             client = self.client()
-            answer = client.get(
+            response = client.get(
                 f"{client.base_url}/_ping", timeout=self._settings.ping_timeout_ms / 1000
             )
-            answer.raise_for_status()
-        except WEATHER as error:
+            response.raise_for_status()
+        except ENGINE_ERRORS as error:
             self.lose(client)
             return describe(error)
         return ""
@@ -225,10 +238,11 @@ class Engine:
         future = self._prober.submit(self._ping_blocking)
         timeout_s = self._settings.ping_timeout_ms / 1000
         try:
-            async with asyncio.timeout(2 * timeout_s + 1):  # connecting is a request of its own
+            async with asyncio.timeout(2 * timeout_s + 1):  # connecting takes a separate request
                 reason = await asyncio.wrap_future(future)
         except TimeoutError:
-            is_done = future.done() and not future.cancelled()  # it was this loop that was late
+            # the event loop was slow, not the engine
+            is_done = future.done() and not future.cancelled()
             reason = future.result() if is_done else "not responding"
         self._probed_at = self._loop.time()
         if reason:
@@ -240,7 +254,7 @@ class Engine:
 
 
 def describe(error: BaseException) -> str:
-    """Why there was no answer, for people. The libraries nest the cause in prose and in tuples."""
+    """Return a readable reason for a connection error, which the libraries wrap in many layers."""
     text = str(error)
     if "timed out" in text.lower():
         return "not responding (timed out)"
@@ -257,22 +271,22 @@ def describe(error: BaseException) -> str:
     return shorten(text) or type(error).__name__
 
 
-def is_silence(reason: str) -> bool:
-    """Of describe(): the engine is there and says nothing."""
+def is_timeout(reason: str) -> bool:
+    """Return True if a reason from describe() means that the engine timed out."""
     return "timed out" in reason
 
 
-def soon(loop: asyncio.AbstractEventLoop, act: Callable[..., object], *args: object) -> None:
-    """From any thread, and too late as well: a loop that is closed needs nothing any more."""
+def soon(loop: asyncio.AbstractEventLoop, callback: Callable[..., object], *args: object) -> None:
+    """Schedule a callback on the loop from any thread. Do nothing if the loop is closed."""
     try:
-        loop.call_soon_threadsafe(act, *args)
+        loop.call_soon_threadsafe(callback, *args)
     except RuntimeError:
         log.debug("docker_thread_outlived_loop")
 
 
 def _userns(security: Iterable[str]) -> str:
-    """Why its root is not the host's: `userns` (its own setting), `rootless`; empty: it is."""
-    names = (one.removeprefix("name=").partition(",")[0] for one in security)
+    """Return "userns" or "rootless" if the engine's root is not the host's root, else ""."""
+    names = (option.removeprefix("name=").partition(",")[0] for option in security)
     return next((name for name in names if name in ("userns", "rootless")), "")
 
 

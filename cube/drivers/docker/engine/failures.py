@@ -1,6 +1,6 @@
-"""What the engine's refusals mean. It speaks in prose, so this is a table of its phrases.
+"""Classify the engine's errors by matching its free-form messages against known phrases.
 
-Phrases were collected from engine 20.10; later ones word them alike.
+The phrases were collected from engine 20.10. Later versions use similar wording.
 """
 
 from __future__ import annotations
@@ -13,17 +13,18 @@ import urllib3
 
 from cube.model.errors import DriverFailed
 
-MESSAGE_CHARS_MAX = 500  # enough for the engine's longest useful sentence; it ends up in the state
+# Enough for the engine's longest useful message. Limited because it is stored in the state.
+MESSAGE_CHARS_MAX = 500
 
-# Anything that can come out of a call when the engine is not there, hangs, or dies half-way.
-WEATHER = (
+# Exceptions that a call can raise when the engine is absent, hangs or dies mid-request.
+ENGINE_ERRORS = (
     requests.RequestException,
     docker.errors.DockerException,
     urllib3.exceptions.HTTPError,
     OSError,
 )
 
-# (phrase, code, transient, hint); the first that is found counts.
+# (phrase, code, transient, hint). The first match wins.
 _PHRASES: tuple[tuple[str, str, bool, str], ...] = (
     ("invalid reference format", "image_invalid", False, "write it as registry/name:tag"),
     ("no such image", "image_missing", False, "docker pull it on the node, or set docker.pull"),
@@ -63,20 +64,21 @@ _PHRASES: tuple[tuple[str, str, bool, str], ...] = (
 _COMPILED = [(re.compile(p), code, transient, hint) for p, code, transient, hint in _PHRASES]
 
 SERVER_ERROR = 500
-# Statuses of an engine, or of a proxy before it, that is not ready or has too much to do.
+# HTTP statuses that mean the engine, or a proxy in front of it, is not ready or is overloaded.
 _BUSY = frozenset({429, 502, 503, 504})
 
-# Known to pass by itself: the engine, or what it asked, is away or has too much to do. Everything else is a
-# refusal: engines say 500 of a working_dir that is a file, too.
-_PASSING = re.compile(
+# Errors known to be transient, because the engine or one of its dependencies is down or overloaded.
+# All other errors are permanent. The status alone is not enough: engines also return 500 when
+# working_dir is a file.
+_TRANSIENT = re.compile(
     "too many open files|cannot allocate memory|resource temporarily unavailable|device or resource busy"
     "|text file busy|connection (refused|reset)|connection was lost|broken pipe|transport is closing"
     "|error while dialing|ttrpc: closed|unexpected eof|(i/o|handshake) timeout|timed out"
     "|deadline exceeded|exceeded while awaiting|context canceled|shutting down|already in progress"
     "|marked for removal|xtables lock|address pool|no available ip"
 )
-# Likewise of a pull: the registry, or the way to it.
-_REGISTRY_AWAY = re.compile(
+# Transient pull errors, caused by the registry or by the network path to it.
+_REGISTRY_UNAVAILABLE = re.compile(
     "no such host|server misbehaving|name resolution|no route to host|network is unreachable"
     "|unexpected http status:? (5|429)|internal server error|bad gateway|service unavailable"
     "|gateway time-?out|: eof$"
@@ -88,7 +90,7 @@ def engine_down(reason: str) -> DriverFailed:
 
 
 def explain(text: str) -> tuple[str, bool, str] | None:
-    """Code, transient, hint for a sentence of the engine's; None when the table lacks it."""
+    """Return (code, transient, hint) for an engine message, or None if it is not recognized."""
     lowered = text.lower()
     for phrase, code, transient, hint in _COMPILED:
         if phrase.search(lowered):
@@ -97,27 +99,27 @@ def explain(text: str) -> tuple[str, bool, str] | None:
 
 
 def refused(error: docker.errors.APIError) -> DriverFailed:
-    """The engine answered no. That is lasting, unless it is known to pass."""
+    """Convert an engine error to DriverFailed. It is permanent unless known to be transient."""
     text = shorten(str(error.explanation or error))
     known = explain(text)
     if known is None:
         status = error.response.status_code if error.response is not None else SERVER_ERROR
-        passes = status in _BUSY or _PASSING.search(text.lower()) is not None
+        is_transient = status in _BUSY or _TRANSIENT.search(text.lower()) is not None
         code = "engine_refused" if status >= SERVER_ERROR else "bad_option"
-        code = "engine_error" if passes else code
-        return DriverFailed(code, f"Docker Engine: {text}", transient=passes)
+        code = "engine_error" if is_transient else code
+        return DriverFailed(code, f"Docker Engine: {text}", transient=is_transient)
     code, transient, hint = known
     return DriverFailed(code, f"{text} ({hint})" if hint else text, transient=transient)
 
 
 def pull_failed(image: str, text: str) -> DriverFailed:
-    """A pull ended with this text. That is lasting, unless it is known to pass."""
+    """Convert a pull error to DriverFailed. It is permanent unless known to be transient."""
     known = explain(text)
     if known is None:
         lowered = text.lower()
-        passes = bool(_PASSING.search(lowered) or _REGISTRY_AWAY.search(lowered))
-        code = "pull_failed" if passes else "pull_refused"
-        return DriverFailed(code, f"cannot pull {image}: {shorten(text)}", transient=passes)
+        is_transient = bool(_TRANSIENT.search(lowered) or _REGISTRY_UNAVAILABLE.search(lowered))
+        code = "pull_failed" if is_transient else "pull_refused"
+        return DriverFailed(code, f"cannot pull {image}: {shorten(text)}", transient=is_transient)
     code, transient, hint = known
     return DriverFailed(
         code,
@@ -126,30 +128,33 @@ def pull_failed(image: str, text: str) -> DriverFailed:
     )
 
 
-# Of a pull from this node's own registry: the engine did not get through to it.
-_NOT_REACHED = re.compile(
+# Errors that mean the engine could not reach this node's own registry.
+_UNREACHABLE = re.compile(
     "connection refused|i/o timeout|no route to host|network is unreachable|exceeded while awaiting"
 )
-# It answered that it has not all of the image, though the cluster's state has it.
-_NOT_HAD = re.compile("unknown|not found|unexpected http status: 5|unavailable")
+# Errors that mean the registry lacks part of an image that the cluster's state lists.
+_IMAGE_INCOMPLETE = re.compile("unknown|not found|unexpected http status: 5|unavailable")
 
 
 def own_pull_failed(image: str, text: str) -> DriverFailed:
-    """A pull from this node's own registry ended with this text. The cluster's state has the image, so
-    what is missing of it lies on nodes that do not respond, or is lost."""
-    lowered, told = text.lower(), f"cannot pull {image} from this cluster: {shorten(text)}"
-    if _NOT_REACHED.search(lowered):
-        return DriverFailed("registry_unreachable", told, transient=True)
+    """Convert an error in a pull from this node's own registry to DriverFailed.
+
+    The cluster's state lists the image, so any missing parts are on unresponsive nodes or have been
+    lost.
+    """
+    lowered, message = text.lower(), f"cannot pull {image} from this cluster: {shorten(text)}"
+    if _UNREACHABLE.search(lowered):
+        return DriverFailed("registry_unreachable", message, transient=True)
     known = explain(text)
     if known is not None and known[0] == "disk_full":
-        return DriverFailed(known[0], f"{told} ({known[2]})", transient=known[1])
-    if _NOT_HAD.search(lowered):
-        told = f"cannot pull {image} from this cluster: no node that responds has all of it"
-    return DriverFailed("image_unavailable", told, transient=True)
+        return DriverFailed(known[0], f"{message} ({known[2]})", transient=known[1])
+    if _IMAGE_INCOMPLETE.search(lowered):
+        message = f"cannot pull {image} from this cluster: no node that responds has all of it"
+    return DriverFailed("image_unavailable", message, transient=True)
 
 
 def shorten(text: str) -> str:
-    """One line, and without the layers of prose that every runtime error is wrapped in."""
+    """Reduce an error message to one line, without the runtime's boilerplate prefixes."""
     text = " ".join(text.split())
     for wrapping in (
         r"^failed to create (shim )?task( for container)?: ",

@@ -1,4 +1,4 @@
-"""The engine's multiplexed streams: eight bytes of header, then a piece of one of the two outputs."""
+"""Parse the engine's multiplexed streams: 8-byte headers, each followed by stdout or stderr."""
 
 from __future__ import annotations
 
@@ -12,92 +12,100 @@ HEADER = struct.Struct(">BxxxL")
 STREAMS = {1: "stdout", 2: "stderr"}
 CHUNK_BYTES = 64 * 1024
 FRAME_BYTES_MAX = 1 << 20  # the engine writes 16 KiB (logs) or 32 KiB (exec) at a time
-SIZE_CHARS_MAX = 18  # of a chunk: 64 bits, and the end of the line
+SIZE_CHARS_MAX = 18  # a chunk's size line: 64 bits in hex, plus CRLF
 
 
 class Frames:
-    """Cuts what the engine sends into (stream, data). `rest`: of a frame that is not whole yet."""
+    """An incremental parser that yields (stream, data). `rest` holds an incomplete frame."""
 
     def __init__(self) -> None:
         self.rest = b""
 
     def feed(self, more: bytes) -> list[tuple[str, bytes]]:
-        """The frames that are whole now. Raises ValueError for nonsense."""
-        found: list[tuple[str, bytes]] = []
+        """Add data and return the frames that are now complete. Raise ValueError if it is invalid."""
+        frames: list[tuple[str, bytes]] = []
         data, at = self.rest + more, 0
-        while (begin := at + HEADER.size) <= len(data):
+        while (start := at + HEADER.size) <= len(data):
             kind, size = HEADER.unpack_from(data, at)
             if kind > max(STREAMS) or size > FRAME_BYTES_MAX:
-                raise ValueError(f"not a frame of the engine's: {data[at:begin]!r}")
-            if begin + size > len(data):
+                raise ValueError(f"not a frame of the engine's: {data[at:start]!r}")
+            if start + size > len(data):
                 break
-            at = begin + size
+            at = start + size
             if kind in STREAMS and size:
-                found.append((STREAMS[kind], data[begin:at]))
+                frames.append((STREAMS[kind], data[start:at]))
         self.rest = data[at:]
-        return found
+        return frames
 
 
 def read_entries(
     response: requests.Response, *, has_tty: bool
 ) -> Iterator[list[tuple[str, bytes]]]:
-    """A container's log or a command's output as (stream, data), as many at a time as have come, until the
-    answer ends. Raises ValueError for nonsense, and for a frame that is cut off: there was more."""
+    """Yield batches of (stream, data) from a container's log or an exec's output.
+
+    Each batch holds everything that has arrived so far. Raise ValueError if the data is invalid or
+    ends in the middle of a frame.
+    """
     chunks = _chunks(response)
-    return map(_of_terminal, chunks) if has_tty else _framed(chunks)
+    return map(_terminal_entries, chunks) if has_tty else _framed(chunks)
 
 
 def _framed(chunks: Iterable[list[bytes]]) -> Iterator[list[tuple[str, bytes]]]:
     frames = Frames()
-    for some in chunks:
-        yield frames.feed(b"".join(some))
+    for batch in chunks:
+        yield frames.feed(b"".join(batch))
     if frames.rest:
         raise ValueError("cut off in a frame")
 
 
-def _of_terminal(chunks: list[bytes]) -> list[tuple[str, bytes]]:
-    """The log of a container with a terminal has no frames: each entry is a chunk of its own; what is
-    between may join some. A terminal ends lines with a carriage return, too, which is left out."""
-    found = []
+def _terminal_entries(chunks: list[bytes]) -> list[tuple[str, bytes]]:
+    """Split the unframed log of a container with a terminal into lines.
+
+    Each log entry is one HTTP chunk, but a proxy may join several. The carriage returns that the
+    terminal adds are removed.
+    """
+    entries = []
     for chunk in chunks:
         *lines, rest = chunk.split(b"\n")
-        found += [("stdout", line.removesuffix(b"\r") + b"\n") for line in lines]
+        entries += [("stdout", line.removesuffix(b"\r") + b"\n") for line in lines]
         if rest:
-            found.append(("stdout", rest))
-    return found
+            entries.append(("stdout", rest))
+    return entries
 
 
 def _chunks(response: requests.Response) -> Iterator[list[bytes]]:
-    """The chunks of an answer, as many at a time as have come. The engine makes one of each line, and
-    http.client takes ten times as long for it."""
-    answer: Any = response.raw._fp  # http.client's own: see channel.socket_of
-    if not answer.chunked:
-        while piece := answer.read1(CHUNK_BYTES):
+    """Yield the response's HTTP chunks in batches, as they arrive.
+
+    The engine sends one chunk per line, and http.client takes ten times as long to parse them.
+    """
+    raw_response: Any = response.raw._fp  # the http.client response; see channel.socket_of
+    if not raw_response.chunked:
+        while piece := raw_response.read1(CHUNK_BYTES):
             yield [piece]
         return
     data = b""
     while True:
-        more = answer.fp.read1(CHUNK_BYTES)
+        more = raw_response.fp.read1(CHUNK_BYTES)
         if not more:
             raise ValueError("cut off between chunks")
         data += more
-        found: list[bytes] = []
+        chunks: list[bytes] = []
         at = 0
         while (end := data.find(b"\r\n", at, at + SIZE_CHARS_MAX)) >= 0:
             size = int(data[at:end], 16)
             if not 0 <= size <= FRAME_BYTES_MAX:
                 raise ValueError(f"not a chunk of the engine's: {data[at:end]!r}")
             if size == 0:
-                yield found
+                yield chunks
                 return
-            begin = end + 2
-            if begin + size + 2 > len(data):
+            start = end + 2
+            if start + size + 2 > len(data):
                 break
-            found.append(data[begin : begin + size])
-            at = begin + size + 2
+            chunks.append(data[start : start + size])
+            at = start + size + 2
         else:
             if len(data) - at >= SIZE_CHARS_MAX:
                 raise ValueError("not a chunk of the engine's")
         data = data[at:]
-        if found:
-            yield found
+        if chunks:
+            yield chunks

@@ -1,4 +1,4 @@
-"""What a request to the engine is called where its time is told."""
+"""Name the engine's requests for latency metrics."""
 
 from __future__ import annotations
 
@@ -19,19 +19,22 @@ _VERSION = re.compile(r"/(v[\d.]+/)?")
 
 
 def operation_of(method: str, path: str) -> str:
-    """One of a few words, whatever the path names."""
+    """Return the operation name for a request, from a small fixed set."""
     path = _VERSION.sub("", path.partition("?")[0], count=1)
-    for of_method, pattern, word in _OPERATIONS:
-        if method == of_method and (found := pattern.fullmatch(path)):
-            return word or found[1]
+    for expected_method, pattern, operation in _OPERATIONS:
+        if method == expected_method and (found := pattern.fullmatch(path)):
+            return operation or found[1]
     return OTHER
 
 
 def timed(on_answer: Callable[[str, float], None]) -> Callable[..., None]:
-    """A hook of requests for each answer, called on any thread once its head is there."""
+    """Return a `requests` response hook that reports each request's latency.
 
-    def tell(answer: Any, **_options: object) -> None:
-        asked = answer.request
-        on_answer(operation_of(asked.method, asked.path_url), answer.elapsed.total_seconds())
+    The hook is called on any thread once the response headers have arrived.
+    """
+
+    def tell(response: Any, **_options: object) -> None:
+        request = response.request
+        on_answer(operation_of(request.method, request.path_url), response.elapsed.total_seconds())
 
     return tell

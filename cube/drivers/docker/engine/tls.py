@@ -1,6 +1,7 @@
-"""TLS on a connection of the event loop, of which our half can be ended while the other goes on.
+"""An asyncio TLS stream that supports closing only the sending half.
 
-asyncio's own cannot do that: a command at an engine behind TLS would never find the end of its input.
+asyncio's own TLS cannot do this, so an exec on an engine behind TLS would never see the end of its
+input.
 """
 
 from __future__ import annotations
@@ -13,8 +14,11 @@ READ_BYTES = 64 * 1024
 
 
 class TlsStream:
-    """Reader and writer in one, with the methods of asyncio's that Connection uses. Nothing is read ahead
-    of who asks for it. One reader, one writer. Raises OSError, of which SSLError is one."""
+    """A combined TLS reader and writer with the asyncio stream methods that Connection uses.
+
+    It never reads ahead, and supports one reader and one writer at a time. Methods raise OSError,
+    which includes SSLError.
+    """
 
     def __init__(
         self,
@@ -38,12 +42,12 @@ class TlsStream:
                 self._flush()
                 await self._feed()
         finally:
-            self._flush()  # also why not
+            self._flush()  # also sends the alert if the handshake failed
 
     # -- reading
 
     async def read(self, size: int) -> bytes:
-        """What there is, up to `size`; nothing at the end."""
+        """Return up to `size` bytes, or b"" at EOF."""
         if not self._buffer and not await self._fill():
             return b""
         data = bytes(self._buffer[:size])
@@ -51,8 +55,11 @@ class TlsStream:
         return data
 
     async def _fill(self) -> bool:
-        """There is more in the buffer. False: the other end has said that nothing follows. A connection
-        that just ends is an error: somebody may have cut it off."""
+        """Read more data into the buffer. Return False if the peer has closed the stream cleanly.
+
+        A connection that ends without a TLS shutdown is an error, because an attacker may have
+        truncated it.
+        """
         while not self._has_ended:
             try:
                 data = self._tls.read(READ_BYTES)
@@ -87,8 +94,9 @@ class TlsStream:
         await self._writer.drain()
 
     def write_eof(self) -> None:
-        """The other end finds that nothing follows. What it says can still be read."""
-        # What has come is taken first: unwrap() looks for the other end's goodbye, and drops the rest.
+        """Close the sending half of the connection. Reading is still possible."""
+        # Buffer pending data first, because unwrap() discards it while looking for the peer's
+        # close_notify.
         with contextlib.suppress(ssl.SSLError):
             while data := self._tls.read(READ_BYTES):
                 self._buffer += data

@@ -1,7 +1,7 @@
-"""A client of the docker SDK whose failed connections leave no socket behind, and whose TLS is ours.
+"""A Docker SDK client that uses Cube's TLS settings and closes sockets that fail to connect.
 
-The SDK's own connection to a unix socket leaves it to the garbage collector when connect() fails:
-with an engine that is away for a day, that is a file descriptor for each ping until it runs.
+When connect() fails on a Unix socket, the SDK leaves the socket to the garbage collector. During a
+long engine outage, each ping would leak a file descriptor until the collector runs.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from urllib3.connection import HTTPSConnection
 
 from cube.tls import new_context
 
-CONNECTIONS_KEPT_MAX = 80  # the pool's threads and all streams: none is thrown away half-used
-ANY_VERSION = "1.24"  # the SDK's oldest; only for asking which one the engine speaks
+CONNECTIONS_KEPT_MAX = 80  # enough for the pool's threads and all streams, so none is discarded
+ANY_VERSION = "1.24"  # the SDK's oldest; used only to query the engine's version
 
 
 class _Connection(UnixHTTPConnection):
@@ -52,10 +52,10 @@ class _Adapter(UnixHTTPAdapter):
 
 
 class _TlsConnection(HTTPSConnection):
-    """Output of a command has no length: who cuts it off must not make it look whole."""
+    """An HTTPS connection that detects truncation, since exec output has no declared length."""
 
     def connect(self) -> None:
-        # A new one each time: urllib3 puts CA and certificate into it, while other threads connect.
+        # Use a new context each time, because urllib3 modifies it while other threads connect.
         self.ssl_context = new_context(ssl.PROTOCOL_TLS_CLIENT)
         self.ssl_context.check_hostname = self.cert_reqs not in (ssl.CERT_NONE, "CERT_NONE")
         super().connect()
@@ -72,15 +72,15 @@ class _TlsAdapter(requests.adapters.HTTPAdapter):
 
 
 def connect(where: dict[str, Any], timeout_s: float) -> docker.APIClient:
-    """A client that speaks the engine's own API version. Blocks; raises what is in WEATHER."""
-    asking = _client(where, ANY_VERSION, timeout_s)
+    """Return a client that uses the engine's API version. Block, and raise on connection errors."""
+    probe_client = _client(where, ANY_VERSION, timeout_s)
     try:
-        # Not /version: that one makes the engine run other programs to ask for theirs.
-        answer = asking.get(f"{asking.base_url}/_ping", timeout=timeout_s)
-        answer.raise_for_status()
-        version = answer.headers.get("Api-Version", "")
+        # Avoid /version, which makes the engine run other programs to get their versions.
+        response = probe_client.get(f"{probe_client.base_url}/_ping", timeout=timeout_s)
+        response.raise_for_status()
+        version = response.headers.get("Api-Version", "")
     finally:
-        asking.close()
+        probe_client.close()
     if not version:
         raise docker.errors.DockerException("the server at this address is not a Docker Engine")
     return _client(where, version, timeout_s)
@@ -88,7 +88,7 @@ def connect(where: dict[str, Any], timeout_s: float) -> docker.APIClient:
 
 def _client(where: dict[str, Any], version: str, timeout_s: float) -> docker.APIClient:
     client = docker.APIClient(**where, version=version, timeout=timeout_s)  # type: ignore[arg-type]
-    client.trust_env = False  # proxies and netrc: looked up for each request, of no use here
+    client.trust_env = False  # skip the needless proxy and netrc lookups on every request
     adapter = client.get_adapter(client.base_url)
     if isinstance(adapter, UnixHTTPAdapter):
         path = f"http+unix://{adapter.socket_path}"

@@ -17,7 +17,7 @@ import msgspec
 import requests
 
 from cube.drivers.docker.engine.engine import Client
-from cube.drivers.docker.labels import Marks
+from cube.drivers.docker.labels import NodeLabels
 from cube.drivers.docker.storage.files import DIRECTORY, stat_path
 from cube.drivers.docker.storage.scratch import UNREADABLE, Entry, read_entry, scratch_container
 from cube.drivers.task_files import Owner
@@ -46,8 +46,10 @@ LABEL_SINGLE_FILE = "cube.single_file"
 DELETE_TIMEOUT_S = 10
 
 
-def copy_files(client: Client, marks: Marks, launch: Launch, image: str, owner: Owner) -> Launch:
-    """Update the volumes, and return the launch as the engine must get it. Raises DriverFailed."""
+def copy_files(
+    client: Client, marks: NodeLabels, launch: Launch, image: str, owner: Owner
+) -> Launch:
+    """Update the volumes, and return the launch to pass to the engine. May raise DriverFailed."""
     by_volume: dict[MountSpec | None, list[LaunchFile]] = {}
     for file in launch.files:
         if file.copy_to:
@@ -71,11 +73,11 @@ class _Session:
         self._tar = tarfile.TarFile(fileobj=self._buffer, mode="w")
 
     def mode(self, name: str) -> int:
-        """Return Go's FileMode of a path in the volume, or 0 if there is nothing."""
+        """Return Go's FileMode for a path in the volume, or 0 if the path does not exist."""
         return stat_path(self._client, self._id, posixpath.normpath(f"{self._root}/{name}"))[0]
 
     def read(self, name: str, bytes_max: int = FILE_BYTES_MAX) -> Entry | None:
-        """Return what is at a path. Below a link or a file, that is an entry that cannot be read."""
+        """Return the entry at a path, None if it is missing, or UNREADABLE below a link or file."""
         for directory in _parents(name):
             mode = self.mode(directory)
             if not mode:
@@ -104,30 +106,31 @@ def _parents(name: str) -> list[str]:
 
 @dataclass
 class _Volume:
-    """One volume of a task. `owner` gets the files and directories that are new."""
+    """One volume of a task. New files and directories are owned by `owner`."""
 
     client: Client
-    marks: Marks
+    marks: NodeLabels
     node_id: str
     image: str
     mount: MountSpec
     owner: Owner
-    # The image must not be able to predict it, or it could put a link there and forge the contents.
+    # The mount point must be unpredictable, or the image could put a link there and forge the
+    # volume's contents.
     mount_point: str = field(default_factory=lambda: f"/cube-{secrets.token_hex(16)}")
 
     def update(self, files: Mapping[str, LaunchFile]) -> None:
-        """Make the volume follow these files, by their names in it."""
+        """Synchronize the volume with these files, which are keyed by their names in the volume."""
         wanted = {name: digest_of(file.data) for name, file in files.items()}
         with self._session() as session:
             manifest = session.read(MANIFEST, MANIFEST_BYTES_MAX)
             base = parse_manifest(None if manifest is None else manifest.data)
             if base == wanted:
                 return
-            # No program of the image may ever run on the volume of a single file: see FILE_VOLUME_SUFFIX.
-            gone = () if is_file_volume(self.mount) else sorted(base.keys() - wanted.keys())
-            obsolete = [name for name in gone if _is_obsolete(session.read(name), base[name])]
+            # Never run the image's programs on a single-file volume. See FILE_VOLUME_SUFFIX.
+            dropped = () if is_file_volume(self.mount) else sorted(base.keys() - wanted.keys())
+            obsolete = [name for name in dropped if _is_obsolete(session.read(name), base[name])]
         if obsolete:
-            self._delete(obsolete)  # first, because a directory may take the place of a file
+            self._delete(obsolete)  # delete first, because a directory may replace a file
         with self._session() as session:
             if manifest is None and self.owner != (0, 0):
                 session.add(".", None, session.mode("."), self.owner)
@@ -145,7 +148,7 @@ class _Volume:
     def _copy(
         self, session: _Session, name: str, file: LaunchFile, base: Mapping[str, str]
     ) -> bool:
-        """Write one file. Return False if something is in its place that cannot be set aside."""
+        """Write one file. Return False if its path holds something that cannot be backed up."""
         present = session.read(name)
         if present is None or present.is_empty_directory:
             for directory in _parents(name):
@@ -162,10 +165,11 @@ class _Volume:
         if step is CopyStep.CONFLICT:
             backup = backup_name(name, digest)
             log.warning("copy_conflict volume=%s file=%r saved=%r", self.mount.source, name, backup)
-            # Only for root: a web server would serve the source of wp-config.php.cube-saved-….
+            # Make the backup readable only by root. Otherwise a web server would serve the source
+            # of wp-config.php.cube-saved-….
             session.add(backup, present.data, 0o600, (0, 0))
         if step is not CopyStep.KEEP:
-            # As after an edit in place, the file keeps the owner and mode that the task gave it.
+            # Keep the owner and mode that the task gave the file, as an in-place edit would.
             header = present.header
             session.add(
                 name, file.data, header.mode | (file.mode & 0o111), (header.uid, header.gid)
@@ -173,13 +177,13 @@ class _Volume:
         return True
 
     def _delete(self, names: Sequence[str]) -> None:
-        """Delete files with the image's own `rm`: the engine's API cannot delete files."""
+        """Delete files with the image's own `rm`, because the engine's API cannot delete files."""
         command = ["rm", "-f", *(f"{self.mount_point}/{name}" for name in names)]
         with self._container(command) as scratch:
             try:
                 self.client.start(scratch)
                 self.client.wait(scratch, timeout=DELETE_TIMEOUT_S)
-            except requests.RequestException as error:  # which includes the engine's refusals
+            except requests.RequestException as error:  # includes the engine's API errors
                 log.warning("copies_only_emptied volume=%s error=%s", self.mount.source, error)
 
     @contextlib.contextmanager
@@ -200,14 +204,14 @@ class _Volume:
         return scratch_container(self.client, self.node_id, self.image, [mount], command)
 
     def single_file_mounts(self) -> list[MountSpec]:
-        """Return the mounts that show the volume's one file at the target. Raises DriverFailed."""
+        """Return the mounts that expose the volume's only file at the target, or raise DriverFailed."""
         with self._session() as session:
             entry = session.read(SINGLE_FILE, 0)
         volume = self.client.inspect_volume(self.mount.source)
         is_ours = LABEL_SINGLE_FILE in (volume.get("Labels") or {})
         if (
             not is_ours or entry is None or not entry.header.isreg()
-        ):  # the engine would follow a link
+        ):  # a link is unsafe, because the engine would follow it
             message = f"volume {self.mount.source} does not hold a single file; remove it"
             raise DriverFailed("not_allowed", message, transient=False)
         path = f"{volume['Mountpoint']}/{SINGLE_FILE}"
@@ -219,6 +223,6 @@ class _Volume:
 
 
 def _is_obsolete(present: Entry | None, base: str) -> bool:
-    """Check whether a file that the job no longer has is to be deleted."""
+    """Return True if a file that was dropped from the job should be deleted from the volume."""
     digest = None if present is None or present.data is None else digest_of(present.data)
     return copy_step(base, digest, None) is CopyStep.DELETE

@@ -1,4 +1,4 @@
-"""Secrets and configs of a container: files in the host's memory, each mounted on its own."""
+"""Provide a container's secrets and configs as individually mounted files in host memory."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from functools import partial
 import msgspec
 
 from cube.drivers.docker.engine.engine import Client, Engine
-from cube.drivers.docker.labels import Marks, Raw
+from cube.drivers.docker.labels import NodeLabels, Raw
 from cube.drivers.docker.storage.copies import copy_files
 from cube.drivers.docker.storage.files import owner_of, read_accounts
 from cube.drivers.docker.storage.scratch import scratch_container
-from cube.drivers.task_files import PASSED_BY_ALL, PASSED_BY_US, Owner, TaskFiles
+from cube.drivers.task_files import TRAVERSE_ALL, TRAVERSE_OWNER, Owner, TaskFiles
 from cube.model.job import ID_MAX, MountSpec, MountType
 from cube.model.launch import Launch
 from cube.model.storage.copies import is_file_volume
@@ -23,19 +23,19 @@ OWNERS_CACHED_MAX = 256
 
 
 class FileMounts:
-    """Provide the secrets and configs of a node's containers."""
+    """A provider of secret and config files for a node's containers."""
 
-    def __init__(self, marks: Marks, files: TaskFiles) -> None:
+    def __init__(self, marks: NodeLabels, files: TaskFiles) -> None:
         self._marks = marks
         self._files = files
         self._scratch = asyncio.Lock()  # one scratch container at a time
         self._owners: dict[tuple[str, str], Owner] = {}  # by image id and user
 
     async def provide(self, engine: Engine, launch: Launch, image: str, userns: str) -> Launch:
-        """Write the launch's files, and return the launch with their mounts.
+        """Write the launch's files, and return the launch with their mounts added.
 
-        The result is only for the engine: its bind mounts are not subject to the node's rules. `userns` is
-        the engine fact of that name. Raises DriverFailed.
+        The result is only for the engine, because its bind mounts are exempt from the node's rules.
+        `userns` is the engine fact of that name. Raise DriverFailed on failure.
         """
         owner = await self._owner(engine, launch, image)
         if any(file.copy_to for file in launch.files) or any(map(is_file_volume, launch.mounts)):
@@ -44,7 +44,7 @@ class FileMounts:
             )
             async with self._scratch:
                 launch = await engine.call(copy)
-        mode = PASSED_BY_ALL if userns else PASSED_BY_US
+        mode = TRAVERSE_ALL if userns else TRAVERSE_OWNER
         written = await asyncio.to_thread(self._files.write, launch, owner, mode=mode)
         mounts = tuple(
             MountSpec(MountType.BIND, file.target, str(path), read_only=True)
@@ -90,4 +90,4 @@ def numeric_owner(user: str) -> Owner | None:
     if ids is None:
         return None
     owner = (int(ids[1]), int(ids[2] or 0))
-    return owner if max(owner) <= ID_MAX else None  # the engine reports what is wrong with it
+    return owner if max(owner) <= ID_MAX else None  # the engine reports ids that are out of range

@@ -1,8 +1,8 @@
-"""Files out of containers and into them, by the engine's own archives: no `tar` in the image is needed.
+"""Copy files to and from containers with the engine's archive API, without `tar` in the image.
 
-The engine works as root, below the container's root directory as it resolves it, and refuses a file
-system that is mounted read-only. It sees volumes and binds, and not what only the container's own
-kernel mounts have (tmpfs, /proc): there the command of the order is run instead.
+The engine works as root, resolves paths within the container's root directory, and rejects writes
+to read-only file systems. It can access volumes and bind mounts, but not mounts that exist only
+inside the container (tmpfs, /proc). For those, the request's fallback command is run instead.
 """
 
 from __future__ import annotations
@@ -19,26 +19,26 @@ import docker.errors
 import msgspec
 
 from cube.drivers.docker import containers
-from cube.drivers.docker.engine.connection import WEATHER, Connection, connect
+from cube.drivers.docker.engine.connection import CONNECTION_ERRORS, Connection, connect
 from cube.drivers.docker.engine.engine import Client, Engine
 from cube.drivers.docker.engine.failures import engine_down
 from cube.drivers.docker.exec import ANSWER_S
-from cube.drivers.docker.labels import Marks, Raw
+from cube.drivers.docker.labels import NodeLabels, Raw
 from cube.drivers.docker.storage.scratch import read_entry
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.job import ID_MAX
-from cube.model.sessions import IS_NO_DIRECTORY, ExecOutput, FileOrder, FileOwner
+from cube.model.sessions import NOT_A_DIRECTORY, ExecOutput, FileOrder, FileOwner
 from cube.ports.session import Session
 
-SILENCE_S = 120.0  # the engine reads or writes a piece in far less; so long a silence is a hang
-ACCOUNTS_BYTES_MAX = 1 << 20  # of a container's /etc/passwd
+IDLE_TIMEOUT_S = 120.0  # transferring a chunk takes far less, so this much silence is a hang
+ACCOUNTS_BYTES_MAX = 1 << 20  # size limit for a container's /etc/passwd
 OK, NOT_FOUND, SERVER_ERROR = 200, 404, 500
 STAT_HEADER = "X-Docker-Container-Path-Stat"
 DIRECTORY, LINK = 1 << 31, 1 << 27  # in Go's FileMode
 ID_DIGITS = len(str(ID_MAX))
-_KERNELS = ("/proc", "/sys", "/dev")
-PARTS_MAX = 64  # of a path, each of which is a question to the engine
+_KERNEL_MOUNTS = ("/proc", "/sys", "/dev")
+PARTS_MAX = 64  # path components; each costs one request to the engine
 
 
 class _Place(msgspec.Struct, frozen=True):
@@ -52,30 +52,32 @@ class _Place(msgspec.Struct, frozen=True):
 
 
 async def open_files(
-    engine: Engine, marks: Marks, task_id: TaskId, attempt: int, order: FileOrder
+    engine: Engine, marks: NodeLabels, task_id: TaskId, attempt: int, order: FileOrder
 ) -> Session | None:
-    """See FileOrder. None: the engine cannot do it there, and the order's command may. Raises
-    DriverFailed."""
+    """Open a session that performs a FileOrder. Raise DriverFailed on failure.
+
+    Return None if the engine cannot access the path, so that the order's command is run instead.
+    """
 
     def prepare(client: Client) -> tuple[_Place, FileSession | None] | None:
         inspected = containers.running(client, marks, task_id, attempt)
         path = absolute(order.path, inspected["Config"].get("WorkingDir") or "/")
-        if is_unseen(path, inspected):
+        if is_hidden_from_engine(path, inspected):
             return None
-        if tmpfs_of(inspected):  # a link may lead there, such as /var/run
+        if tmpfs_of(inspected):  # a link such as /var/run may point into a tmpfs
             behind = order.action != "get" or path.endswith("/.")
             where = resolved(path, partial(stat_path, client, inspected["Id"]), behind=behind)
-            if where is None or is_unseen(where, inspected):
+            if where is None or is_hidden_from_engine(where, inspected):
                 return None
         place = _Place(inspected["Id"], client.api_version, path)
-        return place, _look(client, place, inspected) if order.action == "look" else None
+        return place, _probe_path(client, place, inspected) if order.action == "look" else None
 
     prepared = await engine.call(prepare)
     if prepared is None:
         return None
-    place, looked = prepared
-    if looked is not None:
-        return looked
+    place, probe_result = prepared
+    if probe_result is not None:
+        return probe_result
     connection = await connect(engine)
     try:
         if order.action == "put":
@@ -88,7 +90,7 @@ async def open_files(
             await connection.request("GET", place.target(), {})
         if connection.status != OK:
             raise await _problem(connection, place.path)
-    except (*WEATHER, TimeoutError) as error:
+    except (*CONNECTION_ERRORS, TimeoutError) as error:
         await connection.close()
         raise engine_down(f"no files received: {str(error) or 'timed out'}") from None
     except BaseException:
@@ -98,18 +100,18 @@ async def open_files(
 
 
 def absolute(path: str, directory: str) -> str:
-    """With its last part as it was given: `.` asks for what is in a directory."""
+    """Make a path absolute, keeping a trailing `.`, which selects a directory's contents."""
     whole = posixpath.join("/", directory, path)
-    is_all = posixpath.basename(whole) in ("", ".", "..")
+    selects_contents = posixpath.basename(whole) in ("", ".", "..")
     found = posixpath.normpath(whole)
-    if found.startswith("//"):  # which normpath keeps
+    if found.startswith("//"):  # normpath keeps a leading double slash
         found = found[1:]
-    return posixpath.join(found, ".") if is_all else found
+    return posixpath.join(found, ".") if selects_contents else found
 
 
-def is_unseen(path: str, inspected: Raw) -> bool:
-    """Lies where only the container itself can see."""
-    hidden = [*_KERNELS, *tmpfs_of(inspected)]
+def is_hidden_from_engine(path: str, inspected: Raw) -> bool:
+    """Return True if the path is on a mount that only the container itself can see."""
+    hidden = [*_KERNEL_MOUNTS, *tmpfs_of(inspected)]
     inside = posixpath.normpath(path)
     return any(inside == top or inside.startswith(f"{top.rstrip('/')}/") for top in hidden)
 
@@ -121,9 +123,12 @@ def tmpfs_of(inspected: Raw) -> list[str]:
 
 
 def resolved(path: str, stat: Callable[[str], tuple[int, str]], *, behind: bool) -> str | None:
-    """Where this absolute path leads; `behind`: its last part, too, if that is a link. `stat`: the mode
-    of a path whose last part alone may be a link, and where that leads in the end; 0: there is none.
-    None: it would take too long to find out."""
+    """Resolve the links in an absolute path. Return None if it has too many components.
+
+    With `behind`, a link in the last component is resolved too. `stat` takes a path in which only
+    the last component may be a link. It returns the mode (0 if the path is missing) and the link's
+    final target.
+    """
     parts = [part for part in path.split("/") if part not in ("", ".")]
     if len(parts) > PARTS_MAX:
         return None
@@ -133,15 +138,18 @@ def resolved(path: str, stat: Callable[[str], tuple[int, str]], *, behind: bool)
         if at == len(parts) - 1 and not behind:
             break
         mode, target = stat(found)
-        if not mode:  # nor is there anything below it
+        if not mode:  # the path is missing, so the rest contains no links
             return posixpath.join(found, *parts[at + 1 :])
         if mode & LINK:
             found = posixpath.normpath(posixpath.join("/", target))
     return found
 
 
-def _look(client: Client, place: _Place, inspected: Raw) -> FileSession:
-    """On a thread. A link to a directory is one."""
+def _probe_path(client: Client, place: _Place, inspected: Raw) -> FileSession:
+    """Check whether a path is a directory, following links, and look up the task's user.
+
+    This function blocks, so run it on a thread.
+    """
     mode, target = stat_path(client, place.container_id, place.path)
     if mode & LINK:
         mode, _ = stat_path(client, place.container_id, target)
@@ -149,28 +157,30 @@ def _look(client: Client, place: _Place, inspected: Raw) -> FileSession:
         inspected["Config"].get("User") or "",
         lambda name: read_accounts(client, place.container_id, name),
     )
-    code = 0 if mode & DIRECTORY else IS_NO_DIRECTORY if mode else 1
+    code = 0 if mode & DIRECTORY else NOT_A_DIRECTORY if mode else 1
     return FileSession(code, msgspec.json.encode(owner))
 
 
 def stat_path(client: Client, container_id: str, path: str) -> tuple[int, str]:
-    """Return the path's mode (Go's FileMode; 0 if it does not exist), and its target if it is a link."""
+    """Return a path's mode (Go's FileMode, or 0 if it is missing) and its link target, if any."""
     url = f"{client.base_url}/v{client.api_version}/containers/{container_id}/archive"
-    answer = client.head(url, params={"path": path})
-    if answer.status_code >= SERVER_ERROR:
-        answer.raise_for_status()
-    if not answer.ok:
+    response = client.head(url, params={"path": path})
+    if response.status_code >= SERVER_ERROR:
+        response.raise_for_status()
+    if not response.ok:
         return 0, ""
     try:
-        told = json.loads(base64.b64decode(answer.headers.get(STAT_HEADER, "")))
-        return int(told["mode"]), str(told.get("linkTarget") or "")
+        stat = json.loads(base64.b64decode(response.headers.get(STAT_HEADER, "")))
+        return int(stat["mode"]), str(stat.get("linkTarget") or "")
     except (ValueError, KeyError, TypeError):
         return 0, ""
 
 
 def owner_of(user: str, accounts: Callable[[str], str]) -> FileOwner:
-    """`user`: as the container has it, `name` or `uid`, and perhaps `:group`. `accounts`: the text of a
-    file of the container's, /etc/passwd or /etc/group, or nothing."""
+    """Resolve a container's user, given as `name` or `uid` with an optional `:group`, to ids.
+
+    `accounts` returns the text of the container's /etc/passwd or /etc/group, or "".
+    """
     name, _, group = user.partition(":")
     uid, gid = _id(name), 0
     if name:
@@ -189,18 +199,18 @@ def owner_of(user: str, accounts: Callable[[str], str]) -> FileOwner:
 
 
 def _fields(line: str) -> list[str]:
-    """Four at least, whatever the line is."""
+    """Split a passwd or group line into fields, padded to at least four."""
     return [*line.split(":"), "", "", ""]
 
 
 def _id(text: str) -> int:
-    """A number that a user can have, else root's."""
+    """Parse a user or group id. Return 0 (root) if it is invalid."""
     number = int(text) if text.isascii() and text.isdecimal() and len(text) <= ID_DIGITS else 0
     return number if number <= ID_MAX else 0
 
 
 def read_accounts(client: Client, container_id: str, name: str) -> str:
-    """Return the text of a container's /etc/passwd or /etc/group, or "". The text is not trustworthy."""
+    """Return the untrusted text of a container's /etc/passwd or /etc/group, or ""."""
     try:
         entry = read_entry(client, container_id, name, ACCOUNTS_BYTES_MAX)
     except docker.errors.APIError:
@@ -216,33 +226,33 @@ async def _problem(connection: Connection, path: str) -> DriverFailed:
 
 
 class FileSession:
-    """cube.ports.session.Session of something that is over: this exit code, and this output."""
+    """A cube.ports.session.Session that has already finished, with fixed output and exit code."""
 
     def __init__(self, code: int | None = None, said: bytes = b"") -> None:
-        self._code, self._said = code, said
+        self._code, self._output = code, said
 
     async def output(self) -> AsyncIterator[ExecOutput]:
-        if self._said:
-            yield ExecOutput("stdout", self._said)
+        if self._output:
+            yield ExecOutput("stdout", self._output)
 
     async def write(self, data: bytes) -> None:
-        """Nobody reads it."""
+        """Discard the input."""
 
     async def end_input(self) -> None:
-        """It has ended."""
+        """Do nothing, because the session has already finished."""
 
     async def resize(self, rows: int, columns: int) -> None:
-        """It has no terminal."""
+        """Do nothing, because the session has no terminal."""
 
     async def exit_code(self) -> int | None:
         return self._code
 
     async def close(self) -> None:
-        """Nothing is left of it."""
+        """Do nothing, because the session holds no resources."""
 
 
 class GetSession(FileSession):
-    """Its output is the engine's archive, which waits for who reads it."""
+    """A session that streams an archive from the engine, at the reader's pace."""
 
     def __init__(self, connection: Connection) -> None:
         super().__init__()
@@ -252,12 +262,12 @@ class GetSession(FileSession):
         pieces = self._connection.body()
         try:
             while True:
-                async with asyncio.timeout(SILENCE_S):
+                async with asyncio.timeout(IDLE_TIMEOUT_S):
                     data = await anext(pieces, None)
                 if data is None:
                     break
                 yield ExecOutput("stdout", data)
-        except (*WEATHER, TimeoutError) as error:
+        except (*CONNECTION_ERRORS, TimeoutError) as error:
             raise engine_down(f"the archive is incomplete: {str(error) or 'timed out'}") from None
         self._code = 0
 
@@ -266,20 +276,22 @@ class GetSession(FileSession):
 
 
 class PutSession(FileSession):
-    """Its input goes to the engine as it comes."""
+    """A session that streams its input to the engine as an archive."""
 
     def __init__(self, connection: Connection, path: str) -> None:
         super().__init__()
         self._connection, self._path = connection, path
-        self._is_whole = False
+        self._is_complete = False
         self._waiting: asyncio.Timeout | None = None
 
     async def output(self) -> AsyncIterator[ExecOutput]:
-        """Nothing: the engine answers when it has all of it, or can take no more."""
+        """Wait until the engine has accepted or rejected the archive. No output is produced."""
         try:
-            async with asyncio.timeout(SILENCE_S if self._is_whole else None) as self._waiting:
+            async with asyncio.timeout(
+                IDLE_TIMEOUT_S if self._is_complete else None
+            ) as self._waiting:
                 await self._connection.read_head()
-        except (*WEATHER, TimeoutError) as error:
+        except (*CONNECTION_ERRORS, TimeoutError) as error:
             raise engine_down(f"the engine did not confirm the copy: {error}") from None
         if self._connection.status != OK:
             raise await _problem(self._connection, self._path)
@@ -288,26 +300,26 @@ class PutSession(FileSession):
             yield nothing
 
     async def write(self, data: bytes) -> None:
-        if data and not self._is_whole:
+        if data and not self._is_complete:
             await self._send(data)
 
     async def end_input(self) -> None:
-        if self._is_whole:
+        if self._is_complete:
             return
-        self._is_whole = True
+        self._is_complete = True
         await self._send(b"")
         if self._waiting is not None and not self._waiting.expired():
-            self._waiting.reschedule(asyncio.get_running_loop().time() + SILENCE_S)
+            self._waiting.reschedule(asyncio.get_running_loop().time() + IDLE_TIMEOUT_S)
 
     async def _send(self, data: bytes) -> None:
         try:
-            async with asyncio.timeout(SILENCE_S):
+            async with asyncio.timeout(IDLE_TIMEOUT_S):
                 await self._connection.send(data)
         except TimeoutError:
             raise engine_down("the engine stopped accepting data") from None
-        except WEATHER:
-            pass  # it has answered: output() says what
+        except CONNECTION_ERRORS:
+            pass  # the engine has already responded, and output() will report the result
 
     async def close(self) -> None:
-        """Of an archive that is not whole the engine keeps what it had unpacked."""
+        """Close the connection. If the archive is incomplete, files unpacked so far remain."""
         await self._connection.close()

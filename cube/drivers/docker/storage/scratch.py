@@ -1,7 +1,7 @@
-"""Short-lived containers that give access to the files of an image or a volume before a task starts.
+"""Short-lived containers that give access to an image's or volume's files before a task starts.
 
-The engine reads and writes a container's files without running it, and resolves links inside the container.
-The agent therefore never opens a path that a task controls.
+The engine reads and writes a container's files without running it, and resolves links inside the
+container. The agent therefore never opens a path that a task controls.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import msgspec
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.labels import LABEL_NODE, Raw
 
-LABEL_SCRATCH = "cube.scratch"  # the id of the node that made it
+LABEL_SCRATCH = "cube.scratch"  # holds the id of the node that created the container
 MEMORY_BYTES = 64 << 20
 PIDS_MAX = 16
 TAR_OVERHEAD_BYTES = 64 << 10
@@ -44,19 +44,20 @@ def scratch_container(
     mounts: Sequence[Raw] = (),
     command: Sequence[str] = (),
 ) -> Iterator[str]:
-    """Create a container without starting it, yield its id, and remove it.
+    """Create a container without starting it, yield its id, and remove it afterwards.
 
-    A node has only one at a time: any other is left over from an agent that was killed, and is removed.
+    A node uses only one scratch container at a time. Any other was left by a killed agent and is
+    removed.
     """
-    for left in client.containers(all=True, filters={"label": f"{LABEL_SCRATCH}={node_id}"}):
-        _remove(client, left["Id"])
+    for leftover in client.containers(all=True, filters={"label": f"{LABEL_SCRATCH}={node_id}"}):
+        _remove(client, leftover["Id"])
     config = {
         "Image": image,
         "Entrypoint": list(command or ["true"]),
         "User": "0",
         "WorkingDir": "/",
         "Healthcheck": {"Test": ["NONE"]},
-        # The image's labels must not make it look like a task.
+        # The image's labels must not make the scratch container look like a task.
         "Labels": {LABEL_SCRATCH: node_id, LABEL_NODE: ""},
         "HostConfig": {
             "Mounts": list(mounts),
@@ -69,20 +70,21 @@ def scratch_container(
             "LogConfig": {"Type": "none"},
         },
     }
-    made: Raw = client.create_container_from_config(config)  # type: ignore[no-untyped-call]
+    created: Raw = client.create_container_from_config(config)  # type: ignore[no-untyped-call]
     try:
-        yield made["Id"]
+        yield created["Id"]
     finally:
-        _remove(client, made["Id"])
+        _remove(client, created["Id"])
 
 
 def _remove(client: Client, container_id: str) -> None:
     with contextlib.suppress(docker.errors.NotFound):
-        client.remove_container(container_id, force=True, v=True)  # v: only anonymous volumes
+        # v=True removes only anonymous volumes
+        client.remove_container(container_id, force=True, v=True)
 
 
 def read_entry(client: Client, container_id: str, path: str, bytes_max: int) -> Entry | None:
-    """Return what is at `path`, without following a link there. Return None if there is nothing."""
+    """Return the entry at `path` without following a final link, or None if it is missing."""
     try:
         pieces, _ = client.get_archive(container_id, path, chunk_size=TAR_OVERHEAD_BYTES)
     except docker.errors.NotFound:

@@ -1,4 +1,4 @@
-"""Named volumes: which of them this cluster made, and how one goes."""
+"""List, claim and remove the named volumes that this cluster created."""
 
 from __future__ import annotations
 
@@ -7,23 +7,25 @@ from collections.abc import Collection
 import docker.errors
 
 from cube.drivers.docker.engine.engine import Client
-from cube.drivers.docker.labels import LABEL_APP, Marks
+from cube.drivers.docker.labels import LABEL_APP, NodeLabels
 from cube.model.errors import DriverFailed
 from cube.model.launch import Launch
 from cube.model.security import privileges as allowed
 
-VOLUMES_MAX = 10_000  # told of one engine
+VOLUMES_MAX = 10_000  # volumes reported per engine
 
 
-def volume_names(client: Client, marks: Marks) -> list[str]:
+def volume_names(client: Client, marks: NodeLabels) -> list[str]:
     labels = [f"{key}={value}" for key, value in marks.volume_labels().items()]
     found = client.volumes(filters={"label": labels}).get("Volumes") or []
-    return sorted(str(one["Name"]) for one in found)[:VOLUMES_MAX]
+    return sorted(str(volume["Name"]) for volume in found)[:VOLUMES_MAX]
 
 
-def check_ours(client: Client, marks: Marks, names: Collection[str]) -> None:
-    """Those of the volumes that are there were made by this cluster. Others may be another program's
-    data, or a directory of the host. Raises DriverFailed."""
+def check_owned_by_cluster(client: Client, marks: NodeLabels, names: Collection[str]) -> None:
+    """Raise DriverFailed if any of these volumes exists but was not created by this cluster.
+
+    Such a volume may hold another program's data, or map a host directory.
+    """
     for name in names:
         try:
             labels = client.inspect_volume(name).get("Labels") or {}
@@ -33,15 +35,15 @@ def check_ours(client: Client, marks: Marks, names: Collection[str]) -> None:
             raise DriverFailed(
                 "not_allowed",
                 f"volume {name} was not created by this cluster, and this node "
-                f"{allowed.refusal(['volumes'])}",
+                f"{allowed.denial_message(['volumes'])}",
                 transient=False,
             )
 
 
-def claim(client: Client, marks: Marks, launch: Launch) -> None:
+def claim(client: Client, marks: NodeLabels, launch: Launch) -> None:
     """Create the launch's claimed volumes, labelled with their applications.
 
-    Raise DriverFailed if the launch's application has claimed the name of a volume that was already there.
+    Raise DriverFailed if the launch's application has claimed a volume that was not created for it.
     """
     for name, app in launch.volume_claims.items():
         wanted = {**marks.volume_labels(), LABEL_APP: app}
@@ -59,8 +61,11 @@ def claim(client: Client, marks: Marks, launch: Launch) -> None:
             )
 
 
-def remove_volume(client: Client, marks: Marks, name: str) -> bool:
-    """See cube.ports.volumes.VolumeStore. The engine itself refuses what a container has."""
+def remove_volume(client: Client, marks: NodeLabels, name: str) -> bool:
+    """Remove one of this cluster's volumes. See cube.ports.volumes.VolumeStore.
+
+    The engine itself rejects the removal if a container uses the volume.
+    """
     try:
         labels = client.inspect_volume(name).get("Labels") or {}
         if any(labels.get(key) != value for key, value in marks.volume_labels().items()):

@@ -1,7 +1,8 @@
-"""Who answers for names while nobody here does: a second table, for `nft -f -`. Pure.
+"""Generate the nftables table that forwards DNS queries while the local resolver is down.
 
-A question goes to several nodes at once, for the kernel cannot know whose agent is away as well. It keeps
-the address of who asks, since names depend on it; each answer gets this node's address.
+Each query goes to several nodes at once, because the kernel cannot know which other agents are also
+down. Queries keep the client's source address, since the answers depend on it. Replies are
+rewritten to come from this node. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -10,22 +11,25 @@ from cube.model.network.addressing import gateway
 from cube.network.adapters.linux.names import Names
 from cube.network.core.values import NodeNetwork
 
-NAMES_PORT = 53  # where the resolver listens, at the gateway's address
-ASKED_MAX = 3  # nodes at once
+NAMES_PORT = 53  # the resolver's port on the gateway address
+QUERY_COPIES_MAX = 3  # nodes that receive a copy of each query
 
 
-def elsewhere(wanted: NodeNetwork, names: Names) -> str:
-    """Of UDP; TCP is led there like other connections. With no other node questions are dropped, not
-    refused: whoever asks tries again then."""
+def fallback_table(wanted: NodeNetwork, names: Names) -> str:
+    """Return the table that forwards UDP queries to other nodes, or "" if no peer is up.
+
+    TCP is redirected like any other connection. Without a peer, queries are dropped instead of
+    rejected, so that clients retry.
+    """
     live = [gateway(wanted.range, peer.number) for peer in wanted.peers if peer.is_up]
     if not live:
         return ""
     gate = gateway(wanted.range, wanted.number)
     lines = []
-    for turn in range(min(ASKED_MAX, len(live))):
-        some = live[turn::ASKED_MAX]  # no node is asked twice
-        choice = ", ".join(f"{slot} : {there}" for slot, there in enumerate(some))
-        lines.append(f"ip daddr set numgen random mod {len(some)} map {{ {choice} }}")
+    for index in range(min(QUERY_COPIES_MAX, len(live))):
+        subset = live[index::QUERY_COPIES_MAX]  # disjoint subsets, so no node is queried twice
+        choice = ", ".join(f"{slot} : {address}" for slot, address in enumerate(subset))
+        lines.append(f"ip daddr set numgen random mod {len(subset)} map {{ {choice} }}")
     copied = "\n    ".join([*(f"{line} dup to ip daddr" for line in lines[:-1]), lines[-1]])
     return f"""table ip {names.gateway} {{
   chain questions {{ type filter hook prerouting priority raw;

@@ -1,5 +1,7 @@
-"""The rest of the host's network that has a say: its settings, its own firewall, what it remembers of
-connections. Blocking; for a thread."""
+"""Manage the host's kernel network settings, firewall and connection tracking.
+
+These functions block, so call them in a thread.
+"""
 
 from __future__ import annotations
 
@@ -16,27 +18,30 @@ from cube.network.adapters.linux.tools import attempt, find
 from cube.network.core.values import Endpoint, NodeNetwork
 
 IPV4 = Path("/proc/sys/net/ipv4")
-TUNNEL_BYTES = 80  # what WireGuard takes of a packet, over IPv6 too; VXLAN takes less
+TUNNEL_BYTES = 80  # WireGuard's overhead per packet, even over IPv6; VXLAN's is smaller
 MTU_DEFAULT = 1500
-MTU_MAX = 9000  # loopback says 65536, and no tunnel likes that
-_REPLY_SOURCE = re.compile(r" src=\S+ dst=.* src=(\S+) ")  # of a line of conntrack's
-CONNECTIONS_MAX = 256  # endpoints at once whose clients are led elsewhere: 5 ms each
-_WITHOUT_END = (("-p", "udp"), ("-p", "tcp", "--state", "SYN_SENT"))  # for conntrack
+MTU_MAX = 9000  # loopback reports 65536, which is too large for a tunnel
+# the reply's source address in a conntrack line
+_REPLY_SOURCE = re.compile(r" src=\S+ dst=.* src=(\S+) ")
+CONNECTIONS_MAX = 256  # endpoints whose connections are flushed per call, at 5 ms each
+# conntrack filters for flows that never close on their own
+_STUCK_FLOW_FILTERS = (("-p", "udp"), ("-p", "tcp", "--state", "SYN_SENT"))
 
 
 def set_up(names: Names) -> None:
-    """The host routes, and its interfaces do what the rules expect."""
+    """Enable forwarding and set the interface sysctls that the rules rely on."""
     gate, tunnel, inbound = names.gateway, names.tunnel, names.inbound
     _write("ip_forward", 1)
-    _write(f"conf/{gate}/proxy_arp_pvlan", 1)  # tasks ask for each other, and find the host
+    _write(f"conf/{gate}/proxy_arp_pvlan", 1)  # the host answers ARP between tasks
     _write(f"conf/{gate}/send_redirects", 0)
     for name in (gate, tunnel):
-        _write(f"conf/{name}/route_localnet", 1)  # a public port answers on 127.0.0.1 as well
+        _write(f"conf/{name}/route_localnet", 1)  # published ports also work on 127.0.0.1
     for name in (tunnel, inbound):
-        # The larger of `all` and this one counts, so that 2 (loose) holds on strict hosts too.
+        # The kernel uses the larger of this value and `all`, so 2 (loose) also applies on strict
+        # hosts.
         _write(f"conf/{name}/rp_filter", 2)
     for name in (gate, names.parent, tunnel, inbound):
-        # Addresses that come by themselves would be a way around all rules for IPv4.
+        # Autoconfigured IPv6 addresses would bypass all IPv4 rules.
         with contextlib.suppress(OSError):
             (IPV4.parent / f"ipv6/conf/{name}/disable_ipv6").write_text("1")
 
@@ -47,43 +52,46 @@ def _write(key: str, value: int) -> None:
         if path.read_text().strip() != str(value):
             path.write_text(str(value))
     except FileNotFoundError:
-        return  # no such interface: a node without others needs no tunnel
+        return  # the interface does not exist; a node without peers has no tunnel
     except OSError as error:
         raise Unavailable(f"cannot write {path}: {error.strerror}") from error
 
 
 def accept(names: Names) -> None:
-    """The host's own firewall lets through what our rules have marked, whatever its policy is. A host
-    without iptables has none of Docker's or ufw's."""
+    """Make the host's iptables accept packets marked by Cube's rules, regardless of its policy.
+
+    A host without iptables has no Docker or ufw rules, so there is nothing to do.
+    """
     for program, chain in _chains():
         listed = attempt(program, "-w", "5", "-S", chain).stdout
         position, is_misplaced = accept_position(listed, names.gateway)
         if is_misplaced:
-            attempt(program, "-w", "5", "-D", chain, *_accepting(names))
+            attempt(program, "-w", "5", "-D", chain, *_accept_rule(names))
         if position:
-            done = attempt(program, "-w", "5", "-I", chain, str(position), *_accepting(names))
-            if done.returncode and program == "iptables":
-                raise Unavailable(f"iptables rejected a rule: {done.stderr.strip()[:200]}")
+            result = attempt(program, "-w", "5", "-I", chain, str(position), *_accept_rule(names))
+            if result.returncode and program == "iptables":
+                raise Unavailable(f"iptables rejected a rule: {result.stderr.strip()[:200]}")
 
 
 def accept_position(listed: str, comment: str) -> tuple[int, bool]:
-    """Return where to insert our rule (0: nowhere), and whether to delete the present one first.
+    """Return where to insert Cube's rule (0 for no insertion), and whether to delete it first.
 
-    `listed` is the output of `iptables -S CHAIN`. The rule belongs right after the jump to DOCKER-USER,
-    where administrators restrict published ports. A Docker that starts later puts that jump first.
+    `listed` is the output of `iptables -S CHAIN`. The rule belongs right after the jump to
+    DOCKER-USER, where administrators restrict published ports. If Docker starts later, it puts that
+    jump first.
     """
     rules = [line.replace('"', "") for line in listed.splitlines() if line.startswith("-A ")]
-    ours = [n for n, rule in enumerate(rules, 1) if f" --comment {comment} " in rule]
+    own_positions = [n for n, rule in enumerate(rules, 1) if f" --comment {comment} " in rule]
     jump = max((n for n, rule in enumerate(rules, 1) if rule.endswith(" DOCKER-USER")), default=0)
-    if not ours:
+    if not own_positions:
         return jump + 1, False
-    return (jump, True) if ours[0] < jump else (0, False)
+    return (jump, True) if own_positions[0] < jump else (0, False)
 
 
 def suspected_firewall() -> Firewall:
-    """Return the firewall of this host that may drop packets which Cube's rules accept."""
+    """Return the host firewall that may be dropping packets which Cube's rules accept."""
     listed = json.loads(attempt("nft", "-json", "list", "chains").stdout or "{}")
-    chains = [one["chain"] for one in listed.get("nftables", ()) if "chain" in one]
+    chains = [item["chain"] for item in listed.get("nftables", ()) if "chain" in item]
     if any(chain["table"] == "firewalld" for chain in chains):
         return Firewall.FIREWALLD
     for chain in chains:
@@ -99,38 +107,46 @@ def suspected_firewall() -> Firewall:
 
 def accept_no_more(names: Names) -> None:
     for program, chain in _chains():
-        while attempt(program, "-w", "5", "-D", chain, *_accepting(names)).returncode == 0:
+        while attempt(program, "-w", "5", "-D", chain, *_accept_rule(names)).returncode == 0:
             pass
 
 
 def _chains() -> list[tuple[str, str]]:
-    """Of IPv6 only what comes in: hosts may know each other by it, tasks do not have it."""
-    every = (("iptables", "INPUT"), ("iptables", "FORWARD"), ("ip6tables", "INPUT"))
-    return [(program, chain) for program, chain in every if find(program)]
+    """Return the (program, chain) pairs that need Cube's accept rule.
+
+    IPv6 needs only INPUT, because hosts may use it to reach each other but tasks do not.
+    """
+    candidates = (("iptables", "INPUT"), ("iptables", "FORWARD"), ("ip6tables", "INPUT"))
+    return [(program, chain) for program, chain in candidates if find(program)]
 
 
-def _accepting(names: Names) -> tuple[str, ...]:
+def _accept_rule(names: Names) -> tuple[str, ...]:
     mark = ("-m", "mark", "--mark", f"{ACCEPTED:#x}")
     return (*mark, "-m", "comment", "--comment", names.gateway, "-j", "ACCEPT")
 
 
-def forget(left: set[Endpoint]) -> None:
-    """Clients find another endpoint when theirs has left: those over UDP, which has no end, and those who
-    still wait for a first answer, as of a node that has died. TCP connections that are made live on until
-    their task ends them. One look at all that the kernel remembers, which may be much, and another for each
-    endpoint that somebody still sends to."""
+def flush_connections(removed: set[Endpoint]) -> None:
+    """Delete conntrack entries for removed endpoints, so that their clients get another one.
+
+    This covers UDP flows, which never close, and TCP connections that still await their first
+    reply, such as from a dead node. Established TCP connections last until the task closes them.
+    The possibly large conntrack table is scanned once in full, and again for each endpoint that
+    still has clients.
+    """
     if find("conntrack") is None:
         return
-    for which in _WITHOUT_END:
-        told = attempt("conntrack", "-L", *which, "--dst-nat").stdout
-        known = set(_REPLY_SOURCE.findall(told))
-        for endpoint in sorted(one for one in left if one.address in known)[:CONNECTIONS_MAX]:
+    for flow_filter in _STUCK_FLOW_FILTERS:
+        output = attempt("conntrack", "-L", *flow_filter, "--dst-nat").stdout
+        known = set(_REPLY_SOURCE.findall(output))
+        for endpoint in sorted(candidate for candidate in removed if candidate.address in known)[
+            :CONNECTIONS_MAX
+        ]:
             port = ("--reply-port-src", f"{endpoint.port}") if endpoint.port else ()
-            attempt("conntrack", "-D", *which, "--reply-src", endpoint.address, *port)
+            attempt("conntrack", "-D", *flow_filter, "--reply-src", endpoint.address, *port)
 
 
 def endpoints(network: NodeNetwork) -> set[Endpoint]:
-    """Where clients are sent."""
+    """Return all endpoints that the network routes clients to."""
     found: set[Endpoint] = set()
     for service in network.services:
         found.update(service.endpoints)
@@ -138,11 +154,11 @@ def endpoints(network: NodeNetwork) -> set[Endpoint]:
             found.update(port.endpoints)
     for published in network.published:
         found.update(published.endpoints)
-    return found | {one.endpoint for one in (*network.host_ports, *network.loopback_ports)}
+    return found | {mapping.endpoint for mapping in (*network.host_ports, *network.loopback_ports)}
 
 
 def ip_of(address: str) -> str:
-    """The same, if it is no name. Empty: nobody knows it now."""
+    """Resolve a host name or address to an IP address, or return "" on failure."""
     try:
         return (
             str(socket.getaddrinfo(address, None, type=socket.SOCK_DGRAM)[0][4][0])
@@ -154,21 +170,24 @@ def ip_of(address: str) -> str:
 
 
 def is_local(address: str) -> bool:
-    """This host has the IPv4 address: one behind NAT does not have its own."""
+    """Return True if the IPv4 address is assigned to this host, which is not so behind NAT."""
     if not address or ":" in address:
         return False
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as one:
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         try:
-            one.bind((address, 0))
+            sock.bind((address, 0))
         except OSError:
             return False
     return True
 
 
 def mtu(links: str, address: str) -> int:
-    """Of tasks' interfaces, from `ip -json address show`: what the way to other nodes leaves."""
-    known: dict[str, int] = {}
+    """Return the MTU for task interfaces, which is the host link's MTU minus tunnel overhead.
+
+    `links` is the output of `ip -json address show`.
+    """
+    mtus: dict[str, int] = {}
     for link in json.loads(links or "[]"):
-        for one in link.get("addr_info", ()):
-            known[one.get("local", "")] = link.get("mtu", MTU_DEFAULT)
-    return min(known.get(address, MTU_DEFAULT), MTU_MAX) - TUNNEL_BYTES
+        for info in link.get("addr_info", ()):
+            mtus[info.get("local", "")] = link.get("mtu", MTU_DEFAULT)
+    return min(mtus.get(address, MTU_DEFAULT), MTU_MAX) - TUNNEL_BYTES

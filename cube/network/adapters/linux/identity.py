@@ -1,9 +1,9 @@
 """Bind each container to its address, because rules and the resolver identify tasks by source address.
 
-There are two defences. The host accepts an address only together with the MAC address of its task, which
-other containers can neither see nor guess, and never learns it by ARP. A filter on the task's own
-interface then drops frames with any other source. The filter alone would not do: it can only be installed
-after the container has started, and it needs Linux 5.16.
+There are two defences. The host accepts an address only together with its task's MAC address, which
+other containers can neither see nor guess, and never learns that MAC address by ARP. A filter on
+the task's own interface also drops frames with any other source. The filter alone is not enough,
+because it can only be installed after the container has started, and it needs Linux 5.16.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class TaskIdentities:
         self._has_warned = False
 
     def mac_address(self, task_id: TaskId) -> str:
-        """Return the task's locally administered unicast address. Raises Unavailable."""
+        """Return the task's locally administered unicast MAC address, or raise Unavailable."""
         with self._lock:
             self._key = self._key or self._disk.read(KEY) or self._new_key()
         digest = hmac.digest(self._key, task_id.encode(), "sha256")
@@ -49,7 +49,10 @@ class TaskIdentities:
         return key
 
     def confine(self, container_id: str, pid: int, address: str) -> None:
-        """Install the filter in a running container. Log the first failure, and raise none."""
+        """Install the source address filter in a running container.
+
+        Failures are not raised, and only the first is logged.
+        """
         try:
             with contextlib.ExitStack() as stack:
                 process = os.open(f"/proc/{pid}", os.O_RDONLY | os.O_DIRECTORY)
@@ -69,7 +72,7 @@ class TaskIdentities:
 
 
 def install_filter(namespace: str, address: str) -> None:
-    """Let the network namespace at this path send only as `address`. Raises Unavailable."""
+    """Restrict a network namespace to sending from `address`. Raise Unavailable on failure."""
     rules = f"""table netdev cube
 delete table netdev cube
 table netdev cube {{

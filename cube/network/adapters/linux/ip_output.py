@@ -1,4 +1,4 @@
-"""What `ip -json` says, as links.Seen. Pure."""
+"""Parse the output of `ip -json` into a snapshot of a node's links, routes and rules."""
 
 from __future__ import annotations
 
@@ -6,42 +6,50 @@ import json
 import re
 from typing import Any
 
-from cube.network.adapters.linux.links import ROUTE_PROTOCOL, Seen
+from cube.network.adapters.linux.links import ROUTE_PROTOCOL, HostState
 from cube.network.adapters.linux.names import NODE_MASK, Names
 
-# -N: numbers, whatever names the host's /etc/iproute2 has for them.
+# -N prints numbers instead of the names defined in the host's /etc/iproute2.
 LINKS = ("ip", "-json", "-details", "link", "show")
 ROUTES = ("ip", "-json", "-N", "-4", "route", "show", "table", "all", "proto", f"{ROUTE_PROTOCOL}")
 RULES = ("ip", "-json", "-N", "-4", "rule", "show")
 
 
-def seen(names: Names, links: str, routes: str, rules: str) -> Seen:
-    """Of all that the host has, what is this node's: by the names of links and the numbers of tables."""
-    ours = {names.gateway, names.parent, names.tunnel, names.inbound}
-    return Seen(
-        links={one["ifname"]: _kind(one) for one in _items(links) if one.get("ifname") in ours},
+def parse_state(names: Names, links: str, routes: str, rules: str) -> HostState:
+    """Return this node's links, routes and rules, selected by link name and table number."""
+    own_names = {names.gateway, names.parent, names.tunnel, names.inbound}
+    return HostState(
+        links={
+            entry["ifname"]: _kind(entry)
+            for entry in _items(links)
+            if entry.get("ifname") in own_names
+        },
         routes=frozenset(
-            (_table(one), one["dst"]) for one in _items(routes) if _is_ours(names, one)
+            (_table(entry), entry["dst"]) for entry in _items(routes) if _is_own_table(names, entry)
         ),
-        rules=frozenset(_rule(one) for one in _items(rules) if _is_ours(names, one)),
+        rules=frozenset(_rule(entry) for entry in _items(rules) if _is_own_table(names, entry)),
     )
 
 
-def made_by(owner: str, interface: str, links: str) -> list[int]:
-    """Numbers of the nodes whose gateways say that this owner made them."""
-    ours = re.compile(rf"{re.escape(interface)}([0-9]+)")
-    found = [one for one in _items(links) if one.get("ifalias") == owner]
-    return sorted(int(name[1]) for one in found if (name := ours.fullmatch(one["ifname"])))
+def nodes_owned_by(owner: str, interface: str, links: str) -> list[int]:
+    """Return the numbers of the nodes whose gateway interface has `owner` as its alias."""
+    own_names = re.compile(rf"{re.escape(interface)}([0-9]+)")
+    owned_links = [entry for entry in _items(links) if entry.get("ifalias") == owner]
+    return sorted(
+        int(name[1]) for entry in owned_links if (name := own_names.fullmatch(entry["ifname"]))
+    )
 
 
 def _items(text: str) -> list[dict[str, Any]]:
-    return [one for one in json.loads(text or "[]") if one]
+    return [entry for entry in json.loads(text or "[]") if entry]
 
 
 def _kind(link: dict[str, Any]) -> str:
-    about = link.get("linkinfo", {})
-    port = about.get("info_data", {}).get("port")
-    return f"{about.get('info_kind', '')} {port}" if port else str(about.get("info_kind", ""))
+    link_info = link.get("linkinfo", {})
+    port = link_info.get("info_data", {}).get("port")
+    return (
+        f"{link_info.get('info_kind', '')} {port}" if port else str(link_info.get("info_kind", ""))
+    )
 
 
 def _table(one: dict[str, Any]) -> int:
@@ -49,22 +57,22 @@ def _table(one: dict[str, Any]) -> int:
     return int(table) if table.isdigit() else 0
 
 
-def _is_ours(names: Names, one: dict[str, Any]) -> bool:
+def _is_own_table(names: Names, one: dict[str, Any]) -> bool:
     return _table(one) & NODE_MASK == names.marks
 
 
 def _rule(one: dict[str, Any]) -> str:
-    """As links.py writes it."""
-    words = [f"pref {one['priority']}"]
+    """Format a routing rule the same way as links.py does."""
+    parts = [f"pref {one['priority']}"]
     if one.get("src", "all") != "all":
-        words.append(f"from {_prefix(one, 'src')}")
+        parts.append(f"from {_prefix(one, 'src')}")
     if "dst" in one:
-        words.append(f"to {_prefix(one, 'dst')}")
+        parts.append(f"to {_prefix(one, 'dst')}")
     if "fwmark" in one:
-        words.append(f"fwmark {one['fwmark']}")
-    return f"{' '.join(words)} lookup {one['table']} protocol {one.get('protocol', 0)}"
+        parts.append(f"fwmark {one['fwmark']}")
+    return f"{' '.join(parts)} lookup {one['table']} protocol {one.get('protocol', 0)}"
 
 
-def _prefix(one: dict[str, Any], which: str) -> str:
-    length = one.get(f"{which}len")
-    return f"{one[which]}/{length}" if length is not None else str(one[which])
+def _prefix(one: dict[str, Any], key: str) -> str:
+    length = one.get(f"{key}len")
+    return f"{one[key]}/{length}" if length is not None else str(one[key])

@@ -1,4 +1,4 @@
-"""Interfaces and routes of one node, as lines for `ip -batch` and `bridge -batch`. Pure."""
+"""Generate the `ip -batch` and `bridge -batch` commands for a node's interfaces and routes."""
 
 from __future__ import annotations
 
@@ -10,18 +10,19 @@ from cube.network.adapters.linux.names import Names, mac
 from cube.network.core.values import NodeNetwork, Peer
 
 INBOUND_PORT = 7704  # UDP, inside the tunnel only
-INBOUND_BYTES = 50  # what the second envelope takes of a packet
-ROUTE_PROTOCOL = (
-    203  # says in `ip route` and `ip rule` whose they are; free in /etc/iproute2/rt_protos
-)
-NOWHERE = "0.0.0.0"  # the address of a peer whose host's name nobody knows now
-RULES_AT = 7000  # their place among the host's: before `main`
+INBOUND_BYTES = 50  # overhead per packet of the inner VXLAN encapsulation
+ROUTE_PROTOCOL = 203  # marks Cube's routes and rules; unassigned in /etc/iproute2/rt_protos
+UNRESOLVED = "0.0.0.0"  # placeholder for a peer whose host name cannot be resolved
+RULE_PRIORITY = 7000  # priority of Cube's routing rules, ahead of `main`
 
 
 @dataclass(frozen=True)
-class Seen:
-    """What is there of the node's own. `links`: name → kind, with the port of a VXLAN; `routes`: table and
-    destination; `rules`: as `_rules` writes them."""
+class HostState:
+    """The links, routes and rules that currently exist for a node.
+
+    `links` maps each name to its kind, including the port of a VXLAN. `routes` holds (table,
+    destination) pairs. `rules` uses the format of `_rules`.
+    """
 
     links: Mapping[str, str] = field(default_factory=dict)
     routes: frozenset[tuple[int, str]] = frozenset()
@@ -29,45 +30,49 @@ class Seen:
 
 
 def remote(wanted: NodeNetwork) -> tuple[Peer, ...]:
-    """Peers behind a tunnel: those that share this host need none."""
+    """Return the peers that need a tunnel because they are on other hosts."""
     return tuple(peer for peer in wanted.peers if peer.address)
 
 
 def kinds(wanted: NodeNetwork, port: int) -> dict[str, tuple[str, ...]]:
-    """What the tunnels may be, as Seen has them; none: there is nobody to reach by them."""
+    """Return the acceptable link kinds for each tunnel, or none if there are no remote peers."""
     if not remote(wanted):
         return {"tunnel": (), "inbound": ()}
     plain = wanted.transport is Transport.PLAIN
-    tunnel = (f"vxlan {port}",) if plain else ("wireguard", "tun")  # wireguard-go's is a tun
+    # wireguard-go creates a tun device
+    tunnel = (f"vxlan {port}",) if plain else ("wireguard", "tun")
     return {"tunnel": tunnel, "inbound": (f"vxlan {INBOUND_PORT}",)}
 
 
-def make(wanted: NodeNetwork, names: Names, seen: Seen, port: int) -> str:
-    """The interfaces that are missing, but WireGuard's (see tunnel.py); those that are there stay, since
-    containers hang on them. Tunnels of another kind are gone, or not needed any more."""
+def make(wanted: NodeNetwork, names: Names, current: HostState, port: int) -> str:
+    """Return the commands that create missing interfaces and delete wrong or unneeded tunnels.
+
+    Other existing interfaces are kept, because containers are attached to them. The WireGuard
+    interface is created in tunnel.py.
+    """
     gate, lines = gateway(wanted.range, wanted.number), []
-    if names.gateway not in seen.links:
+    if names.gateway not in current.links:
         lines.append(f"link add {names.gateway} type veth peer name {names.parent}")
-    may_be = kinds(wanted, port)
-    has = {}
+    valid_kinds = kinds(wanted, port)
+    exists = {}
     for role, name in (("inbound", names.inbound), ("tunnel", names.tunnel)):
-        has[role] = seen.links.get(name) in may_be[role]
-        if name in seen.links and not has[role]:
+        exists[role] = current.links.get(name) in valid_kinds[role]
+        if name in current.links and not exists[role]:
             lines.append(f"link del {name}")
-    if remote(wanted) and wanted.transport is Transport.PLAIN and not has["tunnel"]:
+    if remote(wanted) and wanted.transport is Transport.PLAIN and not exists["tunnel"]:
         lines.append(
             f"link add {names.tunnel} type vxlan id {wanted.number} dstport {port} nolearning"
         )
         lines.append(f"link set {names.tunnel} address {mac(wanted.number)}")
-    if remote(wanted) and not has["inbound"]:
+    if remote(wanted) and not exists["inbound"]:
         vxlan = f"type vxlan id {wanted.number} dstport {INBOUND_PORT} local {gate} nolearning"
         lines.append(f"link add {names.inbound} {vxlan}")
         lines.append(f"link set {names.inbound} address {mac(wanted.number)}")
     return _text(lines)
 
 
-def connect(wanted: NodeNetwork, names: Names, seen: Seen) -> str:
-    """Interfaces are up and have their addresses; routes and rules are as wanted, others of ours gone."""
+def connect(wanted: NodeNetwork, names: Names, current: HostState) -> str:
+    """Return the commands that bring interfaces up and reconcile addresses, routes and rules."""
     gate = gateway(wanted.range, wanted.number)
     lines = [
         f"link set {names.parent} mtu {wanted.mtu} up",
@@ -75,7 +80,7 @@ def connect(wanted: NodeNetwork, names: Names, seen: Seen) -> str:
         f"addr replace {gate}/24 dev {names.gateway}",
     ]
     if remote(wanted):
-        # They need an address: where there is none, a strict rp_filter refuses whatever comes in.
+        # Tunnels need an address, or a strict rp_filter rejects all their incoming packets.
         lines += [
             f"link set {names.tunnel} mtu {wanted.mtu} up",
             f"addr replace {gate}/32 dev {names.tunnel}",
@@ -85,18 +90,18 @@ def connect(wanted: NodeNetwork, names: Names, seen: Seen) -> str:
         lines += [line for peer in remote(wanted) for line in _neighbours(wanted, names, peer)]
     routes = dict(_routes(wanted, names))
     lines += [f"route replace {route} table {table}" for (table, _), route in routes.items()]
-    lines += [f"route del {to} table {table}" for table, to in sorted(seen.routes - set(routes))]
+    lines += [f"route del {to} table {table}" for table, to in sorted(current.routes - set(routes))]
     rules = list(_rules(wanted, names))
-    lines += [f"rule add {rule}" for rule in rules if rule not in seen.rules]
-    lines += [f"rule del {rule}" for rule in sorted(seen.rules - set(rules))]
+    lines += [f"rule add {rule}" for rule in rules if rule not in current.rules]
+    lines += [f"rule del {rule}" for rule in sorted(current.rules - set(rules))]
     return _text(lines)
 
 
 def pin_neighbours(names: Names, macs: Mapping[str, str], before: Mapping[str, str] | None) -> str:
     """Return the commands that make the host ignore ARP for these addresses.
 
-    `before` is the previous `macs`, or None if the entries in the kernel are unknown. An entry stays
-    until its address is used again, because the rules drop the packets of an address without a task.
+    `before` is the previous `macs`, or None if the kernel's entries are unknown. An entry can stay
+    until its address is reused, because the rules drop packets from an address without a task.
     """
     return _text(
         [
@@ -108,31 +113,33 @@ def pin_neighbours(names: Names, macs: Mapping[str, str], before: Mapping[str, s
 
 
 def forwarding(wanted: NodeNetwork, names: Names) -> str:
-    """For `bridge -batch`: behind which address each peer's end of a tunnel is."""
+    """Return the `bridge -batch` commands that map each peer's MAC address to its tunnel endpoint."""
     lines = []
     for peer in remote(wanted):
-        there = gateway(wanted.range, peer.number)
+        peer_gateway = gateway(wanted.range, peer.number)
         entry = f"fdb replace {mac(peer.number)} dev"
         to = f"vni {peer.number} self permanent"
-        lines.append(f"{entry} {names.inbound} dst {there} {to}")
-        if wanted.transport is Transport.PLAIN and peer.address != NOWHERE:
+        lines.append(f"{entry} {names.inbound} dst {peer_gateway} {to}")
+        if wanted.transport is Transport.PLAIN and peer.address != UNRESOLVED:
             lines.append(f"{entry} {names.tunnel} dst {peer.address} port {peer.port} {to}")
     return _text(lines)
 
 
-def remove(names: Names, seen: Seen) -> str:
-    """Nothing is left but the gateway. Routes go with their interfaces, and one end of a pair with the
-    other."""
-    lines = [f"rule del {rule}" for rule in sorted(seen.rules)]
-    lines += [f"link del {name}" for name in (names.inbound, names.tunnel) if name in seen.links]
+def remove(names: Names, current: HostState) -> str:
+    """Return the commands that remove everything except the gateway.
+
+    The kernel removes routes along with their interface, and both ends of a veth pair together.
+    """
+    lines = [f"rule del {rule}" for rule in sorted(current.rules)]
+    lines += [f"link del {name}" for name in (names.inbound, names.tunnel) if name in current.links]
     return _text(lines)
 
 
 def forget(before: NodeNetwork, wanted: NodeNetwork, names: Names) -> str:
     """Return the commands for `bridge -batch` that delete the VXLAN entries of removed peers."""
-    gone = {peer.number for peer in remote(before)} - {peer.number for peer in wanted.peers}
+    removed = {peer.number for peer in remote(before)} - {peer.number for peer in wanted.peers}
     devices = (names.inbound, names.tunnel)
-    return _text([f"fdb del {mac(n)} dev {dev} self" for n in sorted(gone) for dev in devices])
+    return _text([f"fdb del {mac(n)} dev {dev} self" for n in sorted(removed) for dev in devices])
 
 
 def _neighbours(wanted: NodeNetwork, names: Names, peer: Peer) -> Iterator[str]:
@@ -143,22 +150,34 @@ def _neighbours(wanted: NodeNetwork, names: Names, peer: Peer) -> Iterator[str]:
 
 
 def _routes(wanted: NodeNetwork, names: Names) -> Iterator[tuple[tuple[int, str], str]]:
-    """By table and destination. In tables of our own: two nodes of a host may lead to the same peer."""
+    """Yield each route, keyed by table and destination.
+
+    Each node has its own tables, because two nodes on one host may route to the same peer.
+    """
     source = f"src {gateway(wanted.range, wanted.number)} proto {ROUTE_PROTOCOL}"
     services = services_network(wanted.range)
     yield (names.marks, services), f"{services} dev {names.gateway} {source}"
     for peer in remote(wanted):
-        there, to = gateway(wanted.range, peer.number), node_network(wanted.range, peer.number)
-        via = f"via {there} dev {names.tunnel} onlink"
-        way = via if wanted.transport is Transport.PLAIN else f"dev {names.tunnel}"
-        yield (names.marks, to), f"{to} {way} {source}"
-        back = f"default via {there} dev {names.inbound} onlink proto {ROUTE_PROTOCOL}"
-        yield (names.mark(peer.number), "default"), back
+        peer_gateway, to = (
+            gateway(wanted.range, peer.number),
+            node_network(wanted.range, peer.number),
+        )
+        via = f"via {peer_gateway} dev {names.tunnel} onlink"
+        next_hop = via if wanted.transport is Transport.PLAIN else f"dev {names.tunnel}"
+        yield (names.marks, to), f"{to} {next_hop} {source}"
+        return_route = (
+            f"default via {peer_gateway} dev {names.inbound} onlink proto {ROUTE_PROTOCOL}"
+        )
+        yield (names.mark(peer.number), "default"), return_route
 
 
 def _rules(wanted: NodeNetwork, names: Names) -> Iterator[str]:
-    """In this order: what the node itself sends, envelopes among it, takes the tunnel; connections from
-    outside go by their mark; a node's tasks take its own tunnel; then whatever else the host sends."""
+    """Yield the node's routing rules in priority order.
+
+    First, the node's own traffic, including encapsulated packets, takes the tunnel. Second,
+    external connections are routed by their mark. Third, the node's tasks use its own tunnel. The
+    last rule covers all other traffic from the host.
+    """
     gate, net = gateway(wanted.range, wanted.number), node_network(wanted.range, wanted.number)
     yield _rule(0, f"from {gate} to {wanted.range}", names.marks)
     for peer in remote(wanted):
@@ -168,8 +187,8 @@ def _rules(wanted: NodeNetwork, names: Names) -> Iterator[str]:
     yield _rule(3, f"to {wanted.range}", names.marks)
 
 
-def _rule(place: int, which: str, table: int) -> str:
-    return f"pref {RULES_AT + place} {which} lookup {table} protocol {ROUTE_PROTOCOL}"
+def _rule(offset: int, selector: str, table: int) -> str:
+    return f"pref {RULE_PRIORITY + offset} {selector} lookup {table} protocol {ROUTE_PROTOCOL}"
 
 
 def _text(lines: list[str]) -> str:

@@ -1,7 +1,7 @@
-"""An endpoint that is attached to the network like a container, for testing the path that tasks use.
+"""A probe that attaches to the network like a container, to test the path that tasks use.
 
-It is a set of UDP sockets in a network namespace of its own. Only they keep the namespace and its
-interface alive, so nothing is left when the agent ends.
+It consists of UDP sockets in their own network namespace. Only these sockets keep the namespace and
+its interface alive, so nothing is left behind when the agent exits.
 """
 
 from __future__ import annotations
@@ -24,23 +24,25 @@ from cube.network.core.values import NodeNetwork
 
 PORT = 7706
 PING, PONG = b"ping", b"pong"
-QUERY = b"\0\1\1\0\0\1\0\0\0\0\0\0\4cube\0\0\1\0\1"  # the A record of `cube` (RFC 1035, 4.1)
-# Firewalls let known connections pass, so each round uses another source port. The kernel forgets a UDP
-# exchange after 30 s, before its socket is used again.
+# DNS query for the A record of `cube` (RFC 1035, 4.1)
+QUERY = b"\0\1\1\0\0\1\0\0\0\0\0\0\4cube\0\0\1\0\1"
+# Firewalls pass established flows, so each round uses a different source port. The kernel forgets a
+# UDP flow after 30 s, which is before its socket is reused.
 SENDERS = 12
 PACKET_BYTES_MAX = 512
 _CLONE_NEWNET = 0x40000000
 
 
 class LinuxProbe:
-    """Implements cube.network.core.host_interface.PathProbe."""
+    """The Linux implementation of cube.network.core.host_interface.PathProbe."""
 
     def __init__(self, interface: str, mac_address: Callable[[], str]) -> None:
         self.interface = interface
         self._mac_address = mac_address
-        self._sockets: list[socket.socket] = []  # the first one answers, the others send in turn
+        # the first socket replies to pings; the others take turns sending
+        self._sockets: list[socket.socket] = []
         self._turn = 0
-        self._place = ("", 0)  # range and node number
+        self._place = ("", 0)  # network range and node number
         self._answered: set[int] = set()
 
     async def send(self, network: NodeNetwork, numbers: Collection[int]) -> None:
@@ -59,7 +61,7 @@ class LinuxProbe:
                     sender.sendto(QUERY, (gateway(network.range, number), NAMES_PORT))
                 else:
                     sender.sendto(PING, (probe_address(network.range, number), PORT))
-        except OSError as error:  # the parent interface was deleted, and ours with it
+        except OSError as error:  # deleting the parent interface also deleted the probe's
             self.close()
             raise Unavailable(f"cannot send a probe: {error.strerror}") from error
 
@@ -91,7 +93,8 @@ class LinuxProbe:
 
     def _attach(self, network: NodeNetwork) -> list[socket.socket]:
         try:
-            with ThreadPoolExecutor(1) as pool:  # its thread stays in the namespace, and then ends
+            # use a throwaway thread, since it stays in the namespace
+            with ThreadPoolExecutor(1) as pool:
                 endpoints, namespace = pool.submit(_sockets_in_new_namespace).result()
         except OSError as error:
             raise Unavailable(f"cannot create a network namespace: {error.strerror}") from error
@@ -115,7 +118,7 @@ class LinuxProbe:
 
 
 def _sockets_in_new_namespace() -> tuple[list[socket.socket], int]:
-    """Move this thread to a new network namespace, and return sockets in it and its descriptor."""
+    """Move this thread to a new network namespace, and return its sockets and file descriptor."""
     if ctypes.CDLL(None, use_errno=True).unshare(_CLONE_NEWNET):
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK

@@ -1,4 +1,4 @@
-"""Which addresses this host uses already: a range of the cluster's own must not hide them."""
+"""Find the addresses that this host already uses, which the cluster's range must not shadow."""
 
 from __future__ import annotations
 
@@ -19,41 +19,43 @@ ROUTES = (
     "show",
     "table",
     "all",
-)  # addresses are in the table `local`
+)  # includes the host's own addresses, which are in table `local`
 
 Network = ipaddress.IPv4Network
 
 
 def free_range(interface: str, name_servers: Iterable[str]) -> str:
-    """The first of RANGES that is free here; the first of all where each is taken or nobody can tell."""
-    taken = list(_taken(interface, name_servers))
-    return next((one for one in RANGES if not _is_in(one, taken)), RANGES[0])
+    """Return the first of RANGES that is not known to be in use, or else the first of all."""
+    taken = list(_used_networks(interface, name_servers))
+    return next(
+        (candidate for candidate in RANGES if not _find_overlap(candidate, taken)), RANGES[0]
+    )
 
 
 def is_taken(range_: str, interface: str, name_servers: Iterable[str]) -> str:
-    """What this host has there; empty: nothing."""
-    return _is_in(range_, list(_taken(interface, name_servers)))
+    """Describe a route or name server that overlaps the range, or return an empty string."""
+    return _find_overlap(range_, list(_used_networks(interface, name_servers)))
 
 
-def _is_in(range_: str, taken: list[tuple[Network, str]]) -> str:
+def _find_overlap(range_: str, taken: list[tuple[Network, str]]) -> str:
     whole = Network(range_)
-    return next((what for network, what in taken if network.overlaps(whole)), "")
+    return next((description for network, description in taken if network.overlaps(whole)), "")
 
 
-def _taken(interface: str, name_servers: Iterable[str]) -> Iterator[tuple[Network, str]]:
-    """Networks and what they are, but for our own and the way to everywhere else."""
+def _used_networks(interface: str, name_servers: Iterable[str]) -> Iterator[tuple[Network, str]]:
+    """Yield each network in use with a description, skipping Cube's own and default routes."""
     for address in name_servers:
         if ":" not in address:
             yield Network(address), f"the name server {address}"
     try:
-        told = attempt(*ROUTES).stdout
+        output = attempt(*ROUTES).stdout
     except Unavailable:
         return
-    ours = re.compile(rf"{re.escape(interface)}[0-9]+[a-z]?")
-    for route in json.loads(told or "[]"):
-        to, device = str(route.get("dst", "default")), str(route.get("dev", ""))
-        if to == "default" or ours.fullmatch(device):
+    own_devices = re.compile(rf"{re.escape(interface)}[0-9]+[a-z]?")
+    for route in json.loads(output or "[]"):
+        destination, device = str(route.get("dst", "default")), str(route.get("dev", ""))
+        if destination == "default" or own_devices.fullmatch(device):
             continue
-        network = Network(to, strict=False)
-        if network.prefixlen > 1:  # halves of everything, as VPNs write it, are a default route too
-            yield network, f"{to} on {device}" if device else to
+        network = Network(destination, strict=False)
+        if network.prefixlen > 1:  # VPNs split the default route into two /1 routes
+            yield network, f"{destination} on {device}" if device else destination

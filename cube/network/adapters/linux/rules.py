@@ -1,4 +1,4 @@
-"""What one node's kernel does with packets: an nftables table, as transactions for `nft -f -`. Pure."""
+"""Generate a node's nftables rules as transactions for `nft -f -`. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -13,36 +13,40 @@ from cube.model.network.addressing import (
     services_network,
     tasks_network,
 )
-from cube.network.adapters.linux.dns_fallback import NAMES_PORT, elsewhere
-from cube.network.adapters.linux.links import INBOUND_PORT, NOWHERE, remote
+from cube.network.adapters.linux.dns_fallback import NAMES_PORT, fallback_table
+from cube.network.adapters.linux.links import INBOUND_PORT, UNRESOLVED, remote
 from cube.network.adapters.linux.names import ACCEPTED, NODE_MASK, Names
-from cube.network.adapters.linux.sets import Filled, filled, ipv4
+from cube.network.adapters.linux.sets import NftSet, filled, ipv4
 from cube.network.core.values import SLOTS_FEW, SLOTS_MANY, NodeNetwork
 
-# The kernel reassembles fragments at priority -400, and the result seems to come from the interface of the
-# last fragment. Checks of a packet's origin must see each fragment.
+# The kernel reassembles fragments at priority -400, and the result appears to come from the last
+# fragment's interface. Checks of a packet's origin must therefore run earlier and see each
+# fragment.
 BEFORE_REASSEMBLY = -450
 
 
 @dataclass(frozen=True)
 class Table:
-    """All that is in the kernel's tables of this name. `questions`: the one of the family `ip`."""
+    """The contents of a node's nftables tables. `questions` is the DNS fallback table (family `ip`)."""
 
     name: str
-    sets: tuple[Filled, ...]
+    sets: tuple[NftSet, ...]
     chains: str
     questions: str
 
     def whole(self) -> str:
-        """The table is as it should be, whatever it was."""
-        sets = "".join(one.declared() for one in self.sets)
+        """Return a transaction that replaces the tables completely."""
+        sets = "".join(nft_set.declared() for nft_set in self.sets)
         return (
             f"{drop(self.name)}table inet {self.name} {{\n{sets}{self.chains}}}\n{self.questions}"
         )
 
     def since(self, before: Table) -> str:
-        """The same, where the one before is in place. Elements alone, as a rule: a packet that is under way
-        when the whole table is replaced may miss what it looks for, and come a second late."""
+        """Return a transaction that updates the tables from `before`.
+
+        Usually only set elements change. Replacing a whole table can make a packet in flight miss a
+        lookup and arrive a second late.
+        """
         known = (before.name, before.chains, before.questions)
         if known != (self.name, self.chains, self.questions):
             return self.whole()
@@ -55,51 +59,58 @@ class Table:
 def table(
     wanted: NodeNetwork, names: Names, port: int, processes_at: str, macs: Mapping[str, str]
 ) -> Table:
-    """`port`: UDP, where this node's tunnel listens. `processes_at`: the address of this host where its
-    processes are asked: some listen at no other. `macs`: MAC addresses, by local address."""
-    near = f"{names.gateway}, {names.tunnel}"  # whence tasks and hosts of the cluster come
+    """Build the nftables tables for a node's network.
+
+    `port` is the tunnel's UDP port. `processes_at` is the host address used to reach process tasks,
+    since some listen only there. `macs` maps local IP addresses to MAC addresses.
+    """
+    # interfaces that carry traffic from the cluster's tasks and hosts
+    own_interfaces = f"{names.gateway}, {names.tunnel}"
     siblings = [names.sibling(peer.number) for peer in wanted.peers if not peer.address]
-    inside = ", ".join([near, *[f"{one.gateway}, {one.tunnel}" for one in siblings]])
-    ours = ", ".join([inside, names.inbound, *[one.inbound for one in siblings]])
-    tunnels = ", ".join(one.tunnel for one in (names, *siblings))
+    inside = ", ".join(
+        [own_interfaces, *[f"{sibling.gateway}, {sibling.tunnel}" for sibling in siblings]]
+    )
+    all_interfaces = ", ".join([inside, names.inbound, *[sibling.inbound for sibling in siblings]])
+    tunnels = ", ".join(sibling.tunnel for sibling in (names, *siblings))
     chains = (
-        _entry(wanted, names, ours),
+        _entry(wanted, names, all_interfaces),
         _forged_tunnels(wanted, names, port),
-        _came_from(names),
-        _to(wanted, names.inbound, processes_at),
-        _names(wanted, names),
+        _reply_routing(names),
+        _destination_nat(wanted, names.inbound, processes_at),
+        _dns(wanted, names),
         _to_node(wanted, names, inside),
-        _input(wanted, names, port, ours, tunnels),
-        _forward(wanted, names, ours),
-        _to_here(wanted, inside, names),
-        _postrouting(wanted, names, ours),
+        _input(wanted, names, port, all_interfaces, tunnels),
+        _forward(wanted, names, all_interfaces),
+        _task_access(wanted, inside, names),
+        _postrouting(wanted, names, all_interfaces),
     )
     sets = tuple(filled(wanted, names, processes_at, macs))
-    return Table(names.gateway, sets, "".join(chains), elsewhere(wanted, names))
+    return Table(names.gateway, sets, "".join(chains), fallback_table(wanted, names))
 
 
 def drop(name: str) -> str:
-    """The tables are gone, whether they were there or not."""
+    """Return a transaction that deletes the tables if they exist."""
     return "".join(f"table {kind} {name}\ndelete table {kind} {name}\n" for kind in ("inet", "ip"))
 
 
 def lacks_bindings(listed: str) -> bool:
-    """Return whether this output of `nft list table` shows a table that release 0.2.0 wrote."""
+    """Return whether this output of `nft list table` shows a table written by release 0.2.0."""
     return bool(listed) and "set bound {" not in listed
 
 
-def _entry(wanted: NodeNetwork, names: Names, ours: str) -> str:
-    """Return the checks of addresses that every later rule, here and on other nodes, relies on.
+def _entry(wanted: NodeNetwork, names: Names, all_interfaces: str) -> str:
+    """Return the address checks that all later rules rely on, on this node and on others.
 
-    They run before NAT, so traffic to published ports and replies from the internet are not yet addressed
-    to the cluster's range. Marks are cleared because macvlan keeps those that a container has set.
-    IPv6 is off on these interfaces, but a write to the host's `all.disable_ipv6` turns it on again.
+    They run before NAT, so traffic to published ports and replies from the internet are not yet
+    addressed to the cluster's range. Marks are cleared because macvlan keeps the marks that a
+    container sets. IPv6 is off on these interfaces, but a write to the host's `all.disable_ipv6`
+    turns it on again.
     """
     own = f"{names.gateway}, {names.tunnel}, {names.inbound}"
     return f"""
   chain entry {{ type filter hook prerouting priority {BEFORE_REASSEMBLY};
-    iifname != {{ lo, {ours} }} ip daddr {wanted.range} drop
-    iifname != {{ lo, {ours} }} ip saddr {wanted.range} drop
+    iifname != {{ lo, {all_interfaces} }} ip daddr {wanted.range} drop
+    iifname != {{ lo, {all_interfaces} }} ip saddr {wanted.range} drop
     iifname {{ {own} }} meta mark set 0
     iifname {{ {own} }} meta nfproto ipv6 drop
     iifname {{ {own} }} ip daddr 127.0.0.0/8 drop
@@ -112,11 +123,11 @@ def _entry(wanted: NodeNetwork, names: Names, ours: str) -> str:
 def _forged_tunnels(wanted: NodeNetwork, names: Names, port: int) -> str:
     """Return the rules that let only the kernel send to the VXLAN ports of other nodes.
 
-    VXLAN is trusted by source address, which containers (through NAT) and local accounts share with the
-    kernel. An outer packet inherits the mark of its inner packet, and an account cannot set marks.
-    Only that exact mark counts, because a process's replies to outside clients have our other marks.
-    A container on an engine's bridge can also forge a node's address towards its own host, so such a
-    packet must arrive on the interface that leads to that node.
+    VXLAN is trusted by source address, which containers (through NAT) and local accounts share with
+    the kernel. An outer packet inherits the mark of its inner packet, and an account cannot set
+    marks. Only that exact mark counts, because a process's replies to outside clients carry Cube's
+    other marks. A container on an engine's bridge can also forge a node's address towards its own
+    host, so such a packet must arrive on the interface that leads to that node.
     """
     matches = [f"ip daddr @gateways udp dport {INBOUND_PORT}"]
     wrong_interface = ""
@@ -144,25 +155,25 @@ def _forged_tunnels(wanted: NodeNetwork, names: Names, port: int) -> str:
 """
 
 
-def _came_from(names: Names) -> str:
-    """Return the rules that route replies to outside clients back through the node that they came by.
+def _reply_routing(names: Names) -> str:
+    """Return the rules that route replies to external clients back through their entry node.
 
-    This includes replies of processes, but not those of the kernel itself, such as a reset.
+    This includes replies from processes, but not from the kernel itself, such as a reset.
     """
-    ours = f"ct mark & {NODE_MASK:#x} == {names.marks:#x}"
+    is_own_mark = f"ct mark & {NODE_MASK:#x} == {names.marks:#x}"
     return f"""
   chain came_from {{ type filter hook prerouting priority mangle;
     iifname {names.inbound} ct state new ct mark set ether saddr map @node_by_mac
-    iifname != {names.inbound} {ours} meta mark set ct mark
+    iifname != {names.inbound} {is_own_mark} meta mark set ct mark
   }}
   chain answers {{ type route hook output priority mangle;
-    fib saddr type local ct state established {ours} meta mark set ct mark
+    fib saddr type local ct state established {is_own_mark} meta mark set ct mark
   }}
 """
 
 
-def _to(wanted: NodeNetwork, inbound: str, processes_at: str) -> str:
-    """Where service addresses and ports of this host lead."""
+def _destination_nat(wanted: NodeNetwork, inbound: str, processes_at: str) -> str:
+    """Return the DNAT rules for service addresses and this host's ports."""
     services, tasks = services_network(wanted.range), tasks_network(wanted.range)
     local = f"ip daddr != {tasks} fib daddr type local dnat ip to meta l4proto . th dport"
     lines = [f"{local} map @host_ports"]
@@ -196,24 +207,31 @@ def _to(wanted: NodeNetwork, inbound: str, processes_at: str) -> str:
 """
 
 
-def _names(wanted: NodeNetwork, names: Names) -> str:
-    """Questions go to the resolver here; while none listens, those of its own tasks go to another node's
-    (over UDP: questions.py). Another node's task has asked others as well: nobody tells it anything."""
+def _dns(wanted: NodeNetwork, names: Names) -> str:
+    """Return the chain that sends DNS queries to the local resolver if it is listening.
+
+    Otherwise, TCP queries from local tasks go to another node; dns_fallback.py does the same for
+    UDP. UDP queries from other nodes' tasks are dropped silently, since they were also sent to
+    further nodes.
+    """
     live = [gateway(wanted.range, peer.number) for peer in wanted.peers if peer.is_up]
-    choice = ", ".join(f"{slot} : {there}" for slot, there in enumerate(live))
-    there = f"dnat ip to numgen random mod {len(live)} map {{ {choice} }}" if live else "drop"
+    choice = ", ".join(f"{slot} : {target}" for slot, target in enumerate(live))
+    target = f"dnat ip to numgen random mod {len(live)} map {{ {choice} }}" if live else "drop"
     return f"""
   chain names {{
     socket wildcard 0 accept
-    iifname {names.gateway} meta l4proto tcp {there}
+    iifname {names.gateway} meta l4proto tcp {target}
     meta l4proto udp drop
   }}
 """
 
 
 def _to_node(wanted: NodeNetwork, names: Names, inside: str) -> str:
-    """What comes in from outside for a task elsewhere goes there in an envelope of its own, so that the
-    client keeps its address. Tasks of this node that ask one of its public ports are clients as well."""
+    """Return the rules that route external traffic to tasks on other nodes.
+
+    The traffic is encapsulated separately, so that the client's address is preserved. Local tasks
+    that connect to one of this node's published ports are treated as external clients.
+    """
     net = node_network(wanted.range, wanted.number)
     far = f"ct state new ct status & dnat == dnat ip daddr != {net}"
     mark = "ct mark set ip daddr map @node_by_net meta mark set ct mark"
@@ -225,38 +243,44 @@ def _to_node(wanted: NodeNetwork, names: Names, inside: str) -> str:
 """
 
 
-def _input(wanted: NodeNetwork, names: Names, port: int, ours: str, tunnels: str) -> str:
-    """What reaches the host itself. Names and processes are for the cluster's tasks, not for the LAN; of
-    other nodes' tasks and hosts, nothing else of this host is.
+def _input(wanted: NodeNetwork, names: Names, port: int, all_interfaces: str, tunnels: str) -> str:
+    """Return the rules for traffic to the host itself.
 
-    What was meant for a published port and came this far while the table was replaced is dropped: clients
-    send it again, and would take a refusal for the truth. Services' addresses have the same in _forward.
-    Questions for names are let in before: their port may be published, too. The resolver's limits
-    are per address, so local accounts may not ask it from the many addresses of loopback.
+    The resolver and process tasks are open to the cluster's tasks but not to the LAN. Other nodes
+    and their tasks can reach nothing else on this host.
+
+    A packet for a published port only gets here while the table is being replaced. It is dropped,
+    because clients retry after a drop but treat a rejection as final. `_forward` does the same for
+    service addresses. DNS queries are accepted first, since their port may also be published. The
+    resolver's limits are per address, so local accounts may not query it from the many loopback
+    addresses.
     """
     gate = gateway(wanted.range, wanted.number)
     accept = f"meta mark set {ACCEPTED:#x} accept"
-    strangers = ""
+    drop_unknown_senders = ""
     if wanted.transport is Transport.PLAIN:
-        # NOWHERE is no peer's address, and the kernel accepts it as the source of a broadcast.
-        known = ", ".join(one.address for one in ipv4(remote(wanted)) if one.address != NOWHERE)
+        # The placeholder 0.0.0.0 is not a real peer, and the kernel accepts it as a broadcast's
+        # source.
+        known = ", ".join(
+            peer.address for peer in ipv4(remote(wanted)) if peer.address != UNRESOLVED
+        )
         others = f"ip saddr != {{ {known} }}" if known else "meta nfproto ipv4"
-        strangers = f"udp dport {port} {others} drop"
+        drop_unknown_senders = f"udp dport {port} {others} drop"
     return f"""
   chain input {{ type filter hook input priority filter - 5;
     udp dport {INBOUND_PORT} iifname != {{ {tunnels} }} drop
     udp dport {INBOUND_PORT} ip saddr != @gateways drop
     udp dport {INBOUND_PORT} ip daddr != @gateways drop
-    {strangers}
+    {drop_unknown_senders}
     udp dport {port} {accept}
-    ip daddr {gate} iifname != {{ lo, {ours} }} drop
+    ip daddr {gate} iifname != {{ lo, {all_interfaces} }} drop
     ip saddr 127.0.0.0/8 ct original ip daddr {gate} meta l4proto {{ tcp, udp }} th dport {NAMES_PORT} drop
     iifname != {names.inbound} ip daddr {gate} meta l4proto {{ tcp, udp }} th dport {NAMES_PORT} {accept}
     fib daddr type local meta l4proto . th dport @open drop
     fib daddr type local meta l4proto . th dport @closed goto refuse
-    iifname {{ {ours} }} ct state established,related {accept}
+    iifname {{ {all_interfaces} }} ct state established,related {accept}
     iifname {names.tunnel} ip daddr {gate} udp dport {INBOUND_PORT} {accept}
-    iifname {{ {ours} }} meta l4proto . th dport @processes {accept}
+    iifname {{ {all_interfaces} }} meta l4proto . th dport @processes {accept}
     ct status & dnat == dnat meta l4proto . th dport @processes {accept}
     iifname {{ {names.tunnel}, {names.inbound} }} icmp type echo-request {accept}
     iifname {{ {names.tunnel}, {names.inbound} }} goto refuse
@@ -292,9 +316,12 @@ def _forward(wanted: NodeNetwork, names: Names, ours: str) -> str:
 """
 
 
-def _to_here(wanted: NodeNetwork, inside: str, names: Names) -> str:
-    """Who may begin to talk to a task of this node: everybody by a port that is open to the world. A task
-    that this node has not heard of yet is not refused: it tries again, and is known by then."""
+def _task_access(wanted: NodeNetwork, inside: str, names: Names) -> str:
+    """Return the chain that decides which new connections may reach this node's tasks.
+
+    Public ports are open to all clients. Packets from a task that this node does not know yet are
+    dropped instead of rejected, so that a retry succeeds once the task is known.
+    """
     return f"""
   chain to_here {{
     iifname {names.inbound} accept
@@ -310,9 +337,13 @@ def _to_here(wanted: NodeNetwork, inside: str, names: Names) -> str:
 """
 
 
-def _postrouting(wanted: NodeNetwork, names: Names, ours: str) -> str:
-    """The host's processes are its gateway to others; tasks keep their address among each other, and have
-    the host's towards the world. Each node of a host decides for its own tasks alone."""
+def _postrouting(wanted: NodeNetwork, names: Names, all_interfaces: str) -> str:
+    """Return the source NAT rules.
+
+    Host processes appear to others under the gateway's address. Tasks keep their own addresses
+    within the cluster and use the host's address externally. Each node on a host handles only its
+    own tasks.
+    """
     tasks, net = tasks_network(wanted.range), node_network(wanted.range, wanted.number)
     gate = gateway(wanted.range, wanted.number)
     return f"""
@@ -323,6 +354,6 @@ def _postrouting(wanted: NodeNetwork, names: Names, ours: str) -> str:
     oifname {names.tunnel} ip saddr != {tasks} snat ip to {gate}
     ip saddr {net} ip daddr {tasks} snat ip to ip saddr
     oifname {names.gateway} ip saddr {tasks} snat ip to ip saddr
-    ip saddr {net} oifname != {{ {ours} }} masquerade
+    ip saddr {net} oifname != {{ {all_interfaces} }} masquerade
   }}
 """

@@ -1,4 +1,4 @@
-"""The sets and maps of a node's table: who is where, and who may talk to whom. Pure."""
+"""Generate the nftables sets and maps that hold a node's endpoints and access rules."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from cube.network.core.values import (
 
 
 @dataclass(frozen=True)
-class Filled:
-    """A set or map with its elements. `kind`: of what, as nft writes it."""
+class NftSet:
+    """An nftables set or map with its elements. `kind` is its type declaration in nft syntax."""
 
     what: str
     name: str
@@ -33,78 +33,82 @@ class Filled:
         elements = f" elements = {{ {', '.join(self.elements)} }};" if self.elements else ""
         return f"  {self.what} {self.name} {{ {self.kind};{elements} }}\n"
 
-    def since(self, before: Filled, table: str) -> Iterator[str]:
-        """What makes this of the one before."""
+    def since(self, before: NftSet, table: str) -> Iterator[str]:
+        """Yield the nft commands that turn `before` into this set."""
         old, new = set(before.elements), set(self.elements)
-        gone = [one.partition(" : ")[0] for one in before.elements if one not in new]
-        if gone:
-            yield f"delete element {table} {self.name} {{ {', '.join(gone)} }}"
-        if added := [one for one in self.elements if one not in old]:
+        removed = [element.partition(" : ")[0] for element in before.elements if element not in new]
+        if removed:
+            yield f"delete element {table} {self.name} {{ {', '.join(removed)} }}"
+        if added := [element for element in self.elements if element not in old]:
             yield f"add element {table} {self.name} {{ {', '.join(added)} }}"
 
 
 def filled(
     wanted: NodeNetwork, names: Names, processes_at: str, macs: Mapping[str, str]
-) -> Iterator[Filled]:
-    """All of them, always in the same order."""
+) -> Iterator[NftSet]:
+    """Yield all sets and maps of the node's table, always in the same order."""
     yield from _balanced("vips", "ip daddr", "ip daddr", _vips(wanted))
     port, at = "ip daddr . meta l4proto . th dport", "ip daddr . th dport"
     yield from _balanced("vip_ports", port, at, _vip_ports(wanted, processes_at))
     port = "meta l4proto . th dport"
     yield from _balanced("published", port, at, _published(wanted, processes_at))
     for name, is_private in (("host_ports", False), ("private_ports", True)):
-        ports = [one for one in wanted.host_ports if one.is_private is is_private]
-        host = [f"{one.protocol} . {one.port} : {_at(one.endpoint)}" for one in ports]
-        yield Filled("map", name, f"typeof {port} : {at}", host)
-    yield Filled("set", "outside_nodes", "type ipv4_addr", list(wanted.outside_nodes))
+        ports = [entry for entry in wanted.host_ports if entry.is_private is is_private]
+        host = [
+            f"{entry.protocol} . {entry.port} : {_format_endpoint(entry.endpoint)}"
+            for entry in ports
+        ]
+        yield NftSet("map", name, f"typeof {port} : {at}", host)
+    yield NftSet("set", "outside_nodes", "type ipv4_addr", list(wanted.outside_nodes))
     loopback = [
-        f"{one.address} . {one.protocol} . {one.port} : {_at(one.endpoint)}"
-        for one in wanted.loopback_ports
+        f"{entry.address} . {entry.protocol} . {entry.port} : {_format_endpoint(entry.endpoint)}"
+        for entry in wanted.loopback_ports
     ]
-    yield Filled("map", "loopback", f"typeof ip daddr . {port} : {at}", loopback)
+    yield NftSet("map", "loopback", f"typeof ip daddr . {port} : {at}", loopback)
     bound = [f"{hardware} . {address}" for address, hardware in macs.items()]
-    yield Filled("set", "bound", "type ether_addr . ipv4_addr", bound)
+    yield NftSet("set", "bound", "type ether_addr . ipv4_addr", bound)
     unbound = [task.address for task in wanted.local_tasks if task.address not in macs]
-    yield Filled("set", "unbound", "type ipv4_addr", unbound)
+    yield NftSet("set", "unbound", "type ipv4_addr", unbound)
     for name, has_tasks in (("open", True), ("closed", False)):
-        of = [one for one in wanted.published if bool(one.endpoints) is has_tasks]
-        taken = [f"{one.protocol} . {one.port}" for one in of]
-        yield Filled("set", name, f"typeof {port}", taken)
+        matching = [entry for entry in wanted.published if bool(entry.endpoints) is has_tasks]
+        taken = [f"{entry.protocol} . {entry.port}" for entry in matching]
+        yield NftSet("set", name, f"typeof {port}", taken)
     served = [address for address, _ in _vips(wanted)]
-    yield Filled("set", "served", "type ipv4_addr", served)
+    yield NftSet("set", "served", "type ipv4_addr", served)
     processes = [f"{protocol} . {number}" for protocol, number in wanted.process_ports]
-    yield Filled("set", "processes", f"typeof {port}", processes)
+    yield NftSet("set", "processes", f"typeof {port}", processes)
 
     peers = remote(wanted)
     by_mac = [f"{mac(peer.number)} : {names.mark(peer.number):#x}" for peer in peers]
-    yield Filled("map", "node_by_mac", "typeof ether saddr : ct mark", by_mac)
+    yield NftSet("map", "node_by_mac", "typeof ether saddr : ct mark", by_mac)
     nets = {peer.number: node_network(wanted.range, peer.number) for peer in wanted.peers}
-    # A host that asks one port of another, and is led back to a task of its own.
+    # Matches a host that connects to another host's port and is routed back to one of its own
+    # tasks.
     back = [f"{peer.address} . {names.mark(peer.number):#x}" for peer in ipv4(peers)]
-    yield Filled("set", "back", "typeof ip saddr . ct mark", back)
+    yield NftSet("set", "back", "typeof ip saddr . ct mark", back)
     by_net = [f"{nets[peer.number]} : {names.mark(peer.number):#x}" for peer in peers]
-    yield Filled("map", "node_by_net", "typeof ip daddr : ct mark; flags interval", by_net)
+    yield NftSet("map", "node_by_net", "typeof ip daddr : ct mark; flags interval", by_net)
     gone = [nets[peer.number] for peer in wanted.peers if not peer.is_up]
-    yield Filled("set", "gone", "type ipv4_addr; flags interval", gone)
+    yield NftSet("set", "gone", "type ipv4_addr; flags interval", gone)
     numbers = (wanted.number, *nets)
     gateways = [gateway(wanted.range, number) for number in numbers]
-    yield Filled("set", "gateways", "type ipv4_addr", gateways)
+    yield NftSet("set", "gateways", "type ipv4_addr", gateways)
 
-    # Who may send to whom: by the set of networks that the sender is in.
+    # Access control classifies each sender by the set of networks that it belongs to.
     classes: dict[tuple[str, ...], int] = {}
     senders = []
     for address, client in wanted.clients.items():
         senders.append(f"{address} : {classes.setdefault(client.networks, len(classes) + 1)}")
-    yield Filled("map", "class", "type ipv4_addr : mark", senders)
+    yield NftSet("map", "class", "type ipv4_addr : mark", senders)
     allowed = [
         f"{task.address} . {number}"
         for task in wanted.local_tasks
         for networks, number in classes.items()
         if not set(networks).isdisjoint(task.networks)
     ]
-    yield Filled("set", "allow", "type ipv4_addr . mark", allowed)
+    yield NftSet("set", "allow", "type ipv4_addr . mark", allowed)
     itself = [f"{task.address} . {task.address}" for task in wanted.local_tasks]
-    yield Filled("set", "itself", "typeof ip saddr . ip daddr", itself)
+    yield NftSet("set", "itself", "typeof ip saddr . ip daddr", itself)
 
 
 def _vips(wanted: NodeNetwork) -> Iterator[tuple[str, tuple[Endpoint, ...]]]:
@@ -117,31 +121,39 @@ def _vip_ports(
     wanted: NodeNetwork, processes_at: str
 ) -> Iterator[tuple[str, tuple[Endpoint, ...]]]:
     for service in wanted.services:
-        for one in service.by_port if service.address else ():
-            if one.endpoints:
-                # Answers over UDP come from the address nearest to who asks: of a task, the gateway's.
-                is_udp = one.protocol is Protocol.UDP
-                found = one.endpoints if is_udp else _own(wanted, one.endpoints, processes_at)
-                asked = tuple(Endpoint(each.address, each.port or one.port) for each in found)
-                yield f"{service.address} . {one.protocol} . {one.port}", asked
+        for entry in service.by_port if service.address else ():
+            if entry.endpoints:
+                # UDP replies come from the address nearest to the client, which for a task is the
+                # gateway.
+                is_udp = entry.protocol is Protocol.UDP
+                found = (
+                    entry.endpoints
+                    if is_udp
+                    else _redirect_local_processes(wanted, entry.endpoints, processes_at)
+                )
+                targets = tuple(
+                    Endpoint(target.address, target.port or entry.port) for target in found
+                )
+                yield f"{service.address} . {entry.protocol} . {entry.port}", targets
 
 
 def _published(
     wanted: NodeNetwork, processes_at: str
 ) -> Iterator[tuple[str, tuple[Endpoint, ...]]]:
-    for one in wanted.published:
-        if one.endpoints:
-            endpoints = _own(wanted, one.endpoints, processes_at)
-            yield f"{one.protocol} . {one.port}", endpoints
+    for entry in wanted.published:
+        if entry.endpoints:
+            endpoints = _redirect_local_processes(wanted, entry.endpoints, processes_at)
+            yield f"{entry.protocol} . {entry.port}", endpoints
 
 
-def _own(
+def _redirect_local_processes(
     wanted: NodeNetwork, endpoints: tuple[Endpoint, ...], processes_at: str
 ) -> tuple[Endpoint, ...]:
-    """This node's processes are asked where they listen."""
+    """Return the endpoints with local processes moved to the address that they listen on."""
     gate = gateway(wanted.range, wanted.number)
     return tuple(
-        Endpoint(processes_at, one.port) if one.address == gate else one for one in endpoints
+        Endpoint(processes_at, entry.port) if entry.address == gate else entry
+        for entry in endpoints
     )
 
 
@@ -149,19 +161,19 @@ def ipv4(peers: tuple[Peer, ...]) -> tuple[Peer, ...]:
     return tuple(peer for peer in peers if ":" not in peer.address)
 
 
-def _at(endpoint: Endpoint) -> str:
+def _format_endpoint(endpoint: Endpoint) -> str:
     return f"{endpoint.address} . {endpoint.port}" if endpoint.port else endpoint.address
 
 
 def _balanced(
     name: str, key: str, value: str, entries: Iterable[tuple[str, tuple[Endpoint, ...]]]
-) -> Iterator[Filled]:
-    """Two maps by key and slot: for up to 12 endpoints, and for more."""
-    filled: dict[int, list[str]] = {SLOTS_FEW: [], SLOTS_MANY: []}
-    for which, endpoints in entries:
-        elements = filled[slot_count(len(endpoints))]
+) -> Iterator[NftSet]:
+    """Yield two load-balancing maps by key and slot, for up to 12 endpoints and for more."""
+    elements_by_count: dict[int, list[str]] = {SLOTS_FEW: [], SLOTS_MANY: []}
+    for entry_key, endpoints in entries:
+        elements = elements_by_count[slot_count(len(endpoints))]
         for slot, endpoint in enumerate(slots(endpoints)):
-            elements.append(f"{which} . {slot} : {_at(endpoint)}")
-    for count, elements in filled.items():
+            elements.append(f"{entry_key} . {slot} : {_format_endpoint(endpoint)}")
+    for count, elements in elements_by_count.items():
         kind = f"typeof {key} . numgen random mod {count} : {value}"
-        yield Filled("map", f"{name}_{count}", kind, elements)
+        yield NftSet("map", f"{name}_{count}", kind, elements)

@@ -1,4 +1,4 @@
-"""Running the host's programs: nft, ip, wg and others. Blocking; for a thread."""
+"""Run the host's network tools, such as nft, ip and wg. These calls block, so use a thread."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections import deque
 
 from cube.model.errors import Unavailable
 
-# Where each program is from, to name it when it is missing.
+# The package that provides each program, for the error message when it is missing.
 PACKAGES = {
     "ip": "iproute2",
     "bridge": "iproute2",
@@ -21,20 +21,20 @@ PACKAGES = {
     "conntrack": "conntrack",
     "nsenter": "util-linux",
 }
-TIMEOUT_S = 20  # a table with 10,000 endpoints takes 1 s; a busy host is allowed to be slow
-ERROR_LENGTH_MAX = 300  # of what a program complains about, its beginning says enough
+TIMEOUT_S = 20  # a table with 10,000 endpoints takes 1 s; the rest allows for a busy host
+ERROR_LENGTH_MAX = 300  # the start of a program's error output is enough
 
-# Process ids of the latest: what the kernel says of them is no news (see watch.py).
-OWN: deque[int] = deque(maxlen=256)
+# Process ids of recently started tools, whose changes watch.py ignores.
+OWN_PIDS: deque[int] = deque(maxlen=256)
 
-# They are in sbin, which services and users often lack in their PATH.
+# The tools are in sbin, which is often missing from the PATH of services and users.
 PATH = os.pathsep.join(
     (os.environ.get("PATH", os.defpath), "/usr/local/sbin", "/usr/sbin", "/sbin")
 )
 
 
 class TimedOut(Unavailable):
-    """A program did not finish in time, which says nothing about what the host can do."""
+    """A program timed out, which does not mean that the host lacks the feature."""
 
 
 def find(program: str) -> str | None:
@@ -42,16 +42,21 @@ def find(program: str) -> str | None:
 
 
 def run(*argv: str, text: str = "") -> str:
-    """What it printed. Raises Unavailable when it is missing, fails or takes too long."""
-    done = attempt(*argv, text=text)
-    if done.returncode:
-        why = " ".join((done.stderr or done.stdout).split())[:ERROR_LENGTH_MAX]
-        raise Unavailable(f"{' '.join(argv[:4])}: {why or f'ended with {done.returncode}'}")
-    return done.stdout
+    """Run a program and return its output. Raise Unavailable if it is missing, fails or times out."""
+    result = attempt(*argv, text=text)
+    if result.returncode:
+        error_text = " ".join((result.stderr or result.stdout).split())[:ERROR_LENGTH_MAX]
+        raise Unavailable(
+            f"{' '.join(argv[:4])}: {error_text or f'ended with {result.returncode}'}"
+        )
+    return result.stdout
 
 
 def attempt(*argv: str, text: str = "") -> subprocess.CompletedProcess[str]:
-    """Its exit code and output, whatever they are. Raises Unavailable like run()."""
+    """Run a program and return the result, even if its exit code is not zero.
+
+    Raise Unavailable if the program is missing, cannot start or times out.
+    """
     program = find(argv[0])
     if program is None:
         raise Unavailable(f"{argv[0]} is missing: install {PACKAGES.get(argv[0], argv[0])}")
@@ -64,13 +69,13 @@ def attempt(*argv: str, text: str = "") -> subprocess.CompletedProcess[str]:
             text=True,
             errors="replace",
             env={"PATH": PATH, "LC_ALL": "C"},
-            start_new_session=True,  # what it leaves behind is no part of the agent's
+            start_new_session=True,  # detach any daemon that the tool leaves behind
         )
     except OSError as error:
         raise Unavailable(f"cannot run {program}: {error.strerror}") from error
-    OWN.append(
+    OWN_PIDS.append(
         process.pid
-    )  # before it has its input, so that nobody takes what it does for a stranger's
+    )  # register it before sending input, so its changes do not look external
     with process:
         try:
             out, err = process.communicate(text, TIMEOUT_S)

@@ -1,5 +1,8 @@
-"""Hears from the kernel when somebody removes what is ours: a firewall that is loaded anew, a network
-service that tidies up. By netlink, from the standard library alone."""
+"""Detect when another program removes Cube's interfaces, routes or rules.
+
+Typical causes are a firewall reload or a network service's cleanup. This module listens to netlink
+using only the standard library.
+"""
 
 from __future__ import annotations
 
@@ -12,25 +15,29 @@ from collections.abc import Callable, Collection, Iterator
 from cube.network.adapters.linux.links import ROUTE_PROTOCOL
 from cube.network.adapters.linux.names import Names
 
-APART_S = 1.0  # between two calls: with a program that undoes our work each time we do not race
+CALLBACK_INTERVAL_S = 1.0  # between callbacks, to avoid racing a program that undoes every repair
 READ_BYTES = 1 << 16
-BUFFER_BYTES = 1 << 20  # a table of others may be large; what is lost is taken for a disturbance
-MESSAGES_MAX = 10_000  # of one turn; the others wait for the next
+# other programs' tables can be large; lost messages count as an external change
+BUFFER_BYTES = 1 << 20
+MESSAGES_MAX = 10_000  # per event loop iteration; the rest wait for the next one
 
-NFTABLES = 12  # netlink's family, which the socket module does not name
+NFTABLES = 12  # netlink family, missing from the socket module
 NFTABLES_GROUP, LINK_GROUP, ADDRESS_GROUP, ROUTE_GROUP, RULE_GROUP = 7, 1, 5, 7, 8
-HEADER = struct.Struct("=IHHII")  # bytes, type, flags, sequence, who asked for it
+HEADER = struct.Struct("=IHHII")  # length, type, flags, sequence, sender's pid
 ATTRIBUTE = struct.Struct("=HH")
-TABLES = 10 << 8  # nftables' messages
-GONE_FROM_TABLES = {TABLES | kind for kind in (2, 5, 8, 11, 14)}  # table, chain, rule, set, element
+TABLES = 10 << 8  # base of the nftables message types
+NFT_DELETE_TYPES = {TABLES | kind for kind in (2, 5, 8, 11, 14)}  # table, chain, rule, set, element
 DEL_RULE_OF_TABLE = TABLES | 8
 NEW_LINK, DEL_LINK, DEL_ADDRESS, DEL_ROUTE, DEL_RULE = 16, 17, 21, 25, 33
 IFF_UP = 1
 
 
 class Watch:
-    """Until close(): `call` is called on the running loop, some ms after others removed something of
-    `names()`. `own`: process ids whose doing is ours."""
+    """A netlink listener that reports the external removal of a node's network objects.
+
+    Until close(), `call` runs on the event loop a few milliseconds after another program removes
+    anything belonging to `names()`. `own` holds the ids of processes whose changes are ignored.
+    """
 
     def __init__(
         self, call: Callable[[], None], names: Callable[[], Names | None], own: Collection[int]
@@ -38,7 +45,7 @@ class Watch:
         self._call, self._names, self._own = call, names, own
         self._loop = asyncio.get_running_loop()
         self._next_at = 0.0
-        self.is_disturbed = False  # until somebody who mends it says otherwise
+        self.is_disturbed = False  # reset by the code that repairs the network
         self._timer: asyncio.TimerHandle | None = None
         self._sockets = [
             _listen(NFTABLES, 1 << (NFTABLES_GROUP - 1)),
@@ -47,13 +54,13 @@ class Watch:
                 sum(1 << (g - 1) for g in (LINK_GROUP, ADDRESS_GROUP, ROUTE_GROUP, RULE_GROUP)),
             ),
         ]
-        for one in self._sockets:
-            self._loop.add_reader(one, self._read, one)
+        for sock in self._sockets:
+            self._loop.add_reader(sock, self._read, sock)
 
     def close(self) -> None:
-        for one in self._sockets:
-            self._loop.remove_reader(one)
-            one.close()
+        for sock in self._sockets:
+            self._loop.remove_reader(sock)
+            sock.close()
         self._sockets = []
         if self._timer is not None:
             self._timer.cancel()
@@ -68,53 +75,59 @@ class Watch:
                 except OSError as error:
                     if isinstance(error, BlockingIOError):
                         raise
-                    is_disturbed = True  # more came than fits: we cannot know what
+                    is_disturbed = True  # the buffer overflowed, so assume that something changed
                     continue
                 if names is not None and not is_disturbed:
                     is_disturbed = removes(data, names, one.proto == NFTABLES, self._own)
         if is_disturbed and names is not None:
             self.is_disturbed = True
             if self._timer is None:
-                self._timer = self._loop.call_at(self._next_at, self._tell)
+                self._timer = self._loop.call_at(self._next_at, self._notify)
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         self._timer = None
-        self._next_at = self._loop.time() + APART_S
+        self._next_at = self._loop.time() + CALLBACK_INTERVAL_S
         self._call()
 
 
 def _listen(family: int, groups: int) -> socket.socket:
-    one = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, family)
-    one.setblocking(False)
-    one.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER_BYTES)
-    one.bind((0, groups))
-    return one
+    sock = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, family)
+    sock.setblocking(False)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER_BYTES)
+    sock.bind((0, groups))
+    return sock
 
 
 def removes(data: bytes, names: Names, is_nftables: bool, own: Collection[int]) -> bool:
-    """Whether these messages say that something is gone that `names` stands for."""
-    for kind, who, body in _messages(data):
+    """Return True if the netlink messages report the removal of anything belonging to `names`."""
+    for kind, sender_pid, body in _messages(data):
         if is_nftables:
-            if kind in GONE_FROM_TABLES and who not in own and _is_our_table(kind, body, names):
+            if (
+                kind in NFT_DELETE_TYPES
+                and sender_pid not in own
+                and _affects_tables(kind, body, names)
+            ):
                 return True
-        elif _is_our_way(kind, body, names):
+        elif _affects_links_or_routes(kind, body, names):
             return True
     return False
 
 
-def _is_our_table(kind: int, body: bytes, names: Names) -> bool:
-    found = _attributes(body[4:])
-    table, chain = _text(found, 1), _text(found, 2)
-    # The host's own firewall: our two rules may have been among those that went.
-    is_theirs = kind == DEL_RULE_OF_TABLE and table == "filter" and chain in ("INPUT", "FORWARD")
-    return table == names.gateway or is_theirs
+def _affects_tables(kind: int, body: bytes, names: Names) -> bool:
+    attributes = _attributes(body[4:])
+    table, chain = _text(attributes, 1), _text(attributes, 2)
+    # Cube's two accept rules may be among those deleted from the host's firewall.
+    is_host_firewall = (
+        kind == DEL_RULE_OF_TABLE and table == "filter" and chain in ("INPUT", "FORWARD")
+    )
+    return table == names.gateway or is_host_firewall
 
 
-def _is_our_way(kind: int, body: bytes, names: Names) -> bool:
+def _affects_links_or_routes(kind: int, body: bytes, names: Names) -> bool:
     if kind in (NEW_LINK, DEL_LINK):
         is_up = bool(struct.unpack_from("=I", body, 8)[0] & IFF_UP)
-        ours = (names.gateway, names.parent, names.tunnel, names.inbound)
-        return _text(_attributes(body[16:]), 3) in ours and (kind == DEL_LINK or not is_up)
+        own_links = (names.gateway, names.parent, names.tunnel, names.inbound)
+        return _text(_attributes(body[16:]), 3) in own_links and (kind == DEL_LINK or not is_up)
     if kind == DEL_ADDRESS:
         return _text(_attributes(body[8:]), 3) in (names.gateway, names.tunnel, names.inbound)
     if kind == DEL_ROUTE:
@@ -125,25 +138,25 @@ def _is_our_way(kind: int, body: bytes, names: Names) -> bool:
 
 
 def _messages(data: bytes) -> Iterator[tuple[int, int, bytes]]:
-    """Type, who asked for it, body."""
-    at = 0
-    while at + HEADER.size <= len(data):
-        length, kind, _, _, who = HEADER.unpack_from(data, at)
+    """Yield the type, sender's pid and body of each netlink message."""
+    offset = 0
+    while offset + HEADER.size <= len(data):
+        length, kind, _, _, sender_pid = HEADER.unpack_from(data, offset)
         if length < HEADER.size:
             return
-        yield kind, who, data[at + HEADER.size : at + length]
-        at += (length + 3) & ~3
+        yield kind, sender_pid, data[offset + HEADER.size : offset + length]
+        offset += (length + 3) & ~3
 
 
 def _attributes(data: bytes) -> dict[int, bytes]:
-    found, at = {}, 0
-    while at + ATTRIBUTE.size <= len(data):
-        length, kind = ATTRIBUTE.unpack_from(data, at)
+    attributes, offset = {}, 0
+    while offset + ATTRIBUTE.size <= len(data):
+        length, kind = ATTRIBUTE.unpack_from(data, offset)
         if length < ATTRIBUTE.size:
             break
-        found[kind & 0x3FFF] = data[at + ATTRIBUTE.size : at + length]
-        at += (length + 3) & ~3
-    return found
+        attributes[kind & 0x3FFF] = data[offset + ATTRIBUTE.size : offset + length]
+        offset += (length + 3) & ~3
+    return attributes
 
 
 def _text(attributes: dict[int, bytes], kind: int) -> str:

@@ -1,39 +1,42 @@
-"""What WireGuard is told, for `wg syncconf`. Pure."""
+"""Generate the WireGuard configuration for `wg syncconf`."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
 from cube.model.network.addressing import node_network
-from cube.network.adapters.linux.links import NOWHERE, remote
+from cube.network.adapters.linux.links import UNRESOLVED, remote
 from cube.network.core.values import NodeNetwork
 
-KEEPALIVE_S = 25  # a node behind NAT stays reachable: routers forget a silent way after 30 s
+KEEPALIVE_S = 25  # keeps nodes behind NAT reachable, since routers drop idle mappings after 30 s
 
 
 def endpoints(wanted: NodeNetwork) -> dict[str, str]:
-    """By public key: where each peer listens, as its node says."""
-    found = {}
+    """Return each peer's advertised `host:port`, by public key."""
+    by_key = {}
     for peer in remote(wanted):
-        if peer.public_key and peer.address != NOWHERE:
+        if peer.public_key and peer.address != UNRESOLVED:
             host = f"[{peer.address}]" if ":" in peer.address else peer.address
-            found[peer.public_key] = f"{host}:{peer.port}"
-    return found
+            by_key[peer.public_key] = f"{host}:{peer.port}"
+    return by_key
 
 
 def configuration(
     wanted: NodeNetwork, private_key: str, port: int, written: Mapping[str, str]
 ) -> str:
-    """`written`: endpoints() of the last time. One that is the same is left out: WireGuard itself follows a
-    peer that moves, and writing the old address would cut it off."""
+    """Return the configuration for `wg syncconf`.
+
+    `written` is the previous result of endpoints(). Unchanged endpoints are omitted, because
+    WireGuard follows a roaming peer by itself, and rewriting the old address would disconnect it.
+    """
     lines = ["[Interface]", f"PrivateKey = {private_key}", f"ListenPort = {port}"]
-    where = endpoints(wanted)
+    current = endpoints(wanted)
     for peer in remote(wanted):
         if peer.public_key:
             lines += ["[Peer]", f"PublicKey = {peer.public_key}"]
             lines.append(f"AllowedIPs = {node_network(wanted.range, peer.number)}")
             lines.append(f"PersistentKeepalive = {KEEPALIVE_S}")
-            there = where.get(peer.public_key)
-            if there is not None and written.get(peer.public_key) != there:
-                lines.append(f"Endpoint = {there}")
+            endpoint = current.get(peer.public_key)
+            if endpoint is not None and written.get(peer.public_key) != endpoint:
+                lines.append(f"Endpoint = {endpoint}")
     return "\n".join(lines) + "\n"

@@ -1,6 +1,7 @@
-"""cube.sites.core.acme_interface.CertificateAuthority over ACME, in a process of its own.
+"""An ACME implementation of CertificateAuthority that runs in a subprocess.
 
-The library that speaks ACME takes 24 MB, for an order every two months: the agent never imports it.
+The ACME library needs 24 MB of memory and is used about once every two months, so the agent never
+imports it.
 """
 
 from __future__ import annotations
@@ -23,13 +24,13 @@ from cube.sites.adapters.acme.protocol import (
     Done,
     KeepAccount,
     KeepOrder,
+    ProcessMessage,
     Refused,
     Request,
     Revoked,
-    Said,
 )
 from cube.sites.core.acme_interface import (
-    ORDER_S,
+    ORDER_TIMEOUT_S,
     CertificateOrder,
     Issued,
     OrderRefused,
@@ -39,35 +40,35 @@ from cube.sites.core.acme_interface import (
 
 MODULE = "cube.sites.adapters.acme.ordering"
 
-_DECODER = msgspec.json.Decoder(Said)
+_DECODER = msgspec.json.Decoder(ProcessMessage)
 
 
 class AcmeAuthority:
-    """Whichever is named by an order."""
+    """A client for whichever ACME certificate authority an order names."""
 
-    def __init__(self, timeout_s: float = ORDER_S) -> None:
+    def __init__(self, timeout_s: float = ORDER_TIMEOUT_S) -> None:
         self._timeout_s = timeout_s
 
     async def order(self, order: CertificateOrder, store: OrderStore) -> Issued:
         async with self._process(order) as process:
-            return await _talk(process, store)
+            return await _handle_messages(process, store)
 
     async def revoke(self, revocation: Revocation) -> None:
         async with self._process(revocation) as process:
-            said = await _hear(process)
-        if isinstance(said, Refused):
-            raise OrderRefused(said.message, said.retry_after_ms)
-        if isinstance(said, Disturbed):
-            raise Unavailable(said.message)
+            reply = await _read_message(process)
+        if isinstance(reply, Refused):
+            raise OrderRefused(reply.message, reply.retry_after_ms)
+        if isinstance(reply, Disturbed):
+            raise Unavailable(reply.message)
 
     @contextlib.asynccontextmanager
     async def _process(self, request: Request) -> AsyncIterator[Process]:
-        """Start a process for the request, and end it with the block or at the timeout."""
+        """Start a subprocess for the request, and kill it when the block exits or times out."""
         try:
             process = await asyncio.create_subprocess_exec(
                 sys.executable, "-P", "-m", MODULE,
                 stdin=PIPE, stdout=PIPE, limit=LINE_BYTES_MAX,
-                # Where this process finds its modules, wherever it was started.
+                # Pass on this process's module search path, regardless of the working directory.
                 env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
                 start_new_session=True,
             )  # fmt: skip
@@ -75,18 +76,18 @@ class AcmeAuthority:
             raise Unavailable(f"cannot run {sys.executable}: {error.strerror}") from error
         try:
             async with asyncio.timeout(self._timeout_s):
-                await _say(process, msgspec.json.encode(request))
+                await _send_line(process, msgspec.json.encode(request))
                 yield process
         except TimeoutError:
             waited = format_duration(int(self._timeout_s * 1000))
             raise Unavailable(f"{request.directory} was not ready within {waited}") from None
         finally:
-            await _end(process)
+            await _terminate(process)
 
 
-async def _talk(process: Process, store: OrderStore) -> Issued:
+async def _handle_messages(process: Process, store: OrderStore) -> Issued:
     while True:
-        match await _hear(process):
+        match await _read_message(process):
             case KeepAccount(key_pem=key_pem):
                 await store.keep_account(key_pem)
             case KeepOrder(url=url, key_pem=key_pem):
@@ -101,19 +102,19 @@ async def _talk(process: Process, store: OrderStore) -> Issued:
                 raise AssertionError("an order revokes no certificate")
             case Disturbed(message=message):
                 raise Unavailable(message)
-        await _say(process, b"")
+        await _send_line(process, b"")
 
 
-async def _say(process: Process, line: bytes) -> None:
+async def _send_line(process: Process, line: bytes) -> None:
     assert process.stdin is not None
     process.stdin.write(line + b"\n")
     try:
         await process.stdin.drain()
     except ConnectionError:
-        return  # it has ended: _hear() says so
+        return  # the process has exited, which `_read_message` will report
 
 
-async def _hear(process: Process) -> Said:
+async def _read_message(process: Process) -> ProcessMessage:
     assert process.stdout is not None
     line = await process.stdout.readline()
     if not line.endswith(b"\n"):
@@ -122,8 +123,8 @@ async def _hear(process: Process) -> Said:
     return _DECODER.decode(line)
 
 
-async def _end(process: Process) -> None:
-    """Nothing of it is left, however it went."""
+async def _terminate(process: Process) -> None:
+    """Kill the process if it is still running, and wait for it to exit."""
     if process.returncode is None:
         process.kill()
     await asyncio.shield(process.wait())

@@ -1,7 +1,8 @@
-"""The process that orders one certificate over ACME: `python -m cube.sites.adapters.acme.ordering`.
+"""The subprocess that orders one certificate over ACME.
 
-Started by authority.py, and by nobody else; talk.py has what they say. Source of the order of steps: RFC
-8555 §7.1. Each thing that another leader would need is handed over before the authority hears of it.
+Only authority.py starts it, as `python -m cube.sites.adapters.acme.ordering`; protocol.py defines
+their messages. The steps follow RFC 8555 §7.1. Anything that another leader would need to resume
+the order is stored in the cluster before it is sent to the authority.
 """
 
 from __future__ import annotations
@@ -31,43 +32,44 @@ from cube.sites.adapters.acme.protocol import (
     Done,
     KeepAccount,
     KeepOrder,
+    ProcessMessage,
     Refused,
     Request,
     Revoked,
-    Said,
 )
-from cube.sites.core.acme_interface import ORDER_S, CertificateOrder, Issued, Revocation
+from cube.sites.core.acme_interface import ORDER_TIMEOUT_S, CertificateOrder, Issued, Revocation
 
-REQUEST_S = 30
-NONCES_MAX = 4  # tried for each request, and each of them twice by the library
-READY_S = 180  # for the authority to ask the name, and to sign
+REQUEST_TIMEOUT_S = 30
+NONCES_MAX = 4  # attempts per request; the library tries each of them twice
+ISSUANCE_TIMEOUT_S = 180  # time for the authority to validate the name and sign the certificate
 MESSAGE_CHARS_MAX = 400
-KEY_COMPROMISE = 1  # a reason for revocation (RFC 5280 §5.3.1)
-# Codes that say nothing about the order: the same again may work at once.
-_WEATHER = ("badNonce", "serverInternal")
+KEY_COMPROMISE = 1  # revocation reason code (RFC 5280 §5.3.1)
+# Transient error codes, after which an immediate retry may succeed.
+_TRANSIENT_CODES = ("badNonce", "serverInternal")
 _RETRY_AFTER = re.compile(r"retry after (\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d)")
 
 
-class _Refusal(Exception):
-    """In words."""
+class _OrderRejectedError(Exception):
+    """Raised with a readable message when the order cannot be fulfilled."""
 
 
 def main() -> None:
-    """One order, and the end. Nobody has to end it where the agent is killed."""
-    signal.alarm(int(ORDER_S))
+    """Process one request and exit. An alarm ends the process even if the agent was killed."""
+    signal.alarm(int(ORDER_TIMEOUT_S))
     order = msgspec.json.Decoder(Request).decode(sys.stdin.buffer.readline())
-    _say(_last_word(order))
+    _send(_handle_request(order))
 
 
-def _last_word(order: Request) -> Said:
+def _handle_request(order: Request) -> ProcessMessage:
     try:
         if not order.ca_pem:
             return _run(order, "")
-        # In memory: this process is killed when it takes too long, and would leave a file.
+        # Use an in-memory file, because a temporary file would be left behind if this process is
+        # killed.
         with open(os.memfd_create("ca"), "wb", buffering=0) as ca_file:
             ca_file.write(order.ca_pem.encode())
             return _run(order, f"/proc/self/fd/{ca_file.fileno()}")
-    except _Refusal as refusal:
+    except _OrderRejectedError as refusal:
         return Refused(str(refusal))
     except errors.ValidationError as error:
         return Refused(_why_invalid(error.failed_authzrs) or "the authority rejected the name")
@@ -83,12 +85,12 @@ def _last_word(order: Request) -> Said:
         )
         return Disturbed(f"cannot reach {order.directory}: {hint}")
     except requests.exceptions.RequestException as error:
-        return Disturbed(f"cannot reach {order.directory}: {_short(error)}")
+        return Disturbed(f"cannot reach {order.directory}: {_root_cause_text(error)}")
     except (errors.Error, josepy.errors.Error, ValueError, KeyError) as error:
-        return Disturbed(f"{order.directory} is not an ACME server: {_short(error)}")
+        return Disturbed(f"{order.directory} is not an ACME server: {_root_cause_text(error)}")
 
 
-def _run(request: Request, ca_file: str) -> Said:
+def _run(request: Request, ca_file: str) -> ProcessMessage:
     if isinstance(request, Revocation):
         _revoke(request, ca_file)
         return Revoked()
@@ -100,7 +102,7 @@ def _run(request: Request, ca_file: str) -> Said:
 def _connect(directory: str, key_pem: str, ca_file: str) -> client.ClientV2:
     """Return a client that signs its requests with the key."""
     key = JWKEC.load(key_pem.encode())
-    net = _Network(key, alg=ES256, user_agent=f"cube/{cube.__version__}", timeout=REQUEST_S)
+    net = _Network(key, alg=ES256, user_agent=f"cube/{cube.__version__}", timeout=REQUEST_TIMEOUT_S)
     if ca_file:
         net.verify_ssl = ca_file  # type: ignore[assignment]  # requests takes a file, too
     return client.ClientV2(client.ClientV2.get_directory(directory, net), net)
@@ -127,21 +129,24 @@ def _deactivate(order: CertificateOrder, ca_file: str) -> None:
             raise
 
 
-def _say(said: Said) -> None:
-    sys.stdout.buffer.write(msgspec.json.encode(said) + b"\n")
+def _send(message: ProcessMessage) -> None:
+    sys.stdout.buffer.write(msgspec.json.encode(message) + b"\n")
     sys.stdout.buffer.flush()
 
 
-def _agree(said: Said) -> None:
-    """The cluster has it. Ends this process where the agent has gone."""
-    _say(said)
+def _send_and_wait(message: ProcessMessage) -> None:
+    """Send a message and wait until the cluster has stored it. Exit if the agent has gone."""
+    _send(message)
     if not sys.stdin.buffer.readline():
         sys.exit(1)
 
 
 class _Network(client.ClientNetwork):
     def post(self, *args: Any, **kwargs: Any) -> requests.Response:
-        """An authority of many servers may not know its own nonce: the next one may do (RFC 8555 §6.5)."""
+        """Send a POST request, retrying if the nonce is rejected (RFC 8555 §6.5).
+
+        An authority with many servers may not recognise its own nonce.
+        """
         for _ in range(NONCES_MAX - 1):
             try:
                 return super().post(*args, **kwargs)
@@ -157,22 +162,22 @@ class _Ordering:
         account_key = order.account_key
         if not account_key:
             account_key = _new_key()
-            _agree(KeepAccount(account_key))
+            _send_and_wait(KeepAccount(account_key))
         self._key = JWKEC.load(account_key.encode())
         self._acme = _connect(order.directory, account_key, ca_file)
         self._net = self._acme.net
 
     def run(self) -> Issued:
         self._sign_in()
-        key_pem, found = self._order.certificate_key, self._begun()
+        key_pem, found = self._order.certificate_key, self._resume_order()
         if found is None:
             key_pem = _new_key()
             csr = crypto_util.make_csr(key_pem.encode(), [self._order.name])
             found = self._acme.new_order(csr)
-            _agree(KeepOrder(found.uri, key_pem))
-        deadline = datetime.datetime.now() + datetime.timedelta(seconds=READY_S)  # noqa: DTZ005 - as acme
+            _send_and_wait(KeepOrder(found.uri, key_pem))
+        deadline = datetime.datetime.now() + datetime.timedelta(seconds=ISSUANCE_TIMEOUT_S)  # noqa: DTZ005 - as acme
         if found.body.status != messages.STATUS_VALID:
-            self._answer(found)
+            self._answer_challenges(found)
             found = self._acme.poll_authorizations(found, deadline)
             found = self._acme.finalize_order(found, deadline)
         else:
@@ -180,10 +185,10 @@ class _Ordering:
         return _issued(found.fullchain_pem, key_pem)
 
     def _sign_in(self) -> None:
-        """The account is there, and has the address of now."""
+        """Make sure that the account exists and has the current email address."""
         email = self._order.email
         if self._acme.external_account_required():
-            raise _Refusal(
+            raise _OrderRejectedError(
                 f"{self._order.directory} requires external account binding, which is not supported"
             )
         wanted = messages.NewRegistration.from_data(
@@ -198,52 +203,54 @@ class _Ordering:
                 changed = messages.Registration.from_data(email=email)
                 self._acme.update_registration(account, changed)
 
-    def _begun(self) -> messages.OrderResource | None:
-        """The order that another leader has begun, unless the authority knows nothing of it any more."""
+    def _resume_order(self) -> messages.OrderResource | None:
+        """Return the order that a previous leader started, or None if it cannot be resumed."""
         order = self._order
         if not order.order_url or not order.certificate_key:
             return None
         try:
             body = messages.Order.from_json(self._ask(order.order_url).json())
         except messages.Error as error:
-            if error.code in _WEATHER:
+            if error.code in _TRANSIENT_CODES:
                 raise
             return None
         except errors.ClientError as error:
             if _status(error) != 404:
                 raise
             return None
-        asked = [
+        authorizations = [
             messages.AuthorizationResource(
                 body=messages.Authorization.from_json(self._ask(url).json()), uri=url
             )
             for url in body.authorizations
         ]
         if body.status == messages.STATUS_INVALID:
-            if why := _why_invalid(asked):
-                raise _Refusal(why)
+            if why := _why_invalid(authorizations):
+                raise _OrderRejectedError(why)
             return None
         csr = crypto_util.make_csr(order.certificate_key.encode(), [order.name])
         return messages.OrderResource(
-            body=body, uri=order.order_url, authorizations=asked, csr_pem=csr
+            body=body, uri=order.order_url, authorizations=authorizations, csr_pem=csr
         )
 
     def _ask(self, url: str) -> requests.Response:
         nonce_url = self._acme.directory["newNonce"]
         return self._net.post(url, None, new_nonce_url=nonce_url)
 
-    def _answer(self, found: messages.OrderResource) -> None:
-        """The authority may ask the name."""
-        for asked in found.authorizations:
-            if asked.body.status != messages.STATUS_PENDING:
+    def _answer_challenges(self, found: messages.OrderResource) -> None:
+        """Publish the HTTP-01 challenge responses and ask the authority to validate them."""
+        for authorization in found.authorizations:
+            if authorization.body.status != messages.STATUS_PENDING:
                 continue
             offered = [
-                one for one in asked.body.challenges if isinstance(one.chall, challenges.HTTP01)
+                entry
+                for entry in authorization.body.challenges
+                if isinstance(entry.chall, challenges.HTTP01)
             ]
             if not offered:
-                raise _Refusal(f"{self._order.directory} does not offer http-01")
+                raise _OrderRejectedError(f"{self._order.directory} does not offer http-01")
             response, text = offered[0].response_and_validation(self._key)
-            _agree(Answer(offered[0].chall.encode("token"), text))
+            _send_and_wait(Answer(offered[0].chall.encode("token"), text))
             if offered[0].status == messages.STATUS_PENDING:
                 self._acme.answer_challenge(offered[0], response)
 
@@ -275,20 +282,20 @@ def _why_invalid(asked: list[messages.AuthorizationResource]) -> str:
 
 
 def _details(asked: list[messages.AuthorizationResource]) -> Iterator[str]:
-    for one in asked:
-        for challenge in one.body.challenges:
+    for entry in asked:
+        for challenge in entry.body.challenges:
             if challenge.error is not None:
                 yield _text(challenge.error)
 
 
-def _judged(error: messages.Error) -> Said:
-    if error.code in _WEATHER:
+def _judged(error: messages.Error) -> ProcessMessage:
+    if error.code in _TRANSIENT_CODES:
         return Disturbed(_text(error))
     return Refused(_text(error), _pause_ms(error.detail or ""))
 
 
 def _pause_ms(detail: str) -> int:
-    """Let's Encrypt writes in words when it takes orders again."""
+    """Parse the retry delay from a Let's Encrypt error message, or return 0 if it has none."""
     found = _RETRY_AFTER.search(detail)
     if found is None:
         return 0
@@ -298,27 +305,27 @@ def _pause_ms(detail: str) -> int:
 
 
 def _text(error: messages.Error) -> str:
-    """With what it says of each name."""
+    """Return the error's message, including the details for each name."""
     parts = [error.detail or error.title or error.description or error.typ]
-    parts += [one.detail for one in error.subproblems or () if one.detail]
+    parts += [entry.detail for entry in error.subproblems or () if entry.detail]
     return "; ".join(parts)[:MESSAGE_CHARS_MAX]
 
 
 def _status(error: BaseException) -> int:
-    """Of an answer that was not the authority's JSON; 0: it was something else."""
+    """Return the HTTP status of a response that was not ACME JSON, or 0 for other errors."""
     response = next(iter(error.args), None)
     return response.status_code if isinstance(response, requests.Response) else 0
 
 
-def _short(error: Exception) -> str:
-    """The innermost cause: requests wraps each in three others."""
+def _root_cause_text(error: Exception) -> str:
+    """Describe the innermost cause of an error, which requests wraps in several other exceptions."""
     cause: BaseException = error
     while inner := cause.__cause__ or cause.__context__:
         cause = inner
     if status := _status(cause):
         return f"HTTP {status}"
-    said = cause.strerror if isinstance(cause, OSError) else None
-    return " ".join((said or str(cause)).split())[:MESSAGE_CHARS_MAX] or type(error).__name__
+    message = cause.strerror if isinstance(cause, OSError) else None
+    return " ".join((message or str(cause)).split())[:MESSAGE_CHARS_MAX] or type(error).__name__
 
 
 if __name__ == "__main__":

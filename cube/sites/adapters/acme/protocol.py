@@ -1,6 +1,7 @@
-"""What the agent and the process that orders a certificate say to each other: a line of JSON each.
+"""The messages between the agent and the certificate ordering process, one JSON line each.
 
-The process gets a Request, and an empty line after each Keep… and Answer, once the cluster has it.
+The process first receives a Request. After each KeepAccount, KeepOrder and Answer, it receives an
+empty line once the cluster has stored the data.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ import msgspec
 
 from cube.sites.core.acme_interface import CertificateOrder, Issued, Revocation
 
-LINE_BYTES_MAX = 1 << 20  # a chain has a few KiB
+LINE_BYTES_MAX = 1 << 20  # a certificate chain takes a few KiB
 
 
 Request = CertificateOrder | Revocation
@@ -43,9 +44,9 @@ class Refused(msgspec.Struct, frozen=True, tag="refused"):
 
 
 class Disturbed(msgspec.Struct, frozen=True, tag="disturbed"):
-    """Nobody has said no; later again."""
+    """A transient failure: the order was not rejected and can be retried later."""
 
     message: str
 
 
-Said = KeepAccount | KeepOrder | Answer | Done | Revoked | Refused | Disturbed
+ProcessMessage = KeepAccount | KeepOrder | Answer | Done | Revoked | Refused | Disturbed

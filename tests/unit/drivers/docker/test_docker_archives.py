@@ -1,10 +1,16 @@
-"""Where files of a container are, whose they are, and how the engine's answers are read; no engine."""
+"""Tests for resolving paths and file owners inside containers, without a Docker Engine."""
 
 from __future__ import annotations
 
 import pytest
 
-from cube.drivers.docker.storage.files import LINK, absolute, is_unseen, owner_of, resolved
+from cube.drivers.docker.storage.files import (
+    LINK,
+    absolute,
+    is_hidden_from_engine,
+    owner_of,
+    resolved,
+)
 from cube.model.sessions import ExecOrder, FileOrder, FileOwner
 
 
@@ -16,11 +22,13 @@ from cube.model.sessions import ExecOrder, FileOrder, FileOwner
         ("../../../etc", "/srv", "/etc"), ("//etc//x", "/", "/etc/x"), ("a", "", "/a"),
     ],
 )  # fmt: skip
-def test_a_path_is_below_the_working_directory(path: str, directory: str, found: str) -> None:
+def test_relative_path_is_resolved_against_the_working_directory(
+    path: str, directory: str, found: str
+) -> None:
     assert absolute(path, directory) == found
 
 
-def test_what_only_the_container_sees() -> None:
+def test_tmpfs_and_kernel_paths_are_visible_only_inside_the_container() -> None:
     inspected = {
         "HostConfig": {"Tmpfs": {"/run": ""}},
         "Mounts": [
@@ -29,8 +37,8 @@ def test_what_only_the_container_sees() -> None:
         ],
     }
     hidden = ["/run", "/run/x", "/run/.", "/fast/y", "/proc/1/environ", "/dev/shm/z", "/sys"]
-    seen = ["/", "/.", "/runner", "/data/x", "/faster", "/procs"]
-    assert [path for path in hidden + seen if is_unseen(path, inspected)] == hidden
+    visible = ["/", "/.", "/runner", "/data/x", "/faster", "/procs"]
+    assert [path for path in hidden + visible if is_hidden_from_engine(path, inspected)] == hidden
 
 
 @pytest.mark.parametrize(
@@ -41,12 +49,14 @@ def test_what_only_the_container_sees() -> None:
         ("/", True, "/"), ("/var/run/a/b", True, "/run/a/b"), ("/x" * 100, True, None),
     ],
 )  # fmt: skip
-def test_a_path_is_followed_through_links(path: str, behind: bool, found: str | None) -> None:
-    there = {"/var": (1, ""), "/var/run": (LINK | 1, "/run"), "/run": (1, ""), "/run/x": (1, "")}
-    assert resolved(path, lambda one: there.get(one, (0, "")), behind=behind) == found
+def test_container_path_is_resolved_through_symlinks(
+    path: str, behind: bool, found: str | None
+) -> None:
+    entries = {"/var": (1, ""), "/var/run": (LINK | 1, "/run"), "/run": (1, ""), "/run/x": (1, "")}
+    assert resolved(path, lambda one: entries.get(one, (0, "")), behind=behind) == found
 
 
-def test_who_owns_what_is_put_into_a_container() -> None:
+def test_owner_of_copied_files_is_looked_up_in_container_passwd_and_group() -> None:
     texts = {
         "/etc/passwd": "root:x:0:0::/:/bin/sh\napp:x:1000:1001:An App:/:/bin/sh\n:::\nodd\n"
         "far:x:99999999999999:-5::/:/\n",
@@ -65,10 +75,11 @@ def test_who_owns_what_is_put_into_a_container() -> None:
         ("99999999999999", FileOwner()),
     ):
         assert owner_of(user, lambda name: texts.get(name, "")) == found, user
-        assert owner_of(user, lambda _: "") is not None  # an image without either file
+        # the image has neither /etc/passwd nor /etc/group
+        assert owner_of(user, lambda _: "") is not None
 
 
-def test_orders_for_files_that_nobody_can_carry_out() -> None:
+def test_file_copy_with_invalid_path_or_tty_is_rejected() -> None:
     for path, tty in (("", False), ("a\0b", False), ("x" * 5000, False), ("a", True)):
         order = ExecOrder(argv=("tar",), tty=tty, files=FileOrder(action="get", path=path))
         assert "files" in order.trouble()

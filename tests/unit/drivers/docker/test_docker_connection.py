@@ -1,4 +1,4 @@
-"""How the engine's answers are read, and where their length ends; no engine."""
+"""Tests for parsing the Docker Engine's HTTP responses, without a running engine."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from typing import Any, TypeVar, cast
 import pytest
 
 from cube.drivers.docker.engine.connection import (
+    CONNECTION_ERRORS,
+    ERROR_BODY_BYTES_MAX,
     HEAD_BYTES_MAX,
-    PROBLEM_BYTES_MAX,
-    WEATHER,
     Connection,
 )
 
@@ -22,12 +22,14 @@ CHUNKED = HEAD + b"Transfer-Encoding: chunked\r\n\r\n"
 UPGRADE = {"Connection": "Upgrade", "Upgrade": "tcp"}
 
 
-def asked(answer: bytes, then: Callable[[Connection], Awaitable[T]], **headers: str) -> T:
-    """What `then` finds on a connection whose other end answers this, and hangs up."""
+def run_with_response(
+    response: bytes, then: Callable[[Connection], Awaitable[T]], **headers: str
+) -> T:
+    """Return the result of `then` on a connection whose peer sends `response` and closes."""
 
     async def main() -> T:
         reader = asyncio.StreamReader()
-        reader.feed_data(answer)
+        reader.feed_data(response)
         reader.feed_eof()
         writer = SimpleNamespace(write=lambda _: None, drain=lambda: asyncio.sleep(0))
         connection = Connection(reader, cast("Any", writer))
@@ -41,11 +43,14 @@ async def body(connection: Connection) -> bytes:
     return b"".join([piece async for piece in connection.body()])
 
 
-def test_an_answer_is_read_to_its_end() -> None:
-    assert asked(CHUNKED + b"3\r\nabc\r\n2;x=y\r\nde\r\n0\r\nA: b\r\n\r\n", body) == b"abcde"
-    assert asked(HEAD + b"Content-Length: 3\r\n\r\nabcd", body) == b"abc"
-    assert asked(HEAD + b"\r\nabcd", body) == b"abcd"
-    assert asked(HEAD + b"Content-Length: 0\r\n\r\n", body) == b""
+def test_response_body_is_read_until_last_chunk_content_length_or_eof() -> None:
+    assert (
+        run_with_response(CHUNKED + b"3\r\nabc\r\n2;x=y\r\nde\r\n0\r\nA: b\r\n\r\n", body)
+        == b"abcde"
+    )
+    assert run_with_response(HEAD + b"Content-Length: 3\r\n\r\nabcd", body) == b"abc"
+    assert run_with_response(HEAD + b"\r\nabcd", body) == b"abcd"
+    assert run_with_response(HEAD + b"Content-Length: 0\r\n\r\n", body) == b""
 
 
 @pytest.mark.parametrize(
@@ -62,20 +67,20 @@ def test_an_answer_is_read_to_its_end() -> None:
         ),
     ],
 )  # fmt: skip
-def test_an_answer_that_is_cut_off_or_wrong_or_endless_is_not_taken_for_whole(
+def test_truncated_malformed_or_oversized_response_raises(
     answer: bytes,
 ) -> None:
-    with pytest.raises(WEATHER):
-        asked(answer, body)
+    with pytest.raises(CONNECTION_ERRORS):
+        run_with_response(answer, body)
 
 
-def test_what_comes_with_the_head_of_a_changed_protocol_is_not_lost() -> None:
+def test_data_sent_together_with_upgrade_headers_is_not_lost() -> None:
     async def rest(connection: Connection) -> list[bytes]:
         assert connection.status == 101
         return [await connection.read() for _ in range(3)]
 
     switched = b"HTTP/1.1 101 UPGRADED\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\n"
-    assert asked(switched + b"early", rest, **UPGRADE) == [b"early", b"", b""]
+    assert run_with_response(switched + b"early", rest, **UPGRADE) == [b"early", b"", b""]
 
 
 @pytest.mark.parametrize(
@@ -84,11 +89,11 @@ def test_what_comes_with_the_head_of_a_changed_protocol_is_not_lost() -> None:
         (b'Content-Length: 17\r\n\r\n{"message":"full"}', "Docker Engine: HTTP status 500"),
         (b'Content-Length: 18\r\n\r\n{"message":"full"}', "Docker Engine: full"),
         (b'Transfer-Encoding: chunked\r\n\r\n12\r\n{"message":"full"}\r\n0\r\n\r\n', "Docker Engine: full"),
-        (b"\r\n" + b" " * 2 * PROBLEM_BYTES_MAX + b'{"message":"far"}', "Docker Engine: HTTP status 500"),
+        (b"\r\n" + b" " * 2 * ERROR_BODY_BYTES_MAX + b'{"message":"far"}', "Docker Engine: HTTP status 500"),
     ],
 )  # fmt: skip
-def test_the_engines_reason_is_read_within_bounds(answer: bytes, told: str) -> None:
+def test_engine_error_message_is_read_up_to_a_size_limit(answer: bytes, told: str) -> None:
     async def problem(connection: Connection) -> str:
         return (await connection.problem()).message
 
-    assert asked(b"HTTP/1.1 500 Internal Server Error\r\n" + answer, problem) == told
+    assert run_with_response(b"HTTP/1.1 500 Internal Server Error\r\n" + answer, problem) == told

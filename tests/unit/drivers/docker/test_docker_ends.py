@@ -1,4 +1,4 @@
-"""Who ended a container, from what an engine says and remembers."""
+"""Tests for determining what stopped a container from the Docker Engine's events."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ import msgspec
 import pytest
 
 from cube.drivers.docker import exit_causes as docker_ends
-from cube.drivers.docker.engine.failures import WEATHER, engine_down
+from cube.drivers.docker.engine.failures import ENGINE_ERRORS, engine_down
 from cube.drivers.docker.exit_causes import (
     ENGINE,
+    ENGINE_EVENTS_KEPT,
     OUTSIDE,
-    REMEMBERED,
     End,
-    Ends,
+    ExitTracker,
+    exit_cause_from_history,
     read_history,
-    who_ended,
 )
 from cube.drivers.docker.labels import HOST
 from cube.model.errors import DriverFailed
@@ -28,8 +28,8 @@ from cube.model.ids import TaskId
 from cube.model.launch import Observation, RunState
 
 LABELS = {"cube.cluster": "c", "cube.node": "n", "cube.task": "t", "cube.attempt": "1"}
-START_S = 1_800_000_000  # of the container; it ended ten seconds later
-SEEN = Observation(
+START_S = 1_800_000_000  # start time of the container, which exits ten seconds later
+EXITED = Observation(
     task_id=TaskId("t"),
     attempt=1,
     state=RunState.EXITED,
@@ -51,15 +51,15 @@ def event(
     ("number", "heeded_after_s", "is_theirs"),
     [
         (signal.SIGTERM, 0.1, True),
-        (signal.SIGTERM, 300, True),  # a slow end
-        (signal.SIGTERM, 3600, False),  # it ignored the signal
+        (signal.SIGTERM, 300, True),  # a slow shutdown
+        (signal.SIGTERM, 3600, False),  # the container ignored the signal
         (signal.SIGKILL, 0.1, True),
         (signal.SIGWINCH, 5, True),  # the stop signal of httpd
-        (signal.SIGHUP, 60, False),  # it read its configuration, and was done later
+        (signal.SIGHUP, 60, False),  # the container reloaded its configuration and exited later
         (signal.SIGUSR1, 5, True),  # the stop signal of haproxy
     ],
 )
-def test_an_end_soon_after_a_signal_is_the_senders(
+def test_exit_soon_after_a_signal_is_attributed_to_the_sender(
     number: int, heeded_after_s: float, is_theirs: bool
 ) -> None:
     end = End(1)
@@ -71,21 +71,21 @@ def test_an_end_soon_after_a_signal_is_the_senders(
     assert not end.by_others, "the signal was for the run before"
 
 
-def test_signals_of_this_agent_are_no_interruptions_and_hide_no_others() -> None:
+def test_only_signals_from_outside_the_agent_count_as_interruptions() -> None:
     end = End(1, asked=1)
     end.take(event("kill", 1, signal.SIGHUP))
     end.take(event("kill", 9, signal.SIGTERM))
     end.take(event("die", 10))
     assert end.by_others
     end = End(1, asked=1)
-    end.take(event("start", 8))  # told late: it was asked to stop right after
+    end.take(event("start", 8))  # this event arrives after the agent's stop request
     end.take(event("kill", 9, signal.SIGTERM))
     end.take(event("die", 10))
     assert end.by_others is False
 
 
 class Client:
-    """Stands for the SDK's client."""
+    """A fake Docker SDK client that replays the given events."""
 
     base_url, api_version = "http://engine", "1.41"
 
@@ -105,36 +105,40 @@ class Client:
         pass
 
     def iter_lines(self) -> list[bytes]:
-        return [json.dumps(one).encode() for one in self.events]
+        return [json.dumps(engine_event).encode() for engine_event in self.events]
 
 
 OLDER, NEWER = event("start", -60, name="other"), event("start", 60, name="other")
 KILL, DIE = event("kill", 9, signal.SIGTERM), event("die", 10)
-REBOOTED = msgspec.structs.replace(SEEN, interrupted=HOST)
+REBOOTED = msgspec.structs.replace(EXITED, interrupted=HOST)
 
 
 @pytest.mark.parametrize(
     ("client", "seen", "who"),
     [
-        (Client(OLDER, KILL, DIE), SEEN, OUTSIDE),
-        (Client(OLDER, DIE), SEEN, ""),
-        (Client(DIE), SEEN, ""),
-        (Client(KILL, DIE), SEEN, ENGINE),  # one that was killed ends what it finds when it is back
-        (Client(), SEEN, ENGINE),
-        (Client(NEWER), SEEN, ENGINE),
-        (Client(*[NEWER] * REMEMBERED), SEEN, ""),  # the engine may have forgotten it
-        (Client(live_restore=True), SEEN, ""),
+        (Client(OLDER, KILL, DIE), EXITED, OUTSIDE),
+        (Client(OLDER, DIE), EXITED, ""),
+        (Client(DIE), EXITED, ""),
+        # After a crash, the restarted engine stops any leftover containers.
+        (Client(KILL, DIE), EXITED, ENGINE),
+        (Client(), EXITED, ENGINE),
+        (Client(NEWER), EXITED, ENGINE),
+        # the engine may have dropped the exit event
+        (Client(*[NEWER] * ENGINE_EVENTS_KEPT), EXITED, ""),
+        (Client(live_restore=True), EXITED, ""),
         (Client(), REBOOTED, HOST),
         (Client(live_restore=True), REBOOTED, HOST),
-        (Client(DIE), REBOOTED, ""),  # an engine on another host
+        (Client(DIE), REBOOTED, ""),  # the engine runs on another host
     ],
 )
-def test_what_happened_while_nobody_listened(client: Any, seen: Observation, who: str) -> None:
-    assert who_ended(read_history(client), seen) == who
+def test_cause_of_missed_exit_is_inferred_from_engine_event_history(
+    client: Any, seen: Observation, who: str
+) -> None:
+    assert exit_cause_from_history(read_history(client), seen) == who
 
 
 class Engine:
-    """Stands for docker_engine.engine.Engine."""
+    """A fake `Engine` that can be made unreachable."""
 
     where = {"base_url": "unix:///no/such/engine"}
 
@@ -147,52 +151,55 @@ class Engine:
             raise engine_down("it is away")
         try:
             return what(self.client)
-        except WEATHER as error:
+        except ENGINE_ERRORS as error:
             raise engine_down(str(error)) from error
 
 
-def heard(ends: Ends, *events: dict[str, Any]) -> None:
-    for one in events:
-        ends.on_event(SEEN.task_id, 1, one)
+def deliver_events(ends: ExitTracker, *events: dict[str, Any]) -> None:
+    for engine_event in events:
+        ends.on_event(EXITED.task_id, 1, engine_event)
 
 
-async def test_an_inspection_that_overtakes_the_news_of_an_end_waits_for_it(
+async def test_inspection_that_arrives_before_the_exit_event_waits_for_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(docker_ends, "_still_listens", lambda _: None)
     engine: Any = Engine()
-    ends = Ends(lambda: engine, lambda: START_S * 1000)
+    ends = ExitTracker(lambda: engine, lambda: START_S * 1000)
     ends.on_connect()
-    judging = asyncio.create_task(ends.judge(SEEN))
+    judging = asyncio.create_task(ends.judge(EXITED))
     await asyncio.sleep(0)
-    heard(ends, KILL, DIE)
+    deliver_events(ends, KILL, DIE)
     assert (await judging).interrupted == OUTSIDE
     assert not engine.client.asked
 
 
-async def test_an_end_that_an_engine_told_before_it_went_is_known() -> None:
-    """Or its task would be taken for running for as long as the engine is away."""
+async def test_exit_event_received_just_before_engine_outage_is_remembered() -> None:
+    """Otherwise the task would appear to be running for as long as the engine is down."""
     engine: Any = Engine()
-    ends = Ends(lambda: engine, lambda: START_S * 1000)
+    ends = ExitTracker(lambda: engine, lambda: START_S * 1000)
     ends.on_connect()
-    heard(ends, KILL)
+    deliver_events(ends, KILL)
     engine.is_away = True
     with pytest.raises(DriverFailed):
-        await ends.ask(SEEN.task_id, 1, lambda _: SEEN)
-    heard(ends, event("die", 10, code="143"))
+        await ends.ask(EXITED.task_id, 1, lambda _: EXITED)
+    deliver_events(ends, event("die", 10, code="143"))
     for _ in range(2):
-        seen = await ends.judge(await ends.ask(SEEN.task_id, 1, lambda _: SEEN))
-        assert (seen.state, seen.exit_code) == (RunState.EXITED, 143)
-        assert (seen.interrupted, seen.finished_at_ms) == (ENGINE, SEEN.finished_at_ms)
+        observation = await ends.judge(await ends.ask(EXITED.task_id, 1, lambda _: EXITED))
+        assert (observation.state, observation.exit_code) == (RunState.EXITED, 143)
+        assert (observation.interrupted, observation.finished_at_ms) == (
+            ENGINE,
+            EXITED.finished_at_ms,
+        )
         ends.on_lost()
 
 
-async def test_what_this_agent_ended_while_it_heard_nothing_is_no_interruption() -> None:
+async def test_stop_by_agent_while_event_stream_is_down_is_not_an_interruption() -> None:
     engine: Any = Engine(OLDER, KILL, DIE)
-    ends = Ends(lambda: engine, lambda: (START_S + 60) * 1000)
-    with ends.asked(SEEN.task_id, 1):
+    ends = ExitTracker(lambda: engine, lambda: (START_S + 60) * 1000)
+    with ends.asked(EXITED.task_id, 1):
         pass
     ends.on_connect()
     for _ in range(3):
-        assert await ends.judge(SEEN) == SEEN
+        assert await ends.judge(EXITED) == EXITED
     assert engine.client.asked == 1, "what it remembers of the past does not change"

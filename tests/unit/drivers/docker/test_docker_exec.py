@@ -1,4 +1,4 @@
-"""Ending a command beside a task, at the worst moments; no engine is needed."""
+"""Tests for races when killing an exec command in a container, without a Docker Engine."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from cube.model.ids import TaskId
 from cube.model.sessions import ExecOrder
 
 
-def alive(mark: str) -> list[int]:
-    """Processes with the mark in their environment that have not ended."""
+def live_pids(mark: str) -> list[int]:
+    """Return the pids of live processes whose CUBE_TEST_MARK variable equals `mark`."""
     found = []
     for process in psutil.process_iter():
         try:
@@ -33,8 +33,11 @@ def alive(mark: str) -> list[int]:
     return found
 
 
-def started(script: str) -> tuple[subprocess.Popen[bytes], str]:
-    """A shell that runs it, once it has said something; and the mark of its processes."""
+def start_script(script: str) -> tuple[subprocess.Popen[bytes], str]:
+    """Start a shell script and wait for its first line of output.
+
+    Return the process and the marker set in its environment.
+    """
     mark = secrets.token_hex(8)
     environment = {**os.environ, "CUBE_TEST_MARK": mark}
     process = subprocess.Popen(["sh", "-c", script], stdout=subprocess.PIPE, env=environment)
@@ -43,38 +46,38 @@ def started(script: str) -> tuple[subprocess.Popen[bytes], str]:
     return process, mark
 
 
-def bury(process: subprocess.Popen[bytes]) -> None:
+def reap(process: subprocess.Popen[bytes]) -> None:
     assert process.stdout is not None
     process.stdout.close()
     process.wait()
 
 
-def end_all(mark: str) -> None:
-    for pid in alive(mark):
+def kill_all(mark: str) -> None:
+    for pid in live_pids(mark):
         os.kill(pid, 9)
 
 
 @pytest.mark.parametrize("round_number", range(5))
-def test_whoever_forks_while_it_is_killed_leaves_nobody_behind(round_number: int) -> None:
+def test_kill_tree_leaves_no_children_of_a_process_that_keeps_forking(round_number: int) -> None:
     script = "echo go; i=0; while [ $i -lt 400 ]; do sleep 1234 & i=$((i+1)); done; wait"
-    process, mark = started(script)
+    process, mark = start_script(script)
     try:
-        time.sleep(0.01 * round_number)  # at different points of it
+        time.sleep(0.01 * round_number)  # kill at a different point of the fork loop each round
         kill_tree(process.pid)
-        bury(process)
+        reap(process)
         deadline = time.monotonic() + 30
-        while alive(mark) and time.monotonic() < deadline:
+        while live_pids(mark) and time.monotonic() < deadline:
             time.sleep(0.05)
-        assert alive(mark) == []
+        assert live_pids(mark) == []
     finally:
-        end_all(mark)
+        kill_all(mark)
 
 
 class FakeEngine:
-    """Says what an engine says of a command, in turn; the last for ever."""
+    """An engine that returns the given exec inspections in order, then repeats the last."""
 
-    def __init__(self, *told: dict[str, Any]) -> None:
-        self.told = list(told)
+    def __init__(self, *inspections: dict[str, Any]) -> None:
+        self.told = list(inspections)
         self.asked = 0
         self.commands: set[str] = set()
 
@@ -86,19 +89,19 @@ class FakeEngine:
         return self.told.pop(0) if len(self.told) > 1 else self.told[0]
 
 
-def seen(running: bool, pid: int, code: int | None = None) -> dict[str, Any]:
+def exec_inspection(running: bool, pid: int, code: int | None = None) -> dict[str, Any]:
     return {"Running": running, "Pid": pid, "ExitCode": code}
 
 
-async def killed(monkeypatch: pytest.MonkeyPatch, *told: dict[str, Any]) -> list[int]:
-    """Which processes' trees were killed."""
+async def killed(monkeypatch: pytest.MonkeyPatch, *inspections: dict[str, Any]) -> list[int]:
+    """Run `kill_exec` against a fake engine and return the pids that it tried to kill."""
     victims: list[int] = []
     monkeypatch.setattr(execs, "kill_tree", victims.append)
     monkeypatch.setattr(execs, "_is_in", lambda pid, container_id: pid > 1)
     monkeypatch.setattr(execs, "KILL_LOOK_S", 0.001)
     monkeypatch.setattr(execs, "KILL_S", 0.05)
 
-    engine: Any = FakeEngine(*told)
+    engine: Any = FakeEngine(*inspections)
     async with asyncio.timeout(60):
         await kill_exec(engine, Prepared("container", "exec"))
     return victims
@@ -106,7 +109,7 @@ async def killed(monkeypatch: pytest.MonkeyPatch, *told: dict[str, Any]) -> list
 
 @pytest.fixture
 def command() -> Iterator[psutil.Process]:
-    """Some process, which has the number that the engine tells."""
+    """Yield a real process whose pid the fake engine can report."""
     process = subprocess.Popen(["sleep", "1238"])
     yield psutil.Process(process.pid)
     process.kill()
@@ -117,36 +120,42 @@ def command() -> Iterator[psutil.Process]:
     "before",
     [
         [],
-        [seen(running=True, pid=0)],  # under way: no process yet
-        [seen(running=False, pid=0), seen(running=True, pid=0)],  # asked for, and not begun
+        [exec_inspection(running=True, pid=0)],  # starting, but without a process yet
+        # requested, but not started yet
+        [exec_inspection(running=False, pid=0), exec_inspection(running=True, pid=0)],
     ],
 )
-async def test_a_command_that_has_only_just_begun_is_killed(
+async def test_exec_command_that_is_still_starting_is_killed(
     monkeypatch: pytest.MonkeyPatch, before: list[dict[str, Any]], command: psutil.Process
 ) -> None:
     pid = command.pid
-    assert await killed(monkeypatch, *before, seen(running=True, pid=pid)) == [pid]
+    assert await killed(monkeypatch, *before, exec_inspection(running=True, pid=pid)) == [pid]
 
 
-async def test_a_process_that_has_a_commands_number_after_it_is_not_touched(
+async def test_process_that_reuses_the_pid_of_an_exec_command_is_not_killed(
     monkeypatch: pytest.MonkeyPatch, command: psutil.Process
 ) -> None:
-    """The engine's word is older than what is there now; so it is asked again."""
+    """The pid reported by the engine may be stale, so the driver checks again before killing."""
     pid = command.pid
-    ended, replaced = seen(running=False, pid=pid, code=0), seen(running=True, pid=pid + 1)
+    ended, replaced = (
+        exec_inspection(running=False, pid=pid, code=0),
+        exec_inspection(running=True, pid=pid + 1),
+    )
     for now in (ended, replaced):
-        assert await killed(monkeypatch, seen(running=True, pid=pid), now) == []
+        assert await killed(monkeypatch, exec_inspection(running=True, pid=pid), now) == []
     assert command.status() != psutil.STATUS_STOPPED
 
 
-async def test_one_that_has_ended_or_never_begins_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert await killed(monkeypatch, seen(running=False, pid=4242, code=0)) == []
-    assert await killed(monkeypatch, seen(running=False, pid=0, code=126)) == []
-    assert await killed(monkeypatch, seen(running=False, pid=0)) == []
+async def test_exec_command_that_exited_or_never_started_is_not_killed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    assert await killed(monkeypatch, exec_inspection(running=False, pid=4242, code=0)) == []
+    assert await killed(monkeypatch, exec_inspection(running=False, pid=0, code=126)) == []
+    assert await killed(monkeypatch, exec_inspection(running=False, pid=0)) == []
 
 
-class DeafConnection:
-    """An engine that takes the order to begin, and says nothing."""
+class UnresponsiveConnection:
+    """A connection to an engine that accepts the start request and never responds."""
 
     def __init__(self) -> None:
         self.asked = asyncio.Event()
@@ -161,12 +170,12 @@ class DeafConnection:
 
 
 @pytest.mark.parametrize("who", ["the client goes", "the engine is too late"])
-async def test_a_session_that_nobody_waits_for_any_more_leaves_no_command(
+async def test_exec_command_is_killed_when_session_is_cancelled_or_times_out(
     monkeypatch: pytest.MonkeyPatch, who: str
 ) -> None:
-    connection, killed = DeafConnection(), list[str]()
+    connection, killed = UnresponsiveConnection(), list[str]()
 
-    async def connect(_: Any) -> DeafConnection:
+    async def connect(_: Any) -> UnresponsiveConnection:
         return connection
 
     async def kill(_: Any, prepared: Prepared) -> None:

@@ -1,4 +1,4 @@
-"""Which control group is a container's, on hosts of either version; and whose is not."""
+"""Tests for finding and reading a container's cgroup on cgroup v1 and v2 hosts."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cube.drivers.docker.cgroups import kills_in, usage_of
+from cube.drivers.docker.cgroups import count_oom_kills, usage_of
 from cube.model.launch import TaskStats
 
 ID = "f3" * 32
@@ -26,7 +26,7 @@ COUNTS = {"v1": "oom_kill_disable 0\nunder_oom 0\noom_kill 4\n", "v2": "low 0\no
         ("", "elsewhere", 0),
     ],
 )  # fmt: skip
-def test_kills_are_counted_in_the_containers_own_group(
+def test_oom_kills_are_read_only_from_the_containers_own_cgroup(
     told: str, file: str, count: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
@@ -34,8 +34,8 @@ def test_kills_are_counted_in_the_containers_own_group(
     )
     (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)
     (tmp_path / file).write_text(COUNTS["v2" if file.endswith("events") else "v1"])
-    assert kills_in({"Id": ID, "State": {"Pid": 7}}, str(tmp_path)) == count
-    assert kills_in({"Id": ID, "State": {"Pid": 0}}, str(tmp_path)) == 0
+    assert count_oom_kills({"Id": ID, "State": {"Pid": 7}}, str(tmp_path)) == count
+    assert count_oom_kills({"Id": ID, "State": {"Pid": 0}}, str(tmp_path)) == 0
 
 
 FILES = {
@@ -62,7 +62,7 @@ V1 = "".join(
 
 @pytest.mark.parametrize("told", [V1, "0::/docker/ID\n"], ids=["v1", "v2"])
 @pytest.mark.parametrize("mode", ["default", "host", "container:x"])
-def test_this_host_counts_as_the_engine_does(
+def test_usage_read_from_cgroup_files_matches_engine_statistics(
     told: str, mode: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def read(path: str) -> str:
@@ -80,5 +80,6 @@ def test_this_host_counts_as_the_engine_does(
     monkeypatch.setitem(FILES, "/c/docker/ID/memory.max", "8192\n")
     limited = usage_of(inspected, 8, "/c")
     assert limited is not None and limited.memory_limit_bytes == 8192
-    elsewhere = inspected | {"Id": "another"}  # on another host this pid is somebody else's
+    # The container runs on another host, so the local pid is an unrelated process.
+    elsewhere = inspected | {"Id": "another"}
     assert usage_of(elsewhere, 8, "/c") is None

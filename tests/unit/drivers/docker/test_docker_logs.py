@@ -1,4 +1,4 @@
-"""The engine's log of a container, read many lines at a time."""
+"""Tests for reading container logs from the Docker Engine in batches."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ STREAMS = {"stdout": 1, "stderr": 2}
 
 
 class Pieces(io.BytesIO):
-    """Reads as a socket does: what has come."""
+    """A stream that returns at most `size` bytes per read, like a socket."""
 
     def __init__(self, data: bytes, size: int) -> None:
         super().__init__(data)
@@ -31,7 +31,7 @@ class Pieces(io.BytesIO):
         return super().read1(min(self._size, size or -1))
 
 
-def answer(data: bytes, piece_bytes: int) -> requests.Response:
+def fake_response(data: bytes, piece_bytes: int) -> requests.Response:
     inner = SimpleNamespace(chunked=True, fp=Pieces(data, piece_bytes))
     return cast("requests.Response", SimpleNamespace(raw=SimpleNamespace(_fp=inner)))
 
@@ -44,33 +44,33 @@ def chunk(data: bytes) -> bytes:
     st.lists(st.tuples(st.sampled_from(["stdout", "stderr"]), st.binary(min_size=1, max_size=64))),
     st.integers(1, 200),
 )
-def test_entries_are_read_as_they_were_written(
+def test_log_entries_are_decoded_however_the_stream_is_split(
     entries: list[tuple[str, bytes]], piece_bytes: int
 ) -> None:
     frames = [struct.pack(">BxxxL", STREAMS[name], len(data)) + data for name, data in entries]
     data = b"".join(map(chunk, frames))
-    found = read_entries(answer(data + chunk(b""), piece_bytes), has_tty=False)
-    assert [entry for some in found for entry in some] == entries
-    for cut in (data, (data + chunk(b""))[:-4], data[:-3]):  # the engine died
+    found = read_entries(fake_response(data + chunk(b""), piece_bytes), has_tty=False)
+    assert [entry for batch in found for entry in batch] == entries
+    for cut in (data, (data + chunk(b""))[:-4], data[:-3]):  # the engine died mid-response
         with pytest.raises(ValueError, match="cut off"):
-            list(read_entries(answer(cut, piece_bytes), has_tty=False))
+            list(read_entries(fake_response(cut, piece_bytes), has_tty=False))
 
 
 @pytest.mark.parametrize(
     "data", [b"-5\r\n", b"zz\r\n", b"x" * 99, b"fffffffff\r\n", chunk(b"\x09" * 9)]
 )
-def test_nonsense_is_a_value_error(data: bytes) -> None:
+def test_malformed_log_stream_raises_value_error(data: bytes) -> None:
     with pytest.raises(ValueError, match=r"not a|invalid literal"):
-        list(read_entries(answer(data, 9), has_tty=False))
+        list(read_entries(fake_response(data, 9), has_tty=False))
 
 
-def test_a_terminals_entries_are_chunks() -> None:
+def test_tty_log_yields_one_entry_per_http_chunk() -> None:
     data = b"".join(map(chunk, (b"a\r\n", b"b%\rc%\r\n", b"open", b"")))
-    [found] = read_entries(answer(data, 999), has_tty=True)
+    [found] = read_entries(fake_response(data, 999), has_tty=True)
     assert found == [("stdout", b"a\n"), ("stdout", b"b%\rc%\n"), ("stdout", b"open")]
 
 
-def test_lines_of_one_millisecond_and_stream_are_one_chunk() -> None:
+def test_log_lines_with_same_millisecond_and_stream_are_merged() -> None:
     entries = [
         (stream, f"2026-01-02T03:04:05.{at} {text}".encode())
         for stream, at, text in (
@@ -79,7 +79,7 @@ def test_lines_of_one_millisecond_and_stream_are_one_chunk() -> None:
         )
     ]  # fmt: skip
     batch = batch_of(entries)
-    assert [(one.stream, one.data, one.at_ms % 1000) for one in batch.chunks] == [
+    assert [(log_chunk.stream, log_chunk.data, log_chunk.at_ms % 1000) for log_chunk in batch.chunks] == [
         ("stdout", b"a\nb\n", 1), ("stderr", b"c\n", 1), ("stdout", b"d\n", 2),
     ]  # fmt: skip
     assert batch.until == b"2026-01-02T03:04:05.002000000Z"
@@ -90,8 +90,8 @@ def test_lines_of_one_millisecond_and_stream_are_one_chunk() -> None:
     [(0, ""), (1, "open"), (2, "e\nopen"), (3, "10%\r99%\u2028\x85\x0bd\ne\nopen"),
      (4, "b\n10%\r99%\u2028\x85\x0bd\ne\nopen"), (9, "a\nb\n10%\r99%\u2028\x85\x0bd\ne\nopen")],
 )  # fmt: skip
-def test_the_last_lines(count: int, last: str) -> None:
-    """A progress bar is one line, however often it goes back to its start."""
+def test_log_tail_splits_lines_only_at_line_feeds(count: int, last: str) -> None:
+    """A progress bar counts as one line, however many carriage returns it contains."""
     texts = ("a\nb\n", "10%\r99%", "\u2028\x85\x0bd\n", "e\n", "open")
     chunks = [LogChunk("stdout", text.encode()) for text in texts]
-    assert b"".join(one.data for one in last_lines(chunks, count)).decode() == last
+    assert b"".join(log_chunk.data for log_chunk in last_lines(chunks, count)).decode() == last

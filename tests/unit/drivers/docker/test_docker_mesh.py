@@ -1,4 +1,4 @@
-"""The engine's network that tasks of the cluster hang on is made once."""
+"""Tests for creating the Docker network that the cluster's tasks attach to."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.fakes.clock import FakeClock
 
 
 class Engine:
-    """Takes a moment for each call, and counts them."""
+    """A fake engine that counts calls and yields to the event loop during each."""
 
     def __init__(self) -> None:
         self.calls = 0
@@ -23,7 +23,7 @@ class Engine:
         self.calls += 1
 
 
-async def test_tasks_that_miss_it_at_the_same_moment_make_it_once() -> None:
+async def test_missing_network_is_created_once_for_concurrent_tasks() -> None:
     driver = DockerDriver(ClusterId("c"), NodeId("n"), DockerSettings(), FakeClock())
     engine: Any = Engine()
     driver._maybe_engine = engine
@@ -31,7 +31,10 @@ async def test_tasks_that_miss_it_at_the_same_moment_make_it_once() -> None:
         cluster_id=ClusterId("c"), node_id=NodeId("n"), task_id=TaskId("t"), task_name="t",
         job="j", group="g", attempt=1, network=LaunchNetwork(address="10.212.1.2"),
     )  # fmt: skip
-    mended = await asyncio.gather(*(driver._mend(launch, "network_missing") for _ in range(3)))
-    assert (mended, engine.calls) == ([True] * 3, 1)
-    assert await driver._mend(launch, "network_missing")  # lost again
+    repaired = await asyncio.gather(
+        *(driver._restore_missing(launch, "network_missing") for _ in range(3))
+    )
+    assert (repaired, engine.calls) == ([True] * 3, 1)
+    # the network has gone missing again
+    assert await driver._restore_missing(launch, "network_missing")
     assert engine.calls == 2

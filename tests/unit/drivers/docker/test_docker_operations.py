@@ -20,5 +20,7 @@ from cube.drivers.docker.engine.operations import operation_of
         ("GET", "/_ping", "other"),
     ],
 )
-def test_paths_become_a_few_words(method: str, path: str, operation: str) -> None:
+def test_engine_request_paths_map_to_a_small_set_of_operation_names(
+    method: str, path: str, operation: str
+) -> None:
     assert operation_of(method, path) == operation

@@ -1,4 +1,4 @@
-"""The parent cgroup of containers, in a directory that stands in for the kernel's."""
+"""Tests for the parent cgroup of containers, using a temporary directory as the cgroup root."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ LIMITS = {
 
 
 class FakeEngine:
-    """An engine, and its client, with the containers in LIMITS."""
+    """A fake engine and SDK client that knows the containers in `LIMITS`."""
 
     def __init__(self, cgroup_driver: str) -> None:
         self.cgroup_driver = cgroup_driver
@@ -63,13 +63,13 @@ def group_in(root: Path, cgroup_driver: str = "systemd") -> ParentGroup:
         ({"hostname": "another host"}, ""),
     ],
 )
-def test_parent_is_used_only_with_a_local_root_engine_on_version_2(
+def test_parent_cgroup_is_used_only_with_local_rootful_engine_on_cgroup_v2(
     tmp_path: Path, changes: dict[str, str], parent: str
 ) -> None:
     assert group_in(tmp_path).name(FACTS | changes) == parent
 
 
-def test_parent_is_not_used_without_writable_cgroups(tmp_path: Path) -> None:
+def test_parent_cgroup_is_not_used_when_cgroups_are_not_writable(tmp_path: Path) -> None:
     group = ParentGroup(lambda: cast("Engine", None), tmp_path, tmp_path / "daemon.json")
     assert group.name(FACTS) == ""
 
@@ -78,14 +78,14 @@ def test_parent_is_not_used_without_writable_cgroups(tmp_path: Path) -> None:
     ("text", "parent"),
     [('{"cgroup-parent": "own.slice"}', ""), ("{}", "cube.slice"), ("", "cube.slice")],
 )
-def test_parent_in_the_engines_configuration_is_kept(
+def test_parent_cgroup_set_in_daemon_json_is_not_overridden(
     tmp_path: Path, text: str, parent: str
 ) -> None:
     (tmp_path / "daemon.json").write_text(text)
     assert group_in(tmp_path).name(FACTS) == parent
 
 
-def test_container_starts_without_the_parent_when_the_engine_refuses_it() -> None:
+def test_container_starts_without_parent_cgroup_when_engine_rejects_it() -> None:
     requests = []
 
     def start(config: Raw) -> Observation:
@@ -98,7 +98,9 @@ def test_container_starts_without_the_parent_when_the_engine_refuses_it() -> Non
     assert requests == [{"CgroupParent": "cube.slice", "CpuShares": 2}, {}]
 
 
-async def test_parent_under_cgroupfs_follows_the_sum_of_its_containers(tmp_path: Path) -> None:
+async def test_parent_cgroup_under_cgroupfs_tracks_sum_of_container_reservations(
+    tmp_path: Path,
+) -> None:
     parent = tmp_path / "cube.slice"
     for member in (SMALL, LARGE, UNKNOWN):
         (parent / member).mkdir(parents=True)
@@ -113,7 +115,7 @@ async def test_parent_under_cgroupfs_follows_the_sum_of_its_containers(tmp_path:
     assert [file.read_text() for file in files] == ["10", "1000"]
 
 
-async def test_parent_under_systemd_is_set_through_systemctl(
+async def test_parent_cgroup_under_systemd_is_configured_through_systemctl(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / f"cube.slice/docker-{LARGE}.scope").mkdir(parents=True)

@@ -1,4 +1,4 @@
-"""The parts of the docker driver that need no engine."""
+"""Tests for the parts of the Docker driver that do not need a running engine."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from cube.drivers.docker.engine.engine import describe
 from cube.drivers.docker.engine.failures import explain, own_pull_failed, shorten
 from cube.drivers.docker.engine.settings import DockerSettings
 from cube.drivers.docker.health import listed_health
-from cube.drivers.docker.labels import Marks, network_names, observe, time_ns
+from cube.drivers.docker.labels import NodeLabels, network_names, observe, time_ns
 from cube.drivers.docker.networks import routes, subnets
 from cube.drivers.docker.request import check_allowed, container_config
 from cube.model.errors import DriverFailed
@@ -25,9 +25,9 @@ from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.job import DockerOptions, MountSpec, MountType, Protocol
 from cube.model.launch import Launch, LaunchNetwork, LaunchPort, Observation, RunState
 from cube.model.lifecycle import Health
-from cube.model.security.privileges import ALLOW_WORDS, asks
+from cube.model.security.privileges import ALLOW_WORDS, required_privileges
 
-MARKS = Marks(ClusterId("c"), NodeId("n"), "boot-1")
+MARKS = NodeLabels(ClusterId("c"), NodeId("n"), "boot-1")
 TASK = TaskId("00ff")
 LAUNCH = Launch(
     cluster_id=ClusterId("c"),
@@ -52,7 +52,7 @@ def config_of(log_driver: str = "json-file", **changes: Any) -> dict[str, Any]:
 MESH = LaunchNetwork(("db",), ("shop",), "10.212.3.7", "10.212.3.1", "cube3p")
 
 
-def test_a_task_of_the_mesh_has_its_own_address_and_no_ports_of_the_engine() -> None:
+def test_mesh_task_gets_its_own_address_and_no_docker_port_bindings() -> None:
     port = LaunchPort("http", 20_000, 80, Protocol.TCP, "10.0.0.1")
     config = config_of(network=MESH, ports=(port,))
     assert config["HostConfig"]["NetworkMode"] == "cube3p"
@@ -61,7 +61,7 @@ def test_a_task_of_the_mesh_has_its_own_address_and_no_ports_of_the_engine() -> 
     assert config["NetworkingConfig"] == {"EndpointsConfig": endpoints}
 
 
-def test_a_task_of_the_mesh_asks_its_gateway_for_names_unless_it_brings_its_own_file() -> None:
+def test_mesh_task_uses_gateway_for_dns_unless_it_mounts_its_own_resolv_conf() -> None:
     launch = msgspec.structs.replace(LAUNCH, network=MESH)
     [file] = mesh.with_resolver(launch).files
     assert (file.target, file.data.split()[:2]) == (
@@ -73,7 +73,7 @@ def test_a_task_of_the_mesh_asks_its_gateway_for_names_unless_it_brings_its_own_
     assert mesh.with_resolver(LAUNCH) is LAUNCH
 
 
-def test_a_container_is_made_on_the_first_of_its_networks_with_its_names() -> None:
+def test_container_is_created_on_its_first_network_with_its_aliases() -> None:
     network = LaunchNetwork(("db", "db.shop"), ("shop", "back end"))
     first, second = network_names(msgspec.structs.replace(LAUNCH, network=network))
     assert first.startswith("cube-shop-")
@@ -85,39 +85,42 @@ def test_a_container_is_made_on_the_first_of_its_networks_with_its_names() -> No
     }
 
 
-def test_no_network_of_the_engine_is_needed_in_that_of_the_cluster() -> None:
+def test_task_on_the_cluster_network_needs_no_extra_docker_network() -> None:
     network = LaunchNetwork(("db",), ("shop",), "10.212.1.2", "10.212.1.1")
     assert network_names(msgspec.structs.replace(LAUNCH, network=network)) == ()
     assert network_names(LAUNCH) == ()
 
 
-def test_networks_of_two_clusters_on_one_engine_differ() -> None:
+def test_two_clusters_on_one_engine_get_different_network_names() -> None:
     network = LaunchNetwork(("db",), ("shop",))
-    one = msgspec.structs.replace(LAUNCH, network=network)
-    other = msgspec.structs.replace(one, cluster_id=ClusterId("another"))
-    assert network_names(one) != network_names(other)
+    launch = msgspec.structs.replace(LAUNCH, network=network)
+    other = msgspec.structs.replace(launch, cluster_id=ClusterId("another"))
+    assert network_names(launch) != network_names(other)
 
 
-def test_a_network_takes_no_subnet_that_the_host_or_the_engine_uses(tmp_path: Path) -> None:
+def test_new_network_avoids_subnets_used_by_host_or_engine(tmp_path: Path) -> None:
     first = next(subnets([], 0))
-    there = [{"Name": "x", "IPAM": {"Config": [{"Subnet": str(first)}, {"Subnet": "fd00::/64"}]}}]
-    assert next(subnets(there, 0)) == ipaddress.IPv4Network("10.176.4.0/22")
+    existing = [
+        {"Name": "x", "IPAM": {"Config": [{"Subnet": str(first)}, {"Subnet": "fd00::/64"}]}}
+    ]
+    assert next(subnets(existing, 0)) == ipaddress.IPv4Network("10.176.4.0/22")
     table = tmp_path / "route"
     table.write_text(
         "Iface\tDestination\tGateway\tFlags\tRefCnt\tUse\tMetric\tMask\n"
         "eth0\t00000000\t010200C0\t0003\t0\t0\t0\t00000000\n"
         "tun0\t0000000A\t00000000\t0001\t0\t0\t0\t000000FF\n"
     )
-    assert list(routes(table)) == [ipaddress.IPv4Network("10.0.0.0/8")]  # not the default route
+    # the default route is skipped
+    assert list(routes(table)) == [ipaddress.IPv4Network("10.0.0.0/8")]
     assert list(routes(tmp_path / "none")) == []
     all_taken = [{"Name": "vpn", "IPAM": {"Config": [{"Subnet": "10.0.0.0/8"}]}}]
-    assert list(subnets(all_taken, 0)) == [None]  # then the engine chooses
+    assert list(subnets(all_taken, 0)) == [None]  # None lets the engine choose a subnet
 
 
 # -- the create request ---------------------------------------------------------------------------
 
 
-def test_a_directory_that_is_to_be_made_is_asked_for_in_the_form_that_makes_it() -> None:
+def test_bind_mount_with_create_uses_binds_so_engine_creates_the_directory() -> None:
     mounts = (
         MountSpec(MountType.BIND, "/a", "/srv/a", create=True),
         MountSpec(MountType.BIND, "/b", "/srv/b", read_only=True, create=True),
@@ -127,10 +130,10 @@ def test_a_directory_that_is_to_be_made_is_asked_for_in_the_form_that_makes_it()
     settings = DockerSettings(allow=("bind",))
     config = cast("dict[str, Any]", container_config(launch, MARKS, settings, "json-file"))
     assert config["HostConfig"]["Binds"] == ["/srv/a:/a", "/srv/b:/b:ro"]
-    assert [one["Source"] for one in config["HostConfig"]["Mounts"]] == ["/srv/c"]
+    assert [mount["Source"] for mount in config["HostConfig"]["Mounts"]] == ["/srv/c"]
 
 
-def test_what_a_launch_leaves_empty_is_the_images() -> None:
+def test_unset_launch_options_are_omitted_so_image_defaults_apply() -> None:
     config = config_of(stop_signal="")
     assert set(config) == {
         "Image", "Env", "Labels", "HostConfig", "AttachStdout", "AttachStderr"
@@ -191,38 +194,40 @@ def test_what_a_launch_leaves_empty_is_the_images() -> None:
              "TmpfsOptions": {"SizeBytes": 9}}]}),
     ],
 )  # fmt: skip
-def test_the_engine_is_told(changes: dict[str, Any], wanted: dict[str, Any]) -> None:
+def test_launch_options_are_translated_to_docker_host_config(
+    changes: dict[str, Any], wanted: dict[str, Any]
+) -> None:
     host = config_of(**changes)["HostConfig"]
     assert {key: host[key] for key in wanted} == wanted
 
 
-def test_what_is_kept_of_the_rights_is_what_docker_documents_less_what_is_dropped() -> None:
-    kept = (
+def test_container_gets_docker_default_capabilities_minus_dropped_ones() -> None:
+    default_capabilities = (
         "AUDIT_WRITE CHOWN DAC_OVERRIDE FOWNER FSETID KILL MKNOD NET_BIND_SERVICE NET_RAW SETFCAP"
     )
-    kept += " SETGID SETPCAP SETUID SYS_CHROOT"
+    default_capabilities += " SETGID SETPCAP SETUID SYS_CHROOT"
     host = config_of()["HostConfig"]
-    assert (host["CapAdd"], host["CapDrop"]) == (kept.split(), ["ALL"])
-    less = config_of(docker=DockerOptions(cap_drop=("cap_net_raw",)))["HostConfig"]
-    assert less["CapAdd"] == [name for name in kept.split() if name != "NET_RAW"]
+    assert (host["CapAdd"], host["CapDrop"]) == (default_capabilities.split(), ["ALL"])
+    reduced = config_of(docker=DockerOptions(cap_drop=("cap_net_raw",)))["HostConfig"]
+    assert reduced["CapAdd"] == [name for name in default_capabilities.split() if name != "NET_RAW"]
     assert not {"CapAdd", "CapDrop"} & set(
         config_of(docker=DockerOptions(privileged=True))["HostConfig"]
     )
 
 
 @pytest.mark.parametrize("driver", ["json-file", "local"])
-def test_output_that_the_engine_keeps_in_files_is_bounded(driver: str) -> None:
+def test_file_based_docker_log_drivers_get_a_size_limit(driver: str) -> None:
     assert config_of(driver)["HostConfig"]["LogConfig"] == {
         "Type": driver, "Config": {"max-size": str(10 << 20), "max-file": "2"}
     }  # fmt: skip
 
 
 @pytest.mark.parametrize("driver", ["journald", "fluentd", ""])
-def test_where_an_operator_sends_all_output_is_left_alone(driver: str) -> None:
+def test_non_file_docker_log_drivers_are_not_overridden(driver: str) -> None:
     assert "LogConfig" not in config_of(driver)["HostConfig"]
 
 
-def test_two_host_ports_may_lead_to_one_target() -> None:
+def test_two_host_ports_can_map_to_the_same_container_port() -> None:
     ports = tuple(
         LaunchPort(f"p{host}", host, 80, protocol, "127.0.0.1")
         for host, protocol in ((1, Protocol.TCP), (2, Protocol.TCP), (1, Protocol.UDP))
@@ -240,7 +245,7 @@ def test_two_host_ports_may_lead_to_one_target() -> None:
     assert "PortBindings" not in on_host["HostConfig"]
 
 
-def test_everything_not_allowed_is_named_at_once_and_allowing_it_all_allows() -> None:
+def test_error_lists_all_missing_permissions_and_granting_them_allows_launch() -> None:
     launch = msgspec.structs.replace(
         LAUNCH,
         mounts=(MountSpec(MountType.BIND, "/x", source="/etc"),),
@@ -255,13 +260,15 @@ def test_everything_not_allowed_is_named_at_once_and_allowing_it_all_allows() ->
             sysctls={"net.core.somaxconn": "1024", "net.ipv4.ip_forward": "1"},
         ),
     )
-    words = [word for word in ALLOW_WORDS if word not in ("network", "volumes")]
+    permissions = [
+        permission for permission in ALLOW_WORDS if permission not in ("network", "volumes")
+    ]
     with pytest.raises(DriverFailed) as failed:
         check_allowed(launch, ("network",))
-    assert ", ".join(words) in failed.value.message
-    assert "[drivers.docker] allow = [" + ", ".join(f'"{word}"' for word in words) + "]" in (
-        failed.value.message
-    )
+    assert ", ".join(permissions) in failed.value.message
+    assert "[drivers.docker] allow = [" + ", ".join(
+        f'"{permission}"' for permission in permissions
+    ) + "]" in (failed.value.message)
     check_allowed(launch, ALLOW_WORDS)
 
 
@@ -272,20 +279,22 @@ def test_everything_not_allowed_is_named_at_once_and_allowing_it_all_allows() ->
         {"mounts": (MountSpec(type=MountType.BIND, source="/srv", target="/proc/self"),)},
     ],
 )
-def test_a_job_of_an_older_release_may_not_begin_in_proc_either(changes: dict[str, object]) -> None:
+def test_job_from_older_release_cannot_use_proc_as_workdir_or_mount_target(
+    changes: dict[str, object],
+) -> None:
     with pytest.raises(DriverFailed) as failed:
         check_allowed(msgspec.structs.replace(LAUNCH, **changes), ALLOW_WORDS)
     assert (failed.value.code, failed.value.transient) == ("path_refused", False)
 
 
-def test_the_network_of_another_container_may_be_the_hosts() -> None:
+def test_joining_another_containers_network_requires_host_network_permission() -> None:
     joined = DockerOptions(network_mode="container:database")
-    assert asks(joined, ()) == ("host_network", "network")
-    assert asks(DockerOptions(network_mode="mine"), ()) == ("network",)
+    assert required_privileges(joined, ()) == ("host_network", "network")
+    assert required_privileges(DockerOptions(network_mode="mine"), ()) == ("network",)
 
 
 @pytest.mark.parametrize("mode", ["", "bridge", "none", "default"])
-def test_a_plain_container_is_always_allowed(mode: str) -> None:
+def test_plain_container_needs_no_permissions(mode: str) -> None:
     options = DockerOptions(
         network_mode=mode,
         cap_drop=("ALL",),
@@ -296,7 +305,7 @@ def test_a_plain_container_is_always_allowed(mode: str) -> None:
     check_allowed(msgspec.structs.replace(LAUNCH, docker=options), ())
 
 
-# -- what the engine says -------------------------------------------------------------------------
+# -- engine responses ------------------------------------------------------------------------------
 
 START = (
     "failed to create shim task: OCI runtime create failed: runc create failed: unable to start "
@@ -330,19 +339,19 @@ PORT = "driver failed programming external connectivity on endpoint x (0caff367f
         ("client version 1.99 is too new. Maximum supported API version is 1.41", "engine_down"),
     ],
 )  # fmt: skip
-def test_a_sentence_of_the_engines_has_a_code(text: str, code: str) -> None:
+def test_known_engine_error_messages_map_to_error_codes(text: str, code: str) -> None:
     known = explain(text)
     assert known is not None
     assert known[0] == code
 
 
-def test_the_layers_of_prose_are_taken_off() -> None:
+def test_engine_error_message_is_stripped_of_wrappers_and_truncated() -> None:
     text = f'{START}container process: exec: "x": executable file not found in $PATH: unknown'
     assert shorten(text) == 'exec: "x": executable file not found in $PATH'
     assert len(shorten("x" * 10_000)) == 500
 
 
-def test_why_there_was_no_answer_is_said_for_people() -> None:
+def test_engine_connection_errors_get_human_readable_descriptions() -> None:
     nested = "('Connection aborted.', FileNotFoundError(2, 'No such file or directory'))"
     assert "installed" in describe(requests.ConnectionError(nested))
     assert "timed out" in describe(requests.ReadTimeout("Read timed out. (read timeout=2)"))
@@ -363,7 +372,7 @@ def test_why_there_was_no_answer_is_said_for_people() -> None:
         ("2026-11-23T14:50:10.345037708Z", 1_795_445_410_345_037_708),
     ],
 )
-def test_times_are_read_to_the_nanosecond(text: str, ns: int) -> None:
+def test_engine_timestamps_are_parsed_with_nanosecond_precision(text: str, ns: int) -> None:
     assert time_ns(text) == ns
 
 
@@ -398,9 +407,9 @@ END = "1970-01-01T00:00:02Z"
         (inspected("dead", FinishedAt=END), EXITED),
         (inspected("exited", FinishedAt=END, ExitCode=137, OOMKilled=True),
          msgspec.structs.replace(EXITED, exit_code=137, oom_killed=True, reason="oom_killed")),
-        # only a child was killed
+        # The OOM killer killed only a child process.
         (inspected("exited", FinishedAt=END, OOMKilled=True), EXITED),
-        # ended before the engine had heard that it started
+        # The container exited before the engine recorded its start.
         (inspected("exited", FinishedAt="1970-01-01T00:00:00.9Z"),
          msgspec.structs.replace(EXITED, finished_at_ms=1000)),
         (inspected("exited", FinishedAt=END, Error="x" * 999),
@@ -411,7 +420,9 @@ END = "1970-01-01T00:00:02Z"
                                           handle="abc", reason="paused", started_at_ms=1000)),
     ],
 )  # fmt: skip
-def test_an_inspection_is_an_observation(said: dict[str, Any], wanted: Observation) -> None:
+def test_container_inspection_is_converted_to_an_observation(
+    said: dict[str, Any], wanted: Observation
+) -> None:
     assert observe(said, TASK, 1) == wanted
 
 
@@ -427,14 +438,14 @@ def test_an_inspection_is_an_observation(said: dict[str, Any], wanted: Observati
         ("a new word", 1, "", Health.NONE, ""),
     ],
 )
-def test_an_images_own_check_is_heard(
+def test_image_healthcheck_result_is_included_in_the_observation(
     status: str, code: int, output: str, health: Health, said: str
 ) -> None:
     log = [{"ExitCode": 9, "Output": "older"}, {"ExitCode": code, "Output": output}]
-    told = inspected("running", Health={"Status": status, "Log": log})
-    told["Config"] = {"Healthcheck": {"Test": ["CMD", "curl", "localhost"]}}
-    seen = observe(told, TASK, 1)
-    assert (seen.health, seen.health_message) == (health, said)
+    inspection = inspected("running", Health={"Status": status, "Log": log})
+    inspection["Config"] = {"Healthcheck": {"Test": ["CMD", "curl", "localhost"]}}
+    observation = observe(inspection, TASK, 1)
+    assert (observation.health, observation.health_message) == (health, said)
     before_the_first = inspected("running", Health={"Status": "starting", "Log": None})
     assert observe(before_the_first, TASK, 1).health is Health.UNKNOWN
 
@@ -449,7 +460,9 @@ def test_an_images_own_check_is_heard(
         ("Up About a minute (unhealthy)", Health.UNHEALTHY),
     ],
 )
-def test_a_listing_tells_health_too(status: str, health: Health) -> None:
+def test_health_is_parsed_from_the_status_in_a_container_listing(
+    status: str, health: Health
+) -> None:
     assert listed_health({"Status": status}) is health
 
 
@@ -465,7 +478,7 @@ def test_a_listing_tells_health_too(status: str, health: Health) -> None:
         ("cube-00ff-2", {"cube.attempt": "-2"}, False, False),
     ],
 )
-def test_ours_has_our_marks_and_our_name(
+def test_container_belongs_to_this_node_only_if_labels_and_name_match(
     name: str, changes: dict[str, str], is_ours: bool, is_kept: bool
 ) -> None:
     labels = MARKS.labels(LAUNCH) | changes
@@ -476,11 +489,11 @@ def test_ours_has_our_marks_and_our_name(
         assert (found.task_id, found.attempt, found.is_kept) == (TASK, 2, is_kept)
 
 
-# -- names ----------------------------------------------------------------------------------------
+# -- container names -------------------------------------------------------------------------------
 
 
-class NameIsBusy:
-    """An engine that is making, or removing, the container of that name in the background."""
+class NameConflictEngine:
+    """An engine that reports a name conflict while it creates or removes the same container."""
 
     def __init__(self, busy_for: int) -> None:
         self.busy_for = busy_for
@@ -503,15 +516,15 @@ class NameIsBusy:
         self.started.append(container_id)
 
 
-def test_a_name_that_is_being_made_or_removed_is_waited_for(
+def test_start_retries_while_container_name_is_temporarily_in_use(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(containers, "NAME_RETRY_S", 0.0)
-    engine = NameIsBusy(busy_for=3)
+    engine = NameConflictEngine(busy_for=3)
     client = cast("docker.APIClient", engine)
-    seen = containers.start(client, MARKS, LAUNCH, {}, is_first=True)
-    assert (seen.state, engine.started) == (RunState.RUNNING, ["abc"])
-    client = cast("docker.APIClient", NameIsBusy(busy_for=999))
+    observation = containers.start(client, MARKS, LAUNCH, {}, is_first=True)
+    assert (observation.state, engine.started) == (RunState.RUNNING, ["abc"])
+    client = cast("docker.APIClient", NameConflictEngine(busy_for=999))
     with pytest.raises(DriverFailed) as failed:
         containers.start(client, MARKS, LAUNCH, {}, is_first=True)
     assert (failed.value.code, failed.value.transient) == ("engine_busy", True)
@@ -531,7 +544,9 @@ def test_a_name_that_is_being_made_or_removed_is_waited_for(
         ("write /data/x: no space left on device", "disk_full", "free some space"),
     ],
 )
-def test_what_the_cluster_has_is_missing_for_a_while_only(text: str, code: str, part: str) -> None:
+def test_pull_failures_from_the_cluster_registry_are_transient(
+    text: str, code: str, part: str
+) -> None:
     failure = own_pull_failed("shop/web:1", text)
     assert (failure.code, failure.transient) == (code, True)
     assert "cannot pull shop/web:1 from this cluster" in failure.message

@@ -1,4 +1,4 @@
-"""What an agent does with many containers when it comes back, without an engine."""
+"""Tests for how a restarted agent recovers its containers, using a fake Docker Engine."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from cube.drivers.docker.driver import LOOKS_AT_ONCE, DockerDriver, DockerSettings
+from cube.drivers.docker.driver import CONCURRENT_INSPECTS, DockerDriver, DockerSettings
 from cube.drivers.docker.labels import container_name
 from cube.host.system_clock import SystemClock
 from cube.model.errors import DriverFailed
@@ -20,7 +20,7 @@ MARKS = {"cube.cluster": "c", "cube.node": "n", "cube.attempt": "1"}
 
 
 class Engine:
-    """Stands for docker_engine.engine.Engine and for the SDK's client: `states` by task."""
+    """A fake engine and SDK client with one container per task, in the given states."""
 
     def __init__(self, **states: str) -> None:
         self.states = states
@@ -63,44 +63,44 @@ def driver_on(engine: Engine) -> DockerDriver:
     return driver
 
 
-async def test_several_are_looked_at_at_once_and_not_all() -> None:
+async def test_recovery_inspects_containers_with_bounded_concurrency() -> None:
     engine = Engine(**{f"t{number}": "running" for number in range(20)})
-    seen = await driver_on(engine).recover()
-    assert {one.state for one in seen} == {RunState.RUNNING}
-    assert len(seen) == 20
-    assert engine.most_under_way == LOOKS_AT_ONCE
+    observations = await driver_on(engine).recover()
+    assert {observation.state for observation in observations} == {RunState.RUNNING}
+    assert len(observations) == 20
+    assert engine.most_under_way == CONCURRENT_INSPECTS
 
 
-async def test_what_fails_is_told_as_one_failure() -> None:
+async def test_failed_inspection_during_recovery_raises_a_single_driver_error() -> None:
     engine = Engine(a="running", b="running", c="running")
     engine.failing = "b"
     with pytest.raises(DriverFailed, match="it is gone"):
         await driver_on(engine).recover()
 
 
-async def test_what_was_never_started_goes_unless_its_start_is_under_way() -> None:
+async def test_recovery_removes_never_started_container_unless_start_is_in_progress() -> None:
     engine = Engine(left="created", begun="created", runs="running")
     driver = driver_on(engine)
     driver._starting.add((TaskId("begun"), 1))
-    assert [one.task_id for one in await driver.recover()] == ["runs"]
+    assert [observation.task_id for observation in await driver.recover()] == ["runs"]
     assert engine.removed == ["left"]
 
 
-async def test_what_starts_while_it_is_looked_at_is_not_removed() -> None:
-    """It was created when all were listed, and a start of it has come since."""
+async def test_container_that_starts_during_recovery_is_not_removed() -> None:
+    """The container was listed as "created", but a start request arrived after the listing."""
     engine = Engine(late="created")
     driver = driver_on(engine)
     async with driver._lock(TaskId("late")):
         recovering = asyncio.create_task(driver.recover())
-        for _ in range(20):  # all that it can do by now
+        for _ in range(20):  # let recovery run until it blocks
             await asyncio.sleep(0)
         assert not recovering.done()
         engine.states["late"] = "running"
-    assert [one.state for one in await recovering] == [RunState.RUNNING]
+    assert [observation.state for observation in await recovering] == [RunState.RUNNING]
     assert engine.removed == []
 
 
-async def test_container_of_an_earlier_agent_gets_its_interface_filter() -> None:
+async def test_recovered_container_gets_its_network_interface_filter() -> None:
     class NetworkedEngine(Engine):
         def inspect_container(self, name: str) -> dict[str, Any]:
             inspected = super().inspect_container(name)

@@ -1,4 +1,7 @@
-"""Refusals of engines and registries that are known to pass; all others are final. The texts are real."""
+"""Tests for classifying Docker Engine and registry errors, using real error messages.
+
+Only errors known to be transient are treated as such. All others are permanent.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ RLIMIT = (
 @pytest.mark.parametrize(
     ("status", "text", "code"),
     [
-        # An engine says 500 of most of what it refuses.
+        # The engine returns status 500 for most requests that it rejects.
         (500, "Cannot mkdir: /bin/sh is not a directory", "engine_refused"),
         (500, f"{INIT}{RLIMIT}: unknown", "engine_refused"),
         (500, f"{INIT}open /proc/sys/net/nosuch: no such file or directory: unknown", "engine_refused"),
@@ -32,8 +35,10 @@ RLIMIT = (
         (400, "Range of CPUs is from 0.01 to 2.00, as there are only 2 CPUs available", "bad_option"),
     ],
 )  # fmt: skip
-def test_what_is_not_known_to_pass_is_a_refusal(status: int, text: str, code: str) -> None:
-    failure = refused(answer(status, text))
+def test_engine_error_not_known_to_be_transient_is_permanent(
+    status: int, text: str, code: str
+) -> None:
+    failure = refused(api_error(status, text))
     assert (failure.code, failure.transient) == (code, False)
     assert shorten(text) in failure.message
 
@@ -51,12 +56,12 @@ def test_what_is_not_known_to_pass_is_a_refusal(status: int, text: str, code: st
         (503, "something is not ready"),
     ],
 )  # fmt: skip
-def test_weather_of_an_engine_passes(status: int, text: str) -> None:
-    failure = refused(answer(status, text))
+def test_engine_resource_and_connection_errors_are_transient(status: int, text: str) -> None:
+    failure = refused(api_error(status, text))
     assert (failure.code, failure.transient) == ("engine_error", True)
 
 
-def answer(status: int, text: str) -> docker.errors.APIError:
+def api_error(status: int, text: str) -> docker.errors.APIError:
     response = requests.Response()
     response.status_code = status
     return docker.errors.APIError("refused", response, text)
@@ -84,6 +89,6 @@ GET = 'Get "https://registry.example/v2/": '
          "image_missing"),
     ],
 )  # fmt: skip
-def test_a_pull_is_tried_without_end_only_while_its_registry_is_away(text: str, code: str) -> None:
+def test_pull_failure_is_transient_only_when_registry_is_unavailable(text: str, code: str) -> None:
     failure = pull_failed("i", text)
     assert (failure.code, failure.transient) == (code, code == "pull_failed")

@@ -1,4 +1,4 @@
-"""TLS of which one direction ends before the other; the other end is Python's own, on a thread."""
+"""Tests for half-closed TLS connections, against a standard library server on a thread."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ import requests
 import urllib3
 from docker.tls import TLSConfig
 
-from cube.drivers.docker.engine.failures import WEATHER
+from cube.drivers.docker.engine.failures import ENGINE_ERRORS
 from cube.drivers.docker.engine.frames import HEADER, read_entries
 from cube.drivers.docker.engine.tls import TlsStream
 from cube.drivers.docker.engine.transport import connect
 from cube.tls import client_context, new_context
 from tests.support.engine_certificates import make_certificates
 
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 Serve = Callable[[ssl.SSLSocket], None]
 
 
@@ -35,17 +35,17 @@ def certs(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @contextlib.asynccontextmanager
-async def talking_to(certs: Path, serve: Serve, ca: str = "ca") -> AsyncIterator[TlsStream]:
-    """A connection to who does this. It has ended without an error of its own afterwards."""
+async def tls_connection(certs: Path, serve: Serve, ca: str = "ca") -> AsyncIterator[TlsStream]:
+    """Yield a TLS stream to a server that runs `serve`, then check that its assertions passed."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(certs / "server.pem", certs / "server-key.pem")
-    ours, theirs = socket.socketpair()
+    client_socket, server_socket = socket.socketpair()
     failures: list[BaseException] = []
 
     def work() -> None:
         with (
             contextlib.suppress(ssl.SSLError, ConnectionError),
-            context.wrap_socket(theirs, server_side=True) as connection,
+            context.wrap_socket(server_socket, server_side=True) as connection,
         ):
             try:
                 serve(connection)
@@ -54,11 +54,11 @@ async def talking_to(certs: Path, serve: Serve, ca: str = "ca") -> AsyncIterator
 
     thread = threading.Thread(target=work)
     thread.start()
-    reader, writer = await asyncio.open_connection(sock=ours)
+    reader, writer = await asyncio.open_connection(sock=client_socket)
     client = client_context(certs / f"{ca}.pem")
     stream = TlsStream(reader, writer, client, "127.0.0.1")
     try:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             yield stream
     finally:
         stream.close()
@@ -67,57 +67,61 @@ async def talking_to(certs: Path, serve: Serve, ca: str = "ca") -> AsyncIterator
     assert failures == []
 
 
-async def test_what_comes_after_our_end_and_what_was_on_its_way_is_read(certs: Path) -> None:
+async def test_tls_stream_still_reads_all_data_after_closing_its_write_side(certs: Path) -> None:
     before, after = b"b" * 200_000, b"a" * 200_000
 
     def serve(connection: ssl.SSLSocket) -> None:
-        connection.sendall(before)  # unasked: some of it is here when our half ends
-        said = b""
+        # Send first, so that some data is in flight when the client half-closes.
+        connection.sendall(before)
+        request_data = b""
         while data := connection.recv(10_000):
-            said += data
-        assert said == b"x" * 50_000
+            request_data += data
+        assert request_data == b"x" * 50_000
         connection.sendall(after)
         with contextlib.suppress(ssl.SSLError):
             connection.unwrap()
 
-    async with talking_to(certs, serve) as stream:
+    async with tls_connection(certs, serve) as stream:
         await stream.handshake()
-        got = await stream.read(10)
+        received = await stream.read(10)
         stream.write(b"x" * 50_000)
         await stream.drain()
         stream.write_eof()
         while data := await stream.read(7_000):
-            got += data
-        assert got == before + after
+            received += data
+        assert received == before + after
         assert await stream.read(1) == b""
 
 
-async def test_a_connection_that_is_cut_off_is_not_taken_for_its_end(certs: Path) -> None:
-    """Its other end sends no goodbye: somebody in between may have closed it."""
-    async with talking_to(certs, lambda connection: connection.sendall(b"half")) as stream:
+async def test_truncated_tls_connection_raises_instead_of_returning_eof(certs: Path) -> None:
+    """Without a close_notify from the peer, an attacker may have closed the connection."""
+    async with tls_connection(certs, lambda connection: connection.sendall(b"half")) as stream:
         await stream.handshake()
         assert await stream.read(9) == b"half"
         with pytest.raises((OSError, EOFError)):
             await stream.read(1)
 
 
-async def test_who_is_not_of_the_ca_is_refused(certs: Path) -> None:
-    async with talking_to(certs, lambda connection: None, ca="strange") as stream:
+async def test_server_certificate_from_another_ca_is_rejected(certs: Path) -> None:
+    async with tls_connection(certs, lambda connection: None, ca="strange") as stream:
         with pytest.raises(ssl.SSLCertVerificationError):
             await stream.handshake()
 
 
-# What the SDK and its libraries do with connections of their own
+# Connections opened by the Docker SDK and its libraries
 
 
 class Engine:
-    """Over TLS: says its version when pinged, and to everything else a command's output, which has no
-    length. Then it hangs up, with a goodbye or without."""
+    """A fake Docker Engine that serves over TLS.
+
+    It answers a ping with its version, and any other request with command output of unspecified
+    length. It then closes the connection, with or without a TLS close_notify.
+    """
 
     def __init__(self, certs: Path, *, says_goodbye: bool) -> None:
         self._context = new_context(ssl.PROTOCOL_TLS_SERVER)
         self._context.load_cert_chain(certs / "server.pem", certs / "server-key.pem")
-        self._says_goodbye = says_goodbye
+        self._sends_close_notify = says_goodbye
         self._is_over = False
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port = self._listener.getsockname()[1]
@@ -128,7 +132,7 @@ class Engine:
         while True:
             plain, _ = self._listener.accept()
             with plain:
-                plain.settimeout(PATIENCE_S)
+                plain.settimeout(TIMEOUT_S)
                 try:
                     with self._context.wrap_socket(plain, server_side=True) as connection:
                         self._serve(connection)
@@ -137,16 +141,16 @@ class Engine:
                         return
 
     def _serve(self, connection: ssl.SSLSocket) -> None:
-        said = b""
-        while b"\r\n\r\n" not in said:
-            said += connection.recv(10_000)
-        if b"/_ping" in said:
+        request_data = b""
+        while b"\r\n\r\n" not in request_data:
+            request_data += connection.recv(10_000)
+        if b"/_ping" in request_data:
             connection.sendall(
                 b"HTTP/1.1 200 OK\r\nApi-Version: 1.41\r\nConnection: close\r\nContent-Length: 2\r\n\r\nOK"
             )
         else:
             connection.sendall(b"HTTP/1.1 200 OK\r\n\r\n" + HEADER.pack(1, 4) + b"half")
-        if self._says_goodbye or b"/_ping" in said:
+        if self._sends_close_notify or b"/_ping" in request_data:
             connection.unwrap()
 
     def close(self) -> None:
@@ -160,11 +164,11 @@ def client_of(
     engine: Engine, certs: Path, ca: str = "ca", *, verify: bool = True
 ) -> docker.APIClient:
     tls = TLSConfig((f"{certs}/cert.pem", f"{certs}/key.pem"), f"{certs}/{ca}.pem", verify)
-    return connect({"base_url": f"tcp://127.0.0.1:{engine.port}", "tls": tls}, PATIENCE_S)
+    return connect({"base_url": f"tcp://127.0.0.1:{engine.port}", "tls": tls}, TIMEOUT_S)
 
 
 @pytest.mark.parametrize("is_whole", [True, False])
-def test_a_commands_output_through_the_sdk_is_whole_or_an_error(
+def test_command_output_read_through_sdk_raises_if_tls_is_truncated(
     certs: Path, is_whole: bool
 ) -> None:
     with contextlib.closing(Engine(certs, says_goodbye=is_whole)) as engine:
@@ -172,12 +176,12 @@ def test_a_commands_output_through_the_sdk_is_whole_or_an_error(
         with client.post(f"{client.base_url}/exec/x/start", stream=True) as response:
             frames = read_entries(response, has_tty=False)
             assert next(frames) == [("stdout", b"half")]
-            with contextlib.nullcontext() if is_whole else pytest.raises(WEATHER):
+            with contextlib.nullcontext() if is_whole else pytest.raises(ENGINE_ERRORS):
                 assert list(frames) == []
         client.close()
 
 
-def test_the_sdk_believes_the_engine_as_its_variables_say(certs: Path) -> None:
+def test_sdk_verifies_engine_certificate_unless_verification_is_disabled(certs: Path) -> None:
     with contextlib.closing(Engine(certs, says_goodbye=True)) as engine:
         with pytest.warns(urllib3.exceptions.InsecureRequestWarning):
             client_of(engine, certs, "strange", verify=False).close()

@@ -1,11 +1,11 @@
-"""What the engine says of a container's use, of which anything may be missing."""
+"""Tests for parsing the Docker Engine's container statistics, where any field may be missing."""
 
 from __future__ import annotations
 
 from cube.drivers.docker.usage import stats_of
 from cube.model.launch import TaskStats
 
-TOLD = {
+ENGINE_STATS = {
     "cpu_stats": {"cpu_usage": {"total_usage": 2_500_000_000}},
     "memory_stats": {"usage": 10_000, "limit": 50_000, "stats": {"total_inactive_file": 4_000}},
     "pids_stats": {"current": 3},
@@ -19,22 +19,22 @@ TOLD = {
 }  # fmt: skip
 
 
-def test_everything_that_is_told() -> None:
-    assert stats_of(TOLD, 40_000, 7) == TaskStats(
+def test_complete_engine_statistics_are_converted_to_task_stats() -> None:
+    assert stats_of(ENGINE_STATS, 40_000, 7) == TaskStats(
         at_ms=7, cpu_ms=2_500, memory_bytes=6_000, memory_limit_bytes=40_000, pids=3,
         read_bytes=12, written_bytes=6, received_bytes=11, sent_bytes=22,
     )  # fmt: skip
 
 
-def test_what_is_not_told_is_not_known() -> None:
+def test_missing_engine_statistics_are_left_unset() -> None:
     nothing = {
         "cpu_stats": {},
         "memory_stats": {},
         "blkio_stats": {"io_service_bytes_recursive": None},
     }
-    for told in ({}, nothing):
-        assert stats_of(told, 0, 7) == TaskStats(at_ms=7)
+    for engine_stats in ({}, nothing):
+        assert stats_of(engine_stats, 0, 7) == TaskStats(at_ms=7)
 
 
-def test_the_hosts_memory_is_not_the_limit_of_a_container_without_one() -> None:
-    assert stats_of(TOLD, 0, 7).memory_limit_bytes is None
+def test_container_without_memory_limit_does_not_report_host_memory_as_limit() -> None:
+    assert stats_of(ENGINE_STATS, 0, 7).memory_limit_bytes is None

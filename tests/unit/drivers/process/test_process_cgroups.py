@@ -1,4 +1,4 @@
-"""What is written for a limit, in a directory that stands in for the kernel's."""
+"""Tests for writing cgroup limits, using a temporary directory as the cgroup root."""
 
 from __future__ import annotations
 
@@ -27,32 +27,34 @@ LIMITS = msgspec.structs.replace(
 )
 
 
-def written(directory: str) -> dict[str, str]:
+def file_contents(directory: str) -> dict[str, str]:
     return {path.name: path.read_text() for path in Path(directory).iterdir()}
 
 
-def test_version_1_has_a_group_in_each_hierarchy(tmp_path: Path) -> None:
+def test_cgroup_v1_creates_one_group_per_controller_hierarchy(tmp_path: Path) -> None:
     for controller in ("cpu", "memory", "pids", "freezer"):
         (tmp_path / controller).mkdir()
     groups = detect(tmp_path, "cube", "node-1")
     assert (groups.version, groups.controllers) == ("1", ("cpu", "memory", "pids"))
-    made = groups.create("task.1", LIMITS)
-    assert made == [str(tmp_path / c / "cube/node-1/task.1") for c in ("cpu", "memory", "pids")]
-    assert written(made[0]) == {
+    directories = groups.create("task.1", LIMITS)
+    assert directories == [
+        str(tmp_path / c / "cube/node-1/task.1") for c in ("cpu", "memory", "pids")
+    ]
+    assert file_contents(directories[0]) == {
         "cpu.shares": "256",
         "cpu.cfs_period_us": "100000",
         "cpu.cfs_quota_us": "150000",
     }
-    assert written(made[1]) == {
+    assert file_contents(directories[1]) == {
         "memory.soft_limit_in_bytes": str(64 << 20),
         "memory.limit_in_bytes": str(128 << 20),
         "memory.memsw.limit_in_bytes": str(128 << 20),
     }
-    assert written(made[2]) == {"pids.max": "100"}
+    assert file_contents(directories[2]) == {"pids.max": "100"}
     assert list(groups.leftovers()) == ["task.1"]
 
 
-def test_version_1_does_with_what_is_mounted(tmp_path: Path) -> None:
+def test_cgroup_v1_uses_only_mounted_controllers(tmp_path: Path) -> None:
     (tmp_path / "pids").mkdir()
     groups = detect(tmp_path, "cube", "node-1")
     assert (groups.version, groups.controllers) == ("1", ("pids",))
@@ -60,15 +62,16 @@ def test_version_1_does_with_what_is_mounted(tmp_path: Path) -> None:
     assert groups.create("task.1", LIMITS) == [str(tmp_path / "pids/cube/node-1/task.1")]
 
 
-def test_version_2_has_one_group_and_passes_the_controllers_down(tmp_path: Path) -> None:
+def test_cgroup_v2_creates_one_group_and_enables_controllers_in_its_parents(tmp_path: Path) -> None:
     (tmp_path / "cgroup.controllers").write_text("cpuset cpu io memory pids\n")
     groups = detect(tmp_path, "cube", "node-1")
     assert (groups.version, groups.controllers) == ("2", ("cpu", "memory", "pids"))
-    for above in (tmp_path, tmp_path / "cube", tmp_path / "cube/node-1"):
-        assert (above / "cgroup.subtree_control").read_text() == "+pids"  # each by itself: the last
-    made = groups.create("task.1", LIMITS)
-    assert made == [str(tmp_path / "cube/node-1/task.1")]
-    assert written(made[0]) == {
+    for ancestor in (tmp_path, tmp_path / "cube", tmp_path / "cube/node-1"):
+        # Each controller is written separately, so a regular file keeps only the last.
+        assert (ancestor / "cgroup.subtree_control").read_text() == "+pids"
+    directories = groups.create("task.1", LIMITS)
+    assert directories == [str(tmp_path / "cube/node-1/task.1")]
+    assert file_contents(directories[0]) == {
         "cpu.weight": "25",
         "cpu.max": "150000 100000",
         "memory.low": str(64 << 20),
@@ -78,20 +81,20 @@ def test_version_2_has_one_group_and_passes_the_controllers_down(tmp_path: Path)
     }
 
 
-def test_version_2_does_with_the_controllers_that_are_offered(tmp_path: Path) -> None:
+def test_cgroup_v2_uses_only_available_controllers(tmp_path: Path) -> None:
     (tmp_path / "cgroup.controllers").write_text("hugetlb pids")
     groups = detect(tmp_path, "cube", "node-1")
     assert groups.controllers == ("pids",)
-    assert written(groups.create("task.1", LIMITS)[0]) == {"pids.max": "100"}
+    assert file_contents(groups.create("task.1", LIMITS)[0]) == {"pids.max": "100"}
 
 
-def test_version_2_task_without_reservation_gets_only_the_least_weight(tmp_path: Path) -> None:
+def test_cgroup_v2_task_without_reservation_gets_minimum_cpu_weight(tmp_path: Path) -> None:
     (tmp_path / "cgroup.controllers").write_text("cpu memory pids")
-    made = detect(tmp_path, "cube", "node-1").create("task.1", UNLIMITED)
-    assert written(made[0]) == {"cpu.weight": "1"}
+    directories = detect(tmp_path, "cube", "node-1").create("task.1", UNLIMITED)
+    assert file_contents(directories[0]) == {"cpu.weight": "1"}
 
 
-def test_a_host_without_groups_says_why(tmp_path: Path) -> None:
+def test_detection_reports_reason_when_cgroups_are_not_mounted(tmp_path: Path) -> None:
     groups = detect(tmp_path / "none", "cube", "node-1")
     assert (groups.version, groups.controllers) == ("none", ())
     assert "not mounted" in groups.reason
@@ -99,7 +102,7 @@ def test_a_host_without_groups_says_why(tmp_path: Path) -> None:
     assert list(groups.leftovers()) == []
 
 
-def test_a_host_that_does_not_let_us_says_why(tmp_path: Path) -> None:
+def test_detection_reports_reason_when_cgroups_cannot_be_created(tmp_path: Path) -> None:
     (tmp_path / "cgroup.controllers").write_text("cpu memory pids")
     (tmp_path / "cube").write_text("in the way")
     groups = detect(tmp_path, "cube", "node-1")
@@ -117,11 +120,13 @@ def test_a_host_that_does_not_let_us_says_why(tmp_path: Path) -> None:
         (10**9, 262_144, 10_000),
     ],
 )
-def test_shares_of_a_core(cpu_milli: int, wanted_shares: int, wanted_weight: int) -> None:
+def test_millicores_are_converted_to_cpu_shares_and_weight(
+    cpu_milli: int, wanted_shares: int, wanted_weight: int
+) -> None:
     assert (shares(cpu_milli), weight(cpu_milli)) == (wanted_shares, wanted_weight)
 
 
-def test_the_kernel_gets_no_quota_below_its_least() -> None:
+def test_cpu_quota_is_never_below_the_kernel_minimum() -> None:
     assert [quota_us(milli) for milli in (1, 10, 200, 2000)] == [1000, 1000, 20_000, 200_000]
 
 
@@ -132,13 +137,13 @@ def test_the_kernel_gets_no_quota_below_its_least() -> None:
         ("memory.oom_control", "oom_kill_disable 0\nunder_oom 0\noom_kill 2\n"),
     ],
 )
-def test_both_versions_tell_of_kills_for_memory(tmp_path: Path, file: str, text: str) -> None:
+def test_oom_kills_are_read_from_both_cgroup_versions(tmp_path: Path, file: str, text: str) -> None:
     assert oom_kills([str(tmp_path)]) == 0
     (tmp_path / file).write_text(text)
     assert oom_kills([str(tmp_path / "absent"), str(tmp_path)]) == 2
 
 
-def test_killing_a_group_first_stops_it_from_forking(tmp_path: Path) -> None:
+def test_killing_a_cgroup_also_stops_its_processes_from_forking(tmp_path: Path) -> None:
     for name in ("pids.max", "cgroup.kill", "cgroup.procs"):
         (tmp_path / name).write_text("")
     kill_round(set(), [str(tmp_path)])
@@ -146,7 +151,7 @@ def test_killing_a_group_first_stops_it_from_forking(tmp_path: Path) -> None:
     assert (tmp_path / "cgroup.kill").read_text() == "1"
 
 
-def test_a_limit_that_cannot_be_written_is_told_with_its_file(tmp_path: Path) -> None:
+def test_failure_to_write_a_cgroup_limit_names_the_file(tmp_path: Path) -> None:
     (tmp_path / "pids").mkdir()
     groups = detect(tmp_path, "cube", "node-1")
     (tmp_path / "pids/cube/node-1/task.1/pids.max").mkdir(parents=True)
@@ -156,12 +161,12 @@ def test_a_limit_that_cannot_be_written_is_told_with_its_file(tmp_path: Path) ->
     assert "pids.max to '100'" in failed.value.message
 
 
-def test_members_are_read_from_all_hierarchies(tmp_path: Path) -> None:
+def test_cgroup_member_pids_are_read_from_every_existing_hierarchy(tmp_path: Path) -> None:
     (tmp_path / "cgroup.procs").write_text("12\n345\n")
     assert cgroup_pids([str(tmp_path), str(tmp_path / "absent")]) == {12, 345}
 
 
-def test_version_2_parents_protect_the_memory_that_their_tasks_reserve(tmp_path: Path) -> None:
+def test_cgroup_v2_parents_protect_the_memory_reserved_by_their_tasks(tmp_path: Path) -> None:
     (tmp_path / "cgroup.controllers").write_text("memory")
     first, second = detect(tmp_path, "cube", "node-1"), detect(tmp_path, "cube", "node-2")
     first.create("task.1", LIMITS)
@@ -171,7 +176,7 @@ def test_version_2_parents_protect_the_memory_that_their_tasks_reserve(tmp_path:
     assert (tmp_path / "cube/memory.low").read_text() == str(192 << 20)
 
 
-def test_version_2_parents_weigh_as_much_as_their_tasks(tmp_path: Path) -> None:
+def test_cgroup_v2_parent_weight_is_the_sum_of_its_task_weights(tmp_path: Path) -> None:
     (tmp_path / "cgroup.controllers").write_text("cpu")
     first, second, _ = (detect(tmp_path, "cube", f"node-{number}") for number in (1, 2, 3))
     first.create("task.1", LIMITS)

@@ -1,4 +1,4 @@
-"""How much a directory is said to hold, and how often it is asked."""
+"""Tests for measuring the disk usage of task directories and enforcing disk limits."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def file(path: Path, size: int) -> Path:
     return path
 
 
-def test_all_that_is_below_counts_by_its_blocks(tmp_path: Path) -> None:
+def test_disk_usage_counts_allocated_blocks_recursively(tmp_path: Path) -> None:
     assert held_bytes(tmp_path) == 0
     files = [file(tmp_path / f"a/b{n}/c/file-{n}", 10 * KIB + n) for n in range(5)]
     sparse = tmp_path / "sparse"
@@ -40,10 +40,10 @@ def test_all_that_is_below_counts_by_its_blocks(tmp_path: Path) -> None:
     assert 50 * KIB <= held_bytes(tmp_path) < 200 * KIB
 
 
-def test_a_file_of_two_names_counts_once_and_links_are_not_followed(tmp_path: Path) -> None:
+def test_disk_usage_counts_hard_links_once_and_does_not_follow_symlinks(tmp_path: Path) -> None:
     work, elsewhere = tmp_path / "work", tmp_path / "elsewhere"
-    one = file(work / "one", 100 * KIB)
-    os.link(one, work / "two")
+    original = file(work / "one", 100 * KIB)
+    os.link(original, work / "two")
     file(elsewhere / "big", 1000 * KIB)
     (work / "link").symlink_to(elsewhere)
     (work / "file-link").symlink_to(elsewhere / "big")
@@ -53,7 +53,7 @@ def test_a_file_of_two_names_counts_once_and_links_are_not_followed(tmp_path: Pa
     assert held_bytes(tmp_path / "absent") == 0
 
 
-def test_what_is_very_deep_or_very_much_costs_no_more_than_its_bound(
+def test_disk_usage_scan_is_bounded_in_depth_and_entry_count(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(trees, "DEPTH_MAX", 4)
@@ -71,8 +71,8 @@ def test_what_is_very_deep_or_very_much_costs_no_more_than_its_bound(
 ONE, OTHER = (TaskId("one"), 1), (TaskId("other"), 1)
 
 
-class Watched:
-    """Two running attempts, of which one holds 100 KiB."""
+class DiskWatchHarness:
+    """A `DiskWatch` over two running attempts that share a directory holding 100 KiB."""
 
     def __init__(self, tmp_path: Path, limit_bytes: int) -> None:
         file(tmp_path / "file", 100 * KIB)
@@ -96,48 +96,48 @@ class Watched:
             raise DriverFailed("not_killed", "x", transient=True)
 
 
-def test_who_holds_more_than_asked_for_is_ended_until_that_has_worked(tmp_path: Path) -> None:
+def test_task_over_its_disk_limit_is_killed_and_failed_kills_are_retried(tmp_path: Path) -> None:
     async def main() -> None:
-        world = Watched(tmp_path, 50 * KIB)
-        world.is_refused = True
-        await world.watch.look()
-        assert (world.watch.looks, world.ended) == (0, [])
-        world.is_refused = False
-        await world.watch.look()
-        await world.watch.look()  # not yet again
-        assert [identity for identity, _ in world.ended] == [ONE]
-        assert world.ended[0][1] >= 100 * KIB
-        world.is_refused = True
+        harness = DiskWatchHarness(tmp_path, 50 * KIB)
+        harness.is_refused = True
+        await harness.watch.look()
+        assert (harness.watch.looks, harness.ended) == (0, [])
+        harness.is_refused = False
+        await harness.watch.look()
+        await harness.watch.look()  # the next scan is not due yet
+        assert [identity for identity, _ in harness.ended] == [ONE]
+        assert harness.ended[0][1] >= 100 * KIB
+        harness.is_refused = True
         for _ in range(2):
-            world.clock.advance(1000)
-            await world.watch.look()
-        assert len(world.ended) == 3
-        assert world.asked == [ONE, OTHER, ONE, OTHER], "limits are asked for once"
-        world.running.clear()
-        world.clock.advance(1000)
-        await world.watch.look()
-        assert len(world.ended) == 3
+            harness.clock.advance(1000)
+            await harness.watch.look()
+        assert len(harness.ended) == 3
+        assert harness.asked == [ONE, OTHER, ONE, OTHER], "limits are asked for once"
+        harness.running.clear()
+        harness.clock.advance(1000)
+        await harness.watch.look()
+        assert len(harness.ended) == 3
 
     asyncio.run(main())
 
 
-def test_who_holds_less_is_left_alone_and_rests_after_a_long_look(
+def test_task_under_disk_limit_survives_and_slow_scan_delays_the_next_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main() -> None:
-        world = Watched(tmp_path, 1 << 30)
+        harness = DiskWatchHarness(tmp_path, 1 << 30)
 
         def slow(directory: Path) -> int:
-            world.clock.advance(500)
+            harness.clock.advance(500)
             return held_bytes(directory)
 
         monkeypatch.setattr(disk_watch, "held_bytes", slow)
-        await world.watch.look()
-        world.clock.advance(500 * disk_watch.REST_SHARE - 1)
-        await world.watch.look()
-        assert world.watch.looks == 1
-        world.clock.advance(1)
-        await world.watch.look()
-        assert (world.watch.looks, world.ended) == (2, [])
+        await harness.watch.look()
+        harness.clock.advance(500 * disk_watch.IDLE_RATIO - 1)
+        await harness.watch.look()
+        assert harness.watch.looks == 1
+        harness.clock.advance(1)
+        await harness.watch.look()
+        assert (harness.watch.looks, harness.ended) == (2, [])
 
     asyncio.run(main())

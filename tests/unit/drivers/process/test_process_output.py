@@ -1,4 +1,4 @@
-"""A task's output: what StreamFiles writes, LogReader reads, and the disk stays bounded."""
+"""Tests for writing, rotating and reading the files that hold a task's output."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def disk_bytes(directory: Path) -> int:
     return sum(path.stat().st_size for path in directory.iterdir())
 
 
-def test_times_and_streams_are_kept(tmp_path: Path) -> None:
+def test_log_files_preserve_timestamps_and_stream_names(tmp_path: Path) -> None:
     out = StreamFiles(str(tmp_path), "stdout", SEGMENT, 2)
     err = StreamFiles(str(tmp_path), "stderr", SEGMENT, 2)
     out.write(b"one\n", 1000)
@@ -57,7 +57,7 @@ def test_times_and_streams_are_kept(tmp_path: Path) -> None:
     assert joined(read(tmp_path, tail=2)) == b"two\nthree\n"
 
 
-def test_what_comes_close_together_shares_one_time(tmp_path: Path) -> None:
+def test_writes_in_quick_succession_share_one_timestamp(tmp_path: Path) -> None:
     out = StreamFiles(str(tmp_path), "stdout", SEGMENT, 2)
     for ms in (1000, 1003, 1009, 1010):
         out.write(b"x\n", ms)
@@ -67,14 +67,14 @@ def test_what_comes_close_together_shares_one_time(tmp_path: Path) -> None:
     ]
 
 
-def test_a_clock_that_goes_back_does_not_change_the_order(tmp_path: Path) -> None:
+def test_log_order_is_preserved_when_the_clock_goes_backwards(tmp_path: Path) -> None:
     out = StreamFiles(str(tmp_path), "stdout", SEGMENT, 2)
     out.write(b"first\n", 90_000)
     out.write(b"second\n", 1_000)
     assert joined(read(tmp_path)) == b"first\nsecond\n"
 
 
-def test_the_next_attempt_writes_on(tmp_path: Path) -> None:
+def test_next_attempt_appends_to_the_existing_log(tmp_path: Path) -> None:
     first = StreamFiles(str(tmp_path), "stdout", SEGMENT, 2)
     first.write(b"first\n", 1000)
     first.close()
@@ -82,24 +82,24 @@ def test_the_next_attempt_writes_on(tmp_path: Path) -> None:
     assert joined(read(tmp_path)) == b"first\nsecond\n"
 
 
-def test_a_reader_gets_each_byte_once_while_files_are_written_and_rotated(tmp_path: Path) -> None:
+def test_log_reader_gets_each_byte_once_while_files_are_written_and_rotated(tmp_path: Path) -> None:
     out = StreamFiles(str(tmp_path), "stdout", SEGMENT, 3)
     reader = LogReader(tmp_path, ("stdout",), tail=0, since_ms=0)
-    written = got = b""
+    written = received = b""
     for number in range(500):
         line = f"line {number}\n".encode()
         out.write(line, number * 7)
         written += line
         if number % 20 == 0:
             while chunks := reader.read(500):
-                got += joined(chunks)
+                received += joined(chunks)
     while chunks := reader.read(500):
-        got += joined(chunks)
+        received += joined(chunks)
     reader.close()
-    assert got == written
+    assert received == written
 
 
-def test_a_full_disk_costs_output_and_nothing_else(
+def test_full_disk_drops_output_and_logging_resumes_afterwards(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     out = StreamFiles(str(tmp_path), "stdout", SEGMENT, 2)
@@ -116,7 +116,7 @@ def test_a_full_disk_costs_output_and_nothing_else(
     assert joined(read(tmp_path)) == b"before\nafter\n"
 
 
-def test_an_index_torn_by_a_crash_costs_times_and_no_text(tmp_path: Path) -> None:
+def test_truncated_log_index_loses_timestamps_but_no_text(tmp_path: Path) -> None:
     out = StreamFiles(str(tmp_path), "stdout", SEGMENT, 2)
     out.write(b"one\n", 1000)
     out.write(b"two\n", 2000)
@@ -141,7 +141,7 @@ writes = st.lists(
 
 @settings(max_examples=examples(60), deadline=None)
 @given(writes=writes, segments=st.integers(1, 3), tail=st.integers(0, 50))
-def test_what_is_kept_is_the_end_of_what_was_written(
+def test_retained_log_is_a_suffix_of_the_written_output(
     writes: list[tuple[str, bytes, int]], segments: int, tail: int
 ) -> None:
     with tempfile.TemporaryDirectory() as name:
@@ -155,24 +155,25 @@ def test_what_is_kept_is_the_end_of_what_was_written(
             written[stream] += data
         for stream in files:
             files[stream].close()
-            kept = joined(read(directory, stream=stream))
-            assert written[stream].endswith(kept)
-            if all(passed_ms == 0 for _, _, passed_ms in writes):  # else times may fill it up first
-                assert len(kept) >= min(len(written[stream]), SEGMENT - 700)
-            assert bool(kept) == bool(written[stream])
-            lines = lines_of(kept)
+            retained = joined(read(directory, stream=stream))
+            assert written[stream].endswith(retained)
+            # Otherwise the timestamp index may fill up first and force an early rotation.
+            if all(passed_ms == 0 for _, _, passed_ms in writes):
+                assert len(retained) >= min(len(written[stream]), SEGMENT - 700)
+            assert bool(retained) == bool(written[stream])
+            lines = lines_of(retained)
             wanted = b"".join(lines[max(0, len(lines) - tail) :])
             assert joined(read(directory, stream=stream, tail=tail)) == wanted
         assert disk_bytes(directory) <= 2 * segments * (SEGMENT * 9 // 8 + 16)
 
 
 def lines_of(text: bytes) -> list[bytes]:
-    """By newline alone."""
+    """Split `text` at line feeds only, keeping the line endings."""
     parts = text.split(b"\n")
     return [part + b"\n" for part in parts[:-1]] + ([parts[-1]] if parts[-1] else [])
 
 
-def test_what_was_overwritten_before_it_was_read_is_counted(tmp_path: Path) -> None:
+def test_output_rotated_away_before_being_read_is_counted_as_dropped(tmp_path: Path) -> None:
     out = StreamFiles(str(tmp_path), "stdout", SEGMENT, 2)
     out.write(b"a" * 500, 1_000)
     reader = LogReader(tmp_path, ("stdout",), tail=None, since_ms=0)
@@ -183,15 +184,15 @@ def test_what_was_overwritten_before_it_was_read_is_counted(tmp_path: Path) -> N
     while more := reader.read(500):
         chunks += more
     reader.close()
-    seen = len(joined(chunks))
+    read_bytes = len(joined(chunks))
     lost = sum(chunk.dropped_bytes for chunk in chunks)
-    assert 0 < seen <= 2 * SEGMENT
-    # About: what a segment that went away unseen held is not known, only what they usually hold.
-    assert abs(seen + lost - 20 * 300) <= 2 * SEGMENT
+    assert 0 < read_bytes <= 2 * SEGMENT
+    # The count is approximate, because the size of an unread, deleted segment is estimated.
+    assert abs(read_bytes + lost - 20 * 300) <= 2 * SEGMENT
     assert chunks[0].dropped_bytes == lost > 2 * SEGMENT
 
 
-def test_a_reader_that_keeps_up_misses_nothing(tmp_path: Path) -> None:
+def test_log_reader_that_keeps_up_misses_no_output(tmp_path: Path) -> None:
     out = StreamFiles(str(tmp_path), "stdout", SEGMENT, 2)
     reader = LogReader(tmp_path, ("stdout",), tail=None, since_ms=0)
     chunks: list[LogChunk] = []
@@ -204,8 +205,8 @@ def test_a_reader_that_keeps_up_misses_nothing(tmp_path: Path) -> None:
     assert not any(chunk.dropped_bytes for chunk in chunks)
 
 
-def test_a_reader_of_many_small_pieces_holds_few_of_them(tmp_path: Path) -> None:
-    """A task that writes a line each 10 ms fills its index first."""
+def test_reading_many_small_log_chunks_uses_bounded_memory(tmp_path: Path) -> None:
+    """A task that writes a line every 10 ms fills the index before the log file."""
     for stream in ("stdout", "stderr"):
         lines = 10_000
         with open(tmp_path / f"{stream}.000001.log", "wb") as text:
@@ -224,4 +225,4 @@ def test_a_reader_of_many_small_pieces_holds_few_of_them(tmp_path: Path) -> None
     finally:
         tracemalloc.stop()
     assert count == 40_000
-    assert peak < 1 << 20  # all of them at once would be three times as much
+    assert peak < 1 << 20  # loading every chunk at once would use three times this

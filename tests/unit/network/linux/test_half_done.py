@@ -1,4 +1,4 @@
-"""An agent may die while it makes its network, or takes it down."""
+"""Tests for an agent that dies while creating or removing its network."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from cube.host.file_disk import FileDisk
 from cube.model.network.addressing import RANGES, Transport
 from cube.network.adapters.linux import network
-from cube.network.adapters.linux.links import Seen
+from cube.network.adapters.linux.links import HostState
 from cube.network.adapters.linux.names import Names
 from cube.network.core.values import NodeNetwork
 
@@ -18,13 +18,15 @@ NAMES = Names("cube", 3)
 
 
 class Killed(Exception):
-    """As by kill -9: nothing more is done."""
+    """Raised to simulate SIGKILL, so that no further commands run."""
 
 
 @pytest.mark.parametrize("commands", range(4))
-def test_what_is_left_says_whose_it_is(commands: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_network_removal_deletes_the_owner_labelled_gateway_last(
+    commands: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The next agent of an emptied data directory finds the gateway, and removes the rest by it."""
-    left = [NAMES.inbound, NAMES.tunnel, "rules", NAMES.gateway]
+    remaining = [NAMES.inbound, NAMES.tunnel, "rules", NAMES.gateway]
     done = 0
 
     def run(*argv: str, text: str = "") -> str:
@@ -32,29 +34,31 @@ def test_what_is_left_says_whose_it_is(commands: int, monkeypatch: pytest.Monkey
         if done == commands:
             raise Killed
         done += 1
-        words = [*argv, *text.split()]
-        gone = [name for name in left if name in words]
+        arguments = [*argv, *text.split()]
+        removed = [name for name in remaining if name in arguments]
         if argv[0] == "nft":
-            gone = ["rules"]
-        left[:] = [name for name in left if name not in gone]
+            removed = ["rules"]
+        remaining[:] = [name for name in remaining if name not in removed]
         return ""
 
     monkeypatch.setattr(network, "run", run)
     monkeypatch.setattr("cube.network.adapters.linux.host.accept_no_more", lambda _: None)
     monkeypatch.setattr(
-        network, "_seen", lambda _: Seen(links=dict.fromkeys(left[:-2] + left[-1:], ""))
+        network,
+        "_seen",
+        lambda _: HostState(links=dict.fromkeys(remaining[:-2] + remaining[-1:], "")),
     )
     remover = network.LinuxNetwork.__new__(network.LinuxNetwork)
     try:
         remover._remove(NAMES)
     except Killed:
-        assert left[-1] == NAMES.gateway
+        assert remaining[-1] == NAMES.gateway
     else:
-        assert not left
+        assert not remaining
 
 
 @pytest.mark.parametrize("commands", range(6))
-def test_what_is_half_made_says_whose_it_is(
+def test_network_setup_labels_the_owner_before_installing_nft_rules(
     commands: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """Rules would send the next agent's tasks to addresses that nobody has."""
@@ -67,7 +71,7 @@ def test_what_is_half_made_says_whose_it_is(
         return ""
 
     monkeypatch.setattr(network, "run", run)
-    monkeypatch.setattr(network, "_seen", lambda _: Seen())
+    monkeypatch.setattr(network, "_seen", lambda _: HostState())
     monkeypatch.setattr("cube.network.adapters.linux.host.accept", lambda _: None)
     monkeypatch.setattr("cube.network.adapters.linux.host.set_up", lambda _: None)
     maker = network.LinuxNetwork(

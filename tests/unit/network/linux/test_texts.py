@@ -1,4 +1,7 @@
-"""What the host's programs are told for a plan. That it does what it should: tests/network."""
+"""Tests for the ip, wg and nft input generated from a network plan.
+
+The behaviour of the resulting network is tested in tests/network.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +15,8 @@ import pytest
 from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.network.addressing import NODE_NUMBER_MAX, Transport
 from cube.network.adapters.linux import links, rules, wg
-from cube.network.adapters.linux.ip_output import seen
-from cube.network.adapters.linux.links import Seen
+from cube.network.adapters.linux.ip_output import parse_state
+from cube.network.adapters.linux.links import HostState
 from cube.network.adapters.linux.names import ACCEPTED, Names
 from cube.network.adapters.linux.watch import removes
 from cube.network.core.values import DnsClient, Endpoint, NodeNetwork, Peer, Service, TaskAddress
@@ -36,14 +39,14 @@ def service(*addresses: str) -> NodeNetwork:
     return msgspec.structs.replace(plan(FAR), services=(one,))
 
 
-def test_names_fit_into_what_the_kernel_allows_and_are_told_apart() -> None:
-    longest = Names("x" * 8, NODE_NUMBER_MAX)  # as long as `[network] interface` may be
-    every = {longest.gateway, longest.parent, longest.tunnel, longest.inbound}
-    assert len(every) == 4
-    assert max(map(len, every)) <= 15
+def test_interface_names_are_distinct_and_fit_the_kernel_limit() -> None:
+    longest = Names("x" * 8, NODE_NUMBER_MAX)  # the longest `[network] interface` allowed
+    interface_names = {longest.gateway, longest.parent, longest.tunnel, longest.inbound}
+    assert len(interface_names) == 4
+    assert max(map(len, interface_names)) <= 15
 
 
-def test_marks_of_nodes_and_peers_are_all_different_and_leave_others_bits_alone() -> None:
+def test_firewall_marks_are_unique_and_avoid_bits_used_by_other_software() -> None:
     numbers = (1, 2, 255, 256, NODE_NUMBER_MAX)
     marks = [Names("cube", one).mark(other) for one in numbers for other in numbers]
     assert len(set(marks)) == len(marks)
@@ -51,12 +54,12 @@ def test_marks_of_nodes_and_peers_are_all_different_and_leave_others_bits_alone(
     assert all(mark < 1 << 32 and not mark & 0xCC000 for mark in marks)
 
 
-def test_only_what_is_missing_is_made() -> None:
+def test_only_missing_network_links_are_created() -> None:
     wanted = plan(FAR, transport=Transport.PLAIN)
-    there = {"cube1": "veth", "cube1p": "veth", "cube1w": "vxlan 7703", "cube1i": "vxlan 7704"}
-    assert links.make(wanted, NAMES, Seen(there), 7703) == ""
-    made = links.make(wanted, NAMES, Seen(), 7703).splitlines()
-    assert [line.split()[2] for line in made if line.startswith("link add")] == [
+    existing = {"cube1": "veth", "cube1p": "veth", "cube1w": "vxlan 7703", "cube1i": "vxlan 7704"}
+    assert links.make(wanted, NAMES, HostState(existing), 7703) == ""
+    script = links.make(wanted, NAMES, HostState(), 7703).splitlines()
+    assert [line.split()[2] for line in script if line.startswith("link add")] == [
         "cube1", "cube1w", "cube1i",
     ]  # fmt: skip
 
@@ -71,19 +74,21 @@ def test_only_what_is_missing_is_made() -> None:
         (plan(NEAR), "wireguard", True),
     ],
 )
-def test_a_tunnel_of_another_kind_goes(wanted: NodeNetwork, tunnel: str, is_replaced: bool) -> None:
-    there = {"cube1": "veth", "cube1p": "veth", "cube1w": tunnel}
-    made = links.make(wanted, NAMES, Seen(there), 7703)
-    assert ("link del cube1w" in made) is is_replaced
+def test_tunnel_that_does_not_match_the_plan_is_deleted(
+    wanted: NodeNetwork, tunnel: str, is_replaced: bool
+) -> None:
+    existing = {"cube1": "veth", "cube1p": "veth", "cube1w": tunnel}
+    script = links.make(wanted, NAMES, HostState(existing), 7703)
+    assert ("link del cube1w" in script) is is_replaced
 
 
-def test_routes_and_rules_that_are_there_are_known_again_and_others_of_ours_go() -> None:
-    """What `ip -json -N` prints, as it did: iproute2 6.1."""
-    text = links.connect(plan(FAR), NAMES, Seen())
+def test_existing_routes_and_rules_are_kept_and_stale_cube_ones_are_deleted() -> None:
+    """The input is real output of `ip -json -N` from iproute2 6.1."""
+    text = links.connect(plan(FAR), NAMES, HostState())
     assert text.count("rule add") == 4
     marks, to_peer = f"{NAMES.marks}", f"{NAMES.mark(2)}"
     net = {"dst": "10.212.0.0", "dstlen": 14, "table": marks, "protocol": "203"}
-    there = [
+    existing = [
         {"priority": 0, "src": "all", "table": "255"},
         {"priority": 7000, "src": "10.212.1.1", **net},
         {"priority": 7001, "src": "all", "fwmark": f"{NAMES.mark(2):#x}", "table": to_peer,
@@ -99,18 +104,18 @@ def test_routes_and_rules_that_are_there_are_known_again_and_others_of_ours_go()
         {"dst": "10.212.9.0/24", "dev": "cube5w", "table": f"{Names('cube', 5).marks}"},
         {"dst": "10.212.9.0/24", "dev": "eth0"},
     ]
-    known = seen(NAMES, "[]", json.dumps(routes), json.dumps(there))
+    known = parse_state(NAMES, "[]", json.dumps(routes), json.dumps(existing))
     text = links.connect(plan(FAR), NAMES, known)
     assert "rule add" not in text
-    gone = [line for line in text.splitlines() if " del " in line]
-    assert gone == [
+    deletions = [line for line in text.splitlines() if " del " in line]
+    assert deletions == [
         f"route del 10.212.9.0/24 table {marks}",
         f"rule del pref 7001 fwmark {NAMES.mark(9):#x} lookup {NAMES.mark(9)} protocol 203",
     ]
 
 
-def test_an_endpoint_is_written_only_when_the_node_says_another() -> None:
-    """WireGuard follows a peer that moves; the old address would cut it off."""
+def test_wireguard_endpoint_is_written_only_when_the_peer_address_changes() -> None:
+    """WireGuard follows a roaming peer, so rewriting the old address would disconnect it."""
     wanted = plan(FAR, NEAR)
     first = wg.configuration(wanted, "secret", 7703, {})
     assert "Endpoint = 192.0.2.2:7703" in first
@@ -125,7 +130,7 @@ def table(wanted: NodeNetwork) -> rules.Table:
     return rules.table(wanted, NAMES, 7703, "10.212.1.1", {})
 
 
-def test_a_change_of_tasks_is_told_as_elements() -> None:
+def test_task_changes_update_nftables_set_elements_incrementally() -> None:
     one, two = table(service("10.212.1.2")), table(service("10.212.1.2", "10.212.2.2"))
     assert two.since(two) == ""
     lines = two.since(one).splitlines()
@@ -136,10 +141,10 @@ def test_a_change_of_tasks_is_told_as_elements() -> None:
     assert lines[0].count("10.214.0.1 . ") == lines[1].count(" : 10.212.2.2") == 6
     none = table(service())
     assert "served" in none.since(one)
-    assert two.since(table(plan(FAR, NEAR))) == two.whole()  # other rules: the whole table
+    assert two.since(table(plan(FAR, NEAR))) == two.whole()  # changed rules replace the whole table
 
 
-def test_who_may_send_to_a_task_is_told_by_common_networks() -> None:
+def test_only_clients_that_share_a_network_with_a_task_may_reach_it() -> None:
     wanted = msgspec.structs.replace(
         plan(),
         local_tasks=(TaskAddress("10.212.1.2", ("shop",), TaskId("t")),),
@@ -175,11 +180,12 @@ THEIR_RULE_GONE = message(
     ("data", "is_nftables", "expected"),
     [
         (TABLE_GONE, True, True),
-        (message(10 << 8 | 2, bytes(4) + attribute(1, b"cube1\0"), who=42), True, False),  # ours
+        # sent by this agent
+        (message(10 << 8 | 2, bytes(4) + attribute(1, b"cube1\0"), who=42), True, False),
         (message(10 << 8 | 2, bytes(4) + attribute(1, b"cube12\0")), True, False),
-        (message(10 << 8 | 0, bytes(4) + attribute(1, b"cube1\0")), True, False),  # made
+        (message(10 << 8 | 0, bytes(4) + attribute(1, b"cube1\0")), True, False),  # table created
         (THEIR_RULE_GONE, True, True),
-        (THEIR_RULE_GONE[:-3] + TABLE_GONE, True, False),  # cut short
+        (THEIR_RULE_GONE[:-3] + TABLE_GONE, True, False),  # truncated message
         (message(17, bytes(16) + attribute(3, b"cube1w\0")), False, True),
         (message(17, bytes(16) + attribute(3, b"eth0\0")), False, False),
         (message(16, struct.pack("=BBHiII", 0, 0, 0, 5, 1, 0) + attribute(3, b"cube1\0")), False, False),
@@ -191,7 +197,7 @@ THEIR_RULE_GONE = message(
         (bytes(40), True, False),
     ],
 )  # fmt: skip
-def test_what_the_kernel_says_of_others_is_understood(
+def test_netlink_messages_reveal_when_others_remove_cube_network_objects(
     data: bytes, is_nftables: bool, expected: bool
 ) -> None:
     assert removes(data, NAMES, is_nftables, own=[42]) is expected
