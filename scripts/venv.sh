@@ -1,7 +1,7 @@
-# Sourced by the other scripts: afterwards $ROOT is the checkout, $BIN its virtual environment's
-# programs, with Cube and (install EXTRA) its extras installed from pyproject.toml.
+# Sourced by the other scripts. Sets $ROOT to the checkout and $BIN to the virtual environment's bin
+# directory. `install [EXTRA]` installs Cube and its extras from pyproject.toml.
 set -euo pipefail
-export PATH # under `env -i` bash has a default, but Python needs it too, to find itself
+export PATH # under `env -i`, bash does not export its default, but Python needs it to find itself
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 VENV=${CUBE_VENV:-$ROOT/.venv}
 BIN=$VENV/bin
@@ -11,7 +11,7 @@ lack() {
   exit 1
 }
 
-# $PYTHON and no other, where it is set.
+# Find a suitable Python. If $PYTHON is set, consider only that one.
 find_python() {
   local candidate
   for candidate in ${PYTHON:-python3 python3.11 python3.12 python3.13}; do
@@ -25,8 +25,8 @@ find_python() {
     "sudo apt-get install -y python3 python3-venv"
 }
 
-# installed VERSION: where Python VERSION is, for one that can make virtual environments. A version
-# manager may have put a program of that name into PATH that only says how to install it.
+# installed VERSION: print the path of Python VERSION, if it can create virtual environments. PATH may contain
+# a version manager's shim that only prints installation instructions.
 installed() {
   local candidate
   for candidate in $(type -aP "python$1"); do
@@ -46,7 +46,7 @@ is_made() {
   [ -z "${PYTHON:-}" ] || [ "$made" = "$("$PYTHON" -c "$which" 2>/dev/null)" ]
 }
 
-# install [EXTRA]: what pyproject.toml asks for is there. Does nothing when it was so already.
+# install [EXTRA]: install the requirements of pyproject.toml, unless they are up to date.
 install() {
   local extra=${1:-} want=$ROOT target stamp
   if ! is_made; then

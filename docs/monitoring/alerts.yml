@@ -1,5 +1,5 @@
-# Alert rules for Cube: only what a person has to act on. docs/monitoring.md explains each of them.
-# `command` is what to type next. A failover, a restart of an agent or a rollout fires none of these.
+# Alert rules for problems that need human action. docs/monitoring.md explains each rule. `command` suggests
+# what to run next. Failovers, agent restarts and rollouts do not trigger these alerts.
 groups:
   - name: cube
     rules:
@@ -27,8 +27,8 @@ groups:
           summary: "{{ $labels.node }} is down"
           command: cube node show {{ $labels.node }}
 
-      # A cluster without a quorum has an alert of its own, and so has a node that is down. While an agent is
-      # catching up with its cluster, it has no metrics.
+      # Lost quorum and down nodes have their own alerts. An agent reports no metrics while it is catching up
+      # with its cluster.
       - alert: CubeNodeNotReady
         expr: >-
           max by (cluster, node, instance) (cube_node_ready) == 0
@@ -51,7 +51,7 @@ groups:
           summary: "{{ $value }} of the tasks of {{ $labels.job }} not running or not healthy"
           command: cube why {{ $labels.job }}
 
-      # Between two failures such tasks look healthy.
+      # Crashing tasks look healthy between failures, so count their restarts.
       - alert: CubeTasksFailing
         expr: >-
           sum by (cluster, job) (increase(cube_task_restarts_total{reason=~"failed|unhealthy"}[30m])) > 5
@@ -111,7 +111,7 @@ groups:
           summary: "{{ $value | printf \"%.0f\" }} elections in the last hour; voters lose contact with the leader"
           command: cube raft members
 
-      # Nodes renew theirs 45 days earlier, and try again all the time.
+      # Nodes start renewing their certificates 45 days earlier, and keep retrying.
       - alert: CubeNodeCertificateExpires
         expr: >-
           0 < max by (cluster, node, instance) (cube_node_certificate_expiry_timestamp_seconds)
@@ -130,7 +130,7 @@ groups:
           summary: the cluster's CA expires in less than 60 days
           command: cube cluster rotate-ca
 
-      # Ordered anew when a third of its life is left.
+      # A site's certificate is renewed when a third of its lifetime remains.
       - alert: CubeSiteCertificateExpires
         expr: >-
           0 < max by (cluster, site) (cube_site_certificate_expiry_timestamp_seconds)

@@ -1,7 +1,7 @@
-/* How fast a connection is, for scripts/benches/network.py.
+/* Measures throughput and latency for scripts/benches/network.py.
 
-   flow serve PORT                     until it is killed
-   flow send ADDRESS PORT MS           prints bytes a second, one connection
+   flow serve PORT                     serves until killed
+   flow send ADDRESS PORT MS           prints bytes per second over one connection
    flow ping ADDRESS PORT COUNT        prints the median round trip of 64 bytes, in ns */
 #include <arpa/inet.h>
 #include <netinet/tcp.h>
@@ -29,7 +29,7 @@ static int smaller(const void *one, const void *other) {
   return (a > b) - (a < b);
 }
 
-/* The first byte says what is wanted: 's' swallows everything, 'p' repeats. */
+/* The first byte selects the mode: 's' discards all input, 'p' echoes it. */
 static void serve(int one) {
   char kind;
   if (read(one, &kind, 1) != 1) exit(0);

@@ -1,4 +1,4 @@
-# An image with Cube, of what scripts/build made:
+# Builds a Cube image from the output of scripts/build:
 #   docker build -t cube -f scripts/image/Dockerfile dist
 # Any base with glibc and a shell will do.
 ARG BASE=debian:stable-slim

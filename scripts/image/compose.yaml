@@ -1,14 +1,14 @@
 # Three nodes in containers, to try Cube:
 #   scripts/build
 #   docker compose -f scripts/image/compose.yaml up
-# The dashboard is at http://127.0.0.1:7700/ui/. To see what a failure does:
+# The dashboard is at http://127.0.0.1:7700/ui/. To simulate a node failure:
 #   docker compose -f scripts/image/compose.yaml kill n2
 #
-# Without tokens and encryption, so everything listens on this host's loopback only.
+# Authentication and encryption are off, so the nodes listen only on this host's loopback interface.
 name: cube
 x-node: &node
   image: cube
-  pull_policy: never # a registry may have another image of this name
+  pull_policy: never # a registry may have an unrelated image with this name
   network_mode: host
   init: true
 

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Cube in one file: this script, then Python and Cube as a gzipped tar. The first start unpacks them, into a
-# directory that is named after their content; each later one runs what is there.
+# Cube as a single file: this script, followed by a gzipped tar of Python and Cube. The first run unpacks the
+# archive into a directory named after its content. Later runs reuse that directory.
 name=@NAME@ lines=@LINES@ size=@SIZE@
 
 fail() {
@@ -10,16 +10,16 @@ fail() {
   exit 1
 }
 
-# Set `real` to the directory $1 without links. Only that path is checked and used: a link may be swapped.
+# Set `real` to directory $1 with symlinks resolved. Use only that path, because a symlink can be swapped.
 resolve() {
   real=$(cd -P "$1" 2>/dev/null && pwd -P)
 }
 
-# Only root and this user can change what is in the directory $1, or put another one in its place.
-# A link in the path fails, because its mode is writable by all.
+# Succeed if only root and this user can modify or replace directory $1.
+# A path that contains a symlink fails, because symlinks have a world-writable mode.
 is_safe() {
   case $1 in *'
-'*) return 1 ;; esac # a line break in a name would forge a line of ls
+'*) return 1 ;; esac # a newline in a name could forge a line of ls output
   way=$1
   set -- /
   while [ -n "$way" ]; do set -- "$@" "$way"; way=${way%/*}; done
@@ -28,7 +28,7 @@ is_safe() {
     while read -r mode _ owner _; do
       case $owner in 0 | "$me") ;; *) exit 1 ;; esac
       case $mode in
-        ????????w[tT]* | ?????w???[tT]*) ;; # like /tmp: others cannot rename what is not theirs
+        ????????w[tT]* | ?????w???[tT]*) ;; # sticky, like /tmp: users cannot rename each other's files
         ?????w* | ????????w*) exit 1 ;;
       esac
       seen=$((seen + 1))
@@ -48,16 +48,16 @@ run() {
   fi
   case $0 in /*) CUBE_PROGRAM=$0 ;; *) CUBE_PROGRAM=$PWD/$0 ;; esac
   export CUBE_PROGRAM
-  # Red Hat's certificates are not where OpenSSL looks.
+  # Red Hat stores its certificates outside OpenSSL's default path.
   red_hat=/etc/pki/tls/certs/ca-bundle.crt
   if [ -z "${SSL_CERT_FILE-}" ] && [ -e $red_hat ] && [ ! -e /etc/ssl/cert.pem ]; then
     export SSL_CERT_FILE=$red_hat
   fi
-  unset PYTHONHOME PYTHONPATH # meant for another Python
+  unset PYTHONHOME PYTHONPATH # these are meant for another Python
   exec "$python" -I -S -m cube "$@"
 }
 
-# unpack BASE: `why` is set if that fails
+# unpack BASE: set `why` to the error on failure
 unpack() {
   new=$1/.new-$name.$$
   why=$(mkdir "$new" 2>&1) || return
@@ -95,8 +95,8 @@ for base in "$first" "$second"; do
     run "$real" "$@"
   fi
   case $why in
-    *"Wrote only"*) why="No space left on device" ;; # as GNU tar says it first
-    *"cube-python: "*"ot found"*) why="this host has no glibc" ;; # its loader is not there
+    *"Wrote only"*) why="No space left on device" ;; # GNU tar's first message on a full disk
+    *"cube-python: "*"ot found"*) why="this host has no glibc" ;; # the dynamic loader is missing
   esac
   reasons="$reasons${reasons:+
        }$base: $(printf '%s\n' "$why" | head -n 1)"

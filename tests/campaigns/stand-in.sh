@@ -1,6 +1,6 @@
 #!/bin/sh
-# Stands in for a program of somebody's image. Called as one that asks a server, it connects to it, and says
-# what health checks want to read; as any other, it listens on the ports in /stand-in.ports.
+# A stub for programs in third-party images. Called as a client program, it connects to the server and prints
+# the output that health checks expect. Otherwise it listens on the ports in /stand-in.ports.
 me=${0##*/}
 host=127.0.0.1
 
@@ -17,7 +17,7 @@ option_host() {
 }
 
 case $me in
-bash) # busybox reads most of what is written for it; of the rest only that the server answers is asked
+bash) # busybox runs most bash scripts; for the rest, only check that the server responds
   case $1 in -*) exec sh "$@" ;; esac
   sh -n "$1" 2>/dev/null && exec sh "$@"
   read -r port _ </stand-in.ports
@@ -47,9 +47,9 @@ if [ -n "$port" ]; then
   exit
 fi
 
-# As the entrypoints of most images do.
+# Run a shell command directly, as most images' entrypoints do.
 case ${1##*/} in sh | bash) exec "$@" ;; esac
-# One step of several, after which the program itself begins.
+# Setup steps exit immediately, so that the main program can start.
 case " $me $* " in
 *migrate* | *createdb* | *" --install "* | *" --upgrade "* | *" add "*) exit 0 ;;
 esac
@@ -58,6 +58,6 @@ for port in $(cat /stand-in.ports); do
 done
 trap 'exit 0' TERM INT QUIT USR1 WINCH HUP
 for word; do :; done
-# Checks that look for a program in `ps` may look for its version, too, as programs show it there.
+# Health checks that search `ps` for a program may also expect its version there.
 sh -c 'while :; do sleep 3600; done' "$word 6" &
 wait

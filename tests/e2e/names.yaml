@@ -1,4 +1,4 @@
-# One service reaches the other by its name: web is healthy when it does.
+# web is healthy only if it can reach the other service by name.
 name: names
 services:
   db:

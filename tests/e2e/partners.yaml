@@ -1,4 +1,4 @@
-# client has the network of tunnel: its port is published there, and it reaches tunnel at 127.0.0.1.
+# client shares the network of tunnel, so its port is published there and it reaches tunnel at 127.0.0.1.
 name: partners
 services:
   client:

@@ -1,6 +1,6 @@
-/* Preloaded into an agent: its wall clock is wrong by what a file says, in milliseconds, as an int64 in
-   the machine's byte order. The file is mapped, so a step is seen at once. Clocks that only go on (CLOCK_MONOTONIC and its
-   kind) are as they were. */
+/* Preloaded into an agent to offset its wall clock. A file holds the offset in milliseconds, as an int64 in
+   native byte order. The file is memory-mapped, so changes apply immediately. Monotonic clocks are not
+   affected. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <fcntl.h>

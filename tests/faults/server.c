@@ -1,7 +1,7 @@
-/* A small web server that ends as good ones do: asked to stop, it goes on answering, says `Connection: close`
-   with each answer, and ends with its last connection.
+/* A small web server with graceful shutdown. After SIGTERM it keeps responding, sends `Connection: close`
+   with each response, and exits when its last connection closes.
 
-   server PORT WORD: answers everything with WORD, its own host name, and the address of who asks. */
+   server PORT WORD: responds to every request with WORD, its host name and the client's address. */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
 #include <errno.h>
@@ -21,7 +21,7 @@ static void end(int number) { is_ending = number; }
 
 static struct pollfd watched[CONNECTIONS_MAX + 1];
 static struct { char text[REQUEST_BYTES_MAX + 1]; size_t length; char who[INET_ADDRSTRLEN]; } asked[CONNECTIONS_MAX + 1];
-static int count = 1; /* with the one that listens */
+static int count = 1; /* includes the listening socket */
 
 static void welcome(void) {
   struct sockaddr_in who;
@@ -34,7 +34,7 @@ static void welcome(void) {
   asked[count++].length = 0;
 }
 
-/* Whether the connection goes on. */
+/* Handle input on a connection. Return true if it should stay open. */
 static int serve(int which, const char *word, const char *host) {
   char *text = asked[which].text, answer[600], body[400];
   size_t room = REQUEST_BYTES_MAX - asked[which].length;
@@ -64,7 +64,7 @@ int main(int argc, char **argv) {
   signal(SIGTERM, end);
   watched[0] = (struct pollfd){ .fd = listening, .events = POLLIN };
   while (!is_ending || count > 1) {
-    /* A signal just before poll() is seen a moment later. */
+    /* The timeout catches a signal that arrives just before poll(). */
     if (poll(watched, count, 100) < 0 && errno != EINTR) return 1;
     for (int which = count - 1; which > 0; which--)
       if (watched[which].revents && !serve(which, argv[2], host)) {

@@ -1,10 +1,10 @@
-# web is healthy where it finds db by its name.
+# web is healthy only if it can reach db by name.
 name: shop
 services:
   db:
     image: server
     command: ["server", "5432", "db"]
-    restart: always  # an engine without live-restore stops it, and it then exits with 0
+    restart: always  # an engine without live-restore stops the container, which then exits with 0
   web:
     image: server
     command: ["server", "80", "v1"]

@@ -1,5 +1,5 @@
-// Loads the page again when one of its modules did not come: a network that changes in that moment (a laptop that
-// wakes up, an engine that starts a container) makes browsers give up at once.
+// Reloads the page if a module fails to load. Browsers abort requests when the network changes, for example when a laptop
+// wakes up or Docker starts a container.
 (() => {
   const TRIES = 5;
   const KEY = "cube-load-tries";

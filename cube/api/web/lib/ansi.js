@@ -1,6 +1,6 @@
-// Output with terminal colours → pieces { text, look }. Other escape sequences are left out.
+// Splits output with ANSI colours into pieces { text, look }. Other escape sequences are dropped.
 const ESCAPE = /\x1b\[([\d;]*)([A-Za-z])|\x1b\][^\x07\x1b]*(?:\x07|\x1b\\)|\x1b[()][A-Z0-9]|[\x00-\x08\x0b-\x1f\x7f]/g;
-const PIECES_MAX = 50; // of a line: more would be a way to stop the browser of whoever looks
+const PIECES_MAX = 50; // per line, so that a task's output cannot freeze the browser
 const COLOURS = ["", "red", "green", "yellow", "blue", "magenta", "cyan", ""];
 
 export function pieces(text) {
@@ -18,7 +18,7 @@ export function pieces(text) {
       else if (code === 22) bold = false;
       else if (code === 39) colour = "";
       else if ((code >= 30 && code < 38) || (code >= 90 && code < 98)) colour = COLOURS[code % 10];
-      else if (code === 38 || code === 48) break; // 256 colours and more: their numbers would be misread
+      else if (code === 38 || code === 48) break; // 256-colour and RGB parameters would be misread as codes
     }
   }
   add(text.length);

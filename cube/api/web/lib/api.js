@@ -1,17 +1,17 @@
-// The one door to the cluster: answers as JSON or a Problem, and what goes on: events, logs, a shell.
+// The API client. Requests return JSON or throw a Problem; events, logs and shells are streamed.
 import { setServerTime } from "./clock.js";
-import { home, moveFrom } from "./home.js";
+import { home, moveFrom } from "./failover.js";
 import { effect } from "./html.js";
-import { isSeen, untilSeen } from "./sight.js";
+import { isSeen, untilSeen } from "./visibility.js";
 
-const TOKEN = "cube-token"; // in the tab's own storage: no cookie that a browser sends by itself
-const READ_MS = 10_000; // until an answer begins
-const WRITE_MS = 30_000; // the leader may change in between
-const WHOLE_MS = 60_000; // until all of it is there: a phone may be slow
+const TOKEN = "cube-token"; // key in sessionStorage; the browser would send a cookie automatically
+const READ_MS = 10_000; // timeout for the start of a response
+const WRITE_MS = 30_000; // allows time for a leader change
+const WHOLE_MS = 60_000; // timeout for the whole response, which may be slow on a phone
 const AGAIN_MS = 1000;
-const TRIES = 3; // of one request, at one node or another
-const SILENT_MS = 40_000; // a heartbeat comes each 15 s
-const INPUT_BYTES = 64 * 1024; // in one message; a long text may be pasted
+const TRIES = 3; // attempts per request, across all nodes
+const SILENT_MS = 40_000; // the server sends a heartbeat every 15 s
+const INPUT_BYTES = 64 * 1024; // limit per message, because users may paste long texts
 
 export class Problem extends Error {
   constructor(status, detail, hint = "") {
@@ -30,7 +30,7 @@ function headersOf(method, body, more) {
   return {
     ...(token && { Authorization: `Bearer ${token}` }),
     ...(body !== undefined && { "Content-Type": "application/json" }),
-    ...(method !== "GET" && { "Idempotency-Key": random() }), // asked again of another node, it still happens once
+    ...(method !== "GET" && { "Idempotency-Key": random() }), // a retry on another node must not repeat the write
     ...more,
   };
 }
@@ -76,7 +76,7 @@ export const api = {
   remove: (path) => send("DELETE", path),
 };
 
-// ---- What goes on
+// ---- Streams
 
 async function* linesOf(answer) {
   const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
@@ -90,10 +90,10 @@ async function* linesOf(answer) {
 
 const isFinal = (problem) => problem?.status >= 400 && problem.status < 500 && problem.status !== 429;
 
-const OVER = "over"; // of `once`: nothing more can come
+const OVER = "over"; // returned by `once` when the stream is complete
 
-// Runs `once` again and again until it is over, stopped or refused; one that is silent for too long counts as ended. It rests
-// while nobody sees the page, and goes to another node when the page does.
+// Call `once` repeatedly until the stream is complete, stopped or rejected. Reconnect if it is silent for too long. Pause
+// while the tab is hidden, and switch nodes when the page does.
 function follow(once, onEnd) {
   const ended = new AbortController();
   (async () => {
@@ -108,7 +108,7 @@ function follow(once, onEnd) {
       const outcome = await once(AbortSignal.any([ended.signal, turn.signal]), onAlive).catch((error) => error);
       unwatch();
       clearTimeout(timer);
-      turn.abort(); // also of a connection whose lines could not be read
+      turn.abort(); // also closes a connection whose lines could not be read
       if (ended.signal.aborted || outcome === OVER) return;
       if (home.value !== from || !isSeen.value) continue;
       onEnd(outcome);
@@ -119,7 +119,7 @@ function follow(once, onEnd) {
   return () => ended.abort();
 }
 
-// EventSource cannot send a token, so the stream is read by hand: id, event and data lines, an empty one ends each.
+// Parse server-sent events (id, event and data lines, then a blank line), because EventSource cannot send a token.
 async function* eventsOf(answer, onAlive = () => {}) {
   let event = {};
   for await (const line of linesOf(answer)) {
@@ -132,14 +132,14 @@ async function* eventsOf(answer, onAlive = () => {}) {
   }
 }
 
-// The newest `count` of what is remembered, oldest first.
+// Return the latest `count` events that the node has stored, oldest first.
 export async function pastEvents(topics, count) {
   const found = [];
   for await (const event of eventsOf(await ask(`/v1/events?follow=0&tail=${count}&topic=${topics}`, { within: READ_MS }))) found.push(event);
   return found;
 }
 
-// Calls onEvent with each event after `last`; { reset: true }: too much was missed, read all again.
+// Call onEvent for each event after `last`. { reset: true } means that events were missed and the state must be reloaded.
 export function followEvents(last, onEvent, onState) {
   return follow(async (signal, onAlive) => {
     const answer = await ask("/v1/events", { more: { "Last-Event-ID": last }, signal });
@@ -151,7 +151,7 @@ export function followEvents(last, onEvent, onState) {
   }, () => onState("stale"));
 }
 
-// Calls onLine with { at, task, node, stream, text }. `path`: of a job's logs, or of a task's with format=json.
+// Call onLine with { at, task, node, stream, text }. `path` is a job's log URL, or a task's with format=json.
 export function followLogs(path, onLine) {
   let latest = "";
   return follow(async (signal, onAlive) => {
@@ -163,11 +163,11 @@ export function followLogs(path, onLine) {
       if (found.at > latest) latest = found.at;
       onLine(found);
     }
-    return OVER; // the task has finished, or the job was removed: what only breaks off is an error
+    return OVER; // the task finished or the job was removed; a broken connection throws instead
   }, (problem) => isFinal(problem) && onLine({ at: "", task: "", stream: "cube", text: problem.message }));
 }
 
-// All that the nodes keep of it, as a file for people.
+// Fetch the whole stored log as readable text for download.
 export async function wholeLog(path) {
   const found = [];
   for await (const line of linesOf(await ask(`${path}${path.includes("?") ? "&" : "?"}tail=all`))) {
@@ -178,7 +178,7 @@ export async function wholeLog(path) {
   return new Blob(found, { type: "text/plain" });
 }
 
-// A command beside a task. onText gets what it prints, also how it ended.
+// Run a command in a task. onText receives its output and its exit status.
 export function exec(task, argv, onText, size) {
   const token = sessionStorage.getItem(TOKEN);
   const proof = token ? [`cube.token.${btoa(token).replaceAll("+", "-").replaceAll("/", "_").replaceAll("=", "")}`] : [];
@@ -189,7 +189,7 @@ export function exec(task, argv, onText, size) {
   socket.binaryType = "arraybuffer";
   socket.onopen = () => socket.send(JSON.stringify({ argv, tty: true, term: "xterm-256color", ...size }));
   socket.onmessage = ({ data }) => {
-    if (typeof data !== "string") return onText(decoder.decode(new Uint8Array(data, 1), { stream: true })); // byte 0: which stream
+    if (typeof data !== "string") return onText(decoder.decode(new Uint8Array(data, 1), { stream: true })); // byte 0 identifies the stream
     const told = JSON.parse(data);
     said ||= Boolean(told.ended || told.problem);
     if (told.ended) say(`ended with code ${told.exit_code ?? "?"}${told.reason ? `: ${told.reason}` : ""}`);

@@ -1,9 +1,9 @@
-// Signs in a browser that `cube ui` has opened at /ui/#sign-in=CODE: the code is good once, at this node, for five minutes.
+// Signs in a browser that `cube ui` opened at /ui/#sign-in=CODE. The code works once, on this node, for five minutes.
 //
-//   const refused = await arrive();   // first of all, before the router reads the address or anything asks the API
+//   const error = await arrive();   // before the router reads the URL and before any API request
 //
-// "" when there was no code, or the token is in sessionStorage by now, where lib/api.js looks for it; else a sentence for the
-// sign-in page. The code leaves the address bar and the tab's history at once, whatever comes of it.
+// Returns "" if there was no code or the token is now in sessionStorage, where lib/api.js reads it. Otherwise returns an
+// error message for the sign-in page. The code is always removed from the address bar and the tab's history at once.
 const TOKEN = "cube-token";
 const CODE = /^#sign-in=([\w-]+)$/;
 

@@ -1,19 +1,19 @@
-// What happened, newest first: what a node remembers, and what the stream tells from then on.
+// The event history, newest first: the node's stored events, followed by live ones from the stream.
 import { pastEvents } from "./api.js";
 import { batch, signal } from "./html.js";
 import { isNews } from "./sentence.js";
 
 const EVENTS_KEPT = 500;
 const NEWS_KEPT = 50;
-const PAST = 100; // of steps of tasks, and of all others
-const PEOPLES = "job,deployment,node,cluster,exec,secret,config"; // topics that are news longer than a task's steps
+const PAST = 100; // past events to load for tasks, and again for the other topics
+const PEOPLES = "job,deployment,node,cluster,exec,secret,config"; // topics that stay relevant longer than task events
 
 export const events = signal([]);
-export const news = signal([]); // of them, what people did and what broke: a busy fleet must not wash it away
+export const news = signal([]); // user actions and failures, kept apart so that routine events do not evict them
 
 const order = (a, b) => (a < b ? 1 : a > b ? -1 : 0);
 const newestFirst = (a, b) => order(a.at, b.at) || b.index - a.index || order(Number(a.id.split(".")[1]), Number(b.id.split(".")[1]));
-// The past has some of what the stream has told, too.
+// Deduplicate by id, because the stored events and the stream overlap.
 const merged = (known, found, most) => [...new Map([...known, ...found].map((event) => [event.id, event])).values()].sort(newestFirst).slice(0, most);
 
 export function remember(found) {

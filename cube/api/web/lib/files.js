@@ -1,4 +1,4 @@
-// Files of this release: the folder that they are in has its hash in its name.
+// Loads this release's static files. Their directory name contains the release's hash.
 export const file = (name) => new URL(`../${name}`, import.meta.url).href;
 
 export function addStyles(name) {

@@ -1,4 +1,4 @@
-// Reads /v1/openapi.json for people: operations with their references looked up, types in words, a curl line each.
+// Prepares /v1/openapi.json for display: resolves references, describes types and builds curl examples.
 const LISTED = new Set(["get", "put", "post", "delete", "patch"]);
 
 export function lookUp(doc, found) {
@@ -26,7 +26,7 @@ export const operations = (doc) =>
       };
     }));
 
-// "text", "list of TaskView", "running, failed or null"
+// Describe a type, such as "text", "list of TaskView" or "running, failed or null".
 export function kind(schema) {
   if (schema.$ref) return schema.$ref.split("/").at(-1);
   if (schema.enum) return schema.enum.map(String).join(" | ");
@@ -44,7 +44,7 @@ export function limits(schema) {
   return found.join(" ");
 }
 
-// The keys of a shape, also of the items of a list; null where it has none.
+// Return the properties of a schema, or of its items if it is a list. Return null if there are none.
 export function keysOf(doc, schema) {
   const found = lookUp(doc, schema);
   const inner = found?.anyOf?.find((one) => one.$ref) ?? found?.allOf?.[0] ?? found?.items ?? found?.additionalProperties;
@@ -53,7 +53,7 @@ export function keysOf(doc, schema) {
 
 const quoted = (text) => `'${text.replaceAll("'", "'\\''")}'`;
 
-// As somebody would type it, against the node that served the page. A WebSocket has none.
+// Return an example command for the node that served the page. WebSocket operations cannot use curl.
 export function curl(one, origin) {
   if (one.answers[0].status === "101") return "cube exec shop.web.0 -- ls";
   const path = one.path.replace(/{(\w+)}/g, (_, name) => one.parameters.find((told) => told.name === name).schema.examples[0]);

@@ -1,4 +1,4 @@
-// Addresses under /ui/ that can be sent to a colleague.
+// Client-side routing with shareable URLs under /ui/.
 import { computed, signal } from "./html.js";
 
 const ROOT = "/ui/";
@@ -17,7 +17,7 @@ export function go(to) {
 
 addEventListener("popstate", () => (path.value = here()));
 
-// Plain links work as links (new tab, copy address); only a plain click stays in the page.
+// Intercept only plain clicks, so that "open in new tab" and "copy link" still work.
 document.addEventListener("click", (event) => {
   const link = event.target.closest?.("a[href]");
   if (!link || event.defaultPrevented || event.button || event.ctrlKey || event.metaKey || event.shiftKey) return;

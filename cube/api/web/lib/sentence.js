@@ -1,5 +1,5 @@
-// An event as a sentence, with a mark when it is one to look at, and the page it leads to. Pure.
-// Who did it, where that was somebody: nodes and the leader act by themselves.
+// Turns an event into a sentence, a severity and a link. Pure functions.
+// Name the user behind an event. Actions of nodes and of the leader have no user.
 export const by = ({ actor = "", by: name }) => (actor.startsWith("token:") ? ` by ${name || actor.replace(":", " ")}` : "");
 
 const JOB = {
@@ -7,12 +7,12 @@ const JOB = {
   secret_changed: "has a new secret", config_changed: "has a new config", run_started: "run started", run_completed: "run completed", run_failed: "run failed", run_skipped: "run was skipped",
   run_stopping: "run is stopping", run_stopped: "run was stopped", volume_recovered: "has a lost volume back", volume_emptied: "starts again with an empty volume",
 };
-const JOB_STEPS = new Set(["removed", "run_removed"]); // what follows from another event, and tells nobody more
+const JOB_STEPS = new Set(["removed", "run_removed"]); // consequences of other events, which add no information
 const DEPLOYMENT = { running: "is rolling out", paused: "is paused", successful: "is running", failed: "failed", rolled_back: "was rolled back" };
 const TASK = { pending: "is waiting to start again", scheduled: "was placed", completed: "completed", failed: "failed", rejected: "was rejected", lost: "was lost with its node" };
 const NODE = { registered: "joined", facts: "has changed", labels: "has new labels", removed: "was removed", state_copy: "got the leader's state" };
 const NODE_STEPS = new Set(["facts"]);
-// What the state notes for itself: it tells people nothing that another event has not told.
+// Internal bookkeeping events, which repeat what other events have already reported.
 export const isSilent = (event) => (event.topic === "task" ? ["released", "removed", "version"].includes(event.kind) : event.topic === "node" && event.kind === "facts");
 const CLUSTER = {
   created: "The cluster was created", trust_created: "The cluster has its keys", settings: "The cluster's settings were changed", rebalance: "Tasks are being rebalanced", level: "All nodes were upgraded",
@@ -59,11 +59,11 @@ const TOPICS = {
 
 export const sentence = (event) => TOPICS[event.topic]?.(event) ?? { look: "ok", text: `${event.topic} ${event.kind ?? ""}` };
 
-// Steps on the way to "healthy" are noise beside a job; all of them are on the events page.
+// Intermediate steps are hidden on a job's page. The events page shows all of them.
 const STEPS = new Set(["scheduled", "preparing", "starting", "stopping"]);
 const isTaskStep = (event) => STEPS.has(event.state) || event.kind === "removed" || event.kind === "desired" || event.kind === "version" || event.kind === "released" || (event.state === "running" && event.kind === "state");
 export const isStep = (event) =>
   event.topic === "task" ? isTaskStep(event) : event.topic === "deployment" ? event.status === "running" : event.topic === "job" ? JOB_STEPS.has(event.kind) : event.topic === "node" ? NODE_STEPS.has(event.kind) : event.topic === "audit";
 
-// The overview shows what people did and what broke; steps of single tasks are for the events page.
+// The overview shows only user actions and failures. Steps of individual tasks are on the events page.
 export const isNews = (event) => (event.topic === "task" ? event.kind === "state" && event.desired === "run" && (event.state === "pending" || event.state === "failed") && Boolean(event.message) : !isStep(event));

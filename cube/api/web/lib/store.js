@@ -1,18 +1,18 @@
-// One store, fed by one event stream. Events are hints: what they name is read again, in batches.
+// The cluster's state, kept current by one event stream. Objects named in events are fetched again in batches.
 import { api, followEvents, hasToken, keepToken } from "./api.js";
 import { now } from "./clock.js";
 import { events, forget, loadPast, news, remember } from "./feed.js";
-import { comeBack, home, know, moveFrom } from "./home.js";
+import { comeBack, home, know, moveFrom } from "./failover.js";
 import { batch, computed, signal } from "./html.js";
 import { NO_TASKS, withTasks } from "./tasks.js";
 
 export { events, news };
 
-const BATCH_MS = 250; // four pictures a second are enough for people, and leave the browser idle
-const ROUND_MS = 5000; // what nodes use changes without events, and a dead node sends none
-const REST = 4; // times as long as it has read, a page reads nothing: many pages, or a slow line, make each ask less often
-const PAGE = 500; // of a list in one answer: what is longer holds the browser while it is read
-const ASKED_MAX = 40; // tasks one by one, of more their whole jobs; jobs one by one, of more all
+const BATCH_MS = 250; // four updates a second look live and leave the browser mostly idle
+const ROUND_MS = 5000; // poll interval; usage changes without events, and a dead node sends none
+const REST = 4; // pause for this multiple of the last read's duration, to back off under load or on a slow link
+const PAGE = 500; // items per response; parsing more would block the browser
+const ASKED_MAX = 40; // above this, fetch whole jobs instead of single tasks, or all jobs instead of single jobs
 
 export const link = signal({ state: "loading" }); // loading | live | stale | failed | signed-out
 export const status = signal(null);
@@ -23,10 +23,10 @@ const services = signal(new Map()); // by job
 export const servicesOf = (job) => services.value.get(job) ?? [];
 const tasks = signal(NO_TASKS);
 
-export const tasksByNode = computed(() => tasks.value.byNode); // "" has those that wait for a place
+export const tasksByNode = computed(() => tasks.value.byNode); // unplaced tasks are under ""
 export const tasksByJob = computed(() => tasks.value.byJob);
 export const allTasks = computed(() => [...tasksByJob.value.values()].flat());
-export const findTask = (name) => allTasks.value.findLast((task) => task.id === name || task.name === name); // the newest
+export const findTask = (name) => allTasks.value.findLast((task) => task.id === name || task.name === name); // the latest attempt
 export const rollouts = computed(() => new Map(deployments.value.map((one) => [one.job, one])));
 
 const ROLES = ["viewer", "deployer", "operator"];
@@ -47,10 +47,10 @@ const collator = new Intl.Collator("en", { numeric: true }); // n2 before n10
 const byNumber = (a, b) => collator.compare(a.name, b.name);
 const byName = (a, b) => (a.name < b.name ? -1 : 1);
 
-// Several short pieces of work hold the browser less than a long one.
+// Yield to the browser, so that long work does not block it.
 const breath = () => new Promise((done) => setTimeout(done));
 
-// What is read comes back as a function that shows it: nobody wants it any more who has signed out meanwhile.
+// Return a function that applies the result, so that the caller can discard it if the user has signed out.
 async function readAll() {
   const [state, nodeList, jobList, taskList, rolloutList, serviceList] = await Promise.all([
     api.get("/v1/status"), items("/v1/nodes"), items("/v1/jobs"), items("/v1/tasks"), items("/v1/deployments?latest=1"), items("/v1/services"),
@@ -69,11 +69,11 @@ async function readAll() {
   };
 }
 
-// ---- The stream
+// ---- Event stream
 
 let answeredAt = "";
 
-// Told by the stream and by each round of reading: whoever notices first that no node answers.
+// Update the connection state. Both the stream and the poll call this, since either may notice an outage first.
 function connection(state) {
   if (state === "live") answeredAt = new Date(now()).toISOString();
   if (state !== link.value.state && link.value.state !== "signed-out") link.value = { state, since: answeredAt };
@@ -85,12 +85,12 @@ let timer = 0;
 let isReading = false;
 let restUntil = 0;
 let roundAt = -Infinity;
-let visit = 0; // of somebody who has signed in
+let visit = 0; // identifies the current sign-in
 
 const soon = (delay = BATCH_MS) => (timer ||= setTimeout(refresh, Math.max(delay, restUntil - performance.now())));
 
 function onEvent(event) {
-  if (event.reset) hints.all = true; // too much was missed to catch up
+  if (event.reset) hints.all = true; // too many events were missed to catch up
   else hints.events.push(event);
   hints.topics.add(event.topic);
   if (event.job) hints.jobs.add(event.job);
@@ -100,12 +100,12 @@ function onEvent(event) {
 
 function onStream(state) {
   connection(state);
-  if (state === "stale") soon(0); // is it the node, the way there, or the token?
+  if (state === "stale") soon(0); // find out whether the node, the network or the token failed
 }
 
 async function refresh() {
   timer = 0;
-  if (!status.value) return; // signed out meanwhile
+  if (!status.value) return; // the user has signed out
   if (isReading) return soon();
   isReading = true;
   const [found, mine, from, began] = [hints, visit, home.value, performance.now()];
@@ -116,13 +116,13 @@ async function refresh() {
       batch(() => (show(), remember(found.events)));
       connection("live");
       if (found.all) loadPast().catch(() => {});
-      if (!status.value.quorum) await moveFrom(home.value); // others may have a leader
+      if (!status.value.quorum) await moveFrom(home.value); // another node may have a leader
     }
   } catch (problem) {
     if (mine === visit) await onTrouble(problem);
   }
   isReading = false;
-  const hasMoved = home.value !== from; // what the other node says is wanted at once
+  const hasMoved = home.value !== from; // read from the new node immediately
   restUntil = hasMoved ? 0 : performance.now() + Math.min(ROUND_MS, REST * (performance.now() - began));
   if (hasMoved) soon(0);
 }
@@ -130,11 +130,11 @@ async function refresh() {
 async function onTrouble(problem) {
   if (problem.status === 401) return signOut(hasToken() ? problem.message : "");
   connection("stale");
-  hints.all = true; // what was not read is still owed
-  if (problem.status >= 500) await moveFrom(home.value); // it is starting, or was removed
+  hints.all = true; // reload everything, since this read failed
+  if (problem.status >= 500) await moveFrom(home.value); // the node is starting or was removed
 }
 
-// null: it is gone.
+// Fetch an object, or return null if it no longer exists.
 const orNull = (path) => api.get(path).catch((problem) => (problem.status === 404 ? null : Promise.reject(problem)));
 
 async function readHints(found) {
@@ -151,7 +151,7 @@ async function readHints(found) {
     hinted.size > ASKED_MAX ? wholeJobs(new Set([...hinted.values()].map((event) => event.job))) : oneByOne(hinted.keys()),
   ]);
   if (state.cluster_id !== status.value?.cluster_id) {
-    found.all = true; // another cluster is at this address now
+    found.all = true; // a different cluster now uses this address
     return readAll();
   }
   const freshJobs = jobList.filter(Boolean);
@@ -164,7 +164,7 @@ async function readHints(found) {
     if (named.size) services.value = new Map([...[...services.value].filter(([name]) => isKept(name)), ...Map.groupBy(serviceList.flat(), (one) => one.job)]);
     if (named.size) jobs.value = [...jobs.value.filter((job) => isKept(job.name)), ...freshJobs].sort(byName);
     deployments.value = rolloutList;
-    const now = [...new Map([...changes.now, ...waiting.now].map((task) => [task.id, task])).values()]; // whole jobs have both
+    const now = [...new Map([...changes.now, ...waiting.now].map((task) => [task.id, task])).values()]; // a task may be in both lists
     const gone = [...changes.gone, ...waiting.gone];
     if (now.length || gone.length) tasks.value = withTasks(tasks.value, now, gone);
   };
@@ -181,8 +181,8 @@ async function wholeJobs(names) {
   return { now: found.flat(), gone: [...names].flatMap((name) => tasksByJob.value.get(name) ?? []) };
 }
 
-// Slots without a task have no events of their own: they are read when their job begins to wait, then in each round. Why they
-// wait takes the node a look at every other one, so ten pages must not ask for it at each event.
+// Unplaced slots have no events, so fetch them when their job starts waiting and then on each poll. To explain the wait,
+// the node must examine every other node, which is too expensive to do for each event and open page.
 async function unplaced(named, changed, placed, isRound) {
   const known = tasksByNode.value.get("") ?? [];
   const knownJobs = new Set(known.map((task) => task.job));
@@ -223,12 +223,12 @@ export async function start(isAgain = false) {
     await breath();
     if (mine !== visit) return;
     unfollow = followEvents(String(status.value.applied_index), onEvent, onStream);
-    if (tasksByNode.value.has("")) soon(); // why they wait
-    loadPast().catch(() => {}); // the page has more to show
+    if (tasksByNode.value.has("")) soon(); // fetch the reasons why tasks are unplaced
+    loadPast().catch(() => {}); // the page is useful without past events
   } catch (problem) {
     if (mine !== visit) return;
     if (problem.status === 401) return signOut(hasToken() ? problem.message : "");
     link.value = { state: "failed", why: problem.message };
-    again = setTimeout(() => start(true), ROUND_MS); // nobody may be there to press a button
+    again = setTimeout(() => start(true), ROUND_MS); // retry automatically, since the screen may be unattended
   }
 }

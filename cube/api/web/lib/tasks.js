@@ -1,12 +1,12 @@
-// All tasks that count, by node and by job. Lists keep their identity unless a task of theirs changed: that is
-// what lets 199 of 200 cards rest. Pure.
-import { hasEnded, isHistory } from "./look.js";
+// Indexes the current tasks by node and by job. A list keeps its identity unless one of its tasks changed, so unaffected
+// cards are not rendered again. Pure functions.
+import { hasEnded, isHistory } from "./appearance.js";
 
-// Plain comparison: localeCompare takes ten times as long, and names are plain ASCII.
+// Names are ASCII, and localeCompare is ten times slower than a plain comparison.
 const order = (a, b) => (a < b ? -1 : a > b ? 1 : 0);
 const bySlot = (a, b) => order(a.job, b.job) || order(a.group, b.group) || a.slot - b.slot || order(a.created_at, b.created_at);
 
-// Without `gone`, and with `fresh` in its place.
+// Return the index with the `gone` tasks removed and the `fresh` tasks added.
 function place(into, key, fresh, gone) {
   const touched = new Map(gone.map((task) => [task[key] ?? "", []]));
   for (const task of fresh) {
@@ -24,7 +24,7 @@ function place(into, key, fresh, gone) {
   return next;
 }
 
-// What failed is shown until another task has its slot.
+// A failed task is shown until another task takes its slot.
 function replaced(byJob, jobs) {
   const found = [];
   for (const job of jobs) {
@@ -36,7 +36,7 @@ function replaced(byJob, jobs) {
 
 export const NO_TASKS = { byNode: new Map(), byJob: new Map() };
 
-// `fresh`: as they are now; `gone`: as they were known. Tasks without a node are under "".
+// `fresh` holds updated tasks and `gone` holds removed ones, as last known. Unplaced tasks are under "".
 export function withTasks({ byNode, byJob }, fresh, gone = []) {
   const ids = new Set(fresh.map((task) => task.id));
   const old = [...gone, ...[...byJob.values()].flat().filter((task) => ids.has(task.id))];

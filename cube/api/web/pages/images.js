@@ -1,11 +1,11 @@
-// Images that the cluster has itself: pushed by somebody, and run from here without a registry.
-import { useAsked } from "../lib/asked.js";
+// The images page: images that were pushed to the cluster and run without an external registry.
+import { useAsked } from "../lib/fetching.js";
 import { filter, matches } from "../lib/filter.js";
 import { html } from "../lib/html.js";
 import { href } from "../lib/router.js";
 import { news } from "../lib/store.js";
 import { size } from "../lib/text.js";
-import { Ago, Command, Panel } from "../parts/bits.js";
+import { Ago, Command, Panel } from "../parts/widgets.js";
 
 const nameOf = (image) => (image.tags.length ? image.tags.map((tag) => `${image.repository}:${tag}`).join(", ") : `${image.repository}@${image.digest.slice(7, 19)}`);
 

@@ -1,20 +1,20 @@
-// One job: why it is as it is, its slots, the rollout, versions; its logs are always in view on a wide screen.
+// The job page: diagnosis, slots, rollout and versions. On a wide screen the logs are always visible.
 import { api } from "../lib/api.js";
-import { useAsked } from "../lib/asked.js";
+import { useAsked } from "../lib/fetching.js";
 import { diff } from "../lib/diff.js";
 import { html } from "../lib/html.js";
-import { ORDER, jobLook, lookOf } from "../lib/look.js";
+import { ORDER, jobLook, lookOf } from "../lib/appearance.js";
 import { by, isStep } from "../lib/sentence.js";
 import { events, jobs, may, rollouts, tasksByJob } from "../lib/store.js";
 import { cores, moment, plural, size } from "../lib/text.js";
-import { act } from "../parts/ask.js";
-import { Ago, Command, Mark, Panel, Progress } from "../parts/bits.js";
+import { act } from "../parts/confirm.js";
+import { Ago, Command, Mark, Panel, Progress } from "../parts/widgets.js";
 import { GroupActions, JobActions, rollBack } from "../parts/jobactions.js";
 import { Addresses, EventList, TaskTable } from "../parts/lists.js";
 import { Logs } from "../parts/logs.js";
 import { Missing } from "./missing.js";
 
-const CALM = new Set(["waiting", "ending", "stopping", "rollout", "replacing", "stopped"]); // a rollout's own steps are no trouble
+const CALM = new Set(["waiting", "ending", "stopping", "rollout", "replacing", "stopped"]); // normal rollout steps are not problems
 const byNeed = (a, b) => ORDER.indexOf(lookOf(a)) - ORDER.indexOf(lookOf(b));
 
 const full = ({ message, need, have }) => (need ? `${message} (needs ${need}${have && have !== "none" ? `, ${have}` : ""})` : message);

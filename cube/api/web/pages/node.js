@@ -1,16 +1,16 @@
-// One node: what it promised and what it uses, its tasks, and what a drain would do before it does it.
+// The node page: reserved and used resources, tasks, and a preview of a drain.
 import { api } from "../lib/api.js";
-import { useAsked } from "../lib/asked.js";
+import { useAsked } from "../lib/fetching.js";
 import { html } from "../lib/html.js";
-import { nodeLook, nodeWord } from "../lib/look.js";
+import { nodeLook, nodeWord } from "../lib/appearance.js";
 import { jobs, may, nodes, status, tasksByNode } from "../lib/store.js";
 import { list, plural } from "../lib/text.js";
-import { act, ask } from "../parts/ask.js";
-import { Ago, Facts, Mark, Meters, Panel } from "../parts/bits.js";
+import { act, ask } from "../parts/confirm.js";
+import { Ago, Facts, Mark, Meters, Panel } from "../parts/widgets.js";
 import { TaskTable } from "../parts/lists.js";
 import { Missing } from "./missing.js";
 
-// What POST /v1/nodes/NODE/plan foresees, in the words of somebody who has to decide.
+// Summarise the result of POST /v1/nodes/NODE/plan, so that the user can decide whether to drain.
 function Plan({ plan }) {
   const leaving = plan.jobs.flatMap(({ job, moves }) => moves.filter((move) => move.came_from === plan.node).map((move) => ({ ...move, task: `${job}.${move.group}.${move.slot}`, job })));
   const [moving, stuck] = [leaving.filter((move) => move.node), leaving.filter((move) => !move.node)];

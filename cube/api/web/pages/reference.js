@@ -1,20 +1,20 @@
-// The API's reference, made of the document that this node serves. Nothing here knows an operation.
-import { useAsked } from "../lib/asked.js";
+// The API reference, generated entirely from the node's OpenAPI document.
+import { useAsked } from "../lib/fetching.js";
 import { addStyles } from "../lib/files.js";
 import { filter, matches } from "../lib/filter.js";
 import { html, useEffect, useRef, useState } from "../lib/html.js";
 import { curl, keysOf, kind, limits, operations } from "../lib/openapi.js";
 import { href } from "../lib/router.js";
 import { plural } from "../lib/text.js";
-import { Command, Panel } from "../parts/bits.js";
+import { Command, Panel } from "../parts/widgets.js";
 
-const OPENED_MAX = 2; // by the filter: so few are what was looked for
+const OPENED_MAX = 2; // expand the operations if the filter matches no more than this
 
-// `code` and **bold** of the document's sentences.
+// Render `code` and **bold** in descriptions.
 const prose = (text = "") => text.split(/(`[^`]+`|\*\*[^*]+\*\*)/).map((part) =>
   part[0] === "`" ? html`<code>${part.slice(1, -1)}</code>` : part.startsWith("**") ? html`<b>${part.slice(2, -2)}</b>` : part);
 
-// What is folded is not drawn: the shape of a job alone has two hundred keys.
+// Collapsed content is not rendered, because the job schema alone has two hundred keys.
 function Fold({ label, open = false, children }) {
   const [isOpen, setOpen] = useState(open);
   useEffect(() => setOpen(open), [open]);

@@ -2,7 +2,7 @@ import { keepToken } from "../lib/api.js";
 import { file } from "../lib/files.js";
 import { html, useState } from "../lib/html.js";
 import { link, start } from "../lib/store.js";
-import { Command } from "../parts/bits.js";
+import { Command } from "../parts/widgets.js";
 
 export function SignIn() {
   const [token, setToken] = useState("");

@@ -1,23 +1,23 @@
-// One task: what it is doing, what happened to it, what it says and what it uses.
+// The task page: state, history, logs and resource usage.
 import { api } from "../lib/api.js";
-import { useAsked } from "../lib/asked.js";
+import { useAsked } from "../lib/fetching.js";
 import { html } from "../lib/html.js";
-import { lookOf, wordOf } from "../lib/look.js";
+import { lookOf, wordOf } from "../lib/appearance.js";
 import { href } from "../lib/router.js";
 import { second } from "../lib/clock.js";
 import { findTask, may } from "../lib/store.js";
 import { useUsage } from "../lib/usage.js";
 import { cores, plural, size, time } from "../lib/text.js";
-import { ask } from "../parts/ask.js";
-import { Age, Facts, Mark, NodeLink, Panel } from "../parts/bits.js";
+import { ask } from "../parts/confirm.js";
+import { Age, Facts, Mark, NodeLink, Panel } from "../parts/widgets.js";
 import { Chart } from "../parts/chart.js";
 import { Logs } from "../parts/logs.js";
 import { TerminalPanel } from "../parts/terminal.js";
 import { Missing } from "./missing.js";
 
-const LOOK_S = 5; // seconds between two looks at what it uses
+const LOOK_S = 5; // seconds between usage samples
 const STATE_LOOKS = { running: "ok", pending: "bad", failed: "bad", rejected: "bad", lost: "bad", completed: "leave", stopping: "leave" };
-const BYTES = Array.from({ length: 34 }, (_, n) => 2 ** (n + 8)); // round numbers of bytes are powers of two
+const BYTES = Array.from({ length: 34 }, (_, n) => 2 ** (n + 8)); // byte axes use powers of two
 const rate = (bytes) => `${size(bytes)}/s`;
 
 const Charts = ({ stats }) => html`<${Panel} title="Last 10 minutes" id="charts"><div class="body charts">

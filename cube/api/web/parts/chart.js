@@ -1,10 +1,10 @@
-// One figure over time. uPlot comes only when a chart does.
+// A chart of one metric over time. uPlot is loaded on first use.
 import { addStyles } from "../lib/files.js";
 import { html, useEffect, useRef } from "../lib/html.js";
 
 const HEIGHT = 96;
 const token = (name) => {
-  // A canvas knows no light-dark(): the browser works the colour out on an element first.
+  // A canvas does not support light-dark(), so resolve the colour on an element first.
   const probe = document.body.appendChild(document.createElement("i"));
   probe.style.color = `var(${name})`;
   const colour = getComputedStyle(probe).color;

@@ -1,14 +1,14 @@
-// What can be done to a job and to one of its groups. Only shown to those whose role allows it.
+// Actions on a job and its groups, shown only if the user's role allows them.
 import { api } from "../lib/api.js";
 import { html } from "../lib/html.js";
 import { go } from "../lib/router.js";
 import { may, status } from "../lib/store.js";
 import { plural } from "../lib/text.js";
-import { ask } from "./ask.js";
+import { ask } from "./confirm.js";
 
 const isName = (text) => /^[A-Za-z_][A-Za-z0-9_]*$/.test(text);
 
-// The whole spec goes back with one thing changed, as `cube update` does it.
+// Return the whole spec with one group changed, as `cube update` does.
 function changed(spec, name, { image, set, unset }) {
   const group = { ...spec.groups[name], ...(image && { image }) };
   const [key, ...value] = set.split("=");

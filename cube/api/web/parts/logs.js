@@ -1,18 +1,18 @@
-// Live output of one task or of a whole job, merged by time. Search, errors only, pause by scrolling up, download.
+// Live logs of a task or a job, merged by time, with search, an error filter and download. Scrolling up pauses them.
 import { pieces } from "../lib/ansi.js";
 import { followLogs, wholeLog } from "../lib/api.js";
 import { html, still, useEffect, useLayoutEffect, useRef, useState } from "../lib/html.js";
 import { plural, time } from "../lib/text.js";
-import { act } from "./ask.js";
+import { act } from "./confirm.js";
 
 const KEPT = 5000;
-const SHOWN = 400; // more lines than that are for the download
-const LONGEST = 4000; // characters of a line: 5,000 lines of 64 KiB would be too much for a phone
+const SHOWN = 400; // earlier lines are available in the download
+const LONGEST = 4000; // characters per line; 5,000 lines of 64 KiB would overload a phone
 const BATCH_MS = 200;
-// Many programs log all they do to stderr: what a line says tells more than where it came out.
+// Detect errors by their text, because many programs log everything to stderr.
 const TROUBLE = /\b(errors?|fatal|panic|exception|traceback|critical|failed|failure)\b/i;
 
-// A slice would keep all of the line in memory; a clone does not.
+// Clone the slice, which would otherwise keep the whole line in memory.
 const short = (text) => (text.length > LONGEST ? `${structuredClone(text.slice(0, LONGEST))} … ${plural(text.length - LONGEST, "more character")}: see the download` : text);
 
 function useLines(path) {
@@ -50,12 +50,12 @@ const Line = still(({ line, who, word }) => html`<p>
   <span class="at">${line.at && time(line.at)}</span>${who && html`<span class="who cut" title=${line.task}>${who}</span>`}
   <span class=${line.stream === "cube" ? "soft" : TROUBLE.test(line.text) ? "error" : ""}>${pieces(line.text).map(({ text, look }) => html`<span class=${look}><${Found} text=${text} word=${word} /></span>`)}</span></p>`);
 
-// `path`: where the log is read; `job`: its name, when it is of all its tasks.
+// `path` is the log's URL. `job` is the job's name if the log covers all its tasks.
 export function Logs({ name, path, job }) {
   const lines = useLines(path);
   const [text, setText] = useState("");
   const [errors, setErrors] = useState(false);
-  const [last, setLast] = useState(null); // the number of the last line that is shown while somebody reads older ones
+  const [last, setLast] = useState(null); // number of the last visible line while the user has scrolled up
   const follows = last === null;
   const box = useRef();
   useLayoutEffect(() => {

@@ -1,14 +1,14 @@
-// A shell in a task. xterm.js comes on the first press, so no other page pays for it.
+// A shell in a task. xterm.js is loaded on first use, so that it does not slow down other pages.
 import { exec } from "../lib/api.js";
 import { addStyles } from "../lib/files.js";
 import { html, useEffect, useRef, useState } from "../lib/html.js";
-import { act } from "./ask.js";
-import { Command, Panel } from "./bits.js";
+import { act } from "./confirm.js";
+import { Command, Panel } from "./widgets.js";
 
 const ROWS = 18;
 
-// xterm.js writes its rules into <style> elements, which a strict policy ignores: the terminal stays black.
-// Constructed sheets are allowed, so while it opens, what it takes for a <style> hands its text to one.
+// xterm.js writes its rules into <style> elements, which the Content Security Policy blocks. Constructed style sheets are
+// allowed, so while the terminal opens, give it fake <style> elements that write to such sheets.
 function openStrictly(terminal, box) {
   const sheets = [];
   const makeStyle = () => {
@@ -22,7 +22,7 @@ function openStrictly(terminal, box) {
   try {
     terminal.open(box);
   } finally {
-    delete document.createElement; // the prototype's own shows again
+    delete document.createElement; // restores the prototype's method
   }
   document.adoptedStyleSheets = [...document.adoptedStyleSheets, ...sheets];
   return () => (document.adoptedStyleSheets = document.adoptedStyleSheets.filter((sheet) => !sheets.includes(sheet)));

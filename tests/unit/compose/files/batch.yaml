@@ -1,4 +1,4 @@
-# Steps that end, one after the other; x-cube makes it a batch job.
+# Steps that run to completion in sequence. x-cube makes this a batch job.
 name: nightly
 x-cube:
   type: batch

@@ -1,4 +1,4 @@
-# env_file in its forms, and a label_file; the files are in test_compose_files.py.
+# Every form of env_file, and a label_file. The referenced files are in test_compose_files.py.
 name: files
 services:
   web:

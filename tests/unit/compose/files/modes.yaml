@@ -1,4 +1,4 @@
-# Each mode of Swarm beside the others. What several services mount is shared, but for what runs everywhere.
+# All Swarm modes in one file. Volumes mounted by several services are shared, except by global services.
 name: modes
 services:
   agent:

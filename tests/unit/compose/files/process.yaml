@@ -1,4 +1,4 @@
-# x-cube makes a service a plain process, a singleton, with a check that compose has no word for.
+# x-cube makes a service a singleton process, with a health check that compose cannot express.
 name: process
 x-cube: { priority: 80 }
 services:

@@ -1,4 +1,4 @@
-# What docker stack deploy reads: everything is under deploy.
+# A file for `docker stack deploy`, with all settings under `deploy`.
 version: "3.8"
 name: stack
 services:

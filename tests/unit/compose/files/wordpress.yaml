@@ -1,4 +1,4 @@
-# The file of Docker's own documentation, nearly: a database by name, passwords, two volumes.
+# Adapted from Docker's documentation: a database reached by name, passwords and two volumes.
 name: blog
 services:
   db:

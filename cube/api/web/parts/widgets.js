@@ -1,10 +1,10 @@
-// The small pieces that every page is made of.
+// Small components shared by all pages.
 import { html, useLayoutEffect, useRef, useState } from "../lib/html.js";
-import { LOOKS, lookOf, wordOf } from "../lib/look.js";
+import { LOOKS, lookOf, wordOf } from "../lib/appearance.js";
 import { href } from "../lib/router.js";
 import { age, ago, cores, moment, size } from "../lib/text.js";
 
-// Twelve units a side. A full square is fine, a hollow one moves, a triangle warns, a cross fails.
+// Icons on a 12 × 12 grid: a solid square is healthy, a hollow one in transition, a triangle a warning, a cross a failure.
 const SHAPES = {
   ok: "M2 2h8v8h-8z",
   wait: "M2.5 2.5h7v7h-7z",
@@ -31,7 +31,7 @@ export function Command({ text }) {
   const [copied, setCopied] = useState(false);
   const copy = async ({ currentTarget: button }) => {
     const done = await navigator.clipboard?.writeText(text).then(() => true, () => false);
-    if (!done) getSelection().selectAllChildren(button.previousElementSibling), document.execCommand("copy"); // the only way by plain HTTP
+    if (!done) getSelection().selectAllChildren(button.previousElementSibling), document.execCommand("copy"); // the only method that works over plain HTTP
     setCopied(true);
     setTimeout(() => setCopied(false), 1500);
   };
@@ -47,10 +47,10 @@ export const Panel = ({ title, id, note, actions, first, children }) => html`
 
 const share = (part, whole) => `${whole ? Math.min(100, (100 * part) / whole) : 0}%`;
 
-// "2.1 / 32 GiB": the unit once, when both have it.
+// Omit the first unit if both are the same: "2.1 / 32 GiB".
 const short = (part, whole) => (part.split(" ")[1] === whole.split(" ")[1] ? part.split(" ")[0] : part);
 
-// What is used is the whole host's, also by others than Cube; reserved is a share of what Cube may give.
+// Usage covers the whole host, including other software. Reservations are a share of Cube's capacity.
 function Meter({ label, node, of, text }) {
   const [capacity, reserved, used] = [node.capacity[of], node.reserved[of], node.used?.[of]];
   const host = node.host?.[of] || capacity;
@@ -70,9 +70,9 @@ export const Progress = ({ done, of, label }) => html`
 export const Facts = ({ rows }) => html`<dl class="facts">
   ${rows.filter((row) => row[1] != null && row[1] !== "" && row[1] !== false).map(([name, value]) => html`<dt>${name}</dt><dd>${value}</dd>`)}</dl>`;
 
-// A modal of the browser's own: it keeps the focus and closes by Escape.
+// A native modal dialog, which traps the focus and closes on Escape.
 export function Dialog({ title, onClose, children }) {
   const box = useRef();
-  useLayoutEffect(() => box.current.showModal(), []); // before anybody can press Escape
+  useLayoutEffect(() => box.current.showModal(), []); // open before the user can press Escape
   return html`<dialog ref=${box} onClose=${onClose} aria-labelledby="dialog-title"><h2 id="dialog-title">${title}</h2>${children}</dialog>`;
 }

@@ -1,7 +1,7 @@
-// Every change goes through here: a question where it can hurt, one line that says how it went.
+// Runs every write action: asks for confirmation if it is risky, and reports the result in one line.
 import { effect, html, signal, useState } from "../lib/html.js";
 import { status } from "../lib/store.js";
-import { Command, Dialog } from "./bits.js";
+import { Command, Dialog } from "./widgets.js";
 
 const question = signal(null);
 export const notice = signal(null); // { text, bad }
@@ -20,7 +20,7 @@ export async function act(done, run) {
 
 // { title, text, command, fields: [{ name, label, value, type, options }], button, danger, done, run(values) }
 export const ask = (one) => (question.value = one);
-effect(() => status.value || (question.value = null)); // signed out meanwhile: it was another person's question
+effect(() => status.value || (question.value = null)); // close the dialog on sign-out, so that the next user does not see it
 
 const Field = ({ field, value, onInput }) => html`<label>${field.label}
   ${field.options

@@ -1,15 +1,15 @@
-// Which node this page speaks to: the one that served it, until that one is silent; then another that it knows.
-// The policy of the page (connect-src) names the cluster's nodes, and they answer pages of each other.
+// Chooses the node for API requests: the node that served the page, or another one if it stops responding. The page's
+// connect-src policy lists the cluster's nodes, and they accept requests from each other's pages.
 import { computed, signal } from "./html.js";
 
-const ASK_MS = 3000; // a node that is there says so at once
+const ASK_MS = 3000; // a healthy node responds immediately
 
 export const home = signal(location.origin);
 export const isAway = computed(() => home.value !== location.origin);
 let others = [];
 let search = null;
 
-// "": no browser can go there. A node says of itself what it likes.
+// Return the node's origin, or "" if its address is invalid. Nodes can report any address.
 export function originOf({ http_address: address }) {
   const url = `${location.protocol}//${address}`;
   return URL.canParse(url) ? new URL(url).origin : "";
@@ -29,13 +29,13 @@ async function another(from) {
   return Boolean(found);
 }
 
-// `from` did not answer, or cannot serve. Afterwards a node that is ready is the home, if there is one: `from` itself
-// when that was only a moment's trouble. Who asks meanwhile shares the search.
+// Switch to a ready node, if there is one, after `from` failed a request. Stay on `from` if it has already recovered.
+// Concurrent callers share one search.
 export async function moveFrom(from) {
   if (home.value !== from) return true;
   search ??= isReady(from).then(() => true, () => another(from)).finally(() => (search = null));
   return search;
 }
 
-// To the node that served the page, once it is ready again.
+// Switch back to the node that served the page once it is ready again.
 export const comeBack = () => isAway.value && isReady(location.origin).then((origin) => (home.value = origin), () => {});

@@ -1,8 +1,8 @@
-// Whether somebody sees this tab. A browser opens six connections to a node, for all its tabs together: hidden ones let go
-// of their streams, or three tabs with logs would leave none for a fourth.
+// Tracks whether this tab is visible. A browser allows six connections per node across all tabs, so hidden tabs close their
+// streams. Otherwise three tabs with logs would block a fourth.
 import { signal } from "./html.js";
 
-const PATIENCE_MS = 1000; // a short look at another tab changes nothing
+const PATIENCE_MS = 1000; // ignore brief switches to another tab
 
 export const isSeen = signal(!document.hidden);
 let timer = 0;
