@@ -97,7 +97,8 @@ def read_saved_address(data_dir: Path) -> str:
 def resolve_addresses(config: Config, saved_address: str, host: Host) -> Config:
     """Return `config` with the bind and advertise addresses filled in.
 
-    `saved_address` is the result of `read_saved_address`. Raise BadConfig if other nodes could not reach the address.
+    `saved_address` is the result of `read_saved_address`. Raise BadConfig if other nodes could
+    not reach the address.
     """
     bind, peers = config.bind, _Peers(config, saved_address, host)
     saved_address = (

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Iterable
 import aiohttp
 from aiohttp import web
 
-from cube.api import unreadable
+from cube.api import malformed_requests
 from cube.api.boundary import API, add_headers, boundary, make_handler
 from cube.api.call import Api, Route
 from cube.api.node_connector import NodeConnector
@@ -36,13 +36,13 @@ def make_local_app(app: web.Application) -> web.Application:
 
     The registry shares its state with the API application `app`, and works only while `app` runs.
     """
-    local = _application(app[API], LOCAL_ROUTES, unreadable.engines)
+    local = _application(app[API], LOCAL_ROUTES, malformed_requests.engines)
     local[IS_LOCAL] = True
     return local
 
 
 def _application(
-    api: Api, routes: Iterable[Route], log: logging.Logger = unreadable.log
+    api: Api, routes: Iterable[Route], log: logging.Logger = malformed_requests.log
 ) -> web.Application:
     app = web.Application(
         middlewares=[boundary],

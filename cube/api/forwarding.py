@@ -143,7 +143,8 @@ async def opened(
     target_url = url(call, node, path)
     try:
         async with session(call).request(
-            method, target_url, params=query, data=data, headers=await headers(call, node, method, target_url),
+            method, target_url, params=query, data=data, headers=await headers(call, node, method,
+            target_url),
             timeout=timeout(call, read_ms),
         ) as upstream:  # fmt: skip
             yield upstream

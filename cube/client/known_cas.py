@@ -24,7 +24,8 @@ def sync_ca_file(
 ) -> str:
     """Add the new CA to the file during a rotation, or remove the old CA afterwards.
 
-    `trusted_ids` lists the ids of the CAs that the cluster trusts, newest first, and `fetch_certificates` fetches their
+    `trusted_ids` lists the ids of the CAs that the cluster trusts, newest first, and
+    `fetch_certificates` fetches their
     certificates. Return a description of the change, or "" if there was none. May raise OSError.
     """
     # In a data directory, the agent maintains the file itself.

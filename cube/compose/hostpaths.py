@@ -82,7 +82,8 @@ def mounts_of(reading: Reading, at: str, mount: dict[str, object], source: str) 
         target = mount["target"]
         reading.errors.add(
             at, f"{shown(path)} {trouble}, so it cannot travel with the job",
-            f"{absolute_path}:{target} is this path on a node, NAME:{target} a volume that begins empty; what "
+            f"{absolute_path}:{target} is this path on a node, NAME:{target} a volume that begins "
+            "empty; what "
             "never changes belongs into the image",
         )  # fmt: skip
         return []

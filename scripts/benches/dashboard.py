@@ -79,7 +79,8 @@ async def _measure(options: argparse.Namespace) -> dict[str, Any]:
             ]
             generator.cancel()
     return {
-        "nodes": options.nodes, "tasks": options.tasks, "events_per_s": options.events, "seconds": options.seconds,
+        "nodes": options.nodes, "tasks": options.tasks, "events_per_s": options.events,
+        "seconds": options.seconds,
         "median": {
             key: statistics.median(run[key] for run in runs)
             for key in ("first_paint_ms", "map_ms", "kilobytes")

@@ -14,7 +14,7 @@ import aiohttp
 import pytest
 
 from cube.agent.listening import ApiServer
-from cube.api import unreadable
+from cube.api import malformed_requests
 from cube.api.app import make_app
 from cube.api.call import Api
 from cube.api.limits import connection_guard
@@ -161,7 +161,7 @@ async def test_unauthenticated_request_is_rejected_before_body_is_read(port: int
 async def test_repeated_malformed_requests_are_logged_only_once(
     port: int, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    [known] = unreadable.log.filters
+    [known] = malformed_requests.log.filters
     monkeypatch.setattr(known, "_seldom", LogThrottle())
     for sent in (
         b"GET / HTTP/9\r\n\r\n",

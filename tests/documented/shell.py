@@ -98,7 +98,8 @@ def run_page(page: Page, directory: Path, environment: Mapping[str, str]) -> lis
     command = ["bash", "-c", 'exec bash "$0" 3>&1 1>&2', str(script)]
     with failures.open("wb") as failures_file, contextlib.suppress(subprocess.TimeoutExpired):
         subprocess.run(
-            command, cwd=directory, env={**environment, "OUT": str(out)}, timeout=PAGE_TIMEOUT_S, check=False,
+            command, cwd=directory, env={**environment, "OUT": str(out)}, timeout=PAGE_TIMEOUT_S,
+            check=False,
             stdin=subprocess.DEVNULL, stdout=failures_file, stderr=subprocess.DEVNULL,
         )  # fmt: skip
     lines = failures.read_text().splitlines()
@@ -107,7 +108,7 @@ def run_page(page: Page, directory: Path, environment: Mapping[str, str]) -> lis
         lines.pop()
     else:
         last = max((int(file.name) for file in out.iterdir() if file.name.isdecimal()), default=1)
-        why = f"the shell did not come to the end of the page within {PAGE_TIMEOUT_S:g} s, or cannot read it"
+        why = f"the shell did not finish the page within {PAGE_TIMEOUT_S:g} s, or cannot read it"
         found.append(f"{page.name}:{last}: {why}{_tail(_read(out / str(last)))}")
     failed = {}
     for failure_line in lines:

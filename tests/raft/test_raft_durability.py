@@ -21,7 +21,7 @@ from cube.raft.node import RaftNode
 from cube.raft.settings import RaftSettings
 from cube.raft.storage.journal import FileJournal
 from cube.raft.storage.snapshots import SnapshotHeader
-from tests.raft.test_raft_findings import OTHER, SELF, THIRD, XFAIL_ON_STOCK
+from tests.raft.test_raft_library_bugs import OTHER, SELF, THIRD, XFAIL_ON_STOCK
 from tests.raft.test_raft_rules import stock_with_journal
 from tests.support.raft_support import ListReplica
 

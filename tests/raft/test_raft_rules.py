@@ -33,7 +33,7 @@ from cube.raft.transport.links import Link
 from cube.raft.transport.peer_tls import admit
 from cube.raft.transport.streams import TlsStream
 from cube.raft.transport.transport import HANDSHAKE_BUDGET_PER_TURN_S
-from tests.raft.test_raft_findings import (
+from tests.raft.test_raft_library_bugs import (
     IMPLEMENTATIONS,
     OTHER,
     SELF,
@@ -51,7 +51,8 @@ __all__ = ["bench", "ours"]  # fixtures
 
 
 class OldRelease(pysyncobj.SyncObj):  # type: ignore[misc]
-    """An old release of a plain PySyncObj program. `NewRelease` is the same program with one more method."""
+    """An old release of a plain PySyncObj program. `NewRelease` is the same program with one more
+    method."""
 
     def __init__(self) -> None:
         self.called: list[str] = []

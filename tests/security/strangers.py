@@ -109,7 +109,8 @@ def silent_connections(target: Target) -> str:
     wait_for("all is as before", lambda: _is_answered(target, node))
     assert during_mib - before_mib < GROWTH_MIB_MAX, f"{before_mib} → {during_mib} MiB"
     return (
-        f"{IDLE_CONNECTIONS} connections at {FILES_MAX} files: {taken} taken, users answered meanwhile; memory "
+        f"{IDLE_CONNECTIONS} connections at {FILES_MAX} files: {taken} taken, users answered "
+        "meanwhile; memory "
         f"{before_mib} → {during_mib} MiB"
     )
 

@@ -31,7 +31,7 @@ QUICK = Suite(
         "tests/e2e/test_walks.py::test_hello_example_runs_and_commands_work_through_every_node",
         "tests/e2e/test_walks.py::test_killing_the_leader_leaves_tasks_on_other_nodes_running",
         "tests/e2e/test_service.py",
-        "tests/contract/test_docker_small_print.py",
+        "tests/contract/test_docker_compose_options.py",
         "tests/contract/test_process_driver_contract.py",
         "tests/contract/test_process_supervisor_start.py",
         "tests/contract/test_fake_driver_contract.py",

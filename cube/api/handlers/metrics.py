@@ -13,9 +13,9 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector, CollectorRegistry
 
 from cube.api.call import Call
-from cube.api.figures import METRICS, Samples, Seen, samples_of
 from cube.api.handlers.jobs.jobs import summaries
 from cube.api.slots import JobSummary, Unplaced
+from cube.api.state_metrics import METRICS, Samples, Seen, samples_of
 from cube.model.cluster import Job
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Obstacle
 from cube.model.errors import DriverFailed

@@ -5,7 +5,8 @@ valid only for one request to one node. A compromised node therefore receives on
 to itself, and can sign only for users who have sent it their tokens. If nodes simply vouched for
 users, a compromised node could impersonate any user.
 
-A ticket is valid for `TICKET_LIFETIME_MS`, the maximum allowed clock skew. Only its creator can use it, so a
+A ticket is valid for `TICKET_LIFETIME_MS`, the maximum allowed clock skew. Only its creator can
+use it, so a
 shorter lifetime would gain nothing. The path is signed but the body is not, because the token's
 holder could sign another body anyway. Signing takes 0.1 ms and verifying 0.15 ms. A token from an
 older release gets its key on first use, which requires a quorum.

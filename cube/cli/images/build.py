@@ -113,7 +113,8 @@ def _check_built(settings: Settings, files: JobFiles, builds: Sequence[Build]) -
                 what = f"the image of {services} is not built: the cluster has no {image}"
                 raise CommandError(NOT_FOUND, what, hint=build_command)
             note(
-                f"warning: {services}: the cluster has no {image}, so it is pulled; {build_command} builds it"
+                f"warning: {services}: the cluster has no {image}, so it is pulled; "
+                f"{build_command} builds it"
             )
 
 

@@ -139,7 +139,8 @@ class JsonReport:
         self._print(
             _Outcome(
                 at=_timestamp(), result=result, code=code, job=subject.job, version=subject.version,
-                deployment=subject.deployment, task=subject.task, node=subject.node, message=message, why=why,
+                deployment=subject.deployment, task=subject.task, node=subject.node,
+                message=message, why=why,
                 hint=hint, addresses=addresses, seconds=round(time.monotonic() - self._began, 1),
             )
         )  # fmt: skip

@@ -88,7 +88,8 @@ def set_limit(limit: bytes) -> str:
     except (OSError, ValueError) as error:
         hard_limit = resource.getrlimit(int(number))[1]
         return (
-            f"cannot set ulimits.{name} to {soft} (hard: {hard}), the agent's own hard limit is {hard_limit}: "
+            f"cannot set ulimits.{name} to {soft} (hard: {hard}), the agent's own hard limit is "
+            f"{hard_limit}: "
             f"{error}"
         )
     return ""

@@ -111,7 +111,8 @@ def _on_host(state: ClusterState, node: Node, service: NamedPort) -> tuple[str, 
     port = service.spec.ports.get(service.name)
     if not service.host or port is None:
         return NoAddress(
-            f"{_not_in_network_message(node)}, and {service_name} has no port of the host: write host = NUMBER"
+            f"{_not_in_network_message(node)}, and {service_name} has no port of the host: write "
+            "host = NUMBER"
         )
     return port.address or node.facts.advertise, service.host
 

@@ -102,7 +102,10 @@ def _outside_network(
         node = state.nodes.get(node_id)
         if node is not None and not in_mesh(state.settings, node):
             reason = f" ({node.facts.mesh.reason})" if node.facts.mesh.reason else ""
-            summary = f"{name} on {node.name} is not reached by name: the node is not in the network{reason}"
+            summary = (
+                f"{name} on {node.name} is not reached by name: "
+                f"the node is not in the network{reason}"
+            )
             yield _explanation(job, name, summary, f"cube node show {node.name}")
 
 

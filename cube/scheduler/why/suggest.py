@@ -266,7 +266,10 @@ class _Search:
                 )
                 wider = Constraint(constraint.attribute, Operator.IN, (*known, have))
                 written = (*rest[:number], wider, *rest[number:])
-                description = f"{self.path}.placement.constraints: {format_condition(constraint)} → {format_condition(wider)}"
+                description = (
+                    f"{self.path}.placement.constraints: "
+                    f"{format_condition(constraint)} → {format_condition(wider)}"
+                )
                 yield from self._change(self._with_placement(constraints=written), description, 100)
             description = (
                 f"{self.path}.placement.constraints: without {format_condition(constraint)}"

@@ -163,7 +163,8 @@ def _remove(draft: Draft, body: c.RemoveImage) -> Outcome:
     if users:
         return Rejected(
             RejectReason.REFUSED,
-            f"{display_name} is used by {_format_users(users)}; images stay as long as a job could be rolled back to them",
+            f"{display_name} is used by {_format_users(users)}; images stay as long as a job could "
+            "be rolled back to them",
         )
     whole = next((one for one in repository.images if _is_part(image, one)), None)
     if whole is not None:

@@ -251,7 +251,8 @@ def remove(draft: Draft, body: c.RemoveStored) -> Outcome:
     if users:
         return Rejected(
             RejectReason.REFUSED,
-            f"{ref} is used by {listed(users, MESSAGE_NAMES_MAX)}; run them without it first, or remove them",
+            f"{ref} is used by {listed(users, MESSAGE_NAMES_MAX)}; run them without it first, or "
+            "remove them",
         )
     draft.drop_stored(ref.key)
     _announce(draft, ref, "removed", existing.newest.version)

@@ -50,7 +50,7 @@ ALLOWED_ROLES = {
     "garbage": {Role.OPEN},
     "removed node": {Role.OPEN},
     "another cluster's node": {Role.OPEN},
-    # A node acts for a user only with a ticket (see test_passing_on.py); a token gives it no extra
+    # A node acts for a user only with a ticket (see test_request_forwarding.py); a token gives it no extra
     # rights.
     "node for an operator": READS | {Role.NODE},
     "node for a viewer": READS | {Role.NODE},

@@ -28,7 +28,7 @@ from tests.support.builders import START_MS, TERM, World, job_spec, node_facts
 from tests.support.waiting import until
 from tests.unit.api.test_api_auth import IDS, bearer
 from tests.unit.api.test_api_streams import two_nodes
-from tests.unit.api.test_outlasting import guarded, rest_of
+from tests.unit.api.test_token_revocation_ends_streams import guarded, rest_of
 
 PATH = "/v1/jobs/shop/logs"
 

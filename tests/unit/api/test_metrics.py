@@ -10,9 +10,9 @@ import msgspec
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from cube.api.figures import METRICS
 from cube.api.handlers.metrics import EXPLAINED_MAX, PENDING_REASONS
 from cube.api.measures import Election, Measures
+from cube.api.state_metrics import METRICS
 from cube.model import commands as c
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, NodeExplanation, Reason
 from cube.model.errors import DriverFailed

@@ -76,7 +76,8 @@ def plan(
         )
         raise CommandError(
             USAGE, message,
-            hint=f"{default_compose_command('plan') or 'cube plan FILE'}\ncube plan drain NODE\ncube plan lose NODE",
+            hint=f"{default_compose_command('plan') or 'cube plan FILE'}\n"
+            "cube plan drain NODE\ncube plan lose NODE",
         )  # fmt: skip
     ctx.exit(
         _plan_job(settings, resolve_job_files(words, filenames, format_, profiles, "plan", project))

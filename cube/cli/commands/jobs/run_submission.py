@@ -133,7 +133,8 @@ def _signs_of_unrelated_job(
     found = []
     if origins_differ(job.origin, new.origin):
         found.append(
-            f"v{job.version} came from {describe_origin(job.origin)}, this run comes from {describe_origin(new.origin)}"
+            f"v{job.version} came from {describe_origin(job.origin)}, this run comes from "
+            f"{describe_origin(new.origin)}"
         )
     if not new.is_named and not removed_groups and (program := _other_program(job.spec, tree)):
         found.append(f"it runs {program}, and this run has no name of its own")

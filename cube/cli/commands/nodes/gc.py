@@ -98,7 +98,8 @@ def _plan(
         notes.append(f"{found.node}: {_disk(found.disk)}")
     if kept_outputs := len(found.outputs) - len(removable_outputs):
         notes.append(
-            f"{found.node}: output of {plural(kept_outputs, 'finished task')} is kept as long as the task's "
+            f"{found.node}: output of {plural(kept_outputs, 'finished task')} is kept as long as "
+            "the task's "
             "record (cube cluster settings)"
         )
     if removable_images or removable_outputs:

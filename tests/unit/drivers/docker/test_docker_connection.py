@@ -89,7 +89,8 @@ def test_data_sent_together_with_upgrade_headers_is_not_lost() -> None:
         (b'Content-Length: 17\r\n\r\n{"message":"full"}', "Docker Engine: HTTP status 500"),
         (b'Content-Length: 18\r\n\r\n{"message":"full"}', "Docker Engine: full"),
         (b'Transfer-Encoding: chunked\r\n\r\n12\r\n{"message":"full"}\r\n0\r\n\r\n', "Docker Engine: full"),
-        (b"\r\n" + b" " * 2 * ERROR_BODY_BYTES_MAX + b'{"message":"far"}', "Docker Engine: HTTP status 500"),
+        (b"\r\n" + b" " * 2 * ERROR_BODY_BYTES_MAX + b'{"message":"far"}',
+        "Docker Engine: HTTP status 500"),
     ],
 )  # fmt: skip
 def test_engine_error_message_is_read_up_to_a_size_limit(answer: bytes, told: str) -> None:

@@ -16,7 +16,7 @@ from cube.model.errors import DriverFailed
 from cube.model.launch import Launch, Observation, RunState
 from tests.contract.driver_cases import NEVER_MS, ended, new_task_id, read, text, until
 from tests.contract.process_rig import ProcessRig, pids_of
-from tests.contract.test_process_driver_life import (
+from tests.contract.test_process_driver_lifecycle import (
     LOST_AFTER_MS,
     STOP_TIMEOUT_MS,
     claim_of,
