@@ -6,7 +6,6 @@ import asyncio
 import logging
 import os
 import signal
-import stat
 from collections.abc import AsyncIterator, Callable, Set
 from pathlib import Path
 from weakref import WeakValueDictionary
@@ -33,7 +32,12 @@ from cube.drivers.process.reaping import reap
 from cube.drivers.process.records import SAFE_ID
 from cube.drivers.process.session import ProcessSession, open_session
 from cube.drivers.process.settings import ProcessSettings
-from cube.drivers.process.starting import early_exit_message, prepare_attempt, spawn_supervisor
+from cube.drivers.process.starting import (
+    allow_traversal,
+    early_exit_message,
+    prepare_attempt,
+    spawn_supervisor,
+)
 from cube.drivers.process.users import ROOT
 from cube.drivers.process.wire import Order, first, read_all, unpack
 from cube.drivers.task_files import TaskFiles
@@ -67,7 +71,6 @@ FOLLOW_POLL_MS = 100  # interval between checks for new output
 QUIET_POLL_MS = 500  # for quiet tasks; following 40 tasks once took a fifth of a core
 READ_BYTES = 256 * 1024  # output read per call
 STATUS_BYTES = 64  # enough for a supervisor's one-word status
-TRAVERSE, TRAVERSE_BY_OTHERS = 0o011, 0o001  # execute bits: traverse a directory without listing it
 
 
 class ProcessDriver:
@@ -163,7 +166,7 @@ class ProcessDriver:
             if os.geteuid() == ROOT:
                 if os.lstat(self._directory).st_uid != ROOT:
                     return f"{self._directory} must belong to root"
-                self._allow_traversal()
+                allow_traversal(self._directory)
             os.close(os.pidfd_open(os.getpid()))
         except OSError as error:
             return f"{error.filename or 'pidfd_open'}: {error.strerror}"
@@ -171,22 +174,6 @@ class ProcessDriver:
             Path(self._settings.cgroup_root), self._settings.cgroup_parent, self._mark[1]
         )
         return ""
-
-    def _allow_traversal(self) -> None:
-        """Let task users traverse the data directory to reach their own directories.
-
-        Its other contents are protected by their own modes. Directories above it are not changed,
-        and only cause a warning.
-        """
-        above = self._directory.parent
-        above.chmod(stat.S_IMODE(above.stat().st_mode) | TRAVERSE)
-        closed = [str(one) for one in above.parents if not one.stat().st_mode & TRAVERSE_BY_OTHERS]
-        if closed:
-            LOG.warning(
-                "process_directories_closed directory=%s: tasks get to their own files only by relative "
-                "names; use another data_dir, or chmod o+x",
-                closed[-1],
-            )
 
     async def close(self) -> None:
         self._on_change = lambda _: None

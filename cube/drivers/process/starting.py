@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import errno
+import logging
 import os
+import stat
 from pathlib import Path
 
 import msgspec
@@ -21,6 +23,27 @@ from cube.host.trees import chown_tree, remove_tree
 from cube.model.launch import Launch
 
 LOG_TAIL_BYTES = 2000  # how much of the supervisor's log an error message includes
+
+LOG = logging.getLogger(__name__)
+
+TRAVERSE, TRAVERSE_BY_OTHERS = 0o011, 0o001  # execute bits: traverse a directory without listing it
+
+
+def allow_traversal(directory: Path) -> None:
+    """Let task users traverse the data directory to reach their own directories.
+
+    Its other contents are protected by their own modes. Directories above it are not changed,
+    and only cause a warning.
+    """
+    above = directory.parent
+    above.chmod(stat.S_IMODE(above.stat().st_mode) | TRAVERSE)
+    closed = [str(path) for path in above.parents if not path.stat().st_mode & TRAVERSE_BY_OTHERS]
+    if closed:
+        LOG.warning(
+            "process_directories_closed directory=%s: tasks get to their own files only by relative "
+            "names; use another data_dir, or chmod o+x",
+            closed[-1],
+        )
 
 
 def prepare_attempt(

@@ -46,6 +46,8 @@ class SiteProxy(Protocol):
 
 
 class SiteCertificates(Protocol):
+    """Creates the cluster's own certificates for sites, and checks those that users upload."""
+
     def make(self, key: bytes, host: str, now_ms: int) -> Certificate:
         """Create a certificate for `host`, signed by a CA derived from `key`.
 

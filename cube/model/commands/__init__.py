@@ -1,0 +1,221 @@
+"""The commands that can be appended to the log. cube.statemachine has one function for each.
+
+Ids and random seeds are part of the command. Times come from the log entry, which the leader
+stamps.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from cube.model.commands.cluster import (
+    ChangeSettings,
+    CorrectTime,
+    InitCluster,
+    RaiseLevel,
+    RegisterNode,
+    RemoveNode,
+    SetDrain,
+    SetEligibility,
+    SetLabels,
+    SetNodeStatus,
+    StartRebalance,
+)
+from cube.model.commands.jobs import (
+    DeleteJob,
+    NoteExec,
+    RestartJob,
+    RestartTask,
+    RollBackJob,
+    ScaleJob,
+    StartJob,
+    SteerDeployment,
+    StopJob,
+    StopTask,
+    SubmitJob,
+    TriggerJob,
+)
+from cube.model.commands.scheduling import (
+    PLACEMENTS_MAX,
+    REPORTS_MAX,
+    ApplyPlan,
+    GroupPlacement,
+    PlannedStop,
+    ReportTasks,
+    RunEnd,
+    RunStep,
+    TaskReport,
+)
+from cube.model.commands.storage import (
+    AdvanceCertificate,
+    ForgetCertificates,
+    OwnSecret,
+    PushImage,
+    RemoveImage,
+    RemoveStored,
+    StoreVersion,
+)
+from cube.model.commands.trust import (
+    BeginCaRotation,
+    CreateJoinToken,
+    CreateToken,
+    EndRotationPhase,
+    InitTrust,
+    InstallGossipKey,
+    KeepTokenKey,
+    RemoveGossipKey,
+    RemoveJoinToken,
+    RemoveToken,
+    ResealSecrets,
+    RotateJoinToken,
+    UseGossipKey,
+    UseJoinToken,
+)
+from cube.model.ids import CommandId
+from cube.model.restarts import AnnounceRestart
+from cube.model.security.apps import ChangeApp
+from cube.model.security.audit import AuditNote
+from cube.model.security.trust import RevokeTokens
+from cube.model.storage.volumes import RelocateVolume
+
+__all__ = [
+    "PLACEMENTS_MAX",
+    "REPORTS_MAX",
+    "AdvanceCertificate",
+    "ApplyPlan",
+    "BeginCaRotation",
+    "Body",
+    "ChangeSettings",
+    "Command",
+    "CorrectTime",
+    "CreateJoinToken",
+    "CreateToken",
+    "DeleteJob",
+    "EndRotationPhase",
+    "Entry",
+    "ForgetCertificates",
+    "GroupPlacement",
+    "InitCluster",
+    "InitTrust",
+    "InstallGossipKey",
+    "KeepTokenKey",
+    "Noop",
+    "NoteExec",
+    "OwnSecret",
+    "PlannedStop",
+    "PushImage",
+    "RaiseLevel",
+    "RegisterNode",
+    "RemoveGossipKey",
+    "RemoveImage",
+    "RemoveJoinToken",
+    "RemoveNode",
+    "RemoveStored",
+    "RemoveToken",
+    "ReportTasks",
+    "ResealSecrets",
+    "RestartJob",
+    "RestartTask",
+    "RollBackJob",
+    "RotateJoinToken",
+    "RunEnd",
+    "RunStep",
+    "ScaleJob",
+    "SetDrain",
+    "SetEligibility",
+    "SetLabels",
+    "SetNodeStatus",
+    "StartJob",
+    "StartRebalance",
+    "SteerDeployment",
+    "StopJob",
+    "StopTask",
+    "StoreVersion",
+    "SubmitJob",
+    "TaskReport",
+    "TriggerJob",
+    "UseGossipKey",
+    "UseJoinToken",
+]
+
+
+class Noop(msgspec.Struct, frozen=True, tag="noop"):
+    """A command that changes nothing, used as a barrier."""
+
+
+Body = (
+    InitCluster
+    | ChangeSettings
+    | RaiseLevel
+    | StartRebalance
+    | CorrectTime
+    | RegisterNode
+    | SetNodeStatus
+    | AnnounceRestart
+    | SetEligibility
+    | SetDrain
+    | SetLabels
+    | RemoveNode
+    | RelocateVolume
+    | SubmitJob
+    | ScaleJob
+    | RestartJob
+    | RollBackJob
+    | SteerDeployment
+    | StopJob
+    | StartJob
+    | TriggerJob
+    | DeleteJob
+    | RestartTask
+    | StopTask
+    | NoteExec
+    | ApplyPlan
+    | ReportTasks
+    | InitTrust
+    | RotateJoinToken
+    | CreateJoinToken
+    | UseJoinToken
+    | RemoveJoinToken
+    | CreateToken
+    | KeepTokenKey
+    | RemoveToken
+    | RevokeTokens
+    | InstallGossipKey
+    | UseGossipKey
+    | RemoveGossipKey
+    | BeginCaRotation
+    | ResealSecrets
+    | EndRotationPhase
+    | StoreVersion
+    | RemoveStored
+    | AdvanceCertificate
+    | ForgetCertificates
+    | PushImage
+    | RemoveImage
+    | ChangeApp
+    | Noop
+)
+
+
+class Command(msgspec.Struct, frozen=True, array_like=True):
+    """A request to change the state, applied at most once per id.
+
+    A repeated id gets the first outcome, or a KEY_REUSED rejection if the body's digest differs.
+    `notes` become events but do not affect the state, so builds that do not know them can ignore
+    them.
+    """
+
+    id: CommandId
+    body: Body
+    actor: str = ""
+    digest: str = ""
+    notes: tuple[AuditNote, ...] = ()
+
+
+class Entry(msgspec.Struct, frozen=True):
+    """A committed log entry that contains a command."""
+
+    index: int
+    term: int
+    at_ms: int
+    command: Command

@@ -1,0 +1,127 @@
+"""Commands with which users manage jobs and tasks."""
+
+from __future__ import annotations
+
+import msgspec
+
+from cube.model.deployment import DeploymentAction
+from cube.model.ids import JobId, NodeId, TaskId
+from cube.model.job import JobSpec
+
+
+class SubmitJob(msgspec.Struct, frozen=True, tag="submit"):
+    """A command to create a job, or to update the job with the same name.
+
+    - `new_id`: the job's id if it is created.
+    - `expected_version`: the required current version; 0 for a new job, None for any.
+    - `specs_bytes_max`: the new ClusterState limit; 0 in commands from older builds.
+    - `format`, `origin`, `edits`: see JobVersion.
+    - `may_restore_groups`: restore removed groups if this version fails; False in older builds.
+    - `same_images`: images that keep their current digests even if their tags have moved.
+    - `tags`: current registry digests of the newest version's images, where looked up.
+
+    The defaults ensure that an older build's log replays to the same state.
+    """
+
+    spec: JobSpec
+    new_id: JobId
+    expected_version: int | None = None
+    specs_bytes_max: int = 0
+    format: str = ""
+    origin: str = ""
+    edits: tuple[str, ...] = ()
+    may_restore_groups: bool = False
+    same_images: tuple[str, ...] = ()
+    tags: dict[str, str] = {}
+
+
+class ScaleJob(msgspec.Struct, frozen=True, tag="scale"):
+    """A command to create a job version that differs only in `counts`, keyed by group name."""
+
+    job: str
+    counts: dict[str, int]
+    expected_version: int | None = None
+
+
+class RestartJob(msgspec.Struct, frozen=True, tag="restart_job"):
+    """A command to replace a job's containers without changing its spec, or to rerun a batch job.
+
+    With `asks_anew`, image tags are resolved again. It is False in commands from older builds,
+    which kept the digests of the cluster's own images.
+    """
+
+    job: str
+    expected_version: int | None = None
+    asks_anew: bool = False
+
+
+class RollBackJob(msgspec.Struct, frozen=True, tag="roll_back_job"):
+    """A command to create a new job version with the spec of an older one.
+
+    If `version` is None, the last healthy earlier version is used, or else the previous version.
+    """
+
+    job: str
+    version: int | None = None
+    expected_version: int | None = None
+
+
+class SteerDeployment(msgspec.Struct, frozen=True, tag="steer"):
+    """A user's action on a job's newest deployment, which must belong to `version`."""
+
+    job: str
+    version: int
+    action: DeploymentAction
+
+
+class StopJob(msgspec.Struct, frozen=True, tag="stop_job"):
+    job: str
+
+
+class StartJob(msgspec.Struct, frozen=True, tag="start_job"):
+    job: str
+
+
+class TriggerJob(msgspec.Struct, frozen=True, tag="trigger"):
+    """A command to run a cron job now, in addition to its scheduled runs."""
+
+    job: str
+
+
+class DeleteJob(msgspec.Struct, frozen=True, tag="delete_job"):
+    job: str
+
+
+class RestartTask(msgspec.Struct, frozen=True, tag="restart_task"):
+    """A command to restart a task on the same node, skipping any pending restart delay."""
+
+    task_id: TaskId
+
+
+class NoteExec(msgspec.Struct, frozen=True, kw_only=True, tag="note_exec"):
+    """An audit record that the actor ran `program` in a task, with `arguments` arguments.
+
+    `more` is the number of exec commands since the last record that were only counted. If `program`
+    is empty, only that count is reported. `begun_at_ms` uses the node's clock.
+    """
+
+    task_id: TaskId
+    task: str
+    job: str
+    node_id: NodeId
+    attempt: int
+    role: str = ""
+    name: str = ""
+    remote: str = ""
+    through: str = ""
+    program: str = ""
+    arguments: int = 0
+    tty: bool = False
+    begun_at_ms: int = 0
+    more: int = 0
+
+
+class StopTask(msgspec.Struct, frozen=True, tag="stop_task"):
+    """A user's request to stop one task. In a service, the task is then replaced."""
+
+    task_id: TaskId

@@ -1,0 +1,92 @@
+"""Commands that store secrets, configs, site certificates and images."""
+
+from __future__ import annotations
+
+import msgspec
+
+from cube.model.images.repository import PushedImage
+from cube.model.network.certificates import SiteCertificate
+from cube.model.storage.stored_values import StoredKind
+
+
+class StoreVersion(msgspec.Struct, frozen=True, tag="store"):
+    """A command to store a new version of a secret or config.
+
+    For a secret, `data` is sealed and equal values have equal `fingerprint`s. `size_bytes` is the
+    size of the plain value. `expected_version` works as in SubmitJob. The job named `except_job` is
+    not redeployed, because it is about to be submitted and gets the value then.
+    """
+
+    kind: StoredKind
+    name: str
+    data: bytes
+    size_bytes: int
+    fingerprint: bytes = b""
+    expected_version: int | None = None
+    except_job: str = ""
+
+    def __repr__(self) -> str:
+        return f"StoreVersion({self.kind} {self.name}, {self.size_bytes} bytes)"
+
+
+class RemoveStored(msgspec.Struct, frozen=True, tag="unstore"):
+    """A command to remove a secret or config that no job uses."""
+
+    kind: StoredKind
+    name: str
+
+
+class OwnSecret(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A sealed secret for Cube's internal use. See StoreVersion."""
+
+    name: str
+    data: bytes
+    size_bytes: int
+    fingerprint: bytes
+
+    def __repr__(self) -> str:
+        return f"OwnSecret({self.name}, {self.size_bytes} bytes)"
+
+
+class AdvanceCertificate(msgspec.Struct, frozen=True, tag="cert"):
+    """The leader's update on the progress of obtaining a site's certificate.
+
+    `secrets` can hold a new cert/NAME, the ACME account and the pending order. `challenges` are
+    (token, response) pairs to add. When the order ends, its secret and all challenges are removed.
+    The command is rejected if a user has set cert/NAME.
+    """
+
+    term: int
+    certificate: SiteCertificate
+    secrets: tuple[OwnSecret, ...] = ()
+    challenges: tuple[tuple[str, str], ...] = ()
+
+
+class ForgetCertificates(msgspec.Struct, frozen=True, tag="cert_forget"):
+    """The leader's command to remove the certificates of host names that no job uses any more."""
+
+    term: int
+    names: tuple[str, ...]
+
+
+class PushImage(msgspec.Struct, frozen=True, tag="image"):
+    """A command to record an image whose blobs are all stored on nodes.
+
+    With an empty tag, the image is known only by its digest. Its time and actor come from the log
+    entry. `keep` is how many images the repository retains besides those that jobs or tags need.
+    """
+
+    repository: str
+    tag: str
+    image: PushedImage
+    keep: int
+
+
+class RemoveImage(msgspec.Struct, frozen=True, tag="unimage"):
+    """A command to remove a tag or an image. It is rejected while a job version needs the image.
+
+    Removing an image's last tag removes the image. Removing a digest also removes its tags.
+    """
+
+    repository: str
+    reference: str

@@ -1,0 +1,145 @@
+"""Commands that manage tokens, gossip keys and the cluster's CA."""
+
+from __future__ import annotations
+
+import msgspec
+
+from cube.model.ids import NodeId
+from cube.model.security.rotation import ResealedValue, RotationPhase
+from cube.model.security.trust import GossipKey, TokenRecord, TokenRole
+
+
+class InitTrust(msgspec.Struct, frozen=True, tag="init_trust"):
+    """A command that sets the cluster's CA, first gossip key and first token.
+
+    It is rejected if a CA exists. If `join_token_lifetime_ms` is None, the join token is permanent.
+    `join_token_sealed` appears only in older logs.
+    """
+
+    ca_certificate_pem: str
+    ca_key_sealed: bytes
+    join_token_hash: bytes
+    gossip_key: GossipKey
+    operator: TokenRecord | None = None
+    join_token_sealed: bytes = b""
+    join_token_lifetime_ms: int | None = None
+
+
+class RotateJoinToken(msgspec.Struct, frozen=True, tag="join_token"):
+    """A legacy command that replaces the permanent join token and revokes all others.
+
+    An empty hash disables joining by token.
+    """
+
+    hash: bytes
+    sealed: bytes = b""
+
+
+class CreateJoinToken(msgspec.Struct, frozen=True, tag="join_token_create"):
+    """A command to create a join token. The log holds only the hash of its secret.
+
+    `lifetime_ms` and `uses` are unlimited if None. `ends_others` revokes all older join tokens.
+    """
+
+    hash: bytes
+    lifetime_ms: int | None = None
+    uses: int | None = None
+    description: str = ""
+    ends_others: bool = False
+
+
+class UseJoinToken(msgspec.Struct, frozen=True, tag="join_token_use"):
+    """A node's use of a join token to get a certificate. Repeated use by one node counts once."""
+
+    hash: bytes
+    node_id: NodeId
+
+
+class RemoveJoinToken(msgspec.Struct, frozen=True, tag="join_token_remove"):
+    id: str
+
+
+class CreateToken(msgspec.Struct, frozen=True, tag="token_create"):
+    """A command to create an API token, which never expires if `lifetime_ms` is None.
+
+    `hash` and `key` (see TokenRecord) are derived from the secret, which never enters the log.
+    """
+
+    id: str
+    hash: bytes
+    role: TokenRole
+    lifetime_ms: int | None = None
+    description: str = ""
+    key: bytes = b""
+    app: str = ""
+
+
+class KeepTokenKey(msgspec.Struct, frozen=True, tag="token_keep_key"):
+    """A command to store the key of a token that predates token keys, when the key is first needed."""
+
+    id: str
+    key: bytes
+
+
+class RemoveToken(msgspec.Struct, frozen=True, tag="token_remove"):
+    id: str
+
+
+class InstallGossipKey(msgspec.Struct, frozen=True, tag="key_install"):
+    """The first step of a gossip key rotation, after which nodes accept the key but do not use it."""
+
+    key: GossipKey
+
+
+class UseGossipKey(msgspec.Struct, frozen=True, tag="key_use"):
+    """The second step of a gossip key rotation, in which all nodes start sealing with the key.
+
+    It is proposed once every live node has the key.
+    """
+
+    id: str
+
+
+class RemoveGossipKey(msgspec.Struct, frozen=True, tag="key_remove"):
+    """The last step of a gossip key rotation, after which packets with the old key are rejected.
+
+    The active key cannot be removed.
+    """
+
+    id: str
+
+
+class BeginCaRotation(msgspec.Struct, frozen=True, tag="ca_begin"):
+    """A command to start rotating to a new CA and to the cluster key that seals `ca_key_sealed`.
+
+    From then on, new nodes cannot join with the old CA or an earlier join token. `replaces` is the
+    key id of an unfinished rotation whose new key was lost; if it is empty, no rotation may be in
+    progress.
+    """
+
+    ca_certificate_pem: str
+    ca_key_sealed: bytes
+    cluster_key_id: str
+    reason: str = ""
+    replaces: str = ""
+    compromised: bool = False  # see CaRotation
+
+
+class ResealSecrets(msgspec.Struct, frozen=True, tag="ca_reseal"):
+    """The leader's command to re-encrypt secrets, without creating versions or affecting tasks."""
+
+    cluster_key_id: str
+    values: tuple[ResealedValue, ...]
+
+    def __repr__(self) -> str:
+        return f"ResealSecrets({len(self.values)} values)"
+
+
+class EndRotationPhase(msgspec.Struct, frozen=True, tag="ca_phase"):
+    """The leader's command to end a CA rotation phase, valid only if no node is still pending.
+
+    Ending the last phase invalidates the old CA and the old cluster key.
+    """
+
+    cluster_key_id: str
+    phase: RotationPhase
