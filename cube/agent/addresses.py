@@ -108,9 +108,10 @@ def resolve_addresses(config: Config, saved_address: str, host: Host) -> Config:
     if config.insecure:
         if peers.far:
             raise _config_error(
-                "--insecure", f"is for agents on one host, and {peers.far[0]} is another one",
+                "--insecure",
+                f"is for agents on one host, and {peers.far[0]} is another one",
                 "leave --insecure out, and set CUBE_JOIN_TOKEN: cube cluster join-token",
-            )  # fmt: skip
+            )
         return config
     address, advertise = bind.address, bind.advertise
     if config.finds_address:
@@ -124,9 +125,10 @@ def resolve_addresses(config: Config, saved_address: str, host: Host) -> Config:
         _check_explicit_addresses(address, advertise, host)
     if peers.far and is_loopback(advertise):
         raise _config_error(
-            "--advertise", f"other hosts cannot reach {advertise}, and {peers.far[0]} is another host",
+            "--advertise",
+            f"other hosts cannot reach {advertise}, and {peers.far[0]} is another host",
             "leave --advertise and --bind out: this host's address is found by itself",
-        )  # fmt: skip
+        )
     placed = msgspec.structs.replace(bind, address=address, advertise=advertise)
     return msgspec.structs.replace(config, bind=placed)
 
@@ -207,15 +209,17 @@ def _bind_address_for(advertise: str, host: Host) -> str:
     if not own:
         what = advertise if advertise in ips else f"{advertise} ({ips[0]})"
         raise _config_error(
-            "--advertise", f"{what} is not an address of this host",
+            "--advertise",
+            f"{what} is not an address of this host",
             (f"--advertise {here}; " if here else "")
             + f"where a router forwards {advertise} to this host, add --bind 0.0.0.0",
-        )  # fmt: skip
+        )
     if all(map(is_loopback, own)) and not is_loopback(advertise):
         raise _config_error(
-            "--advertise", f"{advertise} is {own[0]} on this host, where no other host reaches it",
+            "--advertise",
+            f"{advertise} is {own[0]} on this host, where no other host reaches it",
             f"--advertise {here or 'ADDRESS'}, or add --bind {here or 'ADDRESS'}",
-        )  # fmt: skip
+        )
     return next((ip for ip in own if not is_loopback(ip)), own[0])
 
 
@@ -224,9 +228,10 @@ def _check_explicit_addresses(address: str, advertise: str, host: Host) -> None:
     _ = _resolved(advertise, host)
     if is_loopback(address) and not is_loopback(advertise) and not is_unspecified(address):
         raise _config_error(
-            "--bind", f"the agent would listen on {address} only, where nobody reaches {advertise}",
+            "--bind",
+            f"the agent would listen on {address} only, where nobody reaches {advertise}",
             "leave --bind out, or --bind 0.0.0.0",
-        )  # fmt: skip
+        )
 
 
 def _resolved(advertise: str, host: Host) -> tuple[str, ...]:

@@ -141,15 +141,20 @@ class Agent:
         """Start the API, so that peers can find this node and clients can see why it is not ready."""
         base = self.base
         peers = PeerRequestHandler(
-            base.cluster, self._joining.bootstrap_view, base.me.gossip_address, base.trust.desk,
-            self._joining.seal_shared, self._states.digests, self._keys.take,
-        )  # fmt: skip
+            cluster=base.cluster,
+            bootstrap_view=self._joining.bootstrap_view,
+            gossip_address=base.me.gossip_address,
+            desk=base.trust.desk,
+            seal_shared=self._joining.seal_shared,
+            digests=self._states.digests,
+            take_key=self._keys.take,
+        )
         api = Api(
-            base.cluster,
-            peers,
-            base.trust.tokens,
-            sealing_certificates(base.values.seal),
-            ApiSettings(image_versions=base.config.images.keep_versions),
+            cluster=base.cluster,
+            peers=peers,
+            tokens=base.trust.tokens,
+            seal=sealing_certificates(base.values.seal),
+            settings=ApiSettings(image_versions=base.config.images.keep_versions),
             access=make_access(base),
             clock=base.time,
             host_clock=base.clock,
@@ -182,10 +187,23 @@ class Agent:
         await log.start()
         drivers = await self._load_drivers(record)
         outside = make_outside(
-            base, self._host, log, leader_clock, self._remote, drivers, self._networking
+            base=base,
+            host=self._host,
+            log=log,
+            leader_clock=leader_clock,
+            remote=self._remote,
+            drivers=drivers,
+            networking=self._networking,
         )
         exit_stack.push_async_callback(outside.prober.close)
-        node = Node(base.me, record, base.config, outside, base.readiness, self._measuring)
+        node = Node(
+            me=base.me,
+            record=record,
+            config=base.config,
+            outside=outside,
+            readiness=base.readiness,
+            measuring=self._measuring,
+        )
         node.gossip.subscribe(places.on_change)
         base.cluster.enter(node)
         self._config_listeners += [node.adopt, functools.partial(permit, drivers)]
@@ -210,10 +228,16 @@ class Agent:
         """Load the drivers on a thread, so that their 0.1 s of imports overlaps leader discovery."""
         base, cluster_id = self.base, ClusterId(record.cluster_id or "")
         return await asyncio.to_thread(
-            make_drivers, base.config, cluster_id, base.node_id, base.clock, self._task_files_max,
-            own_registry(base.feed, self._registry.address, self._images.sharing),
-            self._measuring.measures.engine_answered, self._networking.identities,
-        )  # fmt: skip
+            make_drivers,
+            config=base.config,
+            cluster_id=cluster_id,
+            node_id=base.node_id,
+            clock=base.clock,
+            files_max=self._task_files_max,
+            registry=own_registry(base.feed, self._registry.address, self._images.sharing),
+            on_answer=self._measuring.measures.engine_answered,
+            identities=self._networking.identities,
+        )
 
     def _extra_loops(self, node: Node, outside: RealOutside) -> Loops:
         """Return the background loops that the agent runs in addition to the node's own."""

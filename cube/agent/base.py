@@ -64,7 +64,12 @@ class Base:
         self.cluster = ClusterView(self.node_id, self.feed, self.readiness)
         self.facts_changed = asyncio.Event()
         self.trust = NodeTrust(
-            config, self.disk, self.keyring, self.node_id, self.time, self.cluster
+            config=config,
+            disk=self.disk,
+            keyring=self.keyring,
+            node_id=self.node_id,
+            clock=self.time,
+            cluster=self.cluster,
         )
         self.values = StoredValues(self.state, self.keyring, open_envelope, seal_envelope)
 

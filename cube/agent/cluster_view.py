@@ -79,11 +79,15 @@ def explain_leader(
     hint = "see the agent's log there; if a library does not load, install Cube again and restart the agent"
     return [
         Explanation(
-            job.name, min(job.spec.groups), (), ExplanationKind.FAILING, summary,
+            job=job.name,
+            group=min(job.spec.groups),
+            slots=(),
+            kind=ExplanationKind.FAILING,
+            summary=summary,
             reasons=(Reason("leader", failures[0]),),
             suggestions=(hint,),
         )
-    ]  # fmt: skip
+    ]
 
 
 def ahead_of_leader(status: LogStatus, members: Sequence[MemberView]) -> list[str]:
@@ -175,9 +179,13 @@ class ClusterView:
             raise Unavailable(self._readiness.why)
         with self._naming_silent_voters():
             return await self.node.proposer.propose(
-                body, actor=actor, command_id=command_id, digest=digest, timeout_ms=timeout_ms,
+                body,
+                actor=actor,
+                command_id=command_id,
+                digest=digest,
+                timeout_ms=timeout_ms,
                 notes=notes,
-            )  # fmt: skip
+            )
 
     async def wait_index(self, index: int, timeout_ms: int) -> bool:
         return await self._feed.wait_index(index, timeout_ms)

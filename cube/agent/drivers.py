@@ -24,6 +24,7 @@ SWITCH = '[drivers.process] enabled = "on"'
 
 
 def make_drivers(
+    *,
     config: Config,
     cluster_id: ClusterId,
     node_id: NodeId,

@@ -46,15 +46,15 @@ class FirstCertificate:
     def make_trust(self, cluster_id: ClusterId) -> JoinToken:
         """Create a new cluster's CA and keys in the data directory, and return the join token."""
         new_trust = make_trust(
-            cluster_id,
-            self._base.node_id,
-            self._base.trust.names,
-            self._base.keyring.create(entropy.secret),
-            self._base.disk,
-            self._base.trust.certificates,
-            seal_envelope,
-            entropy.secret,
-            self._base.time.now_ms(),
+            cluster_id=cluster_id,
+            node_id=self._base.node_id,
+            names=self._base.trust.names,
+            keys=self._base.keyring.create(entropy.secret),
+            disk=self._base.disk,
+            authority=self._base.trust.certificates,
+            seal_envelope=seal_envelope,
+            random_bytes=entropy.secret,
+            now_ms=self._base.time.now_ms(),
             has_tokens=not self._config.insecure,
             join_secret=None
             if self._shared_secret is None
@@ -72,11 +72,11 @@ class FirstCertificate:
             return  # an earlier attempt already obtained a certificate
         token = await self._join_token(addresses, fingerprint)
         enrolment = Enrolment(
-            self._base.disk,
-            self._base.keyring,
-            HttpJoin(is_insecure=self._config.insecure),
-            self._base.trust.certificates,
-            self._base.readiness.not_ready,
+            disk=self._base.disk,
+            keyring=self._base.keyring,
+            remote=HttpJoin(is_insecure=self._config.insecure),
+            certificates=self._base.trust.certificates,
+            on_obstacle=self._base.readiness.not_ready,
         )
         if enrolment.is_done(token):
             return

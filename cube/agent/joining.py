@@ -50,9 +50,12 @@ class Joining:
         self._certificate = FirstCertificate(base)
         self.seal_shared = self._certificate.seal_shared
         self._joiner = Joiner(
-            base.records, remote, base.me, base.readiness.not_ready,
-            None if base.config.insecure else self._certificate.look,
-        )  # fmt: skip
+            records=base.records,
+            remote=remote,
+            request=base.me,
+            on_obstacle=base.readiness.not_ready,
+            look=None if base.config.insecure else self._certificate.look,
+        )
         self.join_token: JoinToken | None = None
 
     def bootstrap_view(self) -> BootstrapView:
@@ -154,9 +157,15 @@ class Joining:
             shutil.rmtree(self._base.data_dir / RAFT, ignore_errors=True)
         self._certificate.move()
         return self._records.update(
-            cluster_id=None, raft_address=self._base.me.raft_address, voters=(), gossip_seeds=(), peers=(),
-            lineage="", insecure=None, raft_name="",
-        )  # fmt: skip
+            cluster_id=None,
+            raft_address=self._base.me.raft_address,
+            voters=(),
+            gossip_seeds=(),
+            peers=(),
+            lineage="",
+            insecure=None,
+            raft_name="",
+        )
 
     def _saved_state(self) -> ClusterState:
         """Return the state replayed from the local log, or an empty state if the node has no log."""

@@ -35,9 +35,16 @@ class KeyManager:
         # at that address.
         self._key_peers = HttpPeers(trust.tls.client, lambda: trust.connector(CONNECTIONS_MAX))
         self._rotations = CaRotations(
-            base.node_id, base.state, base.keyring, trust, base.values, trust.tokens, open_envelope,
-            base.clock, base.facts_changed.set,
-        )  # fmt: skip
+            node_id=base.node_id,
+            state=base.state,
+            keyring=base.keyring,
+            files=trust,
+            values=base.values,
+            tokens=trust.tokens,
+            open_envelope=open_envelope,
+            clock=base.clock,
+            on_followed=base.facts_changed.set,
+        )
         self.take = self._rotations.take
 
     async def run(self, node: Node, use_gossip_keys: Callable[[Sequence[bytes]], None]) -> None:

@@ -114,10 +114,10 @@ class ApiServer:
             self._guards[evicted].end()
         assert self._runner.server is not None
         guard = ConnectionGuard(
-            number,
-            connection,
-            self._limits,
-            self._runner.server(),
+            number=number,
+            connection=connection,
+            limits=self._limits,
+            handler=self._runner.server(),
             on_late=functools.partial(self._log_rejection, address, "too_slow"),
             on_gone=functools.partial(self._forget, number),
         )
@@ -160,8 +160,11 @@ class ApiServer:
         if count:
             _log.warning(
                 "connections_refused count=%d reason=%s from=%s open=%d",
-                count, reason, address, len(self._limits),
-            )  # fmt: skip
+                count,
+                reason,
+                address,
+                len(self._limits),
+            )
 
     async def close(self) -> None:
         for acceptor in self._acceptors:

@@ -60,7 +60,11 @@ class NodeNetworking:
         tunnel_ports = () if wanted.enabled is Switch.OFF else (wanted.port, INBOUND_PORT)
         self.held = HeldPorts(base.advertise, tunnel_ports=tunnel_ports)
         self._loop = NetworkLoop(
-            base.node_id, self._network, base.feed, self.held, base.facts_changed.set
+            node_id=base.node_id,
+            network=self._network,
+            states=base.feed,
+            holder=self.held,
+            on_ports_taken=base.facts_changed.set,
         )
         self._resolver = Resolver(self._loop, self._names, base.state, wanted.dns)
         self.identities = self._network.identities
@@ -70,11 +74,11 @@ class NodeNetworking:
         )
         self._sites = NodeSites(base, self._remote_engine_reason)
         self.launches = LaunchNetworks(
-            base.node_id,
-            base.feed,
-            self._loop,
-            lambda number: Names(wanted.interface, number).parent,
-            self._sites.loop,
+            node_id=base.node_id,
+            states=base.feed,
+            loop=self._loop,
+            parent_of=lambda number: Names(wanted.interface, number).parent,
+            sites=self._sites.loop,
         )
 
     def _remote_engine_reason(self) -> str:

@@ -71,6 +71,7 @@ class Node:
 
     def __init__(
         self,
+        *,
         me: JoinRequest,
         record: NodeRecord,
         config: Config,
@@ -96,36 +97,31 @@ class Node:
         self.removed = asyncio.Event()  # set when a peer reports that this node was removed
         # Cluster services
         self.proposer = Proposer(
-            self.log, outside.clock, config.cluster.write_timeout_ms, outside.new_id,
-            lambda body: usable(self._feed.state, body), measuring.measures.committed,
-        )  # fmt: skip
+            log=self.log,
+            clock=outside.clock,
+            write_timeout_ms=config.cluster.write_timeout_ms,
+            new_command_id=outside.new_id,
+            usable=lambda body: usable(self._feed.state, body),
+            on_committed=measuring.measures.committed,
+        )
         self.gossip = self._make_gossip()
         self._member_list = MemberList(self.gossip, self._measure)
-        self._backups = BackupLoop(
-            self.id, outside.backups, config.backup.every_ms, config.backup.keep, outside.time,
-            self.state, self.log.barrier,
-            lambda state, now_ms: encoded(state, now_ms, cube.__version__),
-        )  # fmt: skip
-        self.leader_loop = LeaderLoop(
-            self.id, self.log, self._feed, outside.clock, self.leader_clock, self.proposer.propose,
-            self.member_states, outside.new_id, self._new_liveness, outside.load_scheduler,
-            outside.time, measuring.measures.planned,
-        )  # fmt: skip
-        self.voter_loop = VoterLoop(
-            self.log, record.member, self._feed, outside.time, outside.remote, self.leader_http,
-            config.raft.voters, config.cluster.dead_voter_grace_ms, outside.time.off_of,
-            self._is_unfit,
-        )  # fmt: skip
-        self._follower = LogFollower(
-            self.id, self.log, self._feed, outside.clock, outside.remote, self.member_states,
-            self._voters_http, self._on_no_log_source, self.removed.set,
-        )  # fmt: skip
+        self._backups = self._make_backup_loop()
+        self.leader_loop = self._make_leader_loop()
+        self.voter_loop = self._make_voter_loop()
+        self._follower = self._make_follower()
         # Local task services
         self._driver_facts = DriverFacts(outside.drivers, outside.host.judge)
         self.node_gc = make_node_gc(
-            config.gc, self.id, outside.disk, outside.clock, self._feed, outside.drivers,
-            self._driver_facts, outside.host.disk_room,
-        )  # fmt: skip
+            config=config.gc,
+            node_id=self.id,
+            disk=outside.disk,
+            clock=outside.clock,
+            feed=self._feed,
+            drivers=outside.drivers,
+            facts=self._driver_facts,
+            disk_room=outside.host.disk_room,
+        )
         self.local_tasks = DriverTasks(
             outside.drivers, outside.clock, measuring.execs.note, outside.values.login
         )
@@ -133,9 +129,12 @@ class Node:
         self._leases = LeaseKeeper(outside.write_lease, self._worker_loop.on_leased)
         self._heartbeats = self._make_heartbeats()
         self.registration = Registration(
-            self._facts, self.proposer.propose, self._driver_facts.known,
-            lambda: self._feed.state.level, outside.host.changed,
-        )  # fmt: skip
+            facts=self._facts,
+            propose=self.proposer.propose,
+            may_begin=self._driver_facts.known,
+            level=lambda: self._feed.state.level,
+            changed=outside.host.changed,
+        )
         for watcher in (measuring, self.proposer, self.leader_loop, self.voter_loop):
             self.log.watch(watcher.on_log_status)
 
@@ -145,21 +144,97 @@ class Node:
         known = me.name, me.http_address, me.raft_address
         meta = encode_meta(*known, lineage, self._record.raft_name)
         now_ms = outside.time.now_ms()
-        swim = Swim(self._config.gossip, me.node_id, me.gossip_address, meta, now_ms, outside.dice)
+        swim = Swim(
+            settings=self._config.gossip,
+            self_id=me.node_id,
+            address=me.gossip_address,
+            meta=meta,
+            boot_incarnation=now_ms,
+            dice=outside.dice,
+        )
         return GossipLoop(swim, outside.datagrams, outside.time, outside.seal)
+
+    def _make_backup_loop(self) -> BackupLoop:
+        return BackupLoop(
+            node_id=self.id,
+            backups=self._outside.backups,
+            every_ms=self._config.backup.every_ms,
+            keep=self._config.backup.keep,
+            clock=self._outside.time,
+            state=self.state,
+            barrier=self.log.barrier,
+            encode=lambda state, now_ms: encoded(state, now_ms, cube.__version__),
+        )
+
+    def _make_leader_loop(self) -> LeaderLoop:
+        return LeaderLoop(
+            node_id=self.id,
+            log=self.log,
+            feed=self._feed,
+            clock=self._outside.clock,
+            leader_clock=self.leader_clock,
+            propose=self.proposer.propose,
+            gossip_states=self.member_states,
+            new_seed=self._outside.new_id,
+            liveness=self._new_liveness,
+            warm_up=self._outside.load_scheduler,
+            cluster_clock=self._outside.time,
+            on_planned=self._measuring.measures.planned,
+        )
+
+    def _make_voter_loop(self) -> VoterLoop:
+        return VoterLoop(
+            log=self.log,
+            raft_address=self._record.member,
+            feed=self._feed,
+            clock=self._outside.time,
+            remote=self._outside.remote,
+            leader_http=self.leader_http,
+            voters_max=self._config.raft.voters,
+            dead_voter_grace_ms=self._config.cluster.dead_voter_grace_ms,
+            clock_off_ms=self._outside.time.off_of,
+            is_unfit=self._is_unfit,
+        )
+
+    def _make_follower(self) -> LogFollower:
+        return LogFollower(
+            node_id=self.id,
+            log=self.log,
+            feed=self._feed,
+            clock=self._outside.clock,
+            remote=self._outside.remote,
+            gossip_states=self.member_states,
+            told=self._voters_http,
+            on_obstacle=self._on_no_log_source,
+            on_removed=self.removed.set,
+        )
 
     def _make_worker_loop(self) -> WorkerLoop:
         outside, bind, measuring = self._outside, self._config.bind, self._measuring
         worker = Worker(
-            WorkerSettings(), ClusterId(self._record.cluster_id or ""), self.id,
-            bind.advertise or bind.address, sorted(outside.drivers), outside.leased_from_ms,
-        )  # fmt: skip
+            settings=WorkerSettings(),
+            cluster_id=ClusterId(self._record.cluster_id or ""),
+            node_id=self.id,
+            advertise=bind.advertise or bind.address,
+            drivers=sorted(outside.drivers),
+            leased_from_ms=outside.leased_from_ms,
+        )
         return WorkerLoop(
-            worker, self.id, outside.drivers, outside.prober, outside.clock, self._feed,
-            self._feed.caught_up.is_set, measuring.reporting(self.proposer), outside.ports,
-            outside.values, outside.launches, measuring.measures.started,
-            self._on_lease_wanted, self.local_tasks.checks.note,
-        )  # fmt: skip
+            worker=worker,
+            node_id=self.id,
+            drivers=outside.drivers,
+            prober=outside.prober,
+            clock=outside.clock,
+            states=self._feed,
+            is_caught_up=self._feed.caught_up.is_set,
+            propose=measuring.reporting(self.proposer),
+            ports=outside.ports,
+            values=outside.values,
+            networks=outside.launches,
+            on_started=measuring.measures.started,
+            on_lease_wanted=self._on_lease_wanted,
+            on_checked=self.local_tasks.checks.note,
+        )
 
     def _make_heartbeats(self) -> Heartbeats:
         leases = Leases(
@@ -169,8 +244,12 @@ class Node:
             on_leased=self._leases.put,
         )
         return Heartbeats(
-            self.id, self._outside.remote, self._heartbeat_target, lambda: self.log.position().index, leases
-        )  # fmt: skip
+            node_id=self.id,
+            remote=self._outside.remote,
+            leader_http=self._heartbeat_target,
+            log_index=lambda: self.log.position().index,
+            leases=leases,
+        )
 
     def adopt(self, config: Config) -> None:
         """Apply the settings in `config` that can be changed while the node is running."""

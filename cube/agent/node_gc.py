@@ -21,6 +21,7 @@ from cube.worker.output_gc import OutputGc
 
 
 def make_node_gc(
+    *,
     config: GcSection,
     node_id: NodeId,
     disk: Disk,
@@ -45,9 +46,16 @@ def make_node_gc(
         return feed.state
 
     images = ImageGc(
-        node_id, disk, clock, state, is_caught_up, drivers, engine_root, disk_room,
-        image_settings(config),
-    )  # fmt: skip
+        node_id=node_id,
+        disk=disk,
+        clock=clock,
+        state=state,
+        is_caught_up=is_caught_up,
+        drivers=drivers,
+        path_of=engine_root,
+        room_at=disk_room,
+        settings=image_settings(config),
+    )
     return GarbageCollector(images, OutputGc(state, is_caught_up, drivers), state, is_caught_up)
 
 

@@ -26,6 +26,7 @@ class PeerRequestHandler:
 
     def __init__(
         self,
+        *,
         cluster: ClusterView,
         bootstrap_view: Callable[[], BootstrapView],
         gossip_address: str,

@@ -86,6 +86,7 @@ class RealOutside(Outside):
 
 
 def make_outside(
+    *,
     base: Base,
     host: NodeHost,
     log: PySyncObjLog,
@@ -106,7 +107,13 @@ def make_outside(
         feed=base.feed,
         leader_clock=leader_clock,
         datagrams=UdpDatagrams(bind.address, bind.gossip),
-        seal=AesSeal(cluster_id, base.node_id, gossip_keys, base.disk, base.clock.now_ms()),
+        seal=AesSeal(
+            cluster_id=cluster_id,
+            node_id=base.node_id,
+            keys=gossip_keys,
+            disk=base.disk,
+            now_ms=base.clock.now_ms(),
+        ),
         remote=remote,
         drivers=drivers,
         prober=SocketProber(),

@@ -25,9 +25,14 @@ class NodeSites:
         """Create the site loop. For `why_not`, see SiteLoop."""
         self._base = base
         self.loop = SiteLoop(
-            base.node_id, base.feed, CaddyProxy(base.data_dir), X509SiteCertificates(),
-            base.values, base.clock, why_not,
-        )  # fmt: skip
+            node_id=base.node_id,
+            states=base.feed,
+            proxy=CaddyProxy(base.data_dir),
+            certificates=X509SiteCertificates(),
+            values=base.values,
+            clock=base.clock,
+            why_not=why_not,
+        )
 
     def loops(self, node: Node) -> Loops:
         base, propose = self._base, node.proposer.propose

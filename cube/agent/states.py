@@ -32,7 +32,7 @@ def make_state_keeper(base: Base) -> StateRepair:
         return str(path)
 
     digests = StateDigests(base.node_id, base.feed, base.time)
-    return StateRepair(digests, base.feed, base.time, base.disk, keep)
+    return StateRepair(digests=digests, feed=base.feed, clock=base.time, disk=base.disk, keep=keep)
 
 
 async def keep_state(

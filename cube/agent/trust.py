@@ -60,6 +60,7 @@ class NodeTrust:
 
     def __init__(
         self,
+        *,
         config: Config,
         disk: FileDisk,
         keyring: Keyring,
@@ -78,15 +79,19 @@ class NodeTrust:
         self.certificates = X509Certificates()
         self.tls = NodeTls(Path(config.node.data_dir), objection=self._objection)
         self.tokens = KeyringTokenIssuer(
-            state, keyring, self.certificates, seal_envelope, entropy.secret
+            state=state,
+            keyring=keyring,
+            certificates=self.certificates,
+            seal_envelope=seal_envelope,
+            random_bytes=entropy.secret,
         )
         self.desk = EnrolDesk(
-            state,
-            keyring,
-            self.certificates,
-            open_envelope,
-            clock,
-            None if config.insecure else Admission(cluster, f"node:{node_id}", clock),
+            state=state,
+            keyring=keyring,
+            certificates=self.certificates,
+            open_envelope=open_envelope,
+            clock=clock,
+            admission=None if config.insecure else Admission(cluster, f"node:{node_id}", clock),
         )
 
     # Host names
@@ -205,11 +210,11 @@ class NodeTrust:
 
     def renewal(self) -> Renewal:
         return Renewal(
-            self._clock,
-            self.certificate,
-            self.certify,
-            lambda: covers_hosts(self._own_certificate(), self.names),
-            lambda: self._clock.is_sure,
+            clock=self._clock,
+            present=self.certificate,
+            renew=self.certify,
+            fits=lambda: covers_hosts(self._own_certificate(), self.names),
+            is_sure=lambda: self._clock.is_sure,
         )
 
     def certify(self) -> None:

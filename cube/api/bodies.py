@@ -165,9 +165,11 @@ def _validation_problem(message: str, shape: object) -> Problem:
         hint = _choices(shape, pointer[1:])
     path = pointer[1:].replace("/", ".")
     return Problem(
-        "invalid", f"{path}: {what}" if path else what, hint=hint,
+        "invalid",
+        f"{path}: {what}" if path else what,
+        hint=hint,
         errors=(ProblemError(pointer, what, path, hint),),
-    )  # fmt: skip
+    )
 
 
 def _choices(shape: object, key: str) -> str:

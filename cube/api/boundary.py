@@ -97,8 +97,10 @@ async def _answer_or_problem(
     except Exception:
         log.exception(
             "request_failed method=%s path=%s request_id=%s",
-            request.method, request.path[:200], request[REQUEST_ID],
-        )  # fmt: skip
+            request.method,
+            request.path[:200],
+            request[REQUEST_ID],
+        )
         problem = Problem("internal", "this is a bug in Cube; see the agent's log")
     return _answer_problem(request, problem), problem
 
@@ -114,9 +116,14 @@ def _audit_write(
     if is_recorded or note.outcome != REFUSED:
         log.info(
             "write action=%r target=%r actor=%s from=%s outcome=%s reason=%r request_id=%s",
-            note.action, note.target, note.actor, note.remote, note.outcome, note.reason,
+            note.action,
+            note.target,
+            note.actor,
+            note.remote,
+            note.outcome,
+            note.reason,
             note.request_id,
-        )  # fmt: skip
+        )
 
 
 _METHODS = frozenset({"GET", "HEAD", "POST", "PUT", "DELETE", "PATCH", "OPTIONS"})

@@ -162,13 +162,13 @@ class Api:
 
     def __init__(
         self,
+        *,
         cluster: Cluster,
         peers: Peers,
         tokens: TokenIssuer,
         seal: SealSecret,
         settings: ApiSettings | None = None,
         access: Access | None = None,
-        *,
         clock: Clock,
         host_clock: Clock | None = None,
         new_id: Callable[[], str],

@@ -44,14 +44,16 @@ def find_live_task(call: Call, name: str) -> Task:
     row = find_task(call.state, call.api.slots, name)
     if isinstance(row, Unplaced):
         raise Problem(
-            "refused", f"{row.name} has no node yet, so it is not running",
+            "refused",
+            f"{row.name} has no node yet, so it is not running",
             hint=f"cube why {row.job.name}",
-        )  # fmt: skip
+        )
     if row.ended:
         raise Problem(
-            "refused", f"{row.name} is not running ({row.state.value})",
+            "refused",
+            f"{row.name} is not running ({row.state.value})",
             hint=f"cube logs {row.name}\ncube task show {row.name}",
-        )  # fmt: skip
+        )
     return row
 
 
@@ -75,9 +77,10 @@ def is_here(call: Call, node: Node) -> bool:
     check_not_forwarded(call, f"this is not node {node.name}")
     if node.status in (NodeStatus.DOWN, NodeStatus.LEFT) and not _is_alive_in_gossip(call, node):
         raise Problem(
-            "node_unreachable", f"node {node.name} is {node.status.value}: its volumes are not available",
+            "node_unreachable",
+            f"node {node.name} is {node.status.value}: its volumes are not available",
             hint=f"cube node show {node.name}",
-        )  # fmt: skip
+        )
     return False
 
 
@@ -128,9 +131,15 @@ async def ask(
 
 @contextlib.asynccontextmanager
 async def opened(
-    call: Call, node: Node, path: str, method: str = "GET", *, data: bytes | None = None,
-    parameters: Mapping[str, str] | None = None, lasts: bool = False,
-) -> AsyncIterator[aiohttp.ClientResponse]:  # fmt: skip
+    call: Call,
+    node: Node,
+    path: str,
+    method: str = "GET",
+    *,
+    data: bytes | None = None,
+    parameters: Mapping[str, str] | None = None,
+    lasts: bool = False,
+) -> AsyncIterator[aiohttp.ClientResponse]:
     """Send a request to another node, and yield the response once its headers have arrived.
 
     `lasts` disables the read timeout. Raise Problem if the node is unreachable, and ClientError if
@@ -143,10 +152,13 @@ async def opened(
     target_url = url(call, node, path)
     try:
         async with session(call).request(
-            method, target_url, params=query, data=data, headers=await headers(call, node, method,
-            target_url),
+            method,
+            target_url,
+            params=query,
+            data=data,
+            headers=await headers(call, node, method, target_url),
             timeout=timeout(call, read_ms),
-        ) as upstream:  # fmt: skip
+        ) as upstream:
             yield upstream
     except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError, WrongNode) as error:
         raise unreachable(node, error) from None

@@ -49,11 +49,20 @@ def _route(
 
 
 _OPEN, _VIEWER, _DEPLOYER, _OPERATOR, _NODE = (
-    Role.OPEN, Role.VIEWER, Role.DEPLOYER, Role.OPERATOR, Role.NODE,
-)  # fmt: skip
+    Role.OPEN,
+    Role.VIEWER,
+    Role.DEPLOYER,
+    Role.OPERATOR,
+    Role.NODE,
+)
 _PLAIN, _READ, _PAGE, _WRITE, _STREAM, _PEER = (
-    Kind.PLAIN, Kind.READ, Kind.PAGE, Kind.WRITE, Kind.STREAM, Kind.PEER,
-)  # fmt: skip
+    Kind.PLAIN,
+    Kind.READ,
+    Kind.PAGE,
+    Kind.WRITE,
+    Kind.STREAM,
+    Kind.PEER,
+)
 
 _CLUSTER = (
     _route("GET", "/v1/livez", _OPEN, _PLAIN, cluster.livez),
@@ -310,6 +319,16 @@ _DASHBOARD = (
 # Literal paths (/v1/jobs/validate, /v1/jobs/plan) must come before patterns that would also match
 # them.
 ROUTES: tuple[Route, ...] = (
-    *_CLUSTER, *_JOBS, *_DEPLOYMENTS, *_TASKS, *_NODES, *_TRUST, *_STORED, *_IMAGES, *_PEERS,
-    *_BOOK, *_DASHBOARD, *REGISTRY_ROUTES,
-)  # fmt: skip
+    *_CLUSTER,
+    *_JOBS,
+    *_DEPLOYMENTS,
+    *_TASKS,
+    *_NODES,
+    *_TRUST,
+    *_STORED,
+    *_IMAGES,
+    *_PEERS,
+    *_BOOK,
+    *_DASHBOARD,
+    *REGISTRY_ROUTES,
+)

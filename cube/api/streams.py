@@ -83,9 +83,13 @@ def abort(call: Call) -> None:
 
 
 async def relay(
-    call: Call, response: web.StreamResponse, source: AsyncIterator[bytes], *, follow: bool,
+    call: Call,
+    response: web.StreamResponse,
+    source: AsyncIterator[bytes],
+    *,
+    follow: bool,
     heartbeat: bytes = b"",
-) -> web.StreamResponse:  # fmt: skip
+) -> web.StreamResponse:
     """Stream everything from `source` into `response`.
 
     A CubeError before the response has started is raised, while a later one aborts the stream.

@@ -28,9 +28,20 @@ from cube.client.transport import PORT_DEFAULT, parse_address
 from cube.model.paths import default_data_dir
 
 _BY_STATUS = {
-    400: USAGE, 401: FORBIDDEN, 403: FORBIDDEN, 404: NOT_FOUND, 409: CONFLICT, 412: CONFLICT,
-    413: USAGE, 415: USAGE, 422: USAGE, 429: NO_CLUSTER, 501: USAGE, 503: NO_CLUSTER, 504: TIMED_OUT,
-}  # fmt: skip
+    400: USAGE,
+    401: FORBIDDEN,
+    403: FORBIDDEN,
+    404: NOT_FOUND,
+    409: CONFLICT,
+    412: CONFLICT,
+    413: USAGE,
+    415: USAGE,
+    422: USAGE,
+    429: NO_CLUSTER,
+    501: USAGE,
+    503: NO_CLUSTER,
+    504: TIMED_OUT,
+}
 # Command-line equivalents of the hints that the API gives to HTTP users.
 _COMMANDS = {
     "GET /v1/jobs lists them": "cube job ls",

@@ -88,11 +88,25 @@ EQUIVALENT_COMMANDS: Mapping[str, str] = {
 }
 # kubectl puts the verb first: `get nodes`, `delete job shop`, `describe node n2`.
 _NOUNS: Mapping[str, str] = {
-    "deploy": "deployment", "deployments": "deployment", "images": "image", "jobs": "job", "no": "node",
-    "nodes": "node", "po": "task", "pod": "task", "pods": "task", "secrets": "secret",
-    "services": "service", "svc": "service", "tasks": "task", "volumes": "volume",
-    "configs": "config", "tokens": "token", "users": "token", "user": "token",
-}  # fmt: skip
+    "deploy": "deployment",
+    "deployments": "deployment",
+    "images": "image",
+    "jobs": "job",
+    "no": "node",
+    "nodes": "node",
+    "po": "task",
+    "pod": "task",
+    "pods": "task",
+    "secrets": "secret",
+    "services": "service",
+    "svc": "service",
+    "tasks": "task",
+    "volumes": "volume",
+    "configs": "config",
+    "tokens": "token",
+    "users": "token",
+    "user": "token",
+}
 _VERBS_FIRST = frozenset({"create", "delete", "describe", "edit", "get", "inspect", "list", "ls"})
 # Equivalents of foreign subcommands. The first one that the command group has is suggested.
 _VERBS: Mapping[str, tuple[str, ...]] = {
@@ -111,8 +125,13 @@ _VERBS: Mapping[str, tuple[str, ...]] = {
     "update": ("set",),
 }
 _READ_VERBS: Mapping[str, str] = {
-    "describe": "show", "get": "show", "info": "show", "inspect": "show", "list": "ls", "ls": "ls",
-}  # fmt: skip
+    "describe": "show",
+    "get": "show",
+    "info": "show",
+    "inspect": "show",
+    "list": "ls",
+    "ls": "ls",
+}
 # Top-level commands to suggest where the subcommand does not exist or is meant for scripts.
 _TOP_LEVEL_EQUIVALENTS: Mapping[tuple[str, str], str] = {
     ("job", "show"): "status",

@@ -25,23 +25,57 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 COLORS = {
-    "green": "32", "yellow": "33", "red": "31", "grey": "90", "bold": "1", "cyan": "36",
-    "blue": "34", "magenta": "35", "light green": "92", "light yellow": "93", "light blue": "94",
-    "light magenta": "95", "light cyan": "96",
-}  # fmt: skip
+    "green": "32",
+    "yellow": "33",
+    "red": "31",
+    "grey": "90",
+    "bold": "1",
+    "cyan": "36",
+    "blue": "34",
+    "magenta": "35",
+    "light green": "92",
+    "light yellow": "93",
+    "light blue": "94",
+    "light magenta": "95",
+    "light cyan": "96",
+}
 # Colours for distinguishing items. Red and grey are avoided because they carry meaning, and
 # adjacent colours differ clearly.
 PALETTE = (
-    "cyan", "yellow", "magenta", "green", "blue",
-    "light cyan", "light yellow", "light magenta", "light green", "light blue",
-)  # fmt: skip
+    "cyan",
+    "yellow",
+    "magenta",
+    "green",
+    "blue",
+    "light cyan",
+    "light yellow",
+    "light magenta",
+    "light green",
+    "light blue",
+)
 STATE_COLORS = {
-    "running": "green", "healthy": "green", "ready": "green", "completed": "grey", "alive": "green",
-    "pending": "yellow", "scheduled": "yellow", "preparing": "yellow", "starting": "yellow",
-    "stopping": "yellow", "suspect": "yellow", "degraded": "yellow", "unknown": "grey",
-    "stopped": "grey", "failed": "red", "rejected": "red", "lost": "red", "down": "red",
-    "unhealthy": "red", "dead": "red", "left": "grey",
-}  # fmt: skip
+    "running": "green",
+    "healthy": "green",
+    "ready": "green",
+    "completed": "grey",
+    "alive": "green",
+    "pending": "yellow",
+    "scheduled": "yellow",
+    "preparing": "yellow",
+    "starting": "yellow",
+    "stopping": "yellow",
+    "suspect": "yellow",
+    "degraded": "yellow",
+    "unknown": "grey",
+    "stopped": "grey",
+    "failed": "red",
+    "rejected": "red",
+    "lost": "red",
+    "down": "red",
+    "unhealthy": "red",
+    "dead": "red",
+    "left": "grey",
+}
 COLUMNS_DEFAULT = 80  # used if the terminal does not report its width
 # Text below a row is never wrapped narrower than this, even if it overflows the terminal.
 COLUMNS_MIN = 20
@@ -226,9 +260,13 @@ def raw(body: bytes) -> None:
 
 
 def listing(
-    options: Options, client: Client, path: str, read: Callable[[], list[T]], key: str = "name",
+    options: Options,
+    client: Client,
+    path: str,
+    read: Callable[[], list[T]],
+    key: str = "name",
     **query: str,
-) -> list[T] | None:  # fmt: skip
+) -> list[T] | None:
     """Return the items from `read` for a table, or print them and return None.
 
     With `-o json`, print the API response for `path`. With `-o name`, print each item's `key`

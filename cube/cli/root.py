@@ -142,10 +142,14 @@ def make_root() -> Root:
     )
     root.params.append(
         click.Option(
-            ["--version"], is_flag=True, is_eager=True, expose_value=False, callback=_version,
+            ["--version"],
+            is_flag=True,
+            is_eager=True,
+            expose_value=False,
+            callback=_version,
             help="Print the release of this program.",
         )
-    )  # fmt: skip
+    )
     return root
 
 

@@ -54,9 +54,11 @@ def choose(contexts: Contexts, *, addr: str | None, context_name: str | None) ->
     if name and context is None and (context_name or (env.get("CUBE_CONTEXT") and not given)):
         known = ", ".join(contexts.names())
         raise CommandError(
-            NOT_FOUND, f"there is no context {name}", f"known: {known}" if known else "",
+            NOT_FOUND,
+            f"there is no context {name}",
+            f"known: {known}" if known else "",
             "cube login HOST    makes one",
-        )  # fmt: skip
+        )
     if given:
         uses_context = context is not None and (
             bool(context_name) or _may_belong_to(given, context)

@@ -44,7 +44,8 @@ def validate_token(token: str) -> str:
     found = token.strip()
     if not (found and found.isascii() and found.isprintable()):
         raise CommandError(
-            USAGE, "the API token contains characters that no token has",
+            USAGE,
+            "the API token contains characters that no token has",
             hint="copy it again; cube token create    makes another one",
-        )  # fmt: skip
+        )
     return found

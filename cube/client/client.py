@@ -94,9 +94,13 @@ class Client(BaseClient):
         return self._all("/v1/services", Page[ServiceView], job=job)
 
     def events(
-        self, topics: Sequence[str] = (), since: str = "", *, tail: int | None = None,
+        self,
+        topics: Sequence[str] = (),
+        since: str = "",
+        *,
+        tail: int | None = None,
         follow: bool = True,
-    ) -> Iterator[StreamedEvent]:  # fmt: skip
+    ) -> Iterator[StreamedEvent]:
         """Yield the events after `since`, or the last `tail` stored events.
 
         If `follow` is True, keep yielding new events forever, failing over to other agents as

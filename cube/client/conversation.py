@@ -208,9 +208,11 @@ def connect(transport: Transport, path: str, order: ExecOrder) -> ExecSession:
     """
     nonce = generate_nonce()
     headers = {
-        "Connection": "Upgrade", "Upgrade": "websocket",
-        "Sec-WebSocket-Version": "13", "Sec-WebSocket-Key": nonce.decode(),
-    }  # fmt: skip
+        "Connection": "Upgrade",
+        "Upgrade": "websocket",
+        "Sec-WebSocket-Version": "13",
+        "Sec-WebSocket-Key": nonce.decode(),
+    }
     connection, response = transport.open_stream(Request("GET", path, {}, None, headers), None)
     accepted = response.getheader("Sec-WebSocket-Accept", "")
     if response.status != 101 or accepted != generate_accept_token(nonce).decode():

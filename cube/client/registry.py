@@ -132,8 +132,9 @@ class ClusterRegistry:
                 target = path_of(upload.headers.get("Location", ""))
                 target += f"{'&' if '?' in target else '?'}digest={digest}"
                 headers = {
-                    "Content-Type": "application/octet-stream", "Content-Length": str(size_bytes),
-                }  # fmt: skip
+                    "Content-Type": "application/octet-stream",
+                    "Content-Length": str(size_bytes),
+                }
                 reply = self._ask("PUT", target, pieces(), headers, upload.at)
                 if reply.status == 201:
                     return
@@ -155,9 +156,13 @@ class ClusterRegistry:
         return warning_of(reply.headers)
 
     def _ask(
-        self, method: str, path: str, body: Iterator[bytes] | None = None,
-        headers: Mapping[str, str] | None = None, at: Address | None = None,
-    ) -> Answered:  # fmt: skip
+        self,
+        method: str,
+        path: str,
+        body: Iterator[bytes] | None = None,
+        headers: Mapping[str, str] | None = None,
+        at: Address | None = None,
+    ) -> Answered:
         request = Request(method, path, {}, body, dict(headers or {}), fresh=False)
         try:
             where, connection, response = self.transport.pass_on(request, at)

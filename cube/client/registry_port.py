@@ -49,10 +49,19 @@ _REQUEST_HEADERS = (
     "User-Agent",
 )
 _RESPONSE_HEADERS = (
-    "Content-Type", "Content-Length", "Content-Range", "Range", "Docker-Content-Digest",
-    "Docker-Distribution-Api-Version", "Docker-Upload-Uuid", "Link", "Warning", "Retry-After",
-    "OCI-Chunk-Min-Length", "OCI-Subject",
-)  # fmt: skip
+    "Content-Type",
+    "Content-Length",
+    "Content-Range",
+    "Range",
+    "Docker-Content-Digest",
+    "Docker-Distribution-Api-Version",
+    "Docker-Upload-Uuid",
+    "Link",
+    "Warning",
+    "Retry-After",
+    "OCI-Chunk-Min-Length",
+    "OCI-Subject",
+)
 
 
 class Passed(msgspec.Struct):

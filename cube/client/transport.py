@@ -35,9 +35,16 @@ UPLOAD_TIMEOUT_S = 300.0
 ROUNDS = 2  # passes over all addresses when a connection breaks or an outcome is unknown
 # Error codes for which another agent may succeed.
 _FAILOVER_CODES = frozenset(
-    {"unavailable", "not_joined", "not_ready", "behind", "overloaded",
-     "node_unreachable", "too_many_streams"}
-)  # fmt: skip
+    {
+        "unavailable",
+        "not_joined",
+        "not_ready",
+        "behind",
+        "overloaded",
+        "node_unreachable",
+        "too_many_streams",
+    }
+)
 
 Query = Mapping[str, str]
 # The result of reaching an address: a pooled connection, a fresh socket, or the connection error.

@@ -113,5 +113,7 @@ class AuditNotes:
     async def _propose_notes(self, notes: tuple[AuditNote, ...], propose: ProposeWithId) -> None:
         await propose_until_committed(
             lambda command_id: propose(Noop(), actor="node", command_id=command_id, notes=notes),
-            CommandId(self._new_id()), TOGETHER_S, f"audit_waits notes={len(notes)}",
-        )  # fmt: skip
+            CommandId(self._new_id()),
+            TOGETHER_S,
+            f"audit_waits notes={len(notes)}",
+        )

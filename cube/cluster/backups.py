@@ -52,6 +52,7 @@ class BackupLoop:
 
     def __init__(
         self,
+        *,
         node_id: NodeId,
         backups: Backups | None,
         every_ms: int,

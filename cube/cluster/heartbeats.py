@@ -36,6 +36,7 @@ class Heartbeats:
 
     def __init__(
         self,
+        *,
         node_id: NodeId,
         remote: RemoteNodes,
         leader_http: Callable[[], str | None],

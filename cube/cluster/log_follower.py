@@ -39,6 +39,7 @@ class LogFollower:
 
     def __init__(
         self,
+        *,
         node_id: NodeId,
         log: Log,
         feed: StateFeed,

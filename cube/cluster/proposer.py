@@ -55,6 +55,7 @@ class Proposer:
 
     def __init__(
         self,
+        *,
         log: Log,
         clock: Clock,
         write_timeout_ms: int,

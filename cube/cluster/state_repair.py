@@ -70,6 +70,7 @@ class StateRepair:
 
     def __init__(
         self,
+        *,
         digests: StateDigests,
         feed: StateFeed,
         clock: Clock,

@@ -167,9 +167,11 @@ class Assembly:
             return None
         directory = posixpath.dirname(path)
         return Source(
-            path, directory, services.value,
+            path,
+            directory,
+            services.value,
             lambda node: _rebase_service(_interpolated(node, interpolation), directory),
-        )  # fmt: skip
+        )
 
     def _path(self, path_node: YamlNode, directory: str) -> str | None:
         """Convert a path that is relative to `directory` into a project-relative path."""

@@ -20,9 +20,18 @@ _SERVICE = "service:"  # prefix in additional_contexts for an image that another
 _REMOTE = re.compile(rf"(https?|git|ssh|oci-layout|docker-image)://|git@|github\.com/|{_SERVICE}")
 _GIT = re.compile(r"https?://.*\.git(#|$)|git://|git@|github\.com/")
 _NEEDS_BUILDKIT = frozenset(
-    {"additional_contexts", "cache_to", "entitlements", "no_cache_filter", "platforms", "provenance",
-     "sbom", "secrets", "ssh"}
-)  # fmt: skip
+    {
+        "additional_contexts",
+        "cache_to",
+        "entitlements",
+        "no_cache_filter",
+        "platforms",
+        "provenance",
+        "sbom",
+        "secrets",
+        "ssh",
+    }
+)
 
 
 def default_image_name(project: str, service: str) -> str:
@@ -88,9 +97,11 @@ def _flags(section: ComposeSection, context: str) -> list[str]:
         if section.flag(key):
             found.append(flag)
     for key, flag in (
-        ("cache_from", "--cache-from"), ("cache_to", "--cache-to"), ("entitlements", "--allow"),
+        ("cache_from", "--cache-from"),
+        ("cache_to", "--cache-to"),
+        ("entitlements", "--allow"),
         ("no_cache_filter", "--no-cache-filter"),
-    ):  # fmt: skip
+    ):
         for entry in section.words(key) or ():
             found += [flag, entry]
     if platforms := section.words("platforms"):

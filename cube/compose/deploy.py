@@ -13,8 +13,11 @@ from cube.model.parsing.tree_text import limited_int
 
 # The job type for each mode, used when all services have the same mode.
 MODES = {
-    "replicated": "service", "global": "system", "replicated-job": "batch", "global-job": "service",
-}  # fmt: skip
+    "replicated": "service",
+    "global": "system",
+    "replicated-job": "batch",
+    "global-job": "service",
+}
 GLOBAL_MODES = frozenset({"global", "global-job"})
 JOB_MODES = frozenset({"replicated-job", "global-job"})
 
@@ -218,9 +221,11 @@ def read_resources(section: ComposeSection, group: GroupDraft) -> None:
     """Read resource reservations and limits from `deploy` or from the legacy keys."""
     deploy = section.raw("deploy")
     resources = ComposeSection(
-        section.reading, f"{section.path}.deploy.resources", "deploy.resources",
+        section.reading,
+        f"{section.path}.deploy.resources",
+        "deploy.resources",
         deploy.get("resources") if isinstance(deploy, dict) else None,
-    )  # fmt: skip
+    )
     limits = resources.section("limits", "deploy.resources.limits")
     reserved = resources.section("reservations", "deploy.resources.reservations")
     _cpus(section, limits, reserved, group)

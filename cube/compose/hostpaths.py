@@ -81,11 +81,12 @@ def mounts_of(reading: Reading, at: str, mount: dict[str, object], source: str) 
         absolute_path = posixpath.normpath(posixpath.join(reading.inputs.directory, path))
         target = mount["target"]
         reading.errors.add(
-            at, f"{shown(path)} {trouble}, so it cannot travel with the job",
+            at,
+            f"{shown(path)} {trouble}, so it cannot travel with the job",
             f"{absolute_path}:{target} is this path on a node, NAME:{target} a volume that begins "
             "empty; what "
             "never changes belongs into the image",
-        )  # fmt: skip
+        )
         return []
     target = str(mount["target"]).rstrip("/")
     if is_read_only:

@@ -277,8 +277,10 @@ SECTIONS: dict[str, dict[str, Key]] = {
     "build": _BUILD,
     "deploy": DEPLOY,
     "deploy.placement": {
-        "constraints": _honoured("placement.constraints: node.id, node.hostname, node.labels.X, "
-                                 "node.platform.os, node.platform.arch"),
+        "constraints": _honoured(
+            "placement.constraints: node.id, node.hostname, node.labels.X, "
+            "node.platform.os, node.platform.arch"
+        ),
         "max_replicas_per_node": _honoured("placement.max_per_node"),
         "preferences": _honoured("placement.spread_over"),
     },
@@ -313,7 +315,9 @@ SECTIONS: dict[str, dict[str, Key]] = {
     },
     "depends_on": {
         "condition": _honoured("service_completed_successfully: the other service is one_shot"),
-        "required": _honoured("false: a service that is left out by its profiles is not waited for"),
+        "required": _honoured(
+            "false: a service that is left out by its profiles is not waited for"
+        ),
         "restart": _noted("a task keeps running when one that it depends on is replaced"),
     },
     "devices": {
@@ -349,14 +353,19 @@ SECTIONS: dict[str, dict[str, Key]] = {
     },
     "logging": {
         "driver": _warned(
-            "is not used: the node's engine keeps what tasks print, and cube logs reads it", "json-file",
-            "local", "journald", "none",
+            "is not used: the node's engine keeps what tasks print, and cube logs reads it",
+            "json-file",
+            "local",
+            "journald",
+            "none",
         ),
         "options": _noted("Cube keeps what tasks print by its own bounds"),
     },
     "ports": {
         "app_protocol": _noted("nothing in Cube asks for it"),
-        "host_ip": _honoured("address, with 127.0.0.1 or ::1: for programs of the task's host alone"),
+        "host_ip": _honoured(
+            "address, with 127.0.0.1 or ::1: for programs of the task's host alone"
+        ),
         "mode": _honoured("ingress, and without it: publish; host: host, only where the task runs"),
         "name": _honoured("the port's name"),
         "protocol": _honoured("protocol: tcp or udp"),
@@ -391,7 +400,12 @@ SECTIONS: dict[str, dict[str, Key]] = {
     "volumes.bind": {
         "create_host_path": _honoured("create, as in the short form of what is not read-only"),
         "propagation": _refused(
-            "mounts of the task are not seen on the host", "", "rprivate", "private", "rslave", "slave",
+            "mounts of the task are not seen on the host",
+            "",
+            "rprivate",
+            "private",
+            "rslave",
+            "slave",
         ),
         "recursive": _refused("mounts below a path come along as the engine has it", "", "enabled"),
         "selinux": _noted("labels of SELinux are not set"),
@@ -408,15 +422,21 @@ SECTIONS: dict[str, dict[str, Key]] = {
     "network": {
         "attachable": _honoured("nothing: it is Cube's own network, across all nodes"),
         "driver": _noted(
-            "it is Cube's own network, and gives no addresses of the LAN", "bridge", "default",
+            "it is Cube's own network, and gives no addresses of the LAN",
+            "bridge",
+            "default",
             "overlay",
         ),
         "driver_opts": _honoured("nothing: it is Cube's own network"),
         "enable_ipv4": _noted("tasks have IPv4 addresses", True),
         "enable_ipv6": _noted("tasks have IPv4 addresses alone"),
-        "external": _honoured("its name as it is; services of all jobs on it reach each other. `host` "
-                              "and `none`: docker.network_mode"),
-        "internal": _noted("tasks on it reach the internet too; network_mode: none shuts a task off"),
+        "external": _honoured(
+            "its name as it is; services of all jobs on it reach each other. `host` "
+            "and `none`: docker.network_mode"
+        ),
+        "internal": _noted(
+            "tasks on it reach the internet too; network_mode: none shuts a task off"
+        ),
         "ipam": _noted(
             _NO_ADDRESS, {"driver": "default"}, {"config": []}, {"driver": "default", "config": []}
         ),
@@ -425,8 +445,9 @@ SECTIONS: dict[str, dict[str, Key]] = {
     },
     "volume": {
         "driver": _refused(
-            "volumes are directories of the engine on one node", "a bind mount of what the node "
-            "has mounted", "local",
+            "volumes are directories of the engine on one node",
+            "a bind mount of what the node has mounted",
+            "local",
         ),
         "driver_opts": _refused(
             "options of volumes are not passed on", "a bind mount of what the node has mounted"
@@ -439,4 +460,4 @@ SECTIONS: dict[str, dict[str, Key]] = {
     "config": {
         key: one for key, one in _FILE_SOURCE.items() if key not in ("driver", "driver_opts")
     },
-}  # fmt: skip
+}

@@ -19,11 +19,18 @@ Path = tuple[str, ...]
 _REPLACED: frozenset[Path] = frozenset({("command",), ("entrypoint",), ("healthcheck", "test")})
 # These values may be NAME=VALUE lists or maps, and are always merged as maps.
 _PAIRS: dict[Path, str] = {
-    ("environment",): "=", ("labels",): "=", ("annotations",): "=", ("sysctls",): "=",
-    ("build", "args"): "=", ("build", "labels"): "=", ("build", "additional_contexts"): "=",
-    ("build", "extra_hosts"): "=:", ("deploy", "labels"): "=", ("extra_hosts",): "=:",
+    ("environment",): "=",
+    ("labels",): "=",
+    ("annotations",): "=",
+    ("sysctls",): "=",
+    ("build", "args"): "=",
+    ("build", "labels"): "=",
+    ("build", "additional_contexts"): "=",
+    ("build", "extra_hosts"): "=:",
+    ("deploy", "labels"): "=",
+    ("extra_hosts",): "=:",
     ("storage_opt",): "=",
-}  # fmt: skip
+}
 _BY_NAME: frozenset[Path] = frozenset({("depends_on",), ("networks",), ("models",)})
 # For these keys, a single string stands for a one-item list.
 _STRING_OR_LIST: frozenset[Path] = frozenset(

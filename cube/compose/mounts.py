@@ -12,9 +12,20 @@ _TYPES = ("volume", "bind", "tmpfs")
 # Options that are silently ignored. They are defaults, apply to other operating systems, or are not
 # needed for a task to work (SELinux labels and mount propagation).
 _IGNORED_OPTIONS = frozenset(
-    {"rw", "cached", "delegated", "consistent", "z", "Z", "nocopy", "private", "rprivate", "slave",
-     "rslave"}
-)  # fmt: skip
+    {
+        "rw",
+        "cached",
+        "delegated",
+        "consistent",
+        "z",
+        "Z",
+        "nocopy",
+        "private",
+        "rprivate",
+        "slave",
+        "rslave",
+    }
+)
 # Options that match the engine's tmpfs defaults. A tmpfs is writable by every user in the
 # container.
 _TMPFS_DEFAULTS = frozenset({"rw", "noexec", "nosuid", "nodev", "mode", "uid", "gid", "relatime"})
@@ -137,9 +148,10 @@ def _create_if_missing(
         return
     mount["create"] = True
     reading.note(
-        path, f"each node has a {shown(source, 120)} of its own: tasks stay on the one where they first "
+        path,
+        f"each node has a {shown(source, 120)} of its own: tasks stay on the one where they first "
         "run, which deploy.placement.constraints can name",
-    )  # fmt: skip
+    )
 
 
 def _read_long_syntax(
@@ -232,9 +244,10 @@ def _node_path(reading: Reading, path: str, source: str) -> str | None:
     home = reading.inputs.home
     if not source.startswith("~") or not home:
         reading.errors.add(
-            path, f"{shown(source)} is beside the compose file, and the API has no files",
+            path,
+            f"{shown(source)} is beside the compose file, and the API has no files",
             "cube run FILE looks there; or write an absolute path, which is a node's",
-        )  # fmt: skip
+        )
         return None
     found = posixpath.normpath(posixpath.join(home, source.removeprefix("~").lstrip("/")))
     reading.note(path, f"each node looks for {shown(found, 120)} on its own disk")

@@ -137,9 +137,10 @@ def _address(section: ComposeSection, path: str, host_ip: str) -> str:
         section.reading.errors.add(path, f"{shown(host_ip)} is not an address", _ACCEPTED)
         return ""
     section.reading.errors.add(
-        path, f"{shown(host_ip)} is an address of one host, and a task may run on any",
+        path,
+        f"{shown(host_ip)} is an address of one host, and a task may run on any",
         "leave it out, if others may reach the port; 127.0.0.1 is for programs of the host alone",
-    )  # fmt: skip
+    )
     return ""
 
 
@@ -176,9 +177,10 @@ def _ports(
         return []
     if len(hosts) > 1 and len(targets) == 1:
         section.reading.errors.add(
-            path, f"{shown(published)} leaves the port to chance",
+            path,
+            f"{shown(published)} leaves the port to chance",
             "leave it out: Cube picks a free one, and cube ps shows it",
-        )  # fmt: skip
+        )
         return []
     if hosts and len(hosts) != len(targets):
         section.reading.errors.add(
@@ -249,9 +251,10 @@ def read_networks(
             _share_service_network(section, group, mode.removeprefix("service:"), groups)
         elif mode.startswith("container:"):
             section.error(
-                "network_mode", "containers are called as their tasks, which come and go",
+                "network_mode",
+                "containers are called as their tasks, which come and go",
                 "write service:NAME, with the name of the other service",
-            )  # fmt: skip
+            )
         elif mode not in ("bridge", "default"):
             group.put("docker.network_mode", mode, section.at("network_mode"))
             if mode not in _BUILTIN_NETWORKS:

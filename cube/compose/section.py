@@ -29,9 +29,15 @@ _WHOLE = re.compile(r"[-+]?[0-9]+(?:_[0-9]+)*")
 _DURATION_PART = re.compile(rf"{units.NUMBER}(us|µs|ms|s|m|h|d|w)")
 _DURATION = re.compile(f"(?:{_DURATION_PART.pattern})+")
 _DURATION_US = {
-    "us": 1, "µs": 1, "ms": 1_000, "s": 1_000_000, "m": 60_000_000, "h": 3_600_000_000,
-    "d": 86_400_000_000, "w": 604_800_000_000,
-}  # fmt: skip
+    "us": 1,
+    "µs": 1,
+    "ms": 1_000,
+    "s": 1_000_000,
+    "m": 60_000_000,
+    "h": 3_600_000_000,
+    "d": 86_400_000_000,
+    "w": 604_800_000_000,
+}
 _SIZE = re.compile(rf"{units.NUMBER} ?([kmgtp]?)(?:i?b)?", re.IGNORECASE | re.ASCII)
 _SIZE_SHIFT = {"": 0, "k": 10, "m": 20, "g": 30, "t": 40, "p": 50}
 _TRUE = frozenset({"true", "yes", "y", "on", "1"})

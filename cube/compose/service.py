@@ -21,13 +21,24 @@ HEALTH_TIMEOUT_MS = 30_000
 HEALTH_RETRIES = 3
 
 _PULL = {
-    "always": "always", "never": "never", "missing": "missing", "if_not_present": "missing",
-    "build": "missing", "daily": "always", "weekly": "always",
-}  # fmt: skip
+    "always": "always",
+    "never": "never",
+    "missing": "missing",
+    "if_not_present": "missing",
+    "build": "missing",
+    "daily": "always",
+    "weekly": "always",
+}
 _LISTS = (  # list fields of DockerOptions with the same names in Compose
-    "cap_add", "cap_drop", "security_opt", "dns", "dns_opt", "dns_search", "group_add",
+    "cap_add",
+    "cap_drop",
+    "security_opt",
+    "dns",
+    "dns_opt",
+    "dns_search",
+    "group_add",
     "device_cgroup_rules",
-)  # fmt: skip
+)
 
 
 class Known(msgspec.Struct, frozen=True):
@@ -112,9 +123,10 @@ def _environment(section: ComposeSection, group: GroupDraft) -> None:
             env[name] = value
         elif reading.inputs.variables is None:
             section.error(
-                "environment", f"{shown(name)} has no value, and the API has no environment",
+                "environment",
+                f"{shown(name)} has no value, and the API has no environment",
                 "write NAME=VALUE, or let `cube run` read the file",
-            )  # fmt: skip
+            )
         elif name in reading.inputs.variables:
             env[name] = reading.inputs.variables[name]
     for name, text in env.items():
@@ -238,10 +250,11 @@ def _depends_on(section: ComposeSection, group: GroupDraft, known: Known) -> Non
             profiles = known.left_out[name]
             words = ", ".join(profile[:40] for profile in profiles)
             section.reading.errors.add(
-                path, f"is left out: none of its profiles ({words}) is active",
+                path,
+                f"is left out: none of its profiles ({words}) is active",
                 f"--profile {profiles[0][:40]} (or COMPOSE_PROFILES) makes it active; required: false "
                 "does without it",
-            )  # fmt: skip
+            )
     if names:
         group.put("depends_on", list(dict.fromkeys(names)), section.at("depends_on"))
 
@@ -255,9 +268,10 @@ def _condition(inner: ComposeSection, group: str | None) -> None:
             inner.reading.one_shots.setdefault(group, inner.at("condition"))
         return
     inner.error(
-        "condition", f"{shown(condition)} is not accepted",
+        "condition",
+        f"{shown(condition)} is not accepted",
         "accepted: service_started, service_healthy, service_completed_successfully",
-    )  # fmt: skip
+    )
 
 
 def _healthcheck(section: ComposeSection, group: GroupDraft) -> None:

@@ -64,9 +64,10 @@ def read_values(root: ComposeSection, kind: StoredKind, names: Mapping[str, str]
 def _read_value(reading: Reading, path: str, ref: StoredRef, key: str, text: str) -> None:
     if not reading.inputs.directory:
         reading.errors.add(
-            path, f"the API does not store a {ref.kind} with a job",
+            path,
+            f"the API does not store a {ref.kind} with a job",
             f"cube run FILE does; or store it as {shown(ref.name)[1:-1]}, and write external: true",
-        )  # fmt: skip
+        )
         return
     data: bytes | None
     if key == "file":
@@ -87,9 +88,11 @@ def add_value(reading: Reading, path: str, one: ValueToStore) -> bool:
     bytes_max = one.ref.kind.bytes_max
     if len(one.data) > bytes_max:
         reading.errors.add(
-            path, f"{shown(one.said)} is larger than {format_size(bytes_max)}, the most that a "
-            f"{one.ref.kind} has", "put it into the image, or into a volume",
-        )  # fmt: skip
+            path,
+            f"{shown(one.said)} is larger than {format_size(bytes_max)}, the most that a "
+            f"{one.ref.kind} has",
+            "put it into the image, or into a volume",
+        )
         return False
     if not one.data and one.ref.kind is StoredKind.SECRET:
         reading.errors.add(path, f"{shown(one.said)} is empty, and a secret is not")

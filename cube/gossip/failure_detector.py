@@ -58,6 +58,7 @@ class FailureDetector:
 
     def __init__(
         self,
+        *,
         settings: GossipSettings,
         roster: Roster,
         outbox: Outbox,

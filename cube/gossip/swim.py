@@ -47,6 +47,7 @@ class Swim:
 
     def __init__(
         self,
+        *,
         settings: GossipSettings,
         self_id: NodeId,
         address: str,
@@ -72,7 +73,13 @@ class Swim:
         self._rumours = RumourQueue(settings)
         self._roster = Roster(settings, me, self._rumours, self._health)
         self._outbox = Outbox(self._roster, self._rumours)
-        self._prober = FailureDetector(settings, self._roster, self._outbox, self._health, dice)
+        self._prober = FailureDetector(
+            settings=settings,
+            roster=self._roster,
+            outbox=self._outbox,
+            health=self._health,
+            dice=dice,
+        )
         self._seeds: list[str] = []
         self._attempts = 0
         self._last_tick_ms: int | None = None

@@ -21,12 +21,13 @@ async def is_host_shutting_down(
         return False
     try:
         process = await asyncio.create_subprocess_exec(
-            program, "is-system-running",
+            program,
+            "is-system-running",
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.DEVNULL,
             start_new_session=True,
-        )  # fmt: skip
+        )
     except OSError:
         return False
     try:

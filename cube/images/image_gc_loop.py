@@ -43,6 +43,7 @@ class ImageGc:
 
     def __init__(
         self,
+        *,
         node_id: NodeId,
         disk: Disk,
         clock: Clock,

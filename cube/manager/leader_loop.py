@@ -63,6 +63,7 @@ class LeaderLoop:
 
     def __init__(
         self,
+        *,
         node_id: NodeId,
         log: Log,
         feed: StateFeed,

@@ -65,6 +65,7 @@ class VoterLoop:
 
     def __init__(
         self,
+        *,
         log: Log,
         raft_address: str,
         feed: StateFeed,

@@ -408,9 +408,21 @@ class JobSpec(msgspec.Struct, frozen=True):
 
 # Changes to these fields are applied to running tasks without creating new containers.
 IN_PLACE_FIELDS = frozenset(
-    {"count", "restart", "reschedule", "update", "checks", "depends_on", "stop_timeout_ms",
-     "shutdown_delay_ms", "placement", "ingress", "one_shot", "everywhere"}
-)  # fmt: skip
+    {
+        "count",
+        "restart",
+        "reschedule",
+        "update",
+        "checks",
+        "depends_on",
+        "stop_timeout_ms",
+        "shutdown_delay_ms",
+        "placement",
+        "ingress",
+        "one_shot",
+        "everywhere",
+    }
+)
 
 
 def same_container(old: GroupSpec, new: GroupSpec) -> bool:

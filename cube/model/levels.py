@@ -62,9 +62,15 @@ SINCE: dict[str, int] = {
 # Rejecting these commands would stop all placement, and a node that cannot register would keep the
 # level from rising.
 AUTOMATIC_COMMANDS = (
-    c.RegisterNode, AnnounceRestart, c.ReportTasks, c.NoteExec,
-    c.ApplyPlan, c.SetNodeStatus, c.CorrectTime, c.AdvanceCertificate,
-)  # fmt: skip
+    c.RegisterNode,
+    AnnounceRestart,
+    c.ReportTasks,
+    c.NoteExec,
+    c.ApplyPlan,
+    c.SetNodeStatus,
+    c.CorrectTime,
+    c.AdvanceCertificate,
+)
 
 # how long all nodes must support a level before it is raised, ending downgrades
 SETTLED_MS = 600_000

@@ -13,13 +13,59 @@ from collections.abc import Sequence
 COMMAND, API, FILES = "command", "api", "files"
 ORIGIN_CHARS_MAX = 200  # enough for a few directory names
 # Directory names that describe a project's layout or a machine, and do not identify the project.
-_GENERIC = frozenset((
-    "app", "build", "builds", "cd", "ci", "code", "compose", "config", "configs", "containers", "cube",
-    "current", "deploy", "deployment", "deployments", "dev", "docker", "docker-compose", "home", "infra",
-    "infrastructure", "jobs", "latest", "live", "mnt", "ops", "opt", "prod", "production", "projects",
-    "releases", "repo", "root", "runner", "services", "source", "src", "srv", "stack", "stacks", "stage",
-    "staging", "swarm", "test", "tmp", "usr", "var", "work", "workspace",
-))  # fmt: skip
+_GENERIC = frozenset(
+    (
+        "app",
+        "build",
+        "builds",
+        "cd",
+        "ci",
+        "code",
+        "compose",
+        "config",
+        "configs",
+        "containers",
+        "cube",
+        "current",
+        "deploy",
+        "deployment",
+        "deployments",
+        "dev",
+        "docker",
+        "docker-compose",
+        "home",
+        "infra",
+        "infrastructure",
+        "jobs",
+        "latest",
+        "live",
+        "mnt",
+        "ops",
+        "opt",
+        "prod",
+        "production",
+        "projects",
+        "releases",
+        "repo",
+        "root",
+        "runner",
+        "services",
+        "source",
+        "src",
+        "srv",
+        "stack",
+        "stacks",
+        "stage",
+        "staging",
+        "swarm",
+        "test",
+        "tmp",
+        "usr",
+        "var",
+        "work",
+        "workspace",
+    )
+)
 # Directory names that are temporary or specific to one build.
 _NUMBERED = re.compile(r"tmp.*|[0-9_.-]+|[0-9a-f-]{12,}", re.IGNORECASE)
 

@@ -58,6 +58,7 @@ class NetworkLoop:
 
     def __init__(
         self,
+        *,
         node_id: NodeId,
         network: Network,
         states: States,

@@ -33,6 +33,7 @@ class Learner:
 
     def __init__(
         self,
+        *,
         member: Member,
         snapshots: SnapshotStore,
         applier: Applier,

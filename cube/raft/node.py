@@ -118,7 +118,13 @@ class RaftNode:
         self.proposals = Proposals(member, self.replication, self.applier, stamp)
         self.membership = Membership(member, self.replication, self.proposals)
         self.transfer = LeadershipTransfer(member)
-        self.learner = Learner(member, snapshots, self.applier, self.replication, self.election)
+        self.learner = Learner(
+            member=member,
+            snapshots=snapshots,
+            applier=self.applier,
+            replication=self.replication,
+            election=self.election,
+        )
         member.replace_methods(
             may_campaign=self.election.may_campaign,
             on_leader_changed=self.proposals.on_leader_changed,

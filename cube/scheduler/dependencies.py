@@ -149,9 +149,7 @@ def _everywhere_problem(
     wanted = {
         node.id for node in state.nodes.values() if node.accepts_tasks and filters.suits(spec, node)
     }
-    done = {
-        task.node_id for task in tasks if completed_by_itself(task) and up_to_date(job, task)
-    }  # fmt: skip
+    done = {task.node_id for task in tasks if completed_by_itself(task) and up_to_date(job, task)}
     if not wanted:
         return "no node fits it yet"
     return _shortfall("completed", len(wanted & done), len(wanted))

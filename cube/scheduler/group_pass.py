@@ -351,9 +351,13 @@ class GroupPass:
     def _apply_slot_history(self, number: int, version: int) -> None:
         draft = self.draft
         past = slot_history(
-            draft.job, self.template(version), self.slots[number].ended, draft.state.nodes,
-            draft.now_ms, version,
-        )  # fmt: skip
+            draft.job,
+            self.template(version),
+            self.slots[number].ended,
+            draft.state.nodes,
+            draft.now_ms,
+            version,
+        )
         if past.verdict is Next.DONE:
             return
         self._in_transit += 1

@@ -212,9 +212,9 @@ def _is_dispensable(job: Job, phase: RolloutPhase, task: Task) -> bool:
     """Return True if the task is not serving and is not of the last healthy version."""
     if task.serving:
         return False
-    return not (phase.base_version and job.same_container(
-        task.group, task.version, phase.base_version
-    ))  # fmt: skip
+    return not (
+        phase.base_version and job.same_container(task.group, task.version, phase.base_version)
+    )
 
 
 def _step(task: Task, reason: StopReason, is_start_first: bool) -> RolloutStep:

@@ -38,6 +38,7 @@ class SiteLoop:
 
     def __init__(
         self,
+        *,
         node_id: NodeId,
         states: States,
         proxy: SiteProxy,

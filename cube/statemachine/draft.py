@@ -113,10 +113,16 @@ class Draft:
             message = "takes new tasks again" if node.eligible else "takes no new tasks"
         self.events.append(
             NodeEvent(
-                node.id, node.name, kind, node.status, node.status_reason, message, node.eligible,
-                is_draining,
+                node_id=node.id,
+                node=node.name,
+                kind=kind,
+                status=node.status,
+                reason=node.status_reason,
+                message=message,
+                eligible=node.eligible,
+                draining=is_draining,
             )
-        )  # fmt: skip
+        )
 
     def _joined_with(self, node_id: NodeId) -> str:
         used = (token.id for token in self.trust.join_tokens if node_id in token.used_by)

@@ -111,6 +111,7 @@ class CaRotations:
 
     def __init__(
         self,
+        *,
         node_id: NodeId,
         state: Callable[[], ClusterState],
         keyring: Keyring,

@@ -112,9 +112,16 @@ class ExecTally:
 def _count_note(window: _Window) -> ExecNote:
     """Return a count-only note. It names no caller, because there may have been several."""
     about = msgspec.structs.replace(
-        window.about, role="", name="", remote="", through="", program="", arguments=0, tty=False,
+        window.about,
+        role="",
+        name="",
+        remote="",
+        through="",
+        program="",
+        arguments=0,
+        tty=False,
         more=window.counted,
-    )  # fmt: skip
+    )
     return ExecNote(about, "")
 
 
@@ -170,7 +177,9 @@ class ExecAudit:
     async def _propose_note(self, note: ExecNote, propose: ProposeWithId) -> None:
         done = await propose_until_committed(
             lambda command_id: propose(note.body, actor=note.actor, command_id=command_id),
-            CommandId(self._new_id()), RETRY_S, f"exec_note_waits task={note.body.task}",
-        )  # fmt: skip
+            CommandId(self._new_id()),
+            RETRY_S,
+            f"exec_note_waits task={note.body.task}",
+        )
         if isinstance(done.outcome, Rejected):
             _log.error("exec_note_refused task=%s why=%s", note.body.task, done.outcome.message)

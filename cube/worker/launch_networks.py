@@ -25,6 +25,7 @@ class LaunchNetworks:
 
     def __init__(
         self,
+        *,
         node_id: NodeId,
         states: States,
         loop: NetworkLoop | None,

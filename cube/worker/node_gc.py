@@ -156,8 +156,11 @@ class GarbageCollector:
                     ended_at_ms = task.finished_at_ms or (task.state_at_ms if task.ended else 0)
                     found.append(
                         OutputVerdict(
-                            driver=driver, task_id=task_id, name=task.name,
-                            ended_at_ms=ended_at_ms, keep=REMEMBERED,
+                            driver=driver,
+                            task_id=task_id,
+                            name=task.name,
+                            ended_at_ms=ended_at_ms,
+                            keep=REMEMBERED,
                         )
-                    )  # fmt: skip
+                    )
         return sorted(found, key=lambda one: (one.driver, bool(one.keep), one.name, one.task_id))

@@ -63,6 +63,7 @@ class WorkerLoop:
 
     def __init__(
         self,
+        *,
         worker: Worker,
         node_id: NodeId,
         drivers: Mapping[str, Driver],

@@ -63,7 +63,7 @@ async def measure(count: int) -> dict[str, Any]:
             disk, interface="bench", port=7703, address="10.0.0.1", owner=directory
         )
         me = machine.state.node_names["n1"]
-        loop = NetworkLoop(me, network, machine, HeldPorts())
+        loop = NetworkLoop(node_id=me, network=network, states=machine, holder=HeldPorts())
         running = asyncio.create_task(loop.run(dict))
         loop.on_caught_up()
         real = await loop.changed(None)

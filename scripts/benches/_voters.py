@@ -62,7 +62,12 @@ class Member:
             cluster="bench",
             tls=MemberTls(directory / f"trust-{address.replace(':', '-')}", address),
         )
-        self.proposer = Proposer(self.log, self.clock, TIMEOUT_MS, entropy.short_id)
+        self.proposer = Proposer(
+            log=self.log,
+            clock=self.clock,
+            write_timeout_ms=TIMEOUT_MS,
+            new_command_id=entropy.short_id,
+        )
         self.log.watch(self.proposer.on_log_status)
 
     async def start(self) -> None:

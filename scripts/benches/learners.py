@@ -109,10 +109,13 @@ async def serve(log: PySyncObjLog, address: str) -> tuple[Desk, web.AppRunner]:
     desk = Desk(log)
     world = World()
     api = Api(
-        FakeCluster(world, "n1"), desk, token_issuer(world),
-        stored_values(lambda: world.state).seal,
-        clock=FakeClock(), new_id=lambda: "x" * 8,
-    )  # fmt: skip
+        cluster=FakeCluster(world, "n1"),
+        peers=desk,
+        tokens=token_issuer(world),
+        seal=stored_values(lambda: world.state).seal,
+        clock=FakeClock(),
+        new_id=lambda: "x" * 8,
+    )
     runner = web.AppRunner(make_app(api), access_log=None, shutdown_timeout=0.1)
     await runner.setup()
     host, port = http_of(address).rsplit(":", 1)
@@ -131,10 +134,22 @@ async def run_learner(log: PySyncObjLog, address: str, voters: Sequence[str]) ->
         nodes[known.id] = Node(id=known.id, name=voter, facts=known)
     feed.state = msgspec.structs.replace(feed.state, nodes=immutables.Map(nodes))
     node_id = NodeId(address)
-    follower = LogFollower(node_id, log, feed, SystemClock(), remote, dict, tuple)
+    follower = LogFollower(
+        node_id=node_id,
+        log=log,
+        feed=feed,
+        clock=SystemClock(),
+        remote=remote,
+        gossip_states=dict,
+        told=tuple,
+    )
     unleased = Leases(SystemClock(), lambda: False, lambda: asyncio.sleep(0), lambda *_: None)
     beats = Heartbeats(
-        node_id, remote, lambda: http_of(leader), lambda: log.position().index, unleased
+        node_id=node_id,
+        remote=remote,
+        leader_http=lambda: http_of(leader),
+        log_index=lambda: log.position().index,
+        leases=unleased,
     )
     try:
         await asyncio.gather(follower.run(), beats.run())

@@ -229,27 +229,38 @@ class Leader:
         member, node_id = self.member, NodeId(address)
         self._alive: dict[NodeId, GossipStatus] = {}
         self.loop = LeaderLoop(
-            node_id,
-            member.log,
-            member.feed,
-            member.clock,
-            member.leader_clock,
-            member.proposer.propose,
-            lambda: self._alive,
-            entropy.short_id,
-            self.watch.liveness,
-            warm_up,
+            node_id=node_id,
+            log=member.log,
+            feed=member.feed,
+            clock=member.clock,
+            leader_clock=member.leader_clock,
+            propose=member.proposer.propose,
+            gossip_states=lambda: self._alive,
+            new_seed=entropy.short_id,
+            liveness=self.watch.liveness,
+            warm_up=warm_up,
         )
         member.log.watch(self.loop.on_log_status)
         readiness = Readiness()
         self._view = ClusterView(node_id, member.feed, readiness)
         voter_loop = VoterLoop(
-            member.log, address, member.feed, member.clock, _NoRemoteNodes(), lambda: None, 3, 10_000  # type: ignore[arg-type]
-        )  # fmt: skip
+            log=member.log,
+            raft_address=address,
+            feed=member.feed,
+            clock=member.clock,
+            remote=_NoRemoteNodes(),  # type: ignore[arg-type]
+            leader_http=lambda: None,
+            voters_max=3,
+            dead_voter_grace_ms=10_000,
+        )
         known = SimpleNamespace(
-            log=member.log, proposer=member.proposer, leader_clock=member.leader_clock,
-            voter_loop=voter_loop, members=tuple, leader_http=lambda: None,
-        )  # fmt: skip
+            log=member.log,
+            proposer=member.proposer,
+            leader_clock=member.leader_clock,
+            voter_loop=voter_loop,
+            members=tuple,
+            leader_http=lambda: None,
+        )
         self._view.enter(known)
         readiness.ready()
         self._runner: web.AppRunner | None = None
@@ -258,10 +269,13 @@ class Leader:
     async def serve(self) -> str:
         """Start the API server and return its URL."""
         api = Api(
-            self._view, FakePeers(), token_issuer(World()),
-            stored_values(ClusterState).seal,
-            clock=self.member.clock, new_id=entropy.short_id,
-        )  # fmt: skip
+            cluster=self._view,
+            peers=FakePeers(),
+            tokens=token_issuer(World()),
+            seal=stored_values(ClusterState).seal,
+            clock=self.member.clock,
+            new_id=entropy.short_id,
+        )
         self._runner = web.AppRunner(make_app(api), access_log=None, shutdown_timeout=0.1)
         await self._runner.setup()
         port = free_port()

@@ -47,10 +47,15 @@ async def port(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[int]:
     world = World()
     numbers = itertools.count()
     api = Api(
-        FakeCluster(world, "n1"), FakePeers(), token_issuer(world),
-        stored_values(lambda: world.state).seal, SETTINGS, Access(tokens=True),
-        clock=FakeClock(), new_id=lambda: f"id-{next(numbers)}",
-    )  # fmt: skip
+        cluster=FakeCluster(world, "n1"),
+        peers=FakePeers(),
+        tokens=token_issuer(world),
+        seal=stored_values(lambda: world.state).seal,
+        settings=SETTINGS,
+        access=Access(tokens=True),
+        clock=FakeClock(),
+        new_id=lambda: f"id-{next(numbers)}",
+    )
     world.do(c.CreateToken(IDS["viewer"], secret_hash(SECRET), TokenRole.VIEWER))
     found = free_port()
     server = ApiServer(make_app(api), BindSection(address=HOST, http=found), None)

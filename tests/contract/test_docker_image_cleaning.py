@@ -30,15 +30,15 @@ FULL_PERCENT = 40
 def make_collector(rig: DockerRig, engine: PrivateEngine, disk: FileDisk) -> ImageGc:
     """Return an image collector set up as in the agent, for a cluster with no tasks on this host."""
     return ImageGc(
-        rig.node_id,
-        disk,
-        SystemClock(),
-        lambda: World().state,
-        lambda: True,
-        {"docker": rig.driver},
-        lambda _: str(engine.home / "data"),
-        machine.disk_space,
-        ImageSettings(unused_for_ms=0, disk_percent=FULL_PERCENT, free_min_bytes=0),
+        node_id=rig.node_id,
+        disk=disk,
+        clock=SystemClock(),
+        state=lambda: World().state,
+        is_caught_up=lambda: True,
+        drivers={"docker": rig.driver},
+        path_of=lambda _: str(engine.home / "data"),
+        room_at=machine.disk_space,
+        settings=ImageSettings(unused_for_ms=0, disk_percent=FULL_PERCENT, free_min_bytes=0),
     )
 
 

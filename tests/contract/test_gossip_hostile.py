@@ -56,8 +56,17 @@ class Member:
         self.address = f"127.0.0.1:{self.socket.port}"
         clock = SystemClock()
         now_ms = clock.now_ms()
-        self.seal = AesSeal(CLUSTER, self.name, [KEY], FakeDisk(), now_ms)
-        swim = Swim(SETTINGS, self.name, self.address, b"", now_ms, random.Random(name))
+        self.seal = AesSeal(
+            cluster_id=CLUSTER, node_id=self.name, keys=[KEY], disk=FakeDisk(), now_ms=now_ms
+        )
+        swim = Swim(
+            settings=SETTINGS,
+            self_id=self.name,
+            address=self.address,
+            meta=b"",
+            boot_incarnation=now_ms,
+            dice=random.Random(name),
+        )
         self.loop = GossipLoop(swim, self.socket, clock, self.seal)
 
 
@@ -83,8 +92,16 @@ def attack_generators(rng: random.Random, recorded: list[bytes]) -> list[Callabl
     `recorded` holds sealed packets captured from real members.
     """
     now_ms = SystemClock().now_ms()
-    wrong_key_seal = AesSeal(CLUSTER, NodeId("s"), [b"x" * 32], FakeDisk(), now_ms)
-    neighbour = AesSeal(ClusterId("cluster-2"), NodeId("n"), [KEY], FakeDisk(), now_ms)
+    wrong_key_seal = AesSeal(
+        cluster_id=CLUSTER, node_id=NodeId("s"), keys=[b"x" * 32], disk=FakeDisk(), now_ms=now_ms
+    )
+    neighbour = AesSeal(
+        cluster_id=ClusterId("cluster-2"),
+        node_id=NodeId("n"),
+        keys=[KEY],
+        disk=FakeDisk(),
+        now_ms=now_ms,
+    )
     ping = encode(Ping(source=NodeId("b"), target=NodeId("a"), sequence=1))
     gadget = pickle.dumps(Gadget())
 

@@ -144,7 +144,13 @@ async def test_node_joins_with_valid_token_but_not_with_wrong_secret(tmp_path: P
         return web.Response(body=msgspec.json.encode(answer), status=status)
 
     disk = FakeDisk()
-    enrolment = Enrolment(disk, Keyring(disk), HttpJoin(), X509Certificates(), lambda _: None)
+    enrolment = Enrolment(
+        disk=disk,
+        keyring=Keyring(disk),
+        remote=HttpJoin(),
+        certificates=X509Certificates(),
+        on_obstacle=lambda _: None,
+    )
     async with served(tls.api_server, responding_with(desk.ca), enrol) as address:
         wrong = JoinToken(desk.token.fingerprint, b"x" * 16)
         refusal = await enrolment.run([address], wrong, NodeId("n3"), ["127.0.0.1"])

@@ -48,11 +48,20 @@ class GcNode:
         clock = clock or self.clock
         self.driver = driver or FakeDriver(CLUSTER, N1, self.host, clock)
         drivers = {"fake": self.driver}
-        common = (lambda: self.world.state, lambda: self.caught_up)
+        state, is_caught_up = lambda: self.world.state, lambda: self.caught_up
         self.images = ImageGc(
-            N1, self.disk, clock, *common, drivers, lambda _: self.path, self.room, self.settings
+            node_id=N1,
+            disk=self.disk,
+            clock=clock,
+            state=state,
+            is_caught_up=is_caught_up,
+            drivers=drivers,
+            path_of=lambda _: self.path,
+            room_at=self.room,
+            settings=self.settings,
         )
-        self.node_gc = GarbageCollector(self.images, OutputGc(*common, drivers), *common)
+        output = OutputGc(state, is_caught_up, drivers)
+        self.node_gc = GarbageCollector(self.images, output, state, is_caught_up)
 
     def room(self, path: str) -> DiskRoom | None:
         if path != "/engine":

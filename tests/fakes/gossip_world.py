@@ -55,12 +55,12 @@ class World:
         """Start a fresh process for this node id, with no memory of earlier runs."""
         self._boots += 1
         swim = Swim(
-            self.settings,
-            NodeId(name),
-            _address(name),
-            f"meta of {name}".encode(),
-            self.now_ms + self._boots if incarnation is None else incarnation,
-            random.Random(f"{name}/{self.seed}/{self._boots}"),
+            settings=self.settings,
+            self_id=NodeId(name),
+            address=_address(name),
+            meta=f"meta of {name}".encode(),
+            boot_incarnation=self.now_ms + self._boots if incarnation is None else incarnation,
+            dice=random.Random(f"{name}/{self.seed}/{self._boots}"),
         )
         self.nodes[name] = swim
         self._ticks_at.pop(name, None)

@@ -39,7 +39,9 @@ class LogNode:
             f"{name}:7701", cluster, self.feed, self.clock.now_ms,
             members=tuple(f"{member}:7701" for member in members), joining=joining,
         )  # fmt: skip
-        self.proposer = Proposer(self.log, self.clock, 5_000, self.new_id)
+        self.proposer = Proposer(
+            log=self.log, clock=self.clock, write_timeout_ms=5_000, new_command_id=self.new_id
+        )
         self._numbers = 0
 
     def new_id(self) -> str:
@@ -69,10 +71,16 @@ class Leader(LogNode):
         self.outcomes: list[Proposed] = []
         self.failures: list[Exception] = []  # raised by the next proposals, before they commit
         self.loop = LeaderLoop(
-            self.id, self.log, self.feed, self.clock,
-            LeaderClock(self.clock, lambda: self.feed.state.now_ms),
-            self._propose, lambda: self.gossip, self.new_id, Liveness,
-        )  # fmt: skip
+            node_id=self.id,
+            log=self.log,
+            feed=self.feed,
+            clock=self.clock,
+            leader_clock=LeaderClock(self.clock, lambda: self.feed.state.now_ms),
+            propose=self._propose,
+            gossip_states=lambda: self.gossip,
+            new_seed=self.new_id,
+            liveness=Liveness,
+        )
         self.log.watch(self._on_status)
 
     def _on_status(self, status: LogStatus) -> None:

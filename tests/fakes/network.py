@@ -160,7 +160,7 @@ class World:
         self.host = FakeNetwork(MESH)
         self.gossip: dict[NodeId, str] = {}
         self.ports = FakePorts()
-        self.loop = NetworkLoop(ME, self.host, machine, self.ports)
+        self.loop = NetworkLoop(node_id=ME, network=self.host, states=machine, holder=self.ports)
         self._running = asyncio.get_running_loop().create_task(self.loop.run(lambda: self.gossip))
 
 

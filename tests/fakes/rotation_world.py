@@ -157,13 +157,22 @@ class Member:
         self.keyring = Keyring(self.disk)
         self.values = StoredValues(lambda: self.state, self.keyring, open_envelope, seal_envelope)
         self.tokens = KeyringTokenIssuer(
-            lambda: self.state, self.keyring, self.world.authority, seal_envelope,
-            self.world.random_bytes,
-        )  # fmt: skip
+            state=lambda: self.state,
+            keyring=self.keyring,
+            certificates=self.world.authority,
+            seal_envelope=seal_envelope,
+            random_bytes=self.world.random_bytes,
+        )
         self.rotations = CaRotations(
-            self.id, lambda: self.state, self.keyring, self, self.values, self.tokens,
-            open_envelope, FakeClock(),
-        )  # fmt: skip
+            node_id=self.id,
+            state=lambda: self.state,
+            keyring=self.keyring,
+            files=self,
+            values=self.values,
+            tokens=self.tokens,
+            open_envelope=open_envelope,
+            clock=FakeClock(),
+        )
 
     @property
     def state(self) -> ClusterState:

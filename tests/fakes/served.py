@@ -108,7 +108,11 @@ class PlainServer(TestServer):
 def token_issuer(world: Machine) -> KeyringTokenIssuer:
     """Return a real token issuer that uses the shared test keys."""
     return KeyringTokenIssuer(
-        lambda: world.state, keyring(), X509Certificates(), seal_envelope, entropy.secret
+        state=lambda: world.state,
+        keyring=keyring(),
+        certificates=X509Certificates(),
+        seal_envelope=seal_envelope,
+        random_bytes=entropy.secret,
     )
 
 
@@ -126,11 +130,16 @@ async def served(
     peers, clock = FakePeers(), FakeClock()
     numbers = itertools.count(1)
     api = Api(
-        cluster, peers, token_issuer(world), stored_values(lambda: world.state).seal, settings, access,
+        cluster=cluster,
+        peers=peers,
+        tokens=token_issuer(world),
+        seal=stored_values(lambda: world.state).seal,
+        settings=settings,
+        access=access,
         clock=clock,
         new_id=lambda: f"{node}-id-{next(numbers)}",
         blobs=blobs,
-    )  # fmt: skip
+    )
     app = make_app(api)
     app[FAULTS] = []
     app.on_response_prepare.append(check_response)

@@ -104,19 +104,28 @@ class World:
         clock = VirtualClock()
         drivers = {**self.beside, "fake": FakeDriver(CLUSTER, NODE, self.host, clock)}
         names = sorted(drivers)
-        self.worker = Worker(self.settings, CLUSTER, NODE, "host-a", names, self.leased_from_ms)
+        self.worker = Worker(
+            settings=self.settings,
+            cluster_id=CLUSTER,
+            node_id=NODE,
+            advertise="host-a",
+            drivers=names,
+            leased_from_ms=self.leased_from_ms,
+        )
         self.loop = WorkerLoop(
-            self.worker,
-            NODE,
-            drivers,
-            self.prober,
-            clock,
-            self.states,
-            lambda: self.caught_up,
-            self._propose,
-            self.ports,
-            self.values,
-            LaunchNetworks(NODE, self.states, None, lambda _number: ""),
+            worker=self.worker,
+            node_id=NODE,
+            drivers=drivers,
+            prober=self.prober,
+            clock=clock,
+            states=self.states,
+            is_caught_up=lambda: self.caught_up,
+            propose=self._propose,
+            ports=self.ports,
+            values=self.values,
+            networks=LaunchNetworks(
+                node_id=NODE, states=self.states, loop=None, parent_of=lambda _number: ""
+            ),
         )
         self._agent = asyncio.get_running_loop().create_task(self.loop.run())
 

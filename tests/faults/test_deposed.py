@@ -38,7 +38,9 @@ class StateCluster(RealCluster):
 
 
 def proposer(log: Log) -> Proposer:
-    result = Proposer(log, SystemClock(), WRITE_MS, new_id)
+    result = Proposer(
+        log=log, clock=SystemClock(), write_timeout_ms=WRITE_MS, new_command_id=new_id
+    )
     log.watch(result.on_log_status)
     return result
 

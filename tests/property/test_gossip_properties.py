@@ -119,7 +119,14 @@ def test_swim_keeps_its_invariants_for_any_input_sequence(
     """The state machine never raises, its packets fit in a datagram, and its change events match
     members(). Only the node itself can change its own state.
     """
-    swim = Swim(GossipSettings(), NAMES[0], "me:1", b"mine", 1, random.Random(seed))
+    swim = Swim(
+        settings=GossipSettings(),
+        self_id=NAMES[0],
+        address="me:1",
+        meta=b"mine",
+        boot_incarnation=1,
+        dice=random.Random(seed),
+    )
     now_ms = 0
     shown: dict[NodeId, MemberState] = {NAMES[0]: MemberState.ALIVE}
     has_left = False

@@ -50,7 +50,9 @@ class Node:
             node_id=self.id, name="", raft_address=str(self.number), gossip_address="",
             http_address=str(self.number), version="0",
         )  # fmt: skip
-        self.joiner = Joiner(self.records, FakeRemote(), request, lambda _: None)
+        self.joiner = Joiner(
+            records=self.records, remote=FakeRemote(), request=request, on_obstacle=lambda _: None
+        )
         self.read: dict[int, BootstrapView | None] = {}
 
     @property

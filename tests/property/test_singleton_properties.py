@@ -105,7 +105,12 @@ class World:
     def boot(self, node: Node) -> None:
         if node.worker is None:
             node.worker = Worker(
-                WorkerSettings(), ClusterId("c"), node.id, "h", ["fake"], node.leased_from_ms
+                settings=WorkerSettings(),
+                cluster_id=ClusterId("c"),
+                node_id=node.id,
+                advertise="h",
+                drivers=["fake"],
+                leased_from_ms=node.leased_from_ms,
             )
             node.inputs = []
             node.view = ClusterState()  # the node's state is empty until it catches up

@@ -97,12 +97,12 @@ class World:
 
     def boot(self) -> None:
         self.worker = Worker(
-            WorkerSettings(),
-            ClusterId("cluster"),
-            NODE,
-            "host-a",
-            ["fake", "process"],
-            self.leased_from_ms,
+            settings=WorkerSettings(),
+            cluster_id=ClusterId("cluster"),
+            node_id=NODE,
+            advertise="host-a",
+            drivers=["fake", "process"],
+            leased_from_ms=self.leased_from_ms,
         )
         self.under_way: list[do.Instruction] = []
         self.old_answers = []

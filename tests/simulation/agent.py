@@ -122,16 +122,28 @@ class Agent:
         self.readiness = Readiness()
         self.view = ClusterView(host.node_id, feed, self.readiness)
         digests = StateDigests(host.node_id, feed, self.time)
-        self.keeper = StateRepair(digests, feed, self.time, host.disk, lambda _: "nowhere")
+        self.keeper = StateRepair(
+            digests=digests, feed=feed, clock=self.time, disk=host.disk, keep=lambda _: "nowhere"
+        )
         self.records = Records(
             host.disk, NodeRecord(node_id=host.node_id, raft_address=node_facts.raft_address)
         )
         self.remote = Peers(network, agents, host.name, self.time, digests)
-        self.joiner = Joiner(self.records, self.remote, self.me, self.readiness.not_ready)
+        self.joiner = Joiner(
+            records=self.records,
+            remote=self.remote,
+            request=self.me,
+            on_obstacle=self.readiness.not_ready,
+        )
         self.desk = PeerRequestHandler(
-            self.view, lambda: self.joiner.bootstrap_view(0), self.me.gossip_address,
-            cast("Any", None), None, digests, lambda _key: None,
-        )  # fmt: skip
+            cluster=self.view,
+            bootstrap_view=lambda: self.joiner.bootstrap_view(0),
+            gossip_address=self.me.gossip_address,
+            desk=cast("Any", None),
+            seal_shared=None,
+            digests=digests,
+            take_key=lambda _key: None,
+        )
         self._simulated_host = SimulatedHost(node_facts, self.keeper)
         self.served = InProcessApi(self)
 
@@ -152,7 +164,12 @@ class Agent:
         await log.start()
         measuring = NodeTelemetry(self.host.node_id, self.time, self.feed, self.new_id)
         node = self.node = Node(
-            self.me, record, self.config, dependencies, self.readiness, measuring
+            me=self.me,
+            record=record,
+            config=self.config,
+            outside=dependencies,
+            readiness=self.readiness,
+            measuring=measuring,
         )
         self.view.enter(node)
 
@@ -215,7 +232,9 @@ class Agent:
             drivers={"process": self.driver},
             prober=host,
             ports=host,
-            launches=LaunchNetworks(host.node_id, feed, None, lambda _number: ""),
+            launches=LaunchNetworks(
+                node_id=host.node_id, states=feed, loop=None, parent_of=lambda _number: ""
+            ),
             values=StoredValues(
                 lambda: feed.state, Keyring(host.disk), lambda *_: b"", lambda *_: b""
             ),

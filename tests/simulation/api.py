@@ -29,9 +29,13 @@ class InProcessApi:
 
     def __init__(self, agent: Agent) -> None:
         api = Api(
-            agent.view, agent.desk, cast("Any", None), lambda *_: (b"", b""),
-            clock=agent.time, new_id=agent.new_id,
-        )  # fmt: skip
+            cluster=agent.view,
+            peers=agent.desk,
+            tokens=cast("Any", None),
+            seal=lambda *_: (b"", b""),
+            clock=agent.time,
+            new_id=agent.new_id,
+        )
         self._app = make_app(api)
         self._app.on_startup.freeze()
         self._app.freeze()

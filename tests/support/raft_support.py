@@ -110,13 +110,13 @@ class Cluster:
         await log.start()
         self.logs[number] = log
         follower = self.followers[number] = LogFollower(
-            NodeId(str(number)),
-            log,
-            StateFeed(),
-            SystemClock(),
-            DirectRemote(self, number),
-            dict,
-            lambda: [a for n, a in self.addresses.items() if n != number],
+            node_id=NodeId(str(number)),
+            log=log,
+            feed=StateFeed(),
+            clock=SystemClock(),
+            remote=DirectRemote(self, number),
+            gossip_states=dict,
+            told=lambda: [a for n, a in self.addresses.items() if n != number],
         )
         self._following[number] = asyncio.create_task(follower.run())
         return log

@@ -32,7 +32,12 @@ async def end_tasks(config: Config, grace_ms: int = 0) -> int:
         record = read_record(disk)
         if record is None or record.cluster_id is None:
             return 0
-        drivers = make_drivers(config, ClusterId(record.cluster_id), record.node_id, SystemClock())
+        drivers = make_drivers(
+            config=config,
+            cluster_id=ClusterId(record.cluster_id),
+            node_id=record.node_id,
+            clock=SystemClock(),
+        )
         counts = [await _stop_all(driver, grace_ms) for driver in drivers.values()]
         if disk.read(RECORD_FILE) is not None:
             network = config.network

@@ -14,23 +14,37 @@ S = TypeVar("S", bound=msgspec.Struct)
 
 APPLIED = frozenset(
     (
-        "logs.level", "logs.format", "node.labels",
-        "drivers.docker.allow", "drivers.process.allow", "drivers.process.users",
+        "logs.level",
+        "logs.format",
+        "node.labels",
+        "drivers.docker.allow",
+        "drivers.process.allow",
+        "drivers.process.users",
         "drivers.process.user",
-        "gc.disk_free_min", "gc.image_disk_percent", "gc.image_unused_for",
+        "gc.disk_free_min",
+        "gc.image_disk_percent",
+        "gc.image_unused_for",
     )
-)  # fmt: skip
+)
 # These settings matter only when a node joins or creates a cluster, so a running node ignores them.
 _JOIN_ONLY = (
-    "auth.join_token", "auth.join_token_file", "cluster.join", "cluster.name",
-    "cluster.bootstrap_expect", "cluster.secret_file",
-)  # fmt: skip
+    "auth.join_token",
+    "auth.join_token_file",
+    "cluster.join",
+    "cluster.name",
+    "cluster.bootstrap_expect",
+    "cluster.secret_file",
+)
 # These settings apply only when a cluster is created. Afterwards, `cube cluster settings` changes
 # them.
 _CREATION_ONLY = (
-    "scheduler.policy", "scheduler.preemption", "scheduler.rebalance", "gc.finished_per_slot",
-    "gc.finished_for", "gc.finished_beyond",
-)  # fmt: skip
+    "scheduler.policy",
+    "scheduler.preemption",
+    "scheduler.rebalance",
+    "gc.finished_per_slot",
+    "gc.finished_for",
+    "gc.finished_beyond",
+)
 _KEY_ALIASES = dict.fromkeys(("bind.port_first", "bind.port_last"), "bind.port_range")
 
 

@@ -76,8 +76,9 @@ def _read_cursor(call: Call, topics: frozenset[str], *, follows: bool) -> Cursor
             what = "an index, an event id (INDEX.N) or a time such as 10m"
             raise Problem("bad_parameter", f"{name} must be {what}") from None
         return _cursor_since(call.api.cluster.events_kept(), call.api.now_ms() - age_ms) or (
-            call.state.index, _END_OF_ENTRY,
-        )  # fmt: skip
+            call.state.index,
+            _END_OF_ENTRY,
+        )
     return int(match[1]), _END_OF_ENTRY if match[2] is None else int(match[2])
 
 
@@ -102,9 +103,13 @@ def _cursor_for_tail(call: Call, topics: frozenset[str], count: int) -> Cursor |
 
 
 async def _follow(
-    call: Call, response: web.StreamResponse, topics: frozenset[str], cursor: Cursor, *,
+    call: Call,
+    response: web.StreamResponse,
+    topics: frozenset[str],
+    cursor: Cursor,
+    *,
     follows: bool,
-) -> None:  # fmt: skip
+) -> None:
     cluster, settings, clock = call.api.cluster, call.api.settings, call.api.clock
     written_ms = clock.monotonic_ms()
     # The event id may come from a node that is ahead of this one.

@@ -149,9 +149,10 @@ def _find(call: Call) -> tuple[Repository, PushedImage | None]:
             tag for version in repository.versions()[::-1] for tag in _tags(repository, version)
         ]
         raise Problem(
-            "not_found", f"this cluster has no image {shown(text)}",
+            "not_found",
+            f"this cluster has no image {shown(text)}",
             hint=f"{name} has {', '.join(newest[:HINT_TAGS_MAX]) or 'no tags'}",
-        )  # fmt: skip
+        )
     return repository, image
 
 
@@ -164,9 +165,10 @@ def _full_reference(repository: Repository, name: str) -> str:
     found = [image.digest for image in repository.images if image.digest.startswith(start)]
     if len(found) > 1:
         raise Problem(
-            "ambiguous", f"{shown(reference)} matches {len(found)} images of {repository.name}",
+            "ambiguous",
+            f"{shown(reference)} matches {len(found)} images of {repository.name}",
             hint="use more characters of the digest",
-        )  # fmt: skip
+        )
     return found[0] if found else reference
 
 

@@ -145,9 +145,10 @@ async def remove_volume(call: Call) -> Reply[VolumeRemoved]:
         owner = claims[0].partition(".")[0]
         more = f" and {len(claims) - 1} more" if len(claims) > 1 else ""
         raise Problem(
-            "refused", f"volume {name} on {node.name} belongs to {claims[0]}{more}",
+            "refused",
+            f"volume {name} on {node.name} belongs to {claims[0]}{more}",
             hint=f"remove the job first: cube rm {owner} (this keeps the volume's data)",
-        )  # fmt: skip
+        )
     if forwarding.is_here(call, node):
         reply = await _remove_here(call, node, name)
     else:
@@ -169,12 +170,14 @@ async def _remove_here(call: Call, node: Node, name: str) -> Reply[VolumeRemoved
         if failure.code != "volume_in_use":
             raise
         raise Problem(
-            "refused", f"{failure.message} on {node.name}",
+            "refused",
+            f"{failure.message} on {node.name}",
             hint="a task that was just removed may still use it; try again in a few seconds",
-        ) from None  # fmt: skip
+        ) from None
     if not is_gone:
         raise Problem(
-            "not_found", f"node {node.name} has no volume {shown(name)} created by this cluster",
+            "not_found",
+            f"node {node.name} has no volume {shown(name)} created by this cluster",
             hint="cube volume ls lists them",
-        )  # fmt: skip
+        )
     return call.json(VolumeRemoved(node=node.name, name=name))

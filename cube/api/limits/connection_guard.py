@@ -25,6 +25,7 @@ class ConnectionGuard(asyncio.Protocol):
 
     def __init__(
         self,
+        *,
         number: int,
         connection: socket.socket,
         limits: ConnectionLimits,

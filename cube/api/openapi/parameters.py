@@ -50,12 +50,15 @@ PATHS: Mapping[str, tuple[str, Schema]] = {
         "Name of a task (the newest in its slot), its id, or the first characters of that.",
         _example("shop.web.0"),
     ),
-}  # fmt: skip
+}
 
 QUERIES: Mapping[str, tuple[str, Schema]] = {
     # Parameters common to all reads
     "consistent": ("1: see every change that was committed before, on any node.", _FLAG),
-    "min_index": ("Wait until this node has this index (`X-Cube-Index` of an earlier answer).", _INDEX),
+    "min_index": (
+        "Wait until this node has this index (`X-Cube-Index` of an earlier answer).",
+        _INDEX,
+    ),
     "index": ("Answer once the state has moved past this index, or `wait` is over.", _INDEX),
     "wait": ("How long to wait for a change: 30s unless set, at most 5m. Requires `index`.", _WAIT),
     "limit": (
@@ -65,14 +68,26 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
     "cursor": ("`next` of the page before.", _TEXT),
     # Route-specific parameters
     "checks": ("0: without the answers of its health checks.", {**_FLAG, "default": 1}),
-    "edit": ("1: a change of the newest version, which keeps its origin and its other images.", _FLAG),
+    "edit": (
+        "1: a change of the newest version, which keeps its origin and its other images.",
+        _FLAG,
+    ),
     "except": ("Do not update this job, though it uses the value.", _TEXT),
     "follow": ("1: stay connected for new output.", _FLAG),
     "events.follow": ("0: end after the events that this node remembers.", {**_FLAG, "default": 1}),
-    "services.format": ("`prometheus`: a document for `http_sd_configs`.", enum_list_schema(LIST_FORMATS)),
-    "nodes.format": ("`prometheus`: a document for `http_sd_configs`.", enum_list_schema(LIST_FORMATS)),
+    "services.format": (
+        "`prometheus`: a document for `http_sd_configs`.",
+        enum_list_schema(LIST_FORMATS),
+    ),
+    "nodes.format": (
+        "`prometheus`: a document for `http_sd_configs`.",
+        enum_list_schema(LIST_FORMATS),
+    ),
     "logs.format": ("`json`: an object for each line.", enum_list_schema(LOG_FORMATS)),
-    "jobs.format": ("`compose`: the job was written as a compose file.", enum_list_schema(["compose"])),
+    "jobs.format": (
+        "`compose`: the job was written as a compose file.",
+        enum_list_schema(["compose"]),
+    ),
     "group": ("Only tasks of this group.", _TEXT),
     "image": ("With `edit`: the image that the change names.", _TEXT),
     "job": ("Only of this job.", _TEXT),
@@ -84,12 +99,24 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
     ),
     "prefix": ("Only jobs whose names begin like this.", _TEXT),
     "compromised": ("1: remove the node even if it is up or may still run tasks.", _FLAG),
-    "retired": ("1: instead, the volumes of removed jobs, and those that no version mounts.", _FLAG),
-    "logs.since": ("Only output since then: an age, a time (RFC 3339) or Unix seconds.", _example("10m")),
-    "events.since": ("Begin after this event (id or index), or with those of this age.", _example("10m")),
+    "retired": (
+        "1: instead, the volumes of removed jobs, and those that no version mounts.",
+        _FLAG,
+    ),
+    "logs.since": (
+        "Only output since then: an age, a time (RFC 3339) or Unix seconds.",
+        _example("10m"),
+    ),
+    "events.since": (
+        "Begin after this event (id or index), or with those of this age.",
+        _example("10m"),
+    ),
     "state": ("Only tasks in one of these states.", enum_list_schema(TaskState)),
     "status": ("Only jobs with one of these statuses.", enum_list_schema(JobStatus)),
-    "stored": ("Plan as if these secrets and configs had new values: `secret/NAME,config/NAME`.", _TEXT),
+    "stored": (
+        "Plan as if these secrets and configs had new values: `secret/NAME,config/NAME`.",
+        _TEXT,
+    ),
     "stream": ("Only these streams.", enum_list_schema(STREAMS)),
     "logs.tail": ("Only the last lines: a number or `all`.", _LINES),
     "events.tail": ("Begin with the last events, so many.", _INDEX),
@@ -98,7 +125,7 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
     "topic": ("Only events of these topics.", enum_list_schema(TOPICS)),
     "type": ("Only jobs of these types.", enum_list_schema(JobType)),
     "version": ("An older version; 0: the newest.", {**_INDEX, "default": 0}),
-}  # fmt: skip
+}
 
 HEADERS: Mapping[str, tuple[str, Schema]] = {
     "Idempotency-Key": (
@@ -111,15 +138,21 @@ HEADERS: Mapping[str, tuple[str, Schema]] = {
         "Resume after this event.",
         {"type": "string", "pattern": r"^[0-9]{1,18}(\.[0-9]{1,10})?$"},
     ),
-}  # fmt: skip
+}
 
 ANSWER_HEADERS: Mapping[str, tuple[str, Schema]] = {
-    "X-Cube-Index": ("The index at which the state was read: `min_index` of your next read.", _INDEX),
+    "X-Cube-Index": (
+        "The index at which the state was read: `min_index` of your next read.",
+        _INDEX,
+    ),
     "X-Cube-Node": ("Id of the node that answered.", _TEXT),
-    "X-Cube-Quorum": ("`no`: no quorum, so the answer may be out of date.", {"enum": ["yes", "no"]}),
+    "X-Cube-Quorum": (
+        "`no`: no quorum, so the answer may be out of date.",
+        {"enum": ["yes", "no"]},
+    ),
     "X-Cube-Time": ("The cluster's time, in milliseconds since 1970.", {"type": "integer"}),
     "X-Request-Id": ("Of this request, as in the agent's log; yours, if you sent one.", _TEXT),
-}  # fmt: skip
+}
 
 
 def path_key(noun: str, name: str) -> str:

@@ -198,9 +198,14 @@ def _user(record: TokenRecord, by: NodeId = _NO_NODE, remote: str = "") -> Ident
 
 
 def identify_by_ticket(
-    access: Access, text: str, node: CertificateIdentity, request: web.BaseRequest, here: NodeId,
-    trust: TrustState, now_ms: int,
-) -> Identity:  # fmt: skip
+    access: Access,
+    text: str,
+    node: CertificateIdentity,
+    request: web.BaseRequest,
+    here: NodeId,
+    trust: TrustState,
+    now_ms: int,
+) -> Identity:
     """Verify a forwarded request's ticket and return the original user. May raise Problem."""
     _check_not_removed(node.node_id, trust)
     try:

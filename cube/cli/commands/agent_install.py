@@ -36,17 +36,21 @@ def node_options(command: F) -> F:
 @click.command("install", cls=WithExamples)
 @click.option("--join", multiple=True, metavar="HOST[:PORT]", help="A node of the cluster to join.")
 @click.option(
-    "--join-token", "--token", "join_token", metavar="T",
+    "--join-token",
+    "--token",
+    "join_token",
+    metavar="T",
     help="Join token; prefer --token-file or CUBE_JOIN_TOKEN, which others cannot see.",
-)  # fmt: skip
+)
 @click.option("--token-file", metavar="FILE", help="File with the join token; - asks for it.")
 @node_options
 @click.option("--data-dir", metavar="DIR", help="Where this node keeps its state (/var/lib/cube).")
 @click.option(
-    "--user", metavar="USER",
+    "--user",
+    metavar="USER",
     help="Run the agent as this user, who is created if missing. Then there is no network between tasks "
     "(default: root).",
-)  # fmt: skip
+)
 def install(join_token: str | None, token_file: str | None, user: str | None, **flags: Any) -> int:
     """Run the agent as a systemd service of this host.
 

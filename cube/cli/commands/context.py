@@ -30,10 +30,15 @@ def context_ls(settings: Settings) -> None:
     used = target.context.name if target.context is not None else ""
     if settings.output == "json":
         items = [
-            {"name": entry.name, "addresses": entry.addresses, "cluster_id": entry.cluster_id,
-             "cluster_name": entry.cluster_name, "in_use": entry.name == used}
+            {
+                "name": entry.name,
+                "addresses": entry.addresses,
+                "cluster_id": entry.cluster_id,
+                "cluster_name": entry.cluster_name,
+                "in_use": entry.name == used,
+            }
             for entry in entries
-        ]  # fmt: skip
+        ]
         out(json.dumps({"items": items}))
         return
     if settings.output == "name":
@@ -146,9 +151,11 @@ def _require_context(contexts: Contexts, name: str) -> Context:
     if found is None:
         known = ", ".join(contexts.names())
         raise CommandError(
-            NOT_FOUND, f"there is no context {name}", f"known: {known}" if known else "",
+            NOT_FOUND,
+            f"there is no context {name}",
+            f"known: {known}" if known else "",
             "cube context ls" if known else "cube login HOST",
-        )  # fmt: skip
+        )
     return found
 
 

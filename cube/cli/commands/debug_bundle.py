@@ -24,10 +24,17 @@ FILE_CHARS_MAX = 16 << 20  # per file; a list of 10,000 tasks takes 8 MB
 CONCURRENCY = 8  # number of nodes or jobs queried in parallel
 # API paths of cluster-wide data, by file name. The lists of secrets and configs contain no values.
 _LISTS = {
-    "status": "/v1/status", "settings": "/v1/cluster/settings", "nodes": "/v1/nodes", "tasks": "/v1/tasks",
-    "deployments": "/v1/deployments", "services": "/v1/services", "volumes": "/v1/volumes",
-    "images": "/v1/images", "secrets": "/v1/secrets", "configs": "/v1/configs",
-}  # fmt: skip
+    "status": "/v1/status",
+    "settings": "/v1/cluster/settings",
+    "nodes": "/v1/nodes",
+    "tasks": "/v1/tasks",
+    "deployments": "/v1/deployments",
+    "services": "/v1/services",
+    "volumes": "/v1/volumes",
+    "images": "/v1/images",
+    "secrets": "/v1/secrets",
+    "configs": "/v1/configs",
+}
 
 
 class Bundle:

@@ -13,13 +13,49 @@ import re
 from cube.model.security.redaction import HIDDEN as HIDDEN
 
 # Spec keys whose string values are kept, because they hold only names, kinds and policies.
-_SAFE_KEYS = frozenset((
-    "name", "type", "schedule", "timezone", "overlap", "driver", "image", "user", "working_dir",
-    "stop_signal", "depends_on", "on_partition", "protocol", "address", "source", "target",
-    "mode", "port", "policy", "order", "on_failure", "spread_over", "attribute", "operator",
-    "value", "network_mode", "cap_add", "cap_drop", "devices", "gpus", "security_opt", "dns",
-    "pull", "registry_secret", "pid", "ipc", "aliases", "networks", "ingress",
-))  # fmt: skip
+_SAFE_KEYS = frozenset(
+    (
+        "name",
+        "type",
+        "schedule",
+        "timezone",
+        "overlap",
+        "driver",
+        "image",
+        "user",
+        "working_dir",
+        "stop_signal",
+        "depends_on",
+        "on_partition",
+        "protocol",
+        "address",
+        "source",
+        "target",
+        "mode",
+        "port",
+        "policy",
+        "order",
+        "on_failure",
+        "spread_over",
+        "attribute",
+        "operator",
+        "value",
+        "network_mode",
+        "cap_add",
+        "cap_drop",
+        "devices",
+        "gpus",
+        "security_opt",
+        "dns",
+        "pull",
+        "registry_secret",
+        "pid",
+        "ipc",
+        "aliases",
+        "networks",
+        "ingress",
+    )
+)
 # Keys nested under these spec keys are user-defined, even if they look like known keys.
 _FREE_FORM_KEYS = frozenset(("meta", "labels", "sysctls", "command", "entrypoint", "healthcheck"))
 _PATTERNS = tuple(

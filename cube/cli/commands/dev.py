@@ -242,9 +242,13 @@ def _spawn(agent: DevAgent, nodes: int, join: DevAgent | None) -> subprocess.Pop
         # Use a new session so that Ctrl-C reaches only `cube dev`, which controls the shutdown
         # order.
         return subprocess.Popen(
-            arguments, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
+            arguments,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            start_new_session=True,
             env={**os.environ, **_resource_share_env(nodes)},
-        )  # fmt: skip
+        )
 
 
 def _open_private(path: str, flags: int) -> int:
@@ -253,9 +257,14 @@ def _open_private(path: str, flags: int) -> int:
 
 def _arguments(agent: DevAgent) -> list[str]:
     return [
-        "agent", "--insecure", "--data-dir", str(agent.directory), "--name", agent.name,
-        "--http", str(agent.http), "--raft", str(agent.http + 1), "--gossip", str(agent.http + 2),
-    ]  # fmt: skip
+        "agent",
+        "--insecure",
+        *("--data-dir", str(agent.directory)),
+        *("--name", agent.name),
+        *("--http", str(agent.http)),
+        *("--raft", str(agent.http + 1)),
+        *("--gossip", str(agent.http + 2)),
+    ]
 
 
 def _resource_share_env(nodes: int) -> dict[str, str]:
@@ -319,9 +328,13 @@ def _run_job(settings: Settings, client: Client, first: ReadJob) -> None:
         note(advice(f"warning: {warning}"))
     note(f"Running {changed.name} …")
     watch = Watch(
-        client, changed.name, changed.version, settings.timeout_s, changed.deployment_id,
+        client=client,
+        job=changed.name,
+        version=changed.version,
+        timeout_s=settings.timeout_s,
+        deployment=changed.deployment_id,
         shown=display(settings),
-    )  # fmt: skip
+    )
     watch.advice = advice
     try:
         watch.until_done()

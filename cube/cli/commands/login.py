@@ -26,9 +26,11 @@ from cube.model.units import plural
 @command("login")
 @click.argument("host", metavar="HOST[:PORT]")
 @click.option(
-    "--fingerprint", "expected", metavar="SHA256",
+    "--fingerprint",
+    "expected",
+    metavar="SHA256",
     help="Expected fingerprint of the cluster's CA, in place of the question.",
-)  # fmt: skip
+)
 @yes_option
 def login(settings: Settings, host: str, expected: str | None, yes: bool) -> None:
     """Keep a cluster's address, CA and token, and use it from now on.
@@ -52,9 +54,11 @@ def login(settings: Settings, host: str, expected: str | None, yes: bool) -> Non
     elif (settings.token or os.environ.get("CUBE_TOKEN")) and not parse_address(host).scheme:
         # A man in the middle could fake plain HTTP, and the next command would send it the token.
         raise CommandError(
-            FORBIDDEN, f"{found.address} speaks plain HTTP, and there is an API token",
-            "nothing was sent to it", f"cube login {found.address}    to send it unencrypted",
-        )  # fmt: skip
+            FORBIDDEN,
+            f"{found.address} speaks plain HTTP, and there is an API token",
+            "nothing was sent to it",
+            f"cube login {found.address}    to send it unencrypted",
+        )
     contexts = Contexts(os.environ)
     try:
         context = _save_context(
@@ -82,17 +86,19 @@ def _check_ca(address: str, ca_pem: str, expected: str | None) -> None:
             raise CommandError(USAGE, f"--fingerprint: {error}") from None
         if wanted != digits:
             raise CommandError(
-                FORBIDDEN, f"{address} has another CA than expected",
+                FORBIDDEN,
+                f"{address} has another CA than expected",
                 f"its fingerprint is {format_fingerprint(digits)}; nothing was sent to it",
-            )  # fmt: skip
+            )
         return
     note(f"The CA of the cluster at {address} has the fingerprint\n  {format_fingerprint(digits)}")
     note("On a node of the cluster, `cube context show` prints the same.")
     if not sys.stdin.isatty():
         raise CommandError(
-            USAGE, "there is no terminal to ask whether this is your cluster",
+            USAGE,
+            "there is no terminal to ask whether this is your cluster",
             hint=f"cube login {address} --fingerprint {digits}    once you have compared it",
-        )  # fmt: skip
+        )
     if not click.confirm("Is this your cluster?", err=True):
         raise CommandError(FAILED, "nothing was kept, and nothing was sent to it")
 
@@ -119,16 +125,21 @@ def _save_context(
                 if problem.code != "unauthenticated":
                     raise
                 raise CommandError(
-                    FORBIDDEN, "unknown API token for this cluster", problem.detail,
+                    FORBIDDEN,
+                    "unknown API token for this cluster",
+                    problem.detail,
                     "cube token create    on a node of the cluster makes one",
-                ) from None  # fmt: skip
+                ) from None
             chosen = _choose_context_name(
                 contexts, status.cluster_name, status.cluster_id, address, name
             )
             context = Context(
-                name=chosen, addresses=(address,), cluster_id=status.cluster_id,
-                cluster_name=status.cluster_name, learned_at_ms=now_ms(),
-            )  # fmt: skip
+                name=chosen,
+                addresses=(address,),
+                cluster_id=status.cluster_id,
+                cluster_name=status.cluster_name,
+                learned_at_ms=now_ms(),
+            )
             try:
                 context = with_nodes(context, client)
             except ClientError as error:
@@ -163,6 +174,7 @@ def _choose_context_name(
         if NAME.fullmatch(candidate) and (known is None or known.cluster_id == cluster_id):
             return candidate
     raise CommandError(
-        CONFLICT, f"{cluster_name} and {host} are contexts of other clusters already",
+        CONFLICT,
+        f"{cluster_name} and {host} are contexts of other clusters already",
         hint=f"cube login {address} --context NAME",
-    )  # fmt: skip
+    )

@@ -89,15 +89,19 @@ def _read_value(kind: str, name: str, file: str | None) -> bytes:
                 value = opened.read(bytes_max + 1)
     except OSError as error:
         raise CommandError(
-            USAGE, f"cannot read {file}: {error.strerror}",
+            USAGE,
+            f"cannot read {file}: {error.strerror}",
             "the second word names a file; values are not accepted on the command line, where "
-            "others can see them", f"printf %s … | cube {kind} set {name}",
-        ) from None  # fmt: skip
+            "others can see them",
+            f"printf %s … | cube {kind} set {name}",
+        ) from None
     if len(value) > bytes_max:
         raise CommandError(
-            USAGE, f"the value has more than {bytes_max} bytes",
-            f"{kind}s are kept in the cluster's own log", "use a volume or an image for larger files",
-        )  # fmt: skip
+            USAGE,
+            f"the value has more than {bytes_max} bytes",
+            f"{kind}s are kept in the cluster's own log",
+            "use a volume or an image for larger files",
+        )
     if not value and kind == "secret":
         raise CommandError(
             USAGE, f"the value of {name} is empty", "", f"cube secret set {name} FILE"

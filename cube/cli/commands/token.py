@@ -18,9 +18,12 @@ def token() -> None:
 
 @command("create")
 @click.option(
-    "--role", type=click.Choice(ROLES), default="viewer", show_default=True,
+    "--role",
+    type=click.Choice(ROLES),
+    default="viewer",
+    show_default=True,
     help="viewer reads, deployer runs jobs, operator does everything.",
-)  # fmt: skip
+)
 @click.option("--lifetime", metavar="TIME", help="Lifetime, such as 12h (default: never expires).")
 @click.option("--description", default="", help="Description, shown in lists.")
 @click.option("--app", metavar="APP", help="Limit the token to this application.")

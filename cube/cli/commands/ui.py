@@ -120,9 +120,11 @@ def open_browser(browser: Sequence[str], url: str) -> bool:
         try:
             program = subprocess.Popen(
                 [*browser, f"http://127.0.0.1:{redirect.server_address[1]}{redirect.path}"],
-                stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
                 start_new_session=True,
-            )  # fmt: skip
+            )
             deadline = time.monotonic() + BROWSER_TIMEOUT_S
             while not redirect.was_passed.wait(POLL_INTERVAL_S):
                 if program.poll() or time.monotonic() > deadline:

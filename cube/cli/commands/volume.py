@@ -129,9 +129,10 @@ def _node_with_volume(client: Client, name: str) -> str:
         return places[0]
     if len(places) > 1:
         raise CommandError(
-            USAGE, f"{len(places)} nodes have a volume {name}; choose one",
+            USAGE,
+            f"{len(places)} nodes have a volume {name}; choose one",
             hint="\n".join(f"cube volume rm {name} --node {place}" for place in places),
-        )  # fmt: skip
+        )
     if owned and owned[0].lost:
         what = f"volume {name} was lost with node {owned[0].node_name}"
         raise CommandError(NOT_FOUND, what, hint=f"cube volume recover {name} --empty")

@@ -135,12 +135,21 @@ _KEYS = {
     "placement.max_per_node": "deploy.placement.max_replicas_per_node",
     "count": "deploy.replicas",
     "update": "deploy.update_config",
-    "ports": "ports", "mounts": "volumes", "checks": "healthcheck", "env": "environment",
-    "depends_on": "depends_on", "image": "image", "command": "command", "restart": "restart",
-    "stop_timeout": "stop_grace_period", "aliases": "networks", "networks": "networks",
+    "ports": "ports",
+    "mounts": "volumes",
+    "checks": "healthcheck",
+    "env": "environment",
+    "depends_on": "depends_on",
+    "image": "image",
+    "command": "command",
+    "restart": "restart",
+    "stop_timeout": "stop_grace_period",
+    "aliases": "networks",
+    "networks": "networks",
     "docker.healthcheck": "healthcheck",
-    "docker.pull": "pull_policy", "docker.memory_swap": "memswap_limit",
-}  # fmt: skip
+    "docker.pull": "pull_policy",
+    "docker.memory_swap": "memswap_limit",
+}
 # Keys that have the same name in job files and compose files.
 _SAME_KEYS = frozenset({"entrypoint", "stop_signal", "user", "working_dir"})
 _X_CUBE_ONLY_KEYS = frozenset({"docker.registry_secret"})

@@ -78,15 +78,35 @@ class JobFiles(NamedTuple):
 def job_files(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options `filenames`, `format_`, `profiles` and `project` to a command."""
     for option in (
-        click.option("--project", "--project-name", "project", metavar="NAME",
-                     help="Name of the job, in place of the one that the compose file has."),
-        click.option("--profile", "profiles", multiple=True, metavar="NAME",
-                     help="Activate a profile of a compose file. Can be repeated."),
-        click.option("--format", "format_", type=click.Choice(list(FORMATS)),
-                     help="Format of FILE (default: by its name)."),
-        click.option("-f", "--filename", "filenames", multiple=True, metavar="FILE",
-                     help="FILE; of several compose files, each is merged over those before it."),
-    ):  # fmt: skip
+        click.option(
+            "--project",
+            "--project-name",
+            "project",
+            metavar="NAME",
+            help="Name of the job, in place of the one that the compose file has.",
+        ),
+        click.option(
+            "--profile",
+            "profiles",
+            multiple=True,
+            metavar="NAME",
+            help="Activate a profile of a compose file. Can be repeated.",
+        ),
+        click.option(
+            "--format",
+            "format_",
+            type=click.Choice(list(FORMATS)),
+            help="Format of FILE (default: by its name).",
+        ),
+        click.option(
+            "-f",
+            "--filename",
+            "filenames",
+            multiple=True,
+            metavar="FILE",
+            help="FILE; of several compose files, each is merged over those before it.",
+        ),
+    ):
         function = option(function)
     return allow_read_option(function)
 
@@ -107,9 +127,10 @@ def resolve_job_files(
         names = [*words, *filenames]
         each = " ".join(f"-f {shlex.quote(name)}" for name in names)
         raise CommandError(
-            USAGE, f"one file at a time, not {' '.join(names)}",
+            USAGE,
+            f"one file at a time, not {' '.join(names)}",
             hint=f"cube {verb} FILE\ncube {verb} {each} (compose files, merged)",
-        )  # fmt: skip
+        )
     names = [*words, *filenames]
     if not names:
         raise CommandError(
@@ -231,9 +252,10 @@ def _read(files: JobFiles) -> tuple[list[tuple[str, bytes]], str]:
     for name, format_ in formats.items():
         if format_ != "compose" and len(found) > 1:
             raise CommandError(
-                USAGE, f"{name} is not a compose file; only compose files can be merged",
+                USAGE,
+                f"{name} is not a compose file; only compose files can be merged",
                 hint="use --format compose if it is one",
-            )  # fmt: skip
+            )
         if format_ != "compose" and files.profiles:
             raise CommandError(USAGE, f"--profile requires a compose file; {name} is not one")
         if format_ != "compose" and files.project:

@@ -134,9 +134,13 @@ class _Sender:
     """An uploader that pushes one image from an archive to a repository."""
 
     def __init__(
-        self, saved: SavedImages, registry: ClusterRegistry, repository: str, passed: Passed,
+        self,
+        saved: SavedImages,
+        registry: ClusterRegistry,
+        repository: str,
+        passed: Passed,
         progress: Progress,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._saved, self._registry, self._repository = saved, registry, repository
         self._passed, self._progress = passed, progress
 
@@ -194,9 +198,11 @@ class _Sender:
         digest = digest_of(data)
         self._file(config, digest)
         manifest = {
-            "schemaVersion": 2, "mediaType": DOCKER_IMAGE,
-            "config": {"mediaType": _CONFIG, "size": len(data), "digest": digest}, "layers": described,
-        }  # fmt: skip
+            "schemaVersion": 2,
+            "mediaType": DOCKER_IMAGE,
+            "config": {"mediaType": _CONFIG, "size": len(data), "digest": digest},
+            "layers": described,
+        }
         self._manifest(reference, DOCKER_IMAGE, json.dumps(manifest).encode())
 
     def _file(self, name: str, digest: str) -> None:

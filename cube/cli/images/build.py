@@ -69,9 +69,10 @@ def _check_buildkit(builds: Sequence[Build]) -> None:
     needed = [path for build in builds for path in build.buildkit]
     if needed and engine.docker("buildx", "version").returncode:
         raise CommandError(
-            FAILED, f"{', '.join(needed)}: requires BuildKit, which this machine's docker does not have",
+            FAILED,
+            f"{', '.join(needed)}: requires BuildKit, which this machine's docker does not have",
             hint="apt-get install docker-buildx    (or docker-buildx-plugin, of Docker's own packages)",
-        )  # fmt: skip
+        )
 
 
 def _run(one: Build, directory: Path) -> None:
@@ -91,9 +92,13 @@ def _run(one: Build, directory: Path) -> None:
     note(f"building {services}")
     try:
         done = subprocess.run(
-            [*argv, "--", one.context], cwd=directory, input=one.dockerfile.encode(),
-            stdout=sys.stderr.fileno(), check=False, env=environment,
-        )  # fmt: skip
+            [*argv, "--", one.context],
+            cwd=directory,
+            input=one.dockerfile.encode(),
+            stdout=sys.stderr.fileno(),
+            check=False,
+            env=environment,
+        )
     except OSError as error:
         raise engine.no_docker(error) from None
     if done.returncode:

@@ -26,9 +26,14 @@ def docker(*arguments: str, **options: Any) -> subprocess.CompletedProcess[str]:
     """Run `docker` and capture its output. Raise CommandError if it cannot be started."""
     try:
         return subprocess.run(
-            ["docker", *arguments], stdin=subprocess.DEVNULL, capture_output=True, text=True,
-            errors="replace", check=False, **options,
-        )  # fmt: skip
+            ["docker", *arguments],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            check=False,
+            **options,
+        )
     except OSError as error:
         raise no_docker(error) from None
 

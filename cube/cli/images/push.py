@@ -64,9 +64,13 @@ def _run_push(address: str, passed: Passed, progress: Progress) -> str | None:
     if engine.is_podman():
         argv.insert(2, "--tls-verify=false")
     with subprocess.Popen(
-        argv, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True,
+        argv,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.PIPE,
+        text=True,
         errors="replace",
-    ) as pushing:  # fmt: skip
+    ) as pushing:
         try:
             while True:
                 try:

@@ -34,10 +34,11 @@ def check_host(action: str) -> None:
     """Raise CommandError if systemd is not running or the user is not root."""
     if not BOOTED.is_dir():
         raise CommandError(
-            FAILED, "systemd does not run on this host",
+            FAILED,
+            "systemd does not run on this host",
             f"`cube agent {action}` is for services of systemd",
             "cube agent    runs the agent; start it with the host's own service manager",
-        )  # fmt: skip
+        )
     if os.geteuid() != 0:
         token_hint = (
             "    asks for the join token, as sudo drops CUBE_JOIN_TOKEN"
@@ -45,9 +46,10 @@ def check_host(action: str) -> None:
             else ""
         )
         raise CommandError(
-            FAILED, f"`cube agent {action}` must run as root",
+            FAILED,
+            f"`cube agent {action}` must run as root",
             hint=f"sudo {shlex.quote(find_program())} agent {action} …{token_hint}",
-        )  # fmt: skip
+        )
 
 
 def sudo_prefix() -> str:
@@ -66,9 +68,10 @@ def find_program() -> str:
     found = path or shutil.which("cube")
     if not found:
         raise CommandError(
-            FAILED, "cannot find the program `cube`, which the service would start",
+            FAILED,
+            "cannot find the program `cube`, which the service would start",
             hint="install it as /usr/local/bin/cube",
-        )  # fmt: skip
+        )
     return os.path.abspath(found)
 
 
@@ -116,9 +119,10 @@ def check_data_dir_unused(data_dir: Path) -> None:
     except OSError:
         pid = _lock_holder(os.fstat(fd).st_ino)
         raise CommandError(
-            CONFLICT, f"an agent that was started manually is using {data_dir}",
+            CONFLICT,
+            f"an agent that was started manually is using {data_dir}",
             hint=f"kill {pid or 'PID'}    ends it, and its tasks keep running; then the same command",
-        ) from None  # fmt: skip
+        ) from None
     finally:
         os.close(fd)
 
@@ -144,8 +148,17 @@ def make_user(user: str, data_dir: Path) -> None:
     with contextlib.suppress(KeyError):
         _ = pwd.getpwnam(user)
         return
-    argv = ["useradd", "--system", "--user-group", "--home-dir", str(data_dir), "--no-create-home",
-             "--shell", "/usr/sbin/nologin", user]  # fmt: skip
+    argv = [
+        "useradd",
+        "--system",
+        "--user-group",
+        "--home-dir",
+        str(data_dir),
+        "--no-create-home",
+        "--shell",
+        "/usr/sbin/nologin",
+        user,
+    ]
     done = subprocess.run(argv, capture_output=True, text=True, check=False)
     if done.returncode:
         raise CommandError(FAILED, f"cannot create user {user}", done.stderr.strip())

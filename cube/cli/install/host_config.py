@@ -22,9 +22,15 @@ _BARE = re.compile(r"[A-Za-z0-9_-]+")
 
 
 _FLAGS = {
-    "join": "cluster.join", "name": "node.name", "data_dir": "node.data_dir", "bind": "bind.address",
-    "advertise": "bind.advertise", "http": "bind.http", "raft": "bind.raft", "gossip": "bind.gossip",
-}  # fmt: skip
+    "join": "cluster.join",
+    "name": "node.name",
+    "data_dir": "node.data_dir",
+    "bind": "bind.address",
+    "advertise": "bind.advertise",
+    "http": "bind.http",
+    "raft": "bind.raft",
+    "gossip": "bind.gossip",
+}
 
 
 def values_of(flags: Mapping[str, Any], text: str) -> dict[str, object]:
@@ -75,9 +81,11 @@ def changed(text: str, values: Mapping[str, object], path: str) -> str:
         if _tree(edited) != _merged(before, section, name, value):
             wanted = f"remove {name}" if value is None else f"{name} = {_toml(value)}"
             raise CommandError(
-                FAILED, f"cannot change {key} in {path}", "it is not written in one line",
+                FAILED,
+                f"cannot change {key} in {path}",
+                "it is not written in one line",
                 f"edit the file: {wanted} in [{section}]",
-            )  # fmt: skip
+            )
         text = edited
     return text
 

@@ -29,9 +29,10 @@ def token_to_join(token: str, join: Sequence[str], data_dir: Path) -> str:
             return ""
         if not sys.stdin.isatty():
             raise CommandError(
-                USAGE, "joining a cluster requires a join token",
+                USAGE,
+                "joining a cluster requires a join token",
                 hint="cube cluster join-token    on a node of the cluster makes one",
-            )  # fmt: skip
+            )
         token = read_token("-", "join token")
     try:
         wanted = parse_join_token(token).fingerprint
@@ -50,9 +51,10 @@ def token_to_join(token: str, join: Sequence[str], data_dir: Path) -> str:
         return token
     if wanted not in map(fingerprint, known):
         raise CommandError(
-            CONFLICT, "this host is a node of another cluster",
+            CONFLICT,
+            "this host is a node of another cluster",
             f"{data_dir} has the data of cluster {record.get('cluster_name', '')}",
             f"cube agent uninstall --stop-tasks; rm -r {data_dir}    if nobody needs it; then the same "
             "command",
-        )  # fmt: skip
+        )
     return ""

@@ -28,7 +28,7 @@ from cube.cli.install.host import (
     read_config,
     sudo_prefix,
     write,
-)  # fmt: skip
+)
 from cube.cli.install.host_config import changed, template, values_of
 from cube.cli.install.join_token import TOKEN_FILE, token_to_join
 from cube.cli.install.ownership import check_data_directory, check_root_only
@@ -161,17 +161,21 @@ def _start(before: systemd.Service, *, has_changed: bool) -> str:
         ):
             ended = f"the agent ended with exit code {service.exit_code}"
             raise CommandError(
-                FAILED, ended if service.state == "failed" else "the agent ends whenever systemd starts it",
-                systemd.log_since(end), f"journalctl -u {NAME}    shows all of its log",
-            )  # fmt: skip
+                FAILED,
+                ended if service.state == "failed" else "the agent ends whenever systemd starts it",
+                systemd.log_since(end),
+                f"journalctl -u {NAME}    shows all of its log",
+            )
         if has_started and service.told != shown:
             shown = service.told
             note(shown)
         if time.monotonic() > deadline:
             raise CommandError(
-                TIMED_OUT, "the agent is running, but not ready yet", systemd.log_since(end) or shown,
+                TIMED_OUT,
+                "the agent is running, but not ready yet",
+                systemd.log_since(end) or shown,
                 f"systemctl status {NAME}    shows when it is; it keeps trying",
-            )  # fmt: skip
+            )
         time.sleep(POLL_INTERVAL_S)
 
 

@@ -85,11 +85,17 @@ class TaskLines(Display):
         for task in self._lines.changed(tasks):
             _print(
                 _Task(
-                    at=_timestamp(), job=task.job, group=task.group, task=task.name,
-                    version=task.version, node=task.node_name or "", state=task.state,
-                    health=task.health, message=task.message or task.reason,
+                    at=_timestamp(),
+                    job=task.job,
+                    group=task.group,
+                    task=task.name,
+                    version=task.version,
+                    node=task.node_name or "",
+                    state=task.state,
+                    health=task.health,
+                    message=task.message or task.reason,
                 )
-            )  # fmt: skip
+            )
 
 
 class JsonReport:
@@ -132,18 +138,32 @@ class JsonReport:
         )
 
     def _end(
-        self, result: str, code: int, message: str, why: str = "", hint: str = "",
+        self,
+        result: str,
+        code: int,
+        message: str,
+        why: str = "",
+        hint: str = "",
         addresses: tuple[str, ...] = (),
-    ) -> None:  # fmt: skip
+    ) -> None:
         subject = self._change
         self._print(
             _Outcome(
-                at=_timestamp(), result=result, code=code, job=subject.job, version=subject.version,
-                deployment=subject.deployment, task=subject.task, node=subject.node,
-                message=message, why=why,
-                hint=hint, addresses=addresses, seconds=round(time.monotonic() - self._began, 1),
+                at=_timestamp(),
+                result=result,
+                code=code,
+                job=subject.job,
+                version=subject.version,
+                deployment=subject.deployment,
+                task=subject.task,
+                node=subject.node,
+                message=message,
+                why=why,
+                hint=hint,
+                addresses=addresses,
+                seconds=round(time.monotonic() - self._began, 1),
             )
-        )  # fmt: skip
+        )
 
     def _print(self, line: msgspec.Struct) -> None:
         if self._is_told:

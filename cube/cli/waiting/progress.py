@@ -28,8 +28,13 @@ _ROWS_RESERVED = 2  # terminal rows reserved for the summary and the cursor
 _STATE_CHARS = 9  # width reserved for the state, next to the name, node and bar
 _TROUBLE = ("failed", "rejected", "lost", "unhealthy")
 _STEPS = {
-    "pending": 0, "scheduled": 1, "preparing": 2, "starting": 4, "running": 6, "completed": BAR_WIDTH,
-}  # fmt: skip
+    "pending": 0,
+    "scheduled": 1,
+    "preparing": 2,
+    "starting": 4,
+    "running": 6,
+    "completed": BAR_WIDTH,
+}
 
 
 def steps_of(task: TaskView) -> int:

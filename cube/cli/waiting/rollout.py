@@ -62,6 +62,7 @@ class Watch:
 
     def __init__(
         self,
+        *,
         client: Client,
         job: str,
         version: int,

@@ -129,15 +129,26 @@ class HttpPeers:
     async def log(self, address: str, request: LogRequest) -> bytes:
         idle_timeout_s = request.wait_ms / 1000 + LOG_LATE_S
         return await self._call(
-            "GET", address, "log", None, idle_timeout_s,
-            query=_log_query(request), total_s=idle_timeout_s + LOG_TRANSFER_S, bytes_max=FEED_BYTES_MAX,
-        )  # fmt: skip
+            "GET",
+            address,
+            "log",
+            None,
+            idle_timeout_s,
+            query=_log_query(request),
+            total_s=idle_timeout_s + LOG_TRANSFER_S,
+            bytes_max=FEED_BYTES_MAX,
+        )
 
     async def state(self, address: str) -> bytes:
         return await self._call(
-            "GET", address, "state", None, STATE_IDLE_TIMEOUT_S,
-            total_s=STATE_TRANSFER_S, bytes_max=STATE_BYTES_MAX,
-        )  # fmt: skip
+            "GET",
+            address,
+            "state",
+            None,
+            STATE_IDLE_TIMEOUT_S,
+            total_s=STATE_TRANSFER_S,
+            bytes_max=STATE_BYTES_MAX,
+        )
 
     async def hand_cluster_key(self, address: str, key: bytes) -> None:
         """Send the cluster key to a node and wait until it is stored. Raise Unavailable on failure."""

@@ -20,8 +20,17 @@ from cube.model.parsing import signals
 INHERITED = ("PATH", "HOME", "LANG")  # the only variables inherited from the agent
 # The fields of a task's order that also apply to its execs.
 EXEC_FIELDS = (
-    "dir", "cwd", "env", "cgroup", "rlimit", "uid", "gid", "group", "no_new_privileges", "oom_score_adj",
-)  # fmt: skip
+    "dir",
+    "cwd",
+    "env",
+    "cgroup",
+    "rlimit",
+    "uid",
+    "gid",
+    "group",
+    "no_new_privileges",
+    "oom_score_adj",
+)
 Fields = list[tuple[str, bytes]]
 
 

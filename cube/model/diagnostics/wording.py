@@ -31,12 +31,18 @@ _REWORDED = (
     (r"(\S+) has ended: it is not restarted", r"\1 has finished and cannot be restarted"),
     (r"(\S+) is being stopped: it is not restarted", r"\1 is stopping and cannot be restarted"),
     (r"the deployment of (\S+) version (\d+) is (\S+), it is over", r"\1.v\2 is already over (\3)"),
-    (r"the deployment of (\S+) version (\d+) has no canaries to promote", r"\1.v\2 has no canaries"),
+    (
+        r"the deployment of (\S+) version (\d+) has no canaries to promote",
+        r"\1.v\2 has no canaries",
+    ),
     (
         r"job (\S+) has one version only, nothing to go back to",
         r"job \1 has only one version; there is nothing to roll back to",
     ),
-    (r"job (\S+) has no version (\d+) any more; it has (.*)", r"job \1 no longer has v\2; it has \3"),
+    (
+        r"job (\S+) has no version (\d+) any more; it has (.*)",
+        r"job \1 no longer has v\2; it has \3",
+    ),
     (r"version (\d+) of (\S+) uses (.*), which is gone", r"\2 v\1 uses \3, which has been removed"),
     (r"job (\S+) exists already, at version (\d+)", r"job \1 already exists, at version \2"),
     (
@@ -44,7 +50,10 @@ _REWORDED = (
         r"job \1 cannot change its type from \2 to \3; remove the job first: cube rm \1",
     ),
     (r"(\S+) runs by schedule; trigger a run instead", r"\1 is a cron job; start a run instead"),
-    (r"run (\d+) has not ended, and overlap is forbid", r"run \1 is still active, and overlap is forbid"),
+    (
+        r"run (\d+) has not ended, and overlap is forbid",
+        r"run \1 is still active, and overlap is forbid",
+    ),
     (r"nobody led when (it was|they were) due", r"there was no leader when \1 due"),
     (r"a younger run replaced it", "replaced by a newer run"),
     (r"began (\S+) after it was due", r"started \1 late"),
@@ -60,7 +69,7 @@ _REWORDED = (
     ),
     (r"the cluster's CA is being replaced already", "the cluster's CA is already being replaced"),
     (r"all nodes have the new cluster key already", "all nodes already have the new cluster key"),
-)  # fmt: skip
+)
 _PATTERNS = tuple((re.compile(pattern, re.DOTALL), better) for pattern, better in _REWORDED)
 
 

@@ -13,8 +13,10 @@ _STANDARD = (  # numbered from 1
     "VTALRM", "PROF", "WINCH", "IO", "PWR", "SYS",
 )  # fmt: skip
 _NUMBERS = {name: number for number, name in enumerate(_STANDARD, 1)} | {
-    "IOT": 6, "CLD": 17, "POLL": 29
-}  # fmt: skip
+    "IOT": 6,
+    "CLD": 17,
+    "POLL": 29,
+}
 REAL_TIME_MIN, REAL_TIME_MAX = 34, 64  # the C library reserves signals 32 and 33
 _LAST_FROM_MIN = 49  # Docker names signal 49 SIGRTMIN+15 and signal 50 SIGRTMAX-14
 _REAL_TIME = re.compile(r"RTMIN(?:\+([0-9]{1,2}))?|RTMAX(?:-([0-9]{1,2}))?")

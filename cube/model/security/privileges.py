@@ -42,25 +42,70 @@ ALLOW = "allow"  # driver attribute that lists the allowed privileges, separated
 # Docker's documented default capabilities, which suffice for images that start as root and then
 # drop privileges. All others are dropped explicitly, regardless of the engine's own default.
 CAPABILITIES = frozenset(
-    {"AUDIT_WRITE", "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "MKNOD", "NET_BIND_SERVICE",
-     "NET_RAW", "SETFCAP", "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT"}
-)  # fmt: skip
+    {
+        "AUDIT_WRITE",
+        "CHOWN",
+        "DAC_OVERRIDE",
+        "FOWNER",
+        "FSETID",
+        "KILL",
+        "MKNOD",
+        "NET_BIND_SERVICE",
+        "NET_RAW",
+        "SETFCAP",
+        "SETGID",
+        "SETPCAP",
+        "SETUID",
+        "SYS_CHROOT",
+    }
+)
 ALL_CAPABILITIES = CAPABILITIES | {
-    "AUDIT_CONTROL", "AUDIT_READ", "BLOCK_SUSPEND", "BPF", "CHECKPOINT_RESTORE", "DAC_READ_SEARCH",
-    "IPC_LOCK", "IPC_OWNER", "LEASE", "LINUX_IMMUTABLE", "MAC_ADMIN", "MAC_OVERRIDE", "NET_ADMIN",
-    "NET_BROADCAST", "PERFMON", "SYSLOG", "SYS_ADMIN", "SYS_BOOT", "SYS_MODULE", "SYS_NICE", "SYS_PACCT",
-    "SYS_PTRACE", "SYS_RAWIO", "SYS_RESOURCE", "SYS_TIME", "SYS_TTY_CONFIG", "WAKE_ALARM",
-}  # fmt: skip
+    "AUDIT_CONTROL",
+    "AUDIT_READ",
+    "BLOCK_SUSPEND",
+    "BPF",
+    "CHECKPOINT_RESTORE",
+    "DAC_READ_SEARCH",
+    "IPC_LOCK",
+    "IPC_OWNER",
+    "LEASE",
+    "LINUX_IMMUTABLE",
+    "MAC_ADMIN",
+    "MAC_OVERRIDE",
+    "NET_ADMIN",
+    "NET_BROADCAST",
+    "PERFMON",
+    "SYSLOG",
+    "SYS_ADMIN",
+    "SYS_BOOT",
+    "SYS_MODULE",
+    "SYS_NICE",
+    "SYS_PACCT",
+    "SYS_PTRACE",
+    "SYS_RAWIO",
+    "SYS_RESOURCE",
+    "SYS_TIME",
+    "SYS_TTY_CONFIG",
+    "WAKE_ALARM",
+}
 ALL = "ALL"
 
 # Name prefixes of namespaced kernel parameters that tune a container but cannot reroute its
 # packets.
 HARMLESS_SYSCTLS = (
-    "fs.mqueue.", "kernel.msg", "kernel.sem", "kernel.shm", "net.core.somaxconn",
-    "net.ipv4.ip_local_port_range", "net.ipv4.ip_unprivileged_port_start", "net.ipv4.ping_group_range",
-    "net.ipv4.tcp_", "net.ipv6.conf.all.disable_ipv6", "net.ipv6.conf.default.disable_ipv6",
+    "fs.mqueue.",
+    "kernel.msg",
+    "kernel.sem",
+    "kernel.shm",
+    "net.core.somaxconn",
+    "net.ipv4.ip_local_port_range",
+    "net.ipv4.ip_unprivileged_port_start",
+    "net.ipv4.ping_group_range",
+    "net.ipv4.tcp_",
+    "net.ipv6.conf.all.disable_ipv6",
+    "net.ipv6.conf.default.disable_ipv6",
     "net.unix.max_dgram_qlen",
-)  # fmt: skip
+)
 
 _DEVICES_IN_PROC = (["fd"], ["stdin"], ["stdout"], ["stderr"])
 _PLAIN_NETWORKS = frozenset({"", "default", "bridge", "none"})
@@ -109,9 +154,8 @@ def required_privileges(docker: DockerOptions, mounts: Sequence[MountSpec]) -> t
         "cap_add": any(capability(name) not in CAPABILITIES for name in docker.cap_add),
         "devices": bool(docker.devices or docker.device_cgroup_rules),
         "gpus": docker.gpus not in ("", "0"),
-        "host_namespaces": "host" in (
-            docker.pid, docker.ipc, docker.uts, docker.cgroup, docker.userns_mode
-        ),
+        "host_namespaces": "host"
+        in (docker.pid, docker.ipc, docker.uts, docker.cgroup, docker.userns_mode),
         # The other container may be on the host's network itself.
         "host_network": mode == "host" or mode.startswith("container:"),
         "network": not (mode in _PLAIN_NETWORKS or mode == "host" or _is_partner_network(mode)),
@@ -119,7 +163,7 @@ def required_privileges(docker: DockerOptions, mounts: Sequence[MountSpec]) -> t
         "security_opt": any(adds_rights(option) for option in docker.security_opt),
         "sysctls": any(not name.startswith(HARMLESS_SYSCTLS) for name in docker.sysctls),
         "volumes": False,
-    }  # fmt: skip
+    }
     return tuple(privilege for privilege in ALLOW_WORDS if is_required[privilege])
 
 

@@ -284,9 +284,11 @@ def parse_join_token(text: str) -> JoinToken:
         raise ValueError("this join token is of another version of Cube")
     if text.startswith("CUBE-1-"):
         length = len("CUBE-1-") + 2 * HASH_BYTES + 1 + 2 * JOIN_SECRET_BYTES
-        problem = f"it has {len(text)} characters, not {length}" if len(text) != length else (
-            "only 0-9, a-f and - may follow CUBE-1-"
-        )  # fmt: skip
+        problem = (
+            f"it has {len(text)} characters, not {length}"
+            if len(text) != length
+            else ("only 0-9, a-f and - may follow CUBE-1-")
+        )
         raise ValueError(f"this join token is damaged: {problem}; copy the whole of it again")
     raise ValueError("a join token begins with CUBE-1-; `cube cluster join-token` makes one")
 

@@ -175,9 +175,10 @@ class Balance:
         nodes = self._by_use()
         if not group.spec.placement.spread_over:
             without = (node for node in nodes if node.id not in group.on_node)
-            nodes = [*itertools.islice(without, TARGETS_MAX + len(closed)), *(
-                node for node in nodes if node.id in group.on_node
-            )]  # fmt: skip
+            nodes = [
+                *itertools.islice(without, TARGETS_MAX + len(closed)),
+                *(node for node in nodes if node.id in group.on_node),
+            ]
         found = [node for node in nodes if node.id not in closed]
         found.sort(key=lambda node: (zones.load(node.id), group.on_node.get(node.id, 0)))
         return found[:TARGETS_MAX]

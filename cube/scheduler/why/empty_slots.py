@@ -35,9 +35,12 @@ def unplaced(view: GroupView, request: PlacementRequest) -> Explanation:
     if preempted := _preempted_tasks(view):
         detail = f"stopping {', '.join(preempted)} to free resources"
         return view.make(
-            slots, ExplanationKind.WAITING, f"{count} to be placed next: {detail}",
-            reasons=[Reason("preemption", detail)], nodes=explained,
-        )  # fmt: skip
+            slots,
+            ExplanationKind.WAITING,
+            f"{count} to be placed next: {detail}",
+            reasons=[Reason("preemption", detail)],
+            nodes=explained,
+        )
     homes = _volume_locations(view, request)
     failure = view.last_failure(slots, request.version)
     reasons = [

@@ -81,13 +81,18 @@ def explain_sites(state: ClusterState, job_name: str) -> list[Explanation]:
     problems = [(_UNREACHABLE, (), ())] if _is_unreachable(state) else _problems(state)
     return [
         Explanation(
-            job.name, group, (), ExplanationKind.WAITING,
-            f"{', '.join(job.spec.groups[group].ingress)}: {summary}",
-            reasons, (), hints,
+            job=job.name,
+            group=group,
+            slots=(),
+            kind=ExplanationKind.WAITING,
+            summary=f"{', '.join(job.spec.groups[group].ingress)}: {summary}",
+            reasons=reasons,
+            nodes=(),
+            suggestions=hints,
         )
         for group in groups
         for summary, reasons, hints in problems
-    ]  # fmt: skip
+    ]
 
 
 def warnings(state: ClusterState, spec: JobSpec) -> list[str]:

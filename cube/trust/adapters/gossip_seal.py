@@ -59,7 +59,13 @@ class AesSeal:
     """
 
     def __init__(
-        self, cluster_id: ClusterId, node_id: NodeId, keys: Sequence[bytes], disk: Disk, now_ms: int
+        self,
+        *,
+        cluster_id: ClusterId,
+        node_id: NodeId,
+        keys: Sequence[bytes],
+        disk: Disk,
+        now_ms: int,
     ) -> None:
         """Start a new epoch for this node and save it to disk.
 

@@ -130,6 +130,7 @@ def make_api_token(random_bytes: RandomBytes) -> ApiToken:
 
 
 def make_trust(
+    *,
     cluster_id: ClusterId,
     node_id: NodeId,
     names: Sequence[str],
@@ -139,7 +140,6 @@ def make_trust(
     seal_envelope: SealEnvelope,
     random_bytes: RandomBytes,
     now_ms: int,
-    *,
     has_tokens: bool = True,
     join_secret: bytes | None = None,
 ) -> NewTrust:

@@ -60,6 +60,7 @@ class EnrolDesk:
 
     def __init__(
         self,
+        *,
         state: Callable[[], ClusterState],
         keyring: Keyring,
         certificates: Certificates,
@@ -105,8 +106,11 @@ class EnrolDesk:
             # The node id is untrusted input, so it is quoted and truncated.
             _log.warning(
                 "node_refused count=%d node=%.60r host=%s reason=%s",
-                count, request.node_id, host, refusal.code,
-            )  # fmt: skip
+                count,
+                request.node_id,
+                host,
+                refusal.code,
+            )
         return refusal
 
     async def _refusal(self, host: str, request: EnrolRequest) -> EnrolRefusal | None:
@@ -174,6 +178,7 @@ class Enrolment:
 
     def __init__(
         self,
+        *,
         disk: Disk,
         keyring: Keyring,
         remote: JoinRemote,
@@ -280,6 +285,7 @@ class Renewal:
 
     def __init__(
         self,
+        *,
         clock: Clock,
         present: Callable[[], NodeCertificate],
         renew: Callable[[], None],

@@ -52,6 +52,7 @@ class Joiner:
 
     def __init__(
         self,
+        *,
         records: Records,
         remote: RemoteNodes,
         request: JoinRequest,

@@ -26,6 +26,7 @@ class Registration:
 
     def __init__(
         self,
+        *,
         facts: Callable[[], NodeFacts],
         propose: Propose,
         may_begin: asyncio.Event,

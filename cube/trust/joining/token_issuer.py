@@ -32,6 +32,7 @@ class KeyringTokenIssuer:
 
     def __init__(
         self,
+        *,
         state: Callable[[], ClusterState],
         keyring: Keyring,
         certificates: Certificates,

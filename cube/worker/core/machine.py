@@ -51,6 +51,7 @@ class Worker:
 
     def __init__(
         self,
+        *,
         settings: WorkerSettings,
         cluster_id: ClusterId,
         node_id: NodeId,

@@ -32,7 +32,9 @@ def test_process_driver_is_enabled_only_explicitly_or_in_insecure_mode(
     keys.
     """
     agent_config = config(tmp_path, enabled, insecure=insecure)
-    drivers = make_drivers(agent_config, ClusterId("c"), NodeId("n"), SystemClock())
+    drivers = make_drivers(
+        config=agent_config, cluster_id=ClusterId("c"), node_id=NodeId("n"), clock=SystemClock()
+    )
     assert ("process" in drivers) is is_there
 
 
@@ -43,15 +45,23 @@ async def test_process_driver_keeps_existing_tasks_but_accepts_no_new_ones_on_au
     (tmp_path / "tasks/t/attempts/1").mkdir(parents=True)
     for enabled, is_healthy in (("auto", False), ("on", True)):
         agent_config = config(tmp_path, enabled, insecure=False)
-        driver = make_drivers(agent_config, ClusterId("c"), NodeId("n"), SystemClock())["process"]
+        driver = make_drivers(
+            config=agent_config, cluster_id=ClusterId("c"), node_id=NodeId("n"), clock=SystemClock()
+        )["process"]
         await driver.open(lambda _: None)
         info = await driver.fingerprint()
         await driver.close()
         assert info.healthy is is_healthy
         assert ('[drivers.process] enabled = "on"' in info.reason) is not is_healthy
-    assert make_drivers(
-        config(tmp_path, "off", insecure=False), ClusterId("c"), NodeId("n"), SystemClock()
-    ) == {}  # fmt: skip
+    assert (
+        make_drivers(
+            config=config(tmp_path, "off", insecure=False),
+            cluster_id=ClusterId("c"),
+            node_id=NodeId("n"),
+            clock=SystemClock(),
+        )
+        == {}
+    )
 
 
 async def test_confined_agent_service_accepts_no_process_tasks(
@@ -60,7 +70,9 @@ async def test_confined_agent_service_accepts_no_process_tasks(
     """Process tasks would inherit the restrictions of the agent's systemd service."""
     monkeypatch.setenv(CONFINED, "1")
     agent_config = config(tmp_path, "on", insecure=False)
-    driver = make_drivers(agent_config, ClusterId("c"), NodeId("n"), SystemClock())["process"]
+    driver = make_drivers(
+        config=agent_config, cluster_id=ClusterId("c"), node_id=NodeId("n"), clock=SystemClock()
+    )["process"]
     await driver.open(lambda _: None)
     info = await driver.fingerprint()
     await driver.close()
@@ -76,7 +88,9 @@ async def test_process_driver_permissions_can_change_while_the_agent_runs(
     monkeypatch.setattr("cube.drivers.process.driver.os.geteuid", lambda: 0)
     before = config(tmp_path, "on", insecure=False)
     after = build({"drivers": {"process": {"allow": ["root"], "users": ["web"]}}}, {}, {})
-    drivers = make_drivers(before, ClusterId("c"), NodeId("n"), SystemClock())
+    drivers = make_drivers(
+        config=before, cluster_id=ClusterId("c"), node_id=NodeId("n"), clock=SystemClock()
+    )
     allowed = []
     for agent_config in (before, after):
         permit(drivers, agent_config)

@@ -31,7 +31,13 @@ def test_agent_exits_when_another_agent_registers_with_its_node_id() -> None:
 
         commit(feed, c.RegisterNode(BEFORE))  # the node's own earlier address is not a duplicate
         begin = asyncio.Event()
-        registration = Registration(lambda: HERE, propose, begin, lambda: 1, asyncio.Event())
+        registration = Registration(
+            facts=lambda: HERE,
+            propose=propose,
+            may_begin=begin,
+            level=lambda: 1,
+            changed=asyncio.Event(),
+        )
         registering = asyncio.create_task(registration.run())
         watching = asyncio.create_task(
             exit_on_duplicate_identity(registration, feed, HERE, Path("/data"))

@@ -56,31 +56,43 @@ class Node(LogNode):
         self.view = ClusterView(node_id, self.feed, self.readiness)
         self.leader_clock = LeaderClock(clock, lambda: 0)
         enrolling = EnrolDesk(
-            lambda: self.feed.state,
-            Keyring(FakeDisk()),
-            X509Certificates(),
-            open_envelope,
-            clock,
-            None,
+            state=lambda: self.feed.state,
+            keyring=Keyring(FakeDisk()),
+            certificates=X509Certificates(),
+            open_envelope=open_envelope,
+            clock=clock,
+            admission=None,
         )
         self.desk = PeerRequestHandler(
-            self.view, self._bootstrap_view, f"{name}:7702", enrolling, None,
-            StateDigests(node_id, self.feed, clock), lambda _key: None,
-        )  # fmt: skip
+            cluster=self.view,
+            bootstrap_view=self._bootstrap_view,
+            gossip_address=f"{name}:7702",
+            desk=enrolling,
+            seal_shared=None,
+            digests=StateDigests(node_id, self.feed, clock),
+            take_key=lambda _key: None,
+        )
         self.voter_loop = VoterLoop(
-            self.log,
-            f"{name}:7701",
-            self.feed,
-            clock,
-            FakeRemote(),
-            self.view.leader_http,
-            5,
-            10_000,
+            log=self.log,
+            raft_address=f"{name}:7701",
+            feed=self.feed,
+            clock=clock,
+            remote=FakeRemote(),
+            leader_http=self.view.leader_http,
+            voters_max=5,
+            dead_voter_grace_ms=10_000,
         )
         self.leader_loop = LeaderLoop(  # never started
-            node_id, self.log, self.feed, clock, self.leader_clock, self.proposer.propose, dict,
-            lambda: "seed", Liveness,
-        )  # fmt: skip
+            node_id=node_id,
+            log=self.log,
+            feed=self.feed,
+            clock=clock,
+            leader_clock=self.leader_clock,
+            propose=self.proposer.propose,
+            gossip_states=dict,
+            new_seed=lambda: "seed",
+            liveness=Liveness,
+        )
         self.local_tasks = DriverTasks({}, clock)
         self.node_gc = FakeNodeGc()
 

@@ -69,7 +69,13 @@ def registering(
     async def main() -> None:
         now = [facts("n1")]
         may_begin = asyncio.Event()
-        registration = Registration(lambda: now[0], propose, may_begin, level, asyncio.Event())
+        registration = Registration(
+            facts=lambda: now[0],
+            propose=propose,
+            may_begin=may_begin,
+            level=level,
+            changed=asyncio.Event(),
+        )
         running = asyncio.create_task(registration.run())
         await asyncio.sleep(60)
         assert propose.told == [], "before all facts are known"
@@ -139,7 +145,13 @@ def test_heartbeats_continue_through_errors_and_leader_changes(
 
     async def main() -> None:
         running = asyncio.create_task(
-            Heartbeats(ME, remote, lambda: leader[0], lambda: 42, leases([False], [])).run()
+            Heartbeats(
+                node_id=ME,
+                remote=remote,
+                leader_http=lambda: leader[0],
+                log_index=lambda: 42,
+                leases=leases([False], []),
+            ).run()
         )
         await asyncio.sleep(5.5 * HEARTBEAT_S)
         assert remote.asked == []
@@ -178,7 +190,13 @@ def test_slow_leader_does_not_lengthen_the_heartbeat_interval() -> None:
 
     async def main() -> None:
         running = asyncio.create_task(
-            Heartbeats(ME, Slow(), lambda: "one", lambda: 1, leases([False], [])).run()
+            Heartbeats(
+                node_id=ME,
+                remote=Slow(),
+                leader_http=lambda: "one",
+                log_index=lambda: 1,
+                leases=leases([False], []),
+            ).run()
         )
         await asyncio.sleep(9.5 * HEARTBEAT_S)
         running.cancel()
@@ -210,7 +228,13 @@ def test_lease_starts_when_its_heartbeat_was_sent() -> None:
             return 41 if wants_lease else None
 
     async def main() -> None:
-        beats = Heartbeats(ME, Slow(), lambda: "one", lambda: 1, leases(wanted, given))
+        beats = Heartbeats(
+            node_id=ME,
+            remote=Slow(),
+            leader_http=lambda: "one",
+            log_index=lambda: 1,
+            leases=leases(wanted, given),
+        )
         running = asyncio.create_task(beats.run())
         await asyncio.sleep(0)
         start_ms = VirtualClock().monotonic_ms()
@@ -232,7 +256,13 @@ def test_waiting_for_a_lease_triggers_an_immediate_heartbeat() -> None:
         remote = FakeRemote()
         remote.beats["one"] = lambda _: None
         remote.leases["one"] = 7
-        beats = Heartbeats(ME, remote, lambda: "one", lambda: 1, leases(wanted, given))
+        beats = Heartbeats(
+            node_id=ME,
+            remote=remote,
+            leader_http=lambda: "one",
+            log_index=lambda: 1,
+            leases=leases(wanted, given),
+        )
         running = asyncio.create_task(beats.run())
         await asyncio.sleep(0.25)
         wanted[0] = True
@@ -253,7 +283,13 @@ def test_leader_grants_itself_a_lease_only_when_its_leadership_is_confirmed(
     async def main() -> None:
         own_leases = leases([True], given, here)
         running = asyncio.create_task(
-            Heartbeats(ME, FakeRemote(), lambda: None, lambda: 1, own_leases).run()
+            Heartbeats(
+                node_id=ME,
+                remote=FakeRemote(),
+                leader_http=lambda: None,
+                log_index=lambda: 1,
+                leases=own_leases,
+            ).run()
         )
         await asyncio.sleep(2.5)
         assert [index for _, index in given] == ([9] * 3 if here else [])

@@ -73,7 +73,7 @@ def task(id_: str, **changes: Any) -> TaskView:
 
 def watch(agent: Agent, job: JobView = JOB) -> Watch:
     agent.wanted = job
-    watcher = Watch(agent, "j", 2, None, "j.v2")  # type: ignore[arg-type]
+    watcher = Watch(client=agent, job="j", version=2, timeout_s=None, deployment="j.v2")  # type: ignore[arg-type]
     watcher.until_done()
     return watcher
 
@@ -274,7 +274,7 @@ def test_deployment_failure_includes_a_hint_for_its_cause(
     agent = Agent({"status": "failed"})
     failed = task("t1", state="failed", reason=reason, exit_code=exit_code)
     agent.found = (failed, task("t2", state="starting"))
-    watcher = Watch(agent, "j", 2, None, "j.v2")  # type: ignore[arg-type]
+    watcher = Watch(client=agent, job="j", version=2, timeout_s=None, deployment="j.v2")  # type: ignore[arg-type]
     watcher.advice = to_compose_terms
     with pytest.raises(CommandError) as caught:
         watcher.until_done()

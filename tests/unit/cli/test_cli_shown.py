@@ -154,7 +154,7 @@ def test_waiting_for_a_stopped_job_fails(capsys: pytest.CaptureFixture[str]) -> 
         tasks=[task(0, "stopping", desired="stop")],
     )
     with pytest.raises(CommandError, match="j is stopped"):
-        Watch(client, "j", 1, 5.0).until_done()
+        Watch(client=client, job="j", version=1, timeout_s=5.0).until_done()
 
 
 class UnplacedJobClient:
@@ -191,7 +191,7 @@ def watched(
     clock = FakeTime()
     monkeypatch.setattr(rollout, "time", clock)
     client = UnplacedJobClient(clock, since_s, until_s)
-    return Watch(client, "j", 1, timeout_s), client  # type: ignore[arg-type]
+    return Watch(client=client, job="j", version=1, timeout_s=timeout_s), client  # type: ignore[arg-type]
 
 
 def test_unplaced_task_is_explained_once_and_waited_for(
@@ -227,7 +227,7 @@ def test_unplaced_replacement_is_explained_while_old_task_still_runs(
 
     clock = FakeTime()
     monkeypatch.setattr(rollout, "time", clock)
-    watch = Watch(OldStays(clock, 0, 0), "j", 1, 30.0)  # type: ignore[arg-type]
+    watch = Watch(client=OldStays(clock, 0, 0), job="j", version=1, timeout_s=30.0)  # type: ignore[arg-type]
     with pytest.raises(CommandError, match="could not be placed") as caught:
         watch.until_done()
     assert caught.value.code == 3
@@ -415,7 +415,7 @@ def test_batch_job_may_run_longer_than_the_service_startup_timeout(
     client = BatchJobClient(
         clock, LONG_S, [task(0, "completed"), task(1, "completed")], "completed"
     )
-    watch = Watch(client, "j", 1, None)  # type: ignore[arg-type]
+    watch = Watch(client=client, job="j", version=1, timeout_s=None)  # type: ignore[arg-type]
     assert watch.until_done().status == "completed"
 
 
@@ -428,7 +428,7 @@ def test_failed_batch_job_lists_its_tasks_and_exit_codes(
     stopped = msgspec.structs.replace(task(2, "failed", "gave up", desired="stop"), exit_code=4)
     client = BatchJobClient(clock, 1, [task(0, "completed"), failed, stopped], "failed")
     with pytest.raises(CommandError, match="j v1 failed") as raised:
-        Watch(client, "j", 1, None).until_done()  # type: ignore[arg-type]
+        Watch(client=client, job="j", version=1, timeout_s=None).until_done()  # type: ignore[arg-type]
     assert raised.value.code == 1
     assert raised.value.why.splitlines() == [
         "j.g.1: failed, exited with code 3",

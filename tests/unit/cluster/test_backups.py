@@ -75,14 +75,14 @@ class Node:
 
         node_id = NodeId(sorted(state.nodes)[number])
         self.loop = BackupLoop(
-            node_id,
-            directory,
-            HOUR_S * 1_000,
-            keep,
-            VirtualClock(),
-            lambda: self.state,
-            barrier,
-            encode,
+            node_id=node_id,
+            backups=directory,
+            every_ms=HOUR_S * 1_000,
+            keep=keep,
+            clock=VirtualClock(),
+            state=lambda: self.state,
+            barrier=barrier,
+            encode=encode,
         )
 
     def start(self) -> asyncio.Task[None]:

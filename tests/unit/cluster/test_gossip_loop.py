@@ -37,7 +37,14 @@ def member_loop(
 ) -> GossipLoop:
     clock = SystemClock()
     rng = random.Random(name)
-    swim = Swim(settings, NodeId(name), address, b"meta " + name.encode(), clock.now_ms(), rng)
+    swim = Swim(
+        settings=settings,
+        self_id=NodeId(name),
+        address=address,
+        meta=b"meta " + name.encode(),
+        boot_incarnation=clock.now_ms(),
+        dice=rng,
+    )
     return GossipLoop(swim, datagrams, clock, SEAL)
 
 

@@ -55,9 +55,15 @@ class World:
         self.log = self.me.log
         await self.log.start()
         self.follower = LogFollower(
-            ME, self.log, self.me.feed, self.me.clock, self.remote, lambda: self.states,
-            lambda: self.told, self.obstacles.append,
-        )  # fmt: skip
+            node_id=ME,
+            log=self.log,
+            feed=self.me.feed,
+            clock=self.me.clock,
+            remote=self.remote,
+            gossip_states=lambda: self.states,
+            told=lambda: self.told,
+            on_obstacle=self.obstacles.append,
+        )
 
     def answer_of(self, log: FakeLog) -> Callable[[LogRequest], Coroutine[Any, Any, bytes]]:
         async def answer(request: LogRequest) -> bytes:

@@ -64,7 +64,12 @@ class ScriptedLog:
 def make(*answers: Answer) -> tuple[Proposer, ScriptedLog]:
     log = ScriptedLog(*answers)
     numbers = iter(range(10_000))
-    proposer = Proposer(log, VirtualClock(), TIMEOUT_MS, lambda: f"id{next(numbers)}")  # type: ignore[arg-type]
+    proposer = Proposer(
+        log=log,  # type: ignore[arg-type]
+        clock=VirtualClock(),
+        write_timeout_ms=TIMEOUT_MS,
+        new_command_id=lambda: f"id{next(numbers)}",
+    )
     return proposer, log
 
 
@@ -218,7 +223,12 @@ def test_command_with_lost_outcome_takes_effect_only_once() -> None:
         feed.open(asyncio.get_running_loop())
         log = FakeLog("a:1", cluster, feed)
         await log.start()
-        proposer = Proposer(log, VirtualClock(), TIMEOUT_MS, lambda: "same")
+        proposer = Proposer(
+            log=log,
+            clock=VirtualClock(),
+            write_timeout_ms=TIMEOUT_MS,
+            new_command_id=lambda: "same",
+        )
         cluster.outcomes_to_lose = 2
         proposed = await proposer.propose(c.SubmitJob(job("web"), JobId("j")))
         assert isinstance(proposed.outcome, JobAccepted)

@@ -53,7 +53,9 @@ class Node:
     def begin(self) -> None:
         """Simulate starting the agent process."""
         digests = StateDigests(self.id, self.feed, self.world.clock)
-        self.keeper = StateRepair(digests, self.feed, self.world.clock, self.disk, self.keep)
+        self.keeper = StateRepair(
+            digests=digests, feed=self.feed, clock=self.world.clock, disk=self.disk, keep=self.keep
+        )
 
     def keep(self, state: ClusterState) -> str:
         self.kept.append(state)

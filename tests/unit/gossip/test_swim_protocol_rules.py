@@ -27,7 +27,14 @@ class SwimHarness:
     """A SWIM state machine for a node named "me", with a fake clock and a log of its effects."""
 
     def __init__(self, *others: str, settings: GossipSettings = S, seed: int = 1) -> None:
-        self.swim = Swim(settings, nid("me"), "me:1", b"mine", BOOT, random.Random(seed))
+        self.swim = Swim(
+            settings=settings,
+            self_id=nid("me"),
+            address="me:1",
+            meta=b"mine",
+            boot_incarnation=BOOT,
+            dice=random.Random(seed),
+        )
         self.now_ms = 1_000
         self.did: list[Effect] = []
         self.tick()

@@ -50,13 +50,22 @@ class Leader:
         self.feed = feed
         stamps = LeaderClock(self.time, lambda: feed.state.now_ms, lambda: self.time.is_sure)
         self.log = FakeLog("n1:7701", cluster, feed, stamp=stamps.now_ms)
-        self.proposer = Proposer(self.log, self.clock, 5_000, self._id)
+        self.proposer = Proposer(
+            log=self.log, clock=self.clock, write_timeout_ms=5_000, new_command_id=self._id
+        )
         self._numbers = 0
         self.loop = LeaderLoop(
-            ME, self.log, feed, self.clock, stamps, self._propose,
-            lambda: dict.fromkeys(feed.state.nodes, GossipStatus.ALIVE), self._id, Liveness,
+            node_id=ME,
+            log=self.log,
+            feed=feed,
+            clock=self.clock,
+            leader_clock=stamps,
+            propose=self._propose,
+            gossip_states=lambda: dict.fromkeys(feed.state.nodes, GossipStatus.ALIVE),
+            new_seed=self._id,
+            liveness=Liveness,
             cluster_clock=self.time,
-        )  # fmt: skip
+        )
         self.log.watch(self.loop.on_log_status)
         self.running: list[asyncio.Task[None]] = []
 

@@ -35,17 +35,29 @@ class Member(LogNode):
         super().__init__(world.log, name, joining=joining)
         self.remote = FakeRemote()
         self.loop = VoterLoop(
-            self.log, self.log.address, self.feed, self.clock, self.remote, lambda: world.leader_http,
-            5, GRACE_MS, is_unfit=lambda id_: id_ in world.unfit,
-        )  # fmt: skip
+            log=self.log,
+            raft_address=self.log.address,
+            feed=self.feed,
+            clock=self.clock,
+            remote=self.remote,
+            leader_http=lambda: world.leader_http,
+            voters_max=5,
+            dead_voter_grace_ms=GRACE_MS,
+            is_unfit=lambda id_: id_ in world.unfit,
+        )
         self.log.watch(self.loop.on_log_status)
         self.world = world
         self.lag = 0  # extra log lag that the node reports, in entries
         self.beats = True
         self.follower = LogFollower(
-            self.id, self.log, self.feed, self.clock, MemberRemote(world), dict,
-            lambda: [other for other in world.members if other != name],
-        )  # fmt: skip
+            node_id=self.id,
+            log=self.log,
+            feed=self.feed,
+            clock=self.clock,
+            remote=MemberRemote(world),
+            gossip_states=dict,
+            told=lambda: [other for other in world.members if other != name],
+        )
         self.tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:

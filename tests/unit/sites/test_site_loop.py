@@ -36,9 +36,14 @@ class World:
         self.proxy = FakeSiteProxy()
         self.far = ""
         self.loop = SiteLoop(
-            NodeId("id-a"), self.cluster, self.proxy, X509SiteCertificates(), self.values,
-            FakeClock(), lambda: self.far,
-        )  # fmt: skip
+            node_id=NodeId("id-a"),
+            states=self.cluster,
+            proxy=self.proxy,
+            certificates=X509SiteCertificates(),
+            values=self.values,
+            clock=FakeClock(),
+            why_not=lambda: self.far,
+        )
 
     def site(self, *hosts: str) -> None:
         group = container(ingress=hosts, ports={"http": PortSpec(target=80)})

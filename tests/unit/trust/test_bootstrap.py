@@ -51,9 +51,17 @@ def bootstrap_trust(directory: Path, join_secret: bytes | None = None) -> NewTru
     disk = FileDisk(directory)
     try:
         return make_trust(
-            CLUSTER, FIRST, ["127.0.0.1"], KEYS, disk, CERTIFICATES, seal_envelope, entropy.secret,
-            FakeClock().now_ms(), join_secret=join_secret,
-        )  # fmt: skip
+            cluster_id=CLUSTER,
+            node_id=FIRST,
+            names=["127.0.0.1"],
+            keys=KEYS,
+            disk=disk,
+            authority=CERTIFICATES,
+            seal_envelope=seal_envelope,
+            random_bytes=entropy.secret,
+            now_ms=FakeClock().now_ms(),
+            join_secret=join_secret,
+        )
     finally:
         disk.close()
 
@@ -83,7 +91,12 @@ def test_bootstrap_tokens_authenticate_the_operator_and_admit_a_node(directory: 
     token = parse_join_token(format_join_token(new_trust.join_token))
     admission = Admission(FakeCluster(machine), "node:n1", FakeClock())
     desk = EnrolDesk(
-        lambda: machine.state, keyring(KEYS), CERTIFICATES, open_envelope, FakeClock(), admission
+        state=lambda: machine.state,
+        keyring=keyring(KEYS),
+        certificates=CERTIFICATES,
+        open_envelope=open_envelope,
+        clock=FakeClock(),
+        admission=admission,
     )
     assert token.fingerprint == CERTIFICATES.fingerprint(desk.ca())
     request = CERTIFICATES.make_request(CERTIFICATES.make_key())

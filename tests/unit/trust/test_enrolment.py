@@ -78,7 +78,12 @@ class Desk:
         """Return the enrolment service of another node."""
         admission = Admission(cluster, f"node:{node_id}", self.clock)
         return EnrolDesk(
-            cluster.state, self.keyring, CERTIFICATES, open_envelope, self.clock, admission
+            state=cluster.state,
+            keyring=self.keyring,
+            certificates=CERTIFICATES,
+            open_envelope=open_envelope,
+            clock=self.clock,
+            admission=admission,
         )
 
     def state(self) -> ClusterState:
@@ -296,7 +301,12 @@ def test_wrong_secret_counts_towards_rate_limit_even_without_a_leader() -> None:
 def test_insecure_mode_enrols_nodes_without_a_token() -> None:
     desk = Desk()
     desk.desk = EnrolDesk(
-        desk.state, desk.keyring, CERTIFICATES, open_envelope, desk.clock, admission=None
+        state=desk.state,
+        keyring=desk.keyring,
+        certificates=CERTIFICATES,
+        open_envelope=open_envelope,
+        clock=desk.clock,
+        admission=None,
     )
     assert isinstance(desk.ask(secret=b""), EnrolGrant)
     assert desk.cluster.proposed == []
@@ -336,7 +346,11 @@ class Joiner:
         self.remote = FakeJoin()
         self.obstacles: list[str] = []
         self.enrolment = Enrolment(
-            self.disk, self.keyring, self.remote, CERTIFICATES, self.obstacles.append
+            disk=self.disk,
+            keyring=self.keyring,
+            remote=self.remote,
+            certificates=CERTIFICATES,
+            on_obstacle=self.obstacles.append,
         )
 
     def at(self, address: str) -> None:

@@ -37,7 +37,13 @@ def make_seal(
     cluster: str = CLUSTER,
     now_ms: int = NOW_MS,
 ) -> AesSeal:
-    return AesSeal(ClusterId(cluster), NodeId(name), keys or (KEY,), disk or FakeDisk(), now_ms)
+    return AesSeal(
+        cluster_id=ClusterId(cluster),
+        node_id=NodeId(name),
+        keys=keys or (KEY,),
+        disk=disk or FakeDisk(),
+        now_ms=now_ms,
+    )
 
 
 def assert_rejects(seal: Seal, *packets: bytes) -> None:

@@ -43,10 +43,21 @@ class Member:
     async def start(self, *seeds: str) -> None:
         clock = SystemClock()
         rng = random.Random(self.name)
-        swim = Swim(FAST, NodeId(self.name), self.socket.address, b"", clock.now_ms(), rng)
+        swim = Swim(
+            settings=FAST,
+            self_id=NodeId(self.name),
+            address=self.socket.address,
+            meta=b"",
+            boot_incarnation=clock.now_ms(),
+            dice=rng,
+        )
         self.seal = AesSeal(
-            ClusterId("test"), NodeId(self.name), [KEY], self.disk, clock.now_ms()
-        )  # fmt: skip
+            cluster_id=ClusterId("test"),
+            node_id=NodeId(self.name),
+            keys=[KEY],
+            disk=self.disk,
+            now_ms=clock.now_ms(),
+        )
         socket: Datagrams = self.socket
         self.loop = GossipLoop(swim, socket, clock, self.seal)
         await self.loop.start(seeds)

@@ -133,7 +133,12 @@ class Newcomer:
             node_id=B, name="b", raft_address="b:1", gossip_address="b:2", http_address="b:0",
             version="0",
         )  # fmt: skip
-        self.joiner = Joiner(self.records, self.remote, request, self.obstacles.append)
+        self.joiner = Joiner(
+            records=self.records,
+            remote=self.remote,
+            request=request,
+            on_obstacle=self.obstacles.append,
+        )
 
 
 def redirecting(to: str) -> Callable[[JoinRequest], JoinGrant]:
@@ -260,7 +265,9 @@ def test_three_nodes_bootstrapping_at_different_times_create_one_cluster() -> No
                 http_address=name, version="0",
             )  # fmt: skip
             remote = FakeRemote()
-            joiner = Joiner(records, remote, request, lambda _: None)
+            joiner = Joiner(
+                records=records, remote=remote, request=request, on_obstacle=lambda _: None
+            )
             joiners[name] = remote, joiner
             for one, _ in joiners.values():
                 one.views = {n: (lambda f=f: f.bootstrap_view(3)) for n, (_, f) in joiners.items()}  # type: ignore[misc]

@@ -52,7 +52,9 @@ class Node:
 
 
 async def run_renewal(node: Node, days: float) -> None:
-    task = asyncio.create_task(Renewal(node.clock, lambda: node.certificate, node.renew).run())
+    task = asyncio.create_task(
+        Renewal(clock=node.clock, present=lambda: node.certificate, renew=node.renew).run()
+    )
     await asyncio.sleep(days * DAY_S)
     assert not task.done()
     task.cancel()
@@ -101,7 +103,12 @@ def test_good_certificate_is_not_replaced_when_local_clock_is_behind() -> None:
         future_ms = node.clock.now_ms() + 300 * DAY_S * 1000
         good = msgspec.structs.replace(node.issued(), not_after_ms=future_ms + NODE_CERTIFICATE_MS)
         node.certificate = good
-        renewal = Renewal(node.clock, lambda: node.certificate, node.renew, is_sure=lambda: is_sure)
+        renewal = Renewal(
+            clock=node.clock,
+            present=lambda: node.certificate,
+            renew=node.renew,
+            is_sure=lambda: is_sure,
+        )
         runs = asyncio.create_task(renewal.run())
         await asyncio.sleep(60)
         assert node.certificate == good and not runs.done()
@@ -133,8 +140,8 @@ def test_renewal_that_yields_no_fresh_certificate_does_not_busy_loop() -> None:
 
         node.certificate = node.issued()
         task = asyncio.create_task(
-            Renewal(node.clock, lambda: node.certificate, nothing_new).run()
-        )  # fmt: skip
+            Renewal(clock=node.clock, present=lambda: node.certificate, renew=nothing_new).run()
+        )
         await asyncio.sleep(46 * DAY_S)
         assert node.tries <= DAY_S / 60 + 1
         task.cancel()
@@ -147,7 +154,10 @@ def test_certificate_for_another_address_is_renewed_immediately() -> None:
     async def main() -> None:
         node = Node(VirtualClock())
         renewal = Renewal(
-            node.clock, lambda: node.certificate, node.renew, lambda: bool(node.renewed_ms)
+            clock=node.clock,
+            present=lambda: node.certificate,
+            renew=node.renew,
+            fits=lambda: bool(node.renewed_ms),
         )
         task = asyncio.create_task(renewal.run())
         await asyncio.sleep(DAY_S)

@@ -40,7 +40,9 @@ def launch_of(task: Task) -> Launch:
 
 
 def launch_network(machine: MeshCluster) -> LaunchNetwork | None:
-    networks = LaunchNetworks(ME, machine, None, lambda number: f"cube{number}p")
+    networks = LaunchNetworks(
+        node_id=ME, states=machine, loop=None, parent_of=lambda number: f"cube{number}p"
+    )
     return networks.complete(launch_of(machine.state.tasks_of_node(ME)[0])).network
 
 
@@ -75,7 +77,9 @@ async def test_task_does_not_start_until_the_network_is_ready(
 ) -> None:
     monkeypatch.setattr("cube.network.network_loop.STANDS_S", 0)
     world = World(networked("a"))
-    networks = LaunchNetworks(ME, world.machine, world.loop, lambda number: f"cube{number}p")
+    networks = LaunchNetworks(
+        node_id=ME, states=world.machine, loop=world.loop, parent_of=lambda number: f"cube{number}p"
+    )
     with pytest.raises(DriverFailed, match="is not ready"):
         await networks.ready(launch_of(world.machine.state.tasks_of_node(ME)[0]))
 

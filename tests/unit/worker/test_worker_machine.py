@@ -48,7 +48,13 @@ class Bench:
     """A worker under test, with helpers that feed it inputs and return its instructions."""
 
     def __init__(self, *tasks: Task, found: tuple[Observation, ...] = (), **group: Any) -> None:
-        self.worker = Worker(WorkerSettings(), ClusterId("c"), NodeId("a"), "10.0.0.1", ["fake"])
+        self.worker = Worker(
+            settings=WorkerSettings(),
+            cluster_id=ClusterId("c"),
+            node_id=NodeId("a"),
+            advertise="10.0.0.1",
+            drivers=["fake"],
+        )
         self.group: GroupSpec = builders.group(**group)
         self.now_ms = 1000
         self.index = 0
@@ -101,7 +107,13 @@ def test_placed_task_is_prepared_started_and_reported_as_running() -> None:
 
 
 def test_worker_does_nothing_while_its_assignments_are_incomplete() -> None:
-    worker = Worker(WorkerSettings(), ClusterId("c"), NodeId("a"), "h", ["fake"])
+    worker = Worker(
+        settings=WorkerSettings(),
+        cluster_id=ClusterId("c"),
+        node_id=NodeId("a"),
+        advertise="h",
+        drivers=["fake"],
+    )
     wanted = i.AssignedTask(make_task(), builders.group(), JobType.SERVICE)
     partial = i.Assignments(tasks=(wanted,), index=5, leader_now_ms=0, complete=False)
     assert worker.step([partial], 1000) == []

@@ -124,9 +124,17 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
         expected = newest.version if expected is None else expected
     found = await tags.ask(call, spec, same)
     body = commands.SubmitJob(
-        spec, JobId(call.api.new_id()), expected, SPECS_BYTES_MAX, format_, origin, edits,
-        may_restore_groups=True, same_images=same, tags=found.digests,
-    )  # fmt: skip
+        spec=spec,
+        new_id=JobId(call.api.new_id()),
+        expected_version=expected,
+        specs_bytes_max=SPECS_BYTES_MAX,
+        format=format_,
+        origin=origin,
+        edits=edits,
+        may_restore_groups=True,
+        same_images=same,
+        tags=found.digests,
+    )
     proposed = await call.propose(body, data)
     return _changed(call, spec.name, proposed, (*notes, *found.notes))
 

@@ -59,9 +59,13 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
     found = await tags.ask(call, spec, same)
     notes = (*notes, *found.notes)
     command = commands.SubmitJob(
-        spec, JobId(call.api.new_id()), specs_bytes_max=SPECS_BYTES_MAX, may_restore_groups=True,
-        same_images=same, tags=found.digests,
-    )  # fmt: skip
+        spec,
+        JobId(call.api.new_id()),
+        specs_bytes_max=SPECS_BYTES_MAX,
+        may_restore_groups=True,
+        same_images=same,
+        tags=found.digests,
+    )
     state = _with_stored(call.state, call.query.get("stored", ""))
     if call.identity.app:
         state = _with_new_names(call, state, spec)

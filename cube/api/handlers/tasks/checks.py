@@ -93,9 +93,12 @@ def _image_check_views(task: Task) -> tuple[CheckView, ...]:
     passing = None if task.health is Health.UNKNOWN else task.health is Health.HEALTHY
     answer = task.message.removeprefix(f"check {IMAGE_CHECK}: ") if passing is False else ""
     view = CheckView(
-        name=IMAGE_CHECK, type="image", target="HEALTHCHECK of the image", passing=passing,
+        name=IMAGE_CHECK,
+        type="image",
+        target="HEALTHCHECK of the image",
+        passing=passing,
         answer=answer,
-    )  # fmt: skip
+    )
     return (view,)
 
 

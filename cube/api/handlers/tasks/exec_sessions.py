@@ -223,10 +223,12 @@ async def _connect(call: Call, task: Task, node: Node) -> aiohttp.ClientWebSocke
     """Open a WebSocket to the exec route on the task's node. May raise Problem."""
     url = forwarding.url(call, node, f"/v1/tasks/{task.id}/exec")
     connecting = forwarding.session(call).ws_connect(
-        url, params={"min_index": str(call.state.index)},
+        url,
+        params={"min_index": str(call.state.index)},
         headers=await forwarding.headers(call, node, "GET", url),
-        timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_TIMEOUT_S), max_msg_size=MESSAGE_BYTES_MAX,
-    )  # fmt: skip
+        timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_TIMEOUT_S),
+        max_msg_size=MESSAGE_BYTES_MAX,
+    )
     try:
         async with asyncio.timeout(
             (call.api.settings.connect_timeout_ms + call.api.settings.min_index_timeout_ms) / 1000

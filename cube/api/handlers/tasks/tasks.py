@@ -197,9 +197,10 @@ async def restart_task(call: Call) -> Reply[TaskChanged]:
     row = await _find_newest(call)
     if isinstance(row, Unplaced):
         raise Problem(
-            "refused", f"{row.name} has no node yet, so there is nothing to restart",
+            "refused",
+            f"{row.name} has no node yet, so there is nothing to restart",
             hint=f"cube why {row.job.name}",
-        )  # fmt: skip
+        )
     proposed = await call.propose(commands.RestartTask(row.id), data)
     outcome = proposed.outcome
     assert isinstance(outcome, Done), outcome

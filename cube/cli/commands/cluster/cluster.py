@@ -92,12 +92,21 @@ _SWITCH = {"on": True, "true": True, "off": False, "false": False}
 
 
 _EXAMPLES = (
-    "policy=epvm", "preemption=on", "rebalance=off", "finished_per_slot=5", "finished_for=7d",
-    "finished_beyond=10m", "network=on", "network_range=10.212.0.0/14", "network_transport=plain",
+    "policy=epvm",
+    "preemption=on",
+    "rebalance=off",
+    "finished_per_slot=5",
+    "finished_for=7d",
+    "finished_beyond=10m",
+    "network=on",
+    "network_range=10.212.0.0/14",
+    "network_transport=plain",
     "ingress_email=me@example.com",
-    "ingress_acme=on", "ingress_acme_ca=root-ca.pem", "ingress_image=caddy:2",
+    "ingress_acme=on",
+    "ingress_acme_ca=root-ca.pem",
+    "ingress_image=caddy:2",
     "level=auto",
-)  # fmt: skip
+)
 _KEYS = tuple(example.partition("=")[0] for example in _EXAMPLES)
 
 

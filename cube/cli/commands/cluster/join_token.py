@@ -34,7 +34,7 @@ USES_DIGITS_MAX = 5
 @click.pass_context
 def join_token(
     ctx: click.Context, lifetime: str, uses: str, description: str, rotate: bool
-) -> None:  # fmt: skip
+) -> None:
     """Make a join token, and print what to type on the next host. It is not shown again."""
     if ctx.invoked_subcommand is not None:
         return

@@ -79,18 +79,22 @@ def raft_transfer(settings: Settings, name: str) -> None:
         raise CommandError(NO_CLUSTER, "there is no leader yet", hint="cube raft members")
     if wanted is not None and leader.id != wanted.id:
         raise CommandError(
-            FAILED, f"{leader.name} is the leader, not {wanted.name}", "another election took place",
+            FAILED,
+            f"{leader.name} is the leader, not {wanted.name}",
+            "another election took place",
             f"cube raft transfer {wanted.name}",
-        )  # fmt: skip
+        )
     if before is None or leader.id != before.id:
         note(f"{leader.name} is now the leader" + (f" (was {before.name})" if before else ""))
     elif wanted is not None:
         note(f"{leader.name} is already the leader")
     else:
         raise CommandError(
-            FAILED, f"{leader.name} is the leader again", "another election took place",
+            FAILED,
+            f"{leader.name} is the leader again",
+            "another election took place",
             "cube raft transfer",
-        )  # fmt: skip
+        )
 
 
 for item in (raft_members, raft_transfer, snapshot):

@@ -188,9 +188,16 @@ def _time(at_ms: int) -> str:
 @click.option("--advertise", metavar="A", help="As for the agent that will start in DIR.")
 @click.option("--raft", type=int, metavar="P", help="As for the agent that will start in DIR.")
 def restore(
-    settings: Settings, file: str, data_dir: str, keys: str | None, force: bool, yes: bool,
-    config: str | None, insecure: bool, **places: Any,
-) -> None:  # fmt: skip
+    settings: Settings,
+    file: str,
+    data_dir: str,
+    keys: str | None,
+    force: bool,
+    yes: bool,
+    config: str | None,
+    insecure: bool,
+    **places: Any,
+) -> None:
     """Restore a snapshot as a cluster of one node. Works offline.
 
     BACKUPS is a directory, such as that of [backup]; the newest backup in it that is signed with
@@ -337,29 +344,43 @@ def _agent_addresses(config_file: str | None, flags: dict[str, Any]) -> tuple[st
         config = resolve_addresses(load(config_file, os.environ, flags), "", SystemHost())
     except BadConfig as bad:
         raise CommandError(
-            USAGE, "invalid agent configuration",
+            USAGE,
+            "invalid agent configuration",
             "\n".join(str(error) for error in bad.errors),
-        ) from None  # fmt: skip
+        ) from None
     bind = config.bind
     return join_address(bind.advertise or bind.address, bind.raft), host_names(config)
 
 
 def _restore(
-    saved: Saved, data_dir: str, raft_address: str, names: tuple[str, ...], keys: NodeKeys,
-    again: str, *, is_insecure: bool, is_forced: bool,
-) -> Path | None:  # fmt: skip
+    saved: Saved,
+    data_dir: str,
+    raft_address: str,
+    names: tuple[str, ...],
+    keys: NodeKeys,
+    again: str,
+    *,
+    is_insecure: bool,
+    is_forced: bool,
+) -> Path | None:
     from cube.agent.offline.restore import NotEmpty, restore
 
     try:
         return restore(
-            saved, Path(data_dir), raft_address, names, keys,
-            is_insecure=is_insecure, is_forced=is_forced,
-        )  # fmt: skip
+            saved,
+            Path(data_dir),
+            raft_address,
+            names,
+            keys,
+            is_insecure=is_insecure,
+            is_forced=is_forced,
+        )
     except NotEmpty:
         raise CommandError(
-            CONFLICT, f"{data_dir} is not empty",
+            CONFLICT,
+            f"{data_dir} is not empty",
             hint=f"{again} --force    (moves aside what is there)",
-        ) from None  # fmt: skip
+        ) from None
     except Unavailable as error:
         raise CommandError(CONFLICT, str(error)) from None
     except BadPacket as error:
@@ -368,9 +389,11 @@ def _restore(
         raise CommandError(NOT_FOUND, f"there is no file {error.filename}") from None
     except OSError as error:
         raise CommandError(
-            FAILED, f"cannot write in {data_dir}: {error.strerror or error}",
-            "no agent starts in it as it is now", f"{again}    (the same command)",
-        ) from None  # fmt: skip
+            FAILED,
+            f"cannot write in {data_dir}: {error.strerror or error}",
+            "no agent starts in it as it is now",
+            f"{again}    (the same command)",
+        ) from None
 
 
 for item in (save, inspect, restore):

@@ -59,9 +59,10 @@ def recover(settings: Settings, data_dir: str, advertise: str | None, yes: bool)
             return
         if findings.is_finished:
             raise CommandError(
-                CONFLICT, f"{findings.node} is already the only voter of its cluster",
+                CONFLICT,
+                f"{findings.node} is already the only voter of its cluster",
                 hint=start_command(data_dir),
-            )  # fmt: skip
+            )
         _show(findings)
         confirm(
             f"make {findings.node or findings.raft_address} the only voter of a recovered cluster",
@@ -103,10 +104,11 @@ def _writing(data_dir: str) -> Iterator[None]:
         yield
     except OSError as error:
         raise CommandError(
-            FAILED, f"cannot write in {data_dir}: {error.strerror or error}",
+            FAILED,
+            f"cannot write in {data_dir}: {error.strerror or error}",
             "the log may be as it was, or be recovered at the next start of the agent",
             "make room, or mend the disk, and run this command again",
-        ) from None  # fmt: skip
+        ) from None
     except (BadPacket, Unavailable) as error:
         raise CommandError(FAILED, str(error)) from None
 
@@ -118,9 +120,10 @@ def _open(data_dir: Path) -> Recovery:
         return Recovery(data_dir)
     except NoDataDirectory:
         raise CommandError(
-            NOT_FOUND, f"{data_dir} is not the data directory of a cluster's node",
+            NOT_FOUND,
+            f"{data_dir} is not the data directory of a cluster's node",
             hint="the directory that `cube agent` was given with --data-dir",
-        ) from None  # fmt: skip
+        ) from None
     except Unavailable as error:
         raise CommandError(
             CONFLICT, str(error), hint="end that agent first; its tasks go on"

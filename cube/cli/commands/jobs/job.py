@@ -72,9 +72,10 @@ def read_targets(arguments: Sequence[str]) -> list[tuple[str, int]]:
         if not name or count is None:
             given = f"{name}{equals}{number}"
             raise CommandError(
-                USAGE, f"expected JOB=N or JOB/GROUP=N, got {given!r}",
+                USAGE,
+                f"expected JOB=N or JOB/GROUP=N, got {given!r}",
                 hint=f"cube scale {'shop/web' if not name or name.isdecimal() else name}=5",
-            )  # fmt: skip
+            )
         found.append((name, count))
     return found
 
@@ -86,9 +87,10 @@ def _target(client: Client, name: str, count: int) -> tuple[str, str, int]:
     groups = sorted(client.job(name).groups)
     if len(groups) != 1:
         raise CommandError(
-            USAGE, f"{name} has {len(groups)} groups; choose one",
+            USAGE,
+            f"{name} has {len(groups)} groups; choose one",
             hint="\n".join(f"cube scale {name}/{g}={count}" for g in groups),
-        )  # fmt: skip
+        )
     return name, groups[0], count
 
 
@@ -127,9 +129,10 @@ def _wait_until_stopped(settings: Settings, job: JobView, desired: str = "") -> 
         note("stop_timeout (default 10s). Ctrl-C stops waiting")
     if not is_quick and not wait_until(are_gone, timeout_s):
         raise CommandError(
-            TIMED_OUT, f"timed out: some tasks of {job.name} have not stopped",
+            TIMED_OUT,
+            f"timed out: some tasks of {job.name} have not stopped",
             hint=f"cube ps {job.name}",
-        )  # fmt: skip
+        )
     note(f"all tasks of {job.name} have stopped")
 
 
@@ -225,9 +228,15 @@ def print_jobs(settings: Settings, jobs: list[JobView]) -> None:
         if found.type == "cron":
             progress = f"next in {until(found.next_run_at)}" if found.next_run_at else "–"
         rows.append(
-            [found.name, found.type, f"v{found.version}", style.state(found.status), progress,
-             age(found.created_at)]
-        )  # fmt: skip
+            [
+                found.name,
+                found.type,
+                f"v{found.version}",
+                style.state(found.status),
+                progress,
+                age(found.created_at),
+            ]
+        )
     if rows:
         table(["JOB", "TYPE", "VERSION", "STATUS", "TASKS", "AGE"], rows)
 

@@ -23,9 +23,10 @@ def job_runs(settings: Settings, job_name: str) -> None:
     found = settings.client.job(job_name)
     if found.type != "cron":
         raise CommandError(
-            FAILED, f"{job_name} is of type {found.type}; only cron jobs have runs",
+            FAILED,
+            f"{job_name} is of type {found.type}; only cron jobs have runs",
             hint=f"cube ps -a {job_name}",
-        )  # fmt: skip
+        )
     print_runs(settings, found.runs)
     note(next_run(found))
 
@@ -43,9 +44,16 @@ def print_runs(settings: Settings, runs: Sequence[RunView]) -> None:
         tasks = f"{run.completed} completed, {run.failed} failed" if run.finished_at else "–"
         trigger = "manual" if run.trigger == "hand" else ""
         rows.append(
-            [str(run.run or "–"), style.state(run.status) + repeat_suffix, f"{age(run.scheduled_at)} ago",
-             took, tasks, f"v{run.version}", clean(", ".join(filter(None, [trigger, run.message])))]
-        )  # fmt: skip
+            [
+                str(run.run or "–"),
+                style.state(run.status) + repeat_suffix,
+                f"{age(run.scheduled_at)} ago",
+                took,
+                tasks,
+                f"v{run.version}",
+                clean(", ".join(filter(None, [trigger, run.message]))),
+            ]
+        )
     if rows:
         table(["RUN", "STATUS", "DUE", "TOOK", "TASKS", "VERSION", "MESSAGE"], rows)
 

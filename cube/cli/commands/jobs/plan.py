@@ -75,10 +75,11 @@ def plan(
             else "nothing to plan: name a job file"
         )
         raise CommandError(
-            USAGE, message,
+            USAGE,
+            message,
             hint=f"{default_compose_command('plan') or 'cube plan FILE'}\n"
             "cube plan drain NODE\ncube plan lose NODE",
-        )  # fmt: skip
+        )
     ctx.exit(
         _plan_job(settings, resolve_job_files(words, filenames, format_, profiles, "plan", project))
     )

@@ -165,15 +165,22 @@ def _check_file_alone(
         raise CommandError(USAGE, what, hint=hint)
     if has_resources:
         raise CommandError(
-            USAGE, "--memory, --memory-max and --cpu cannot be combined with a file",
+            USAGE,
+            "--memory, --memory-max and --cpu cannot be combined with a file",
             hint="set resources.memory, memory_max and cpu of the group in the file",
-        )  # fmt: skip
+        )
 
 
 def _submission_from_options(
-    client: Client, image: str | None, words: tuple[str, ...], name: str | None, count: int,
-    publish: tuple[str, ...], env: tuple[str, ...], resources: Mapping[str, str | None],
-) -> tuple[Submission, str]:  # fmt: skip
+    client: Client,
+    image: str | None,
+    words: tuple[str, ...],
+    name: str | None,
+    count: int,
+    publish: tuple[str, ...],
+    env: tuple[str, ...],
+    resources: Mapping[str, str | None],
+) -> tuple[Submission, str]:
     """Build a job from the command-line options.
 
     Return the submission and a message about its working directory, which may be empty.
@@ -191,18 +198,28 @@ def _submission_from_options(
 
 
 def _job_from_options(
-    image: str | None, words: tuple[str, ...], name: str | None, count: int,
-    publish: tuple[str, ...], env: tuple[str, ...], resources: Mapping[str, str | None],
-) -> bytes:  # fmt: skip
+    image: str | None,
+    words: tuple[str, ...],
+    name: str | None,
+    count: int,
+    publish: tuple[str, ...],
+    env: tuple[str, ...],
+    resources: Mapping[str, str | None],
+) -> bytes:
     from cube.jobfile.one_task import simple_job
     from cube.jobfile.render import render
     from cube.model.errors import BadConfig
 
     try:
         spec = simple_job(
-            image=image or "", command=words, name=name or "", count=count, publish=publish, env=env,
+            image=image or "",
+            command=words,
+            name=name or "",
+            count=count,
+            publish=publish,
+            env=env,
             resources=resources,
-        )  # fmt: skip
+        )
     except BadConfig as bad:
         raise CommandError(
             USAGE,
@@ -251,9 +268,14 @@ def follow(
     shown = display(settings)
     retry_during_outages(settings, client, shown.pause)
     watch = Watch(
-        client, changed.name, changed.version, settings.timeout_s, changed.deployment_id,
-        is_new and changed.changed, shown,
-    )  # fmt: skip
+        client=client,
+        job=changed.name,
+        version=changed.version,
+        timeout_s=settings.timeout_s,
+        deployment=changed.deployment_id,
+        is_new=is_new and changed.changed,
+        shown=shown,
+    )
     watch.advice = advice
     try:
         job = watch.until_done()

@@ -173,9 +173,10 @@ def node_label(settings: Settings, name: str, labels: tuple[str, ...]) -> None:
 @command("rm")
 @click.argument("name", metavar="NODE")
 @click.option(
-    "--compromised", is_flag=True,
+    "--compromised",
+    is_flag=True,
     help="Its disk may be in the wrong hands: also replace the CA, keys, API tokens and certificates.",
-)  # fmt: skip
+)
 @click.option(
     "--keep-tokens",
     is_flag=True,
@@ -246,7 +247,14 @@ def _volume_loss_warnings(client: Client, node: NodeView) -> list[str]:
 
 
 for item in (
-    node_ls, node_show, node_drain, node_undrain, node_cordon, node_uncordon, node_label, node_gc,
+    node_ls,
+    node_show,
+    node_drain,
+    node_undrain,
+    node_cordon,
+    node_uncordon,
+    node_label,
+    node_gc,
     node_rm,
-):  # fmt: skip
+):
     node.add_command(item)

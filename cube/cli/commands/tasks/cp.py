@@ -51,9 +51,10 @@ def cp(settings: Settings, source: str, target: str, yes: bool) -> None:
     remote_source, remote_target = _parse_remote_path(source), _parse_remote_path(target)
     if (remote_source is None) == (remote_target is None):
         raise CommandError(
-            USAGE, "expected TASK:PATH and a local file",
+            USAGE,
+            "expected TASK:PATH and a local file",
             hint="cube cp shop.web.0:log.txt .    cube cp page.html shop.web.0:/srv/",
-        )  # fmt: skip
+        )
     client = settings.client
     if remote_source is not None:
         counts = _from_task(client, remote_source, Path(target), yes=yes)
@@ -153,9 +154,14 @@ def _inspect_remote_path(client: Client, remote: There) -> tuple[int | None, Fil
 
 
 def _transfer(
-    client: Client, remote: There, order: ExecOrder, stdin: int | None, stdout: int | None,
-    work: Callable[[], Counts], close: Callable[[], None],
-) -> Counts:  # fmt: skip
+    client: Client,
+    remote: There,
+    order: ExecOrder,
+    stdin: int | None,
+    stdout: int | None,
+    work: Callable[[], Counts],
+    close: Callable[[], None],
+) -> Counts:
     """Run the task's tar and the local packing or unpacking concurrently.
 
     The two sides are connected by a pipe, so the slower side throttles the other.
@@ -197,9 +203,10 @@ def _transfer(
 def _tar_failed(remote: There, code: int | None) -> CommandError:
     if code in (NO_COMMAND, NOT_EXECUTABLE):
         return CommandError(
-            FAILED, f"{remote.task} has no `tar`, which copying {remote.path} needs",
+            FAILED,
+            f"{remote.task} has no `tar`, which copying {remote.path} needs",
             hint="the engine copies what is in the image, on volumes and on binds, not /proc and tmpfs",
-        )  # fmt: skip
+        )
     return CommandError(
         FAILED, f"tar in {remote.task} ended with code {code}; see its output above"
     )

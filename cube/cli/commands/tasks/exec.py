@@ -45,9 +45,13 @@ _EXIT_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 @click.argument("name", metavar="TASK")
 @click.argument("argv", metavar="[--] COMMAND...", nargs=-1, type=click.UNPROCESSED)
 def exec_command(
-    settings: Settings, is_terminal: bool | None, interactive: bool, no_stdin: bool, name: str,
+    settings: Settings,
+    is_terminal: bool | None,
+    interactive: bool,
+    no_stdin: bool,
+    name: str,
     argv: tuple[str, ...],
-) -> int:  # fmt: skip
+) -> int:
     """Run a command in a running task, on any node.
 
     Standard input and the exit code are passed through. Without a command, a terminal gets `sh`. If a
@@ -62,9 +66,12 @@ def exec_command(
         )
     rows, columns = _terminal_size()
     order = ExecOrder(
-        argv=argv or SHELL, tty=with_terminal, rows=rows, columns=columns,
+        argv=argv or SHELL,
+        tty=with_terminal,
+        rows=rows,
+        columns=columns,
         term=os.environ.get("TERM", "")[:64] if with_terminal else "",
-    )  # fmt: skip
+    )
     if trouble := order.trouble():
         raise CommandError(USAGE, trouble)
     client = settings.client
@@ -98,9 +105,11 @@ def _task_of(client: Client, name: str) -> str:
     if len(running) > 1:
         names = [task.name for task in running]
         raise CommandError(
-            CONFLICT, f"{job} has {len(running)} running tasks", ", ".join(names[:10]),
+            CONFLICT,
+            f"{job} has {len(running)} running tasks",
+            ", ".join(names[:10]),
             f"cube exec {names[0]} -- COMMAND",
-        )  # fmt: skip
+        )
     return running[0].id
 
 

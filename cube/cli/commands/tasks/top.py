@@ -120,13 +120,19 @@ def rates(before: Sample, now: Sample) -> list[Row]:
         rate = _rate_of(old, item)
         rows.append(
             Row(
-                item.name, item.id, names.get(item.node_id, item.node_id),
-                cpu=rate("cpu_seconds"), memory_bytes=item.memory_bytes,
-                memory_limit_bytes=item.memory_limit_bytes, pids=item.pids,
-                read_rate=rate("read_bytes"), written_rate=rate("written_bytes"),
-                received_rate=rate("received_bytes"), sent_rate=rate("sent_bytes"),
+                item.name,
+                item.id,
+                names.get(item.node_id, item.node_id),
+                cpu=rate("cpu_seconds"),
+                memory_bytes=item.memory_bytes,
+                memory_limit_bytes=item.memory_limit_bytes,
+                pids=item.pids,
+                read_rate=rate("read_bytes"),
+                written_rate=rate("written_bytes"),
+                received_rate=rate("received_bytes"),
+                sent_rate=rate("sent_bytes"),
             )
-        )  # fmt: skip
+        )
     return rows
 
 
@@ -168,26 +174,38 @@ def show(settings: Settings, sample: Sample, rows: Sequence[Row]) -> None:
         ["NODE", "STATUS", "CPU", "OF", "MEMORY", "OF", "TASKS"],
         [
             [
-                node.name, style.state(node.status),
-                *_host_cells(node), str(node.tasks),
+                node.name,
+                style.state(node.status),
+                *_host_cells(node),
+                str(node.tasks),
             ]
             for node in sample.nodes
         ],
-    )  # fmt: skip
+    )
     sys.stdout.write("\n")
     table(
         ["TASK", "NODE", "CPU", "MEMORY", "LIMIT", "PIDS", "READ/S", "WRITTEN/S", "IN/S", "OUT/S"],
         [
             [
-                clean(row.task), row.node, _number(row.cpu), _size(row.memory_bytes),
-                _size(row.memory_limit_bytes), "–" if row.pids is None else str(row.pids),
-                *(_size(rate) for rate in (
-                    row.read_rate, row.written_rate, row.received_rate, row.sent_rate,
-                )),
+                clean(row.task),
+                row.node,
+                _number(row.cpu),
+                _size(row.memory_bytes),
+                _size(row.memory_limit_bytes),
+                "–" if row.pids is None else str(row.pids),
+                *(
+                    _size(rate)
+                    for rate in (
+                        row.read_rate,
+                        row.written_rate,
+                        row.received_rate,
+                        row.sent_rate,
+                    )
+                ),
             ]
             for row in rows
         ],
-    )  # fmt: skip
+    )
 
 
 def _host_cells(node: NodeView) -> list[str]:

@@ -66,12 +66,17 @@ class AcmeAuthority:
         """Start a subprocess for the request, and kill it when the block exits or times out."""
         try:
             process = await asyncio.create_subprocess_exec(
-                sys.executable, "-P", "-m", MODULE,
-                stdin=PIPE, stdout=PIPE, limit=LINE_BYTES_MAX,
+                sys.executable,
+                "-P",
+                "-m",
+                MODULE,
+                stdin=PIPE,
+                stdout=PIPE,
+                limit=LINE_BYTES_MAX,
                 # Pass on this process's module search path, regardless of the working directory.
                 env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
                 start_new_session=True,
-            )  # fmt: skip
+            )
         except OSError as error:
             raise Unavailable(f"cannot run {sys.executable}: {error.strerror}") from error
         try:

@@ -84,10 +84,14 @@ class _PinnedResolver(AbstractResolver):
         addresses = [self._address] if host == self._name else await _addresses(host, port)
         return [
             ResolveResult(
-                hostname=host, host=result, port=port, proto=0, flags=socket.AI_NUMERICHOST,
+                hostname=host,
+                host=result,
+                port=port,
+                proto=0,
+                flags=socket.AI_NUMERICHOST,
                 family=socket.AF_INET6 if ":" in result else socket.AF_INET,
             )
             for result in addresses
-        ]  # fmt: skip
+        ]
 
     async def close(self) -> None: ...
