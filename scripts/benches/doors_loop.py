@@ -93,9 +93,17 @@ async def held_ms(node: Served, method: str, path: str, kind: str, body: bytes, 
             longest, last = max(longest, now - last), now
 
     viewer = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", VIEWER, node.address, method, path, kind, str(times),
-        stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
-    )  # fmt: skip
+        sys.executable,
+        "-c",
+        VIEWER,
+        node.address,
+        method,
+        path,
+        kind,
+        str(times),
+        stdin=asyncio.subprocess.PIPE,
+        stdout=asyncio.subprocess.PIPE,
+    )
     ticking = asyncio.create_task(tick())
     output, _ = await viewer.communicate(body)
     done.set()

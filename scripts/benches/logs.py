@@ -108,11 +108,23 @@ def first_byte(ways: dict[str, Node], times: int) -> dict[str, Any]:
         for _ in range(times):
             started = time.monotonic()
             with subprocess.Popen(
-                [sys.executable, "-m", "cube", "--addr", node.address, "exec", "-n", "kept.main.0",
-                 "--", "echo", "x"],
-                stdout=subprocess.PIPE, cwd=ROOT,
+                [
+                    sys.executable,
+                    "-m",
+                    "cube",
+                    "--addr",
+                    node.address,
+                    "exec",
+                    "-n",
+                    "kept.main.0",
+                    "--",
+                    "echo",
+                    "x",
+                ],
+                stdout=subprocess.PIPE,
+                cwd=ROOT,
                 env={**os.environ, "CUBE_DATA_DIR": str(node.trusted)},
-            ) as process:  # fmt: skip
+            ) as process:
                 assert process.stdout is not None
                 assert process.stdout.read(1) == b"x"
                 waits.append((time.monotonic() - started) * 1000)
@@ -121,8 +133,9 @@ def first_byte(ways: dict[str, Node], times: int) -> dict[str, Any]:
     bare = []
     for _ in range(times):
         started = time.monotonic()
-        subprocess.run([sys.executable, "-m", "cube", "version"], cwd=ROOT, check=True,
-                       capture_output=True)  # fmt: skip
+        subprocess.run(
+            [sys.executable, "-m", "cube", "version"], cwd=ROOT, check=True, capture_output=True
+        )
         bare.append((time.monotonic() - started) * 1000)
     return results | {"cube_version_ms": spread(bare)}
 
@@ -150,8 +163,14 @@ def engine() -> Iterator[str]:
 
 def seconds(argv: list[str], environment: dict[str, str]) -> float:
     started = time.monotonic()
-    subprocess.run(argv, check=True, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-                   cwd=ROOT, env={**os.environ, **environment})  # fmt: skip
+    subprocess.run(
+        argv,
+        check=True,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        cwd=ROOT,
+        env={**os.environ, **environment},
+    )
     return time.monotonic() - started
 
 

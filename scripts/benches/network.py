@@ -225,8 +225,10 @@ def node_tables() -> dict[str, Any]:
     program = str(Path(__file__).with_name("_network_tables.py"))
     done = subprocess.run(
         ["unshare", "--net", sys.executable, program, "10", "1000", "10000"],
-        check=True, stdout=subprocess.PIPE, timeout=600,
-    )  # fmt: skip
+        check=True,
+        stdout=subprocess.PIPE,
+        timeout=600,
+    )
     return {"endpoints": json.loads(done.stdout)}
 
 

@@ -61,9 +61,10 @@ def main(args: list[str]) -> dict[str, Any]:
     parser = argparse.ArgumentParser(prog="soak", description=__doc__)
     parser.add_argument("--minutes", type=float, default=10)
     parser.add_argument(
-        "--by-the-clock", action="store_true",
+        "--by-the-clock",
+        action="store_true",
         help="measure collections by the clock, as was done once: on a busy host much more is frozen",
-    )  # fmt: skip
+    )
     options = parser.parse_args(args)
     with tempfile.TemporaryDirectory(prefix="cube-soak-") as directory:
         counts = Path(directory, "counts.json")

@@ -60,8 +60,10 @@ def _agent(command: list[str], env: dict[str, str], directory: str) -> tuple[flo
     started = time.perf_counter()
     with subprocess.Popen(
         [*command, "agent", "--insecure", "--data-dir", directory, *flags],
-        env=env, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-    ) as agent:  # fmt: skip
+        env=env,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+    ) as agent:
         while not _is_ready(ports[0]):
             assert agent.poll() is None
             assert time.perf_counter() - started < WAIT_S

@@ -28,8 +28,10 @@ def identify() -> tuple[str, str]:
     found = subprocess.run(command, capture_output=True, text=True, check=False).stdout.split()
     changed = subprocess.run(
         [*git, "status", "--porcelain", "--", "cube", "scripts/onefile"],
-        capture_output=True, text=True, check=False,
-    ).stdout  # fmt: skip
+        capture_output=True,
+        text=True,
+        check=False,
+    ).stdout
     if not found or changed:
         return match[1], "development"
     return f"{match[1]}+{found[0]}", found[1]
@@ -85,8 +87,10 @@ def pack(
         python = [str(root / staging.PYTHON), "-ISB", "-X", "no_debug_ranges"]
         done = subprocess.run(
             [*python, HERE / "packing.py", root, payload, str(level), json.dumps(owners)],
-            env={"PYTHONHASHSEED": "0"}, stdout=subprocess.PIPE, check=True,
-        )  # fmt: skip
+            env={"PYTHONHASHSEED": "0"},
+            stdout=subprocess.PIPE,
+            check=True,
+        )
     sizes: dict[str, list[int]] = json.loads(done.stdout)
     return sizes
 

@@ -51,9 +51,10 @@ def _find(name: str, version: str) -> tuple[str, str]:
     """Return the URL and sha256 of the package's wheel, or of its source if it has no wheel."""
     page = json.loads(fetch(f"{INDEX}/{name}/", "application/vnd.pypi.simple.v1+json"))
     wheels = [
-        file for file in page["files"]
+        file
+        for file in page["files"]
         if _WHEEL.search(file["filename"]) and file["filename"].split("-")[1] == version
-    ]  # fmt: skip
+    ]
     source = [file for file in page["files"] if file["filename"].endswith(f"-{version}.tar.gz")]
     found = (wheels or source)[0]
     return found["url"].partition("#")[0], found["hashes"]["sha256"]

@@ -168,9 +168,14 @@ class Stacks:
         command = self._network.wrap(1, [sys.executable, "-m", "cube", *args])
         try:
             done = subprocess.run(
-                command, cwd=file.parent if file else None, capture_output=True, text=True,
-                timeout=RUN_S, check=False, env=os.environ | environment,
-            )  # fmt: skip
+                command,
+                cwd=file.parent if file else None,
+                capture_output=True,
+                text=True,
+                timeout=RUN_S,
+                check=False,
+                env=os.environ | environment,
+            )
         except subprocess.TimeoutExpired as timeout:
             output = (timeout.stdout or b"").decode()
             return 124, f"not healthy within {RUN_S} s\n{output[-2000:]}"
@@ -190,9 +195,10 @@ class Stacks:
             tasks = self._tasks(spec)
             running = {task["group"] for task in tasks}
             problems = [
-                f"{name} does not run" for name, group in spec.groups.items()
+                f"{name} does not run"
+                for name, group in spec.groups.items()
                 if not group.one_shot and name not in running
-            ]  # fmt: skip
+            ]
             problems += [
                 *self._connection_errors(tasks, wanted),
                 *self._port_errors(spec, tasks, result),
@@ -281,9 +287,10 @@ def _services_to_build(file: Path) -> list[str]:
     services = tree.get("services") if isinstance(tree, dict) else None
     found = services.items() if isinstance(services, dict) else ()
     return [
-        name for name, one in found
+        name
+        for name, one in found
         if "build" in one and "image" not in one and "profiles" not in one
-    ]  # fmt: skip
+    ]
 
 
 def _read(files: list[Path]) -> tuple[JobSpec, dict[str, str]]:

@@ -63,10 +63,13 @@ class FileContract:
             'wc -c < "$S/open" | tr -d " "'
         )
         launch = with_files(
-            rig, task_id, script,
-            file_of(rig, "words", SECRET_TEXT.encode()), file_of(rig, "open", CANARY, mode=0o440),
+            rig,
+            task_id,
+            script,
+            file_of(rig, "words", SECRET_TEXT.encode()),
+            file_of(rig, "open", CANARY, mode=0o440),
             file_of(rig, "conf", b"=settings\n", StoredKind.CONFIG, 0o444),
-        )  # fmt: skip
+        )
         await rig.driver.prepare(launch)
         _ = await rig.driver.start(launch)
         assert (await ended(rig, task_id)).exit_code == 0

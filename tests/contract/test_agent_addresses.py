@@ -80,9 +80,12 @@ async def test_node_that_was_never_reachable_can_rejoin_from_another_address(
         two = tmp_path / "two"
         two.mkdir()
         record = NodeRecord(
-            node_id=NodeId("two"), raft_address="ITS-ADDRESS:7701", cluster_id="c", insecure=True,
+            node_id=NodeId("two"),
+            raft_address="ITS-ADDRESS:7701",
+            cluster_id="c",
+            insecure=True,
             voters=("127.0.0.1:1",),
-        )  # fmt: skip
+        )
         (two / RECORD).write_bytes(msgspec.json.encode(record))
         async with running("127.0.0.1", two, join=one.http_address) as agent:
             assert agent.base.node_id == "two"

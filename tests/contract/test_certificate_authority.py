@@ -210,9 +210,12 @@ async def test_order_fails_when_authority_requires_external_account_binding(tmp_
     if not pebble.is_installed():
         pytest.skip("pebble is missing: apt-get install pebble")
     closed = pebble.Pebble(
-        tmp_path, HOST, free_port(), externalAccountBindingRequired=True,
+        tmp_path,
+        HOST,
+        free_port(),
+        externalAccountBindingRequired=True,
         externalAccountMACKeys={"kid-1": "zWNDZM6eQGHWpSRTPal5eIUYFTu7EajVIoguysqZ9wG44nMEtx3MUAs"},
-    )  # fmt: skip
+    )
     order = CertificateOrder(name=NAME, directory=closed.url, ca_pem=closed.ca_pem)
     rig = FakeRig()
     try:

@@ -50,10 +50,13 @@ async def test_sysctl_dns_and_namespace_options_are_applied_to_container(docker_
             mounts=(MountSpec(MountType.TMPFS, "/run", size_bytes=8 << 20, exec=True),),
             docker=DockerOptions(
                 sysctls={"net.core.somaxconn": "77", "kernel.shm_rmid_forced": "1"},
-                hostname="my_app", group_add=("44",), dns_search=("a.example",), dns_opt=("use-vc",),
+                hostname="my_app",
+                group_add=("44",),
+                dns_search=("a.example",),
+                dns_opt=("use-vc",),
                 pid="host",
             ),
-        )  # fmt: skip
+        )
         await run(rig, launch)
         await ended(rig, launch.task_id)
         *lines, processes = text(await read(rig, launch.task_id)).splitlines()

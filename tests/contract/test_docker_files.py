@@ -46,9 +46,13 @@ async def ready(rig: DockerRig, script: str, **changes: object) -> TaskId:
 
 
 async def files(
-    rig: DockerRig, task_id: TaskId, action: str, path: str, data: bytes = b"",
+    rig: DockerRig,
+    task_id: TaskId,
+    action: str,
+    path: str,
+    data: bytes = b"",
     argv: tuple[str, ...] = MUST_NOT_RUN,
-) -> tuple[int | None, bytes]:  # fmt: skip
+) -> tuple[int | None, bytes]:
     """Run a file operation in the task and return its exit code and output."""
     order = ExecOrder(argv=argv, files=FileOrder(action=action, path=path))  # type: ignore[arg-type]
     session = await rig.driver.open_exec(task_id, 1, order)

@@ -24,9 +24,13 @@ from cube.statemachine.divergence import Judged, StateDigest
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 REQUEST = JoinRequest(
-    node_id=NodeId("n"), name="n", raft_address="r:1", gossip_address="g:1", http_address="h:1",
+    node_id=NodeId("n"),
+    name="n",
+    raft_address="r:1",
+    gossip_address="g:1",
+    http_address="h:1",
     version="0",
-)  # fmt: skip
+)
 GRANT = JoinGrant(cluster_id="x", cluster_name="X", voters=("l:1",), gossip_seeds=("l:2",))
 LOG_REQUEST = LogRequest(
     node_id=NodeId("n"), was_member=True, position=LogPosition(5, 2, "2 l:1 1", 4, 3), wait_ms=10

@@ -332,9 +332,12 @@ async def test_exec_and_stop_work_for_task_of_another_user(rig: ProcessRig) -> N
 
 
 def is_world_executable(program: str) -> bool:
-    return subprocess.run(
-        ["/bin/sh", "-c", 'test -x "$1"', "sh", program], user=65534, check=False
-    ).returncode == 0  # fmt: skip
+    return (
+        subprocess.run(
+            ["/bin/sh", "-c", 'test -x "$1"', "sh", program], user=65534, check=False
+        ).returncode
+        == 0
+    )
 
 
 @needs_root

@@ -314,9 +314,13 @@ async def test_task_removal_does_not_follow_symlink_planted_by_same_account(
     await wait_for_output(rig, launch.task_id, "made")
     work = rig.work(launch.task_id)
     thief = subprocess.Popen(
-        ["/usr/bin/python3", "-c", SWAP, str(everybodys / "victim")], stdout=subprocess.PIPE,
-        cwd=work, user=65534, group=65534, extra_groups=[],
-    )  # fmt: skip
+        ["/usr/bin/python3", "-c", SWAP, str(everybodys / "victim")],
+        stdout=subprocess.PIPE,
+        cwd=work,
+        user=65534,
+        group=65534,
+        extra_groups=[],
+    )
     try:
         assert thief.stdout is not None
         assert thief.stdout.readline() == b"ready\n"

@@ -47,9 +47,12 @@ class RegistryUnderTest:
     async def run(self, *argv: str, code: int = 0, said: bytes = b"") -> str:
         """Run the program, assert that it exits with `code`, and return its output."""
         process = await asyncio.create_subprocess_exec(
-            *argv, stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.STDOUT, env={**os.environ, **self.env},
-        )  # fmt: skip
+            *argv,
+            stdin=asyncio.subprocess.PIPE,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.STDOUT,
+            env={**os.environ, **self.env},
+        )
         async with asyncio.timeout(TOOL_TIMEOUT_S):
             out, _ = await process.communicate(said)
         assert process.returncode == code, out.decode()
@@ -118,9 +121,15 @@ async def test_skopeo_can_copy_list_and_delete_images(shop: RegistryUnderTest) -
     reads = ("--creds", f"me:{token(TokenRole.VIEWER)}", "--tls-verify=false")
     into = ("--dest-creds", writes[1], "--dest-tls-verify=false")
     refused = await skopeo(
-        "copy", "--all", f"oci:{shop.home}/in", f"{repository}:1",
-        "--dest-creds", reads[1], "--dest-tls-verify=false", code=1,
-    )  # fmt: skip
+        "copy",
+        "--all",
+        f"oci:{shop.home}/in",
+        f"{repository}:1",
+        "--dest-creds",
+        reads[1],
+        "--dest-tls-verify=false",
+        code=1,
+    )
     assert "requires a deployer's token" in refused
     await skopeo("copy", "--all", f"oci:{shop.home}/in", f"{repository}:1", *into)
     await skopeo(

@@ -52,9 +52,11 @@ class CaddyProcess:
         assert self.proxy.mounts(self.document())[0].source == str(self._directory)
         home = {"HOME": str(self._directory), "PATH": os.environ["PATH"]}
         self._process = subprocess.Popen(
-            ["caddy", "run", "--config", "caddy.json"], cwd=self._directory, env=home,
+            ["caddy", "run", "--config", "caddy.json"],
+            cwd=self._directory,
+            env=home,
             stderr=subprocess.DEVNULL,
-        )  # fmt: skip
+        )
         async with asyncio.timeout(20):
             while self.proxy.mark() is None or not self._listens():  # noqa: ASYNC110 - another process
                 await asyncio.sleep(0.02)

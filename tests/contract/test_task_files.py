@@ -32,9 +32,15 @@ def memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
 
 def launch(*files: LaunchFile, task_id: TaskId = TASK) -> Launch:
     return Launch(
-        cluster_id=ClusterId("c"), node_id=NODE, task_id=task_id, task_name="j.g.0", job="j",
-        group="g", attempt=1, files=files,
-    )  # fmt: skip
+        cluster_id=ClusterId("c"),
+        node_id=NODE,
+        task_id=task_id,
+        task_name="j.g.0",
+        job="j",
+        group="g",
+        attempt=1,
+        files=files,
+    )
 
 
 def file(name: str = "f", mode: int = 0o400, uid: int | None = None, gid: int | None = None,

@@ -61,9 +61,11 @@ class DashboardBrowser:
         self, url: str, width: int = 1280, height: int = 900, token: str = "", scheme: str = "light"
     ) -> Page:
         context = await self.browser.new_context(
-            viewport={"width": width, "height": height}, ignore_https_errors=True,
-            color_scheme="dark" if scheme == "dark" else "light", accept_downloads=True,
-        )  # fmt: skip
+            viewport={"width": width, "height": height},
+            ignore_https_errors=True,
+            color_scheme="dark" if scheme == "dark" else "light",
+            accept_downloads=True,
+        )
         if token:
             await context.add_init_script(f"sessionStorage.setItem('cube-token', '{token}')")
         page = await context.new_page()

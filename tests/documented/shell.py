@@ -98,10 +98,15 @@ def run_page(page: Page, directory: Path, environment: Mapping[str, str]) -> lis
     command = ["bash", "-c", 'exec bash "$0" 3>&1 1>&2', str(script)]
     with failures.open("wb") as failures_file, contextlib.suppress(subprocess.TimeoutExpired):
         subprocess.run(
-            command, cwd=directory, env={**environment, "OUT": str(out)}, timeout=PAGE_TIMEOUT_S,
+            command,
+            cwd=directory,
+            env={**environment, "OUT": str(out)},
+            timeout=PAGE_TIMEOUT_S,
             check=False,
-            stdin=subprocess.DEVNULL, stdout=failures_file, stderr=subprocess.DEVNULL,
-        )  # fmt: skip
+            stdin=subprocess.DEVNULL,
+            stdout=failures_file,
+            stderr=subprocess.DEVNULL,
+        )
     lines = failures.read_text().splitlines()
     found = []
     if lines[-1:] == [END]:

@@ -194,9 +194,12 @@ class Adoption:
             pid = int(await _start_one(directory, launch))
             self._processes[pid] = start_time(pid)
         self._unmanaged = subprocess.Popen(
-            ["/bin/sleep", "1000000"], env={"CUBE_TASK_ID": secrets.token_hex(8)},
-            stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, start_new_session=True,
-        )  # fmt: skip
+            ["/bin/sleep", "1000000"],
+            env={"CUBE_TASK_ID": secrets.token_hex(8)},
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,
+        )
         self._processes[self._unmanaged.pid] = start_time(self._unmanaged.pid)
 
     def _plant_containers(self) -> None:
@@ -293,9 +296,16 @@ async def _start_one(directory: Path, launch: Launch) -> str:
 def _launch(cluster_id: ClusterId, node_id: NodeId) -> Launch:
     task_id = TaskId(secrets.token_hex(8))
     return Launch(
-        cluster_id=cluster_id, node_id=node_id, task_id=task_id, task_name="decoy.g.0", job="decoy",
-        group="g", attempt=1, command=("sleep", "1000000"), env={"CUBE_TASK_ID": task_id},
-    )  # fmt: skip
+        cluster_id=cluster_id,
+        node_id=node_id,
+        task_id=task_id,
+        task_name="decoy.g.0",
+        job="decoy",
+        group="g",
+        attempt=1,
+        command=("sleep", "1000000"),
+        env={"CUBE_TASK_ID": task_id},
+    )
 
 
 def _labels(cluster_id: str, node_id: str, task_id: str) -> dict[str, str]:

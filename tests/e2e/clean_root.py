@@ -69,8 +69,11 @@ class CleanRoot:
         ]
         process = subprocess.Popen(
             [*enter, "/bin/env", "-i", "PATH=/bin", "HOME=/root", "/bin/sh", "-c", script],
-            stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-        )  # fmt: skip
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
         self._started.append(process)
         return process
 

@@ -191,9 +191,12 @@ class Fuzz:
 
         @seed(self.seed)
         @settings(
-            max_examples=self.examples, database=None, deadline=None, phases=(Phase.generate,),
+            max_examples=self.examples,
+            database=None,
+            deadline=None,
+            phases=(Phase.generate,),
             suppress_health_check=list(HealthCheck),
-        )  # fmt: skip
+        )
         @given(case=_cases(operation, _names(self.at, operation.path)))
         def ask(case: Any) -> None:
             _defuse(case)

@@ -42,13 +42,20 @@ def test_api_doc_examples_run_and_return_documented_keys(
         "/var/lib/cube", str(node.directory)
     )
     done = subprocess.run(
-        ["bash", "-c", script], cwd=tmp_path, capture_output=True, text=True,
-        timeout=SHELL_TIMEOUT_S, check=False,
+        ["bash", "-c", script],
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=SHELL_TIMEOUT_S,
+        check=False,
         env={
-            **os.environ, "CUBE_ADDR": node.address, "CUBE_DATA_DIR": str(node.directory),
-            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT),
+            **os.environ,
+            "CUBE_ADDR": node.address,
+            "CUBE_DATA_DIR": str(node.directory),
+            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+            "PYTHONPATH": str(ROOT),
         },
-    )  # fmt: skip
+    )
     assert done.returncode == 0, done.stderr + "".join(
         p.read_text() for p in sorted(tmp_path.glob("*.out"))
     )

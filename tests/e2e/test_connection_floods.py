@@ -96,9 +96,10 @@ def test_agent_keeps_working_when_connections_exceed_its_file_limit(cluster: Tes
             cluster.serving(f"job-{number}", 1)
         assert is_alive(node)
     problem_lines = [
-        line for line in node.log.read_text().splitlines()
+        line
+        for line in node.log.read_text().splitlines()
         if " WARNING " in line or " ERROR " in line or "Traceback" in line
-    ]  # fmt: skip
+    ]
     assert len(problem_lines) < 10, problem_lines
 
 

@@ -31,9 +31,14 @@ class Dev:
         self.env |= {"XDG_CONFIG_HOME": str(folder)} | env
         with self._out.open("wb") as out:
             self.process = subprocess.Popen(
-                [*CUBE, "dev", "--run", "hello"], stdin=subprocess.DEVNULL, stdout=out, stderr=out,
-                cwd=ROOT, env=self.env, start_new_session=True,
-            )  # fmt: skip
+                [*CUBE, "dev", "--run", "hello"],
+                stdin=subprocess.DEVNULL,
+                stdout=out,
+                stderr=out,
+                cwd=ROOT,
+                env=self.env,
+                start_new_session=True,
+            )
 
     @property
     def told(self) -> str:
@@ -123,9 +128,14 @@ def test_dev_cluster_serves_example_survives_leader_crash_and_cleans_up(folder: 
         os.kill(dev.leader_pid, signal.SIGKILL)
         again = wait_for("it says how", lambda: re.findall(RESTART, dev.told, re.M))
         scaled = subprocess.run(
-            [*CUBE, *dev.survivor, "scale", "hello/web=4"], cwd=ROOT, env=dev.env, text=True,
-            timeout=120, check=False, capture_output=True,
-        )  # fmt: skip
+            [*CUBE, *dev.survivor, "scale", "hello/web=4"],
+            cwd=ROOT,
+            env=dev.env,
+            text=True,
+            timeout=120,
+            check=False,
+            capture_output=True,
+        )
         assert scaled.returncode == 0, scaled.stderr
 
         with (folder / "again.out").open("wb") as out:

@@ -133,9 +133,11 @@ def book_image(engine: docker.APIClient) -> Iterator[str]:
     """Yield an image that starts a web server by default, as the book's tasks set no command."""
     container = engine.create_container("busybox:latest")
     engine.commit(
-        container["Id"], repository="cube-test-book", tag="1",
+        container["Id"],
+        repository="cube-test-book",
+        tag="1",
         changes='CMD ["httpd", "-f", "-p", "7777", "-h", "/etc"]',
-    )  # fmt: skip
+    )
     engine.remove_container(container["Id"])
     yield "cube-test-book:1"
     engine.remove_image("cube-test-book:1", force=True)

@@ -51,9 +51,11 @@ def docker(*args: str) -> str:
 
 def start(registry: ImageRegistry, *args: str) -> subprocess.Popen[str]:
     return subprocess.Popen(
-        [sys.executable, "-m", "cube", "--addr", registry.address, *args], text=True,
-        stderr=subprocess.PIPE, start_new_session=True,
-    )  # fmt: skip
+        [sys.executable, "-m", "cube", "--addr", registry.address, *args],
+        text=True,
+        stderr=subprocess.PIPE,
+        start_new_session=True,
+    )
 
 
 def push(registry: ImageRegistry, *names: str) -> tuple[int, str]:

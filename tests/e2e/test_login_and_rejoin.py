@@ -27,9 +27,14 @@ def test_remote_user_logs_in_once_and_then_needs_no_options(
         }
         home = {"XDG_CONFIG_HOME": str(tmp_path / "config"), "CUBE_DATA_DIR": str(tmp_path / "no")}
         return subprocess.run(
-            [sys.executable, "-m", "cube", *arguments], input=stdin, capture_output=True,
-            check=False, timeout=60, cwd=tmp_path, env=environment | home | {"PYTHONPATH": str(ROOT)},
-        )  # fmt: skip
+            [sys.executable, "-m", "cube", *arguments],
+            input=stdin,
+            capture_output=True,
+            check=False,
+            timeout=60,
+            cwd=tmp_path,
+            env=environment | home | {"PYTHONPATH": str(ROOT)},
+        )
 
     unknown = laptop("--addr", node.address, "ps")
     assert unknown.returncode == 7

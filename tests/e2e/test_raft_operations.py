@@ -159,9 +159,19 @@ def test_snapshot_saved_on_follower_is_restored_on_new_node(cluster: TestCluster
         shutil.rmtree(node.directory)
     new = cluster.add("n4")
     cluster.cube(
-        "raft", "snapshot", "restore", file, "--data-dir", str(new.directory),
-        "--raft", str(new.raft), "--keys", keys, "--insecure", at=new,
-    )  # fmt: skip
+        "raft",
+        "snapshot",
+        "restore",
+        file,
+        "--data-dir",
+        str(new.directory),
+        "--raft",
+        str(new.raft),
+        "--keys",
+        keys,
+        "--insecure",
+        at=new,
+    )
     restored = read_contents(new.directory / "raft").snapshot_data
     assert restored is not None
     assert snapshot.digest(snapshot.load(restored)) == header["digest"]
@@ -230,9 +240,19 @@ def test_secure_cluster_can_be_recovered_and_restored_from_backup(
     new = cluster.add("n4")
     new.trusted = new.directory
     cluster.cube(
-        "cluster", "restore", str(backups), "--data-dir", str(new.directory), "--bind", new.host,
-        "--raft", str(new.raft), "--keys", keys, at=new,
-    )  # fmt: skip
+        "cluster",
+        "restore",
+        str(backups),
+        "--data-dir",
+        str(new.directory),
+        "--bind",
+        new.host,
+        "--raft",
+        str(new.raft),
+        "--keys",
+        keys,
+        at=new,
+    )
     cluster.start(new)
     wait_for("it is ready", new.is_ready)
     cluster.serving("x", 1, at=new)

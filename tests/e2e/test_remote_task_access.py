@@ -62,13 +62,21 @@ def test_exec_runs_on_the_tasks_node_and_logs_the_caller(cluster: TestCluster) -
     owner, other = owner_and_other(cluster, "shop.web.0")
     for at in (owner, other):
         done = cluster.cube(
-            "exec", "shop.web.0", "--", "sh", "-c", "cat; echo $CUBE_TASK_NAME; exit 9",
-            at=at, code=9, stdin=b"given\n",
-        )  # fmt: skip
+            "exec",
+            "shop.web.0",
+            "--",
+            "sh",
+            "-c",
+            "cat; echo $CUBE_TASK_NAME; exit 9",
+            at=at,
+            code=9,
+            stdin=b"given\n",
+        )
         assert done.stdout == "given\nshop.web.0\n"
-    assert "no nonsense in PATH" in cluster.cube(
-        "exec", "shop.web.0", "nonsense", at=other, code=127
-    ).stderr  # fmt: skip
+    assert (
+        "no nonsense in PATH"
+        in cluster.cube("exec", "shop.web.0", "nonsense", at=other, code=127).stderr
+    )
     audit_lines = [line for line in owner.log.read_text().splitlines() if "exec_started" in line]
     assert len(audit_lines) == 3
     assert all("actor=token:" in line and "task=shop.web.0" in line for line in audit_lines)
@@ -120,10 +128,20 @@ def test_following_endless_task_output_keeps_agent_memory_bounded(cluster: TestC
     must stay responsive, and the reader must be notified of dropped output.
     """
     following = subprocess.Popen(
-        [sys.executable, "-m", "cube", "--addr", cluster.nodes[0].address, "logs", "-f", "shop/loud"],
-        stdout=subprocess.PIPE, cwd=ROOT,
+        [
+            sys.executable,
+            "-m",
+            "cube",
+            "--addr",
+            cluster.nodes[0].address,
+            "logs",
+            "-f",
+            "shop/loud",
+        ],
+        stdout=subprocess.PIPE,
+        cwd=ROOT,
         env={**os.environ, "CUBE_DATA_DIR": str(cluster.nodes[0].trusted)},
-    )  # fmt: skip
+    )
     try:
         before = {node: psutil.Process(node.pid).memory_info().rss for node in cluster.nodes}
         cluster.cube("scale", "shop/loud=1")

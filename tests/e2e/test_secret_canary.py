@@ -81,17 +81,24 @@ def all_outputs(cluster: TestCluster) -> Iterator[tuple[str, bytes]]:
         "reference": "1", "digest": f"sha256:{'a' * 64}", "upload": "none", "image": "none",
     }  # fmt: skip
     paths = [
-        re.sub(r"{(\w+)[^}]*}", lambda found: names[found[1]], route.path) for route in ROUTES
+        re.sub(r"{(\w+)[^}]*}", lambda found: names[found[1]], route.path)
+        for route in ROUTES
         if route.method == "GET" and not (route.kind is Kind.STREAM or route.kind is Kind.PEER)
-    ]  # fmt: skip
+    ]
     assert "/v1/secrets/db" in paths
     for each in cluster.nodes:
         for path in [*paths, "/v1/tasks/app.g.0/logs"]:
             yield path, send(each, "GET", path, b"", "text/plain")
     for command in (
-        "secret ls", "secret show db", "job show app", "job versions app", "task show app.g.0",
-        "deployment show app", "why app", "logs app",
-    ):  # fmt: skip
+        "secret ls",
+        "secret show db",
+        "job show app",
+        "job versions app",
+        "task show app.g.0",
+        "deployment show app",
+        "why app",
+        "logs app",
+    ):
         yield command, cluster.cube(*command.split(), at=node).stdout.encode()
 
 

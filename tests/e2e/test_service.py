@@ -94,10 +94,14 @@ def test_agent_in_terminal_prints_join_token_and_exits_0_on_hangup(tmp_path: Pat
     ]  # fmt: skip
     environment = {**os.environ, "CUBE_DRIVERS_DOCKER_ENABLED": "off"}
     with subprocess.Popen(
-        command, cwd=ROOT, stdin=terminal_fd, stdout=terminal_fd, stderr=terminal_fd,
+        command,
+        cwd=ROOT,
+        stdin=terminal_fd,
+        stdout=terminal_fd,
+        stderr=terminal_fd,
         start_new_session=True,
         env=environment,
-    ) as agent:  # fmt: skip
+    ) as agent:
         os.close(terminal_fd)
         shown = b""
 

@@ -165,11 +165,14 @@ class Load:
         assert node.trusted is not None
         token = (node.trusted / "operator-token").read_text().strip()
         request = urllib.request.Request(
-            f"https://{node.address}/v1/secrets/{name}", value, method="PUT",
+            f"https://{node.address}/v1/secrets/{name}",
+            value,
+            method="PUT",
             headers={
-                "Authorization": f"Bearer {token}", "Content-Type": "application/octet-stream",
+                "Authorization": f"Bearer {token}",
+                "Content-Type": "application/octet-stream",
             },
-        )  # fmt: skip
+        )
         try:
             context = ssl.create_default_context(cafile=node.trusted / "ca.crt")
             with urllib.request.urlopen(request, timeout=15, context=context) as answer:
@@ -228,8 +231,9 @@ def test_ca_rotation_locks_out_stolen_node_at_once_without_disrupting_tasks(
         wait_for(
             "it is known who holds it up", lambda: "waiting for n3" in secure.cube("status").stdout
         )
-        assert "n4 was stolen" in secure.cube(
-            "cluster", "rotate-ca", "--timeout", "1s", code=8).stderr  # fmt: skip
+        assert (
+            "n4 was stolen" in secure.cube("cluster", "rotate-ca", "--timeout", "1s", code=8).stderr
+        )
         assert "being replaced" in secure.cube("cluster", "join-token", "--rotate", code=7).stderr
         secure.start(shaky)
         wait_for("all know the new CA", lambda: phase(first) in ("certify", ""), 120)
@@ -318,18 +322,29 @@ def test_removing_compromised_node_replaces_all_keys(secure: TestCluster, tmp_pa
     assert token in on_disk
     nothing = tmp_path / "nothing"
     stderr = secure.cube(
-        *user, "node", "rm", gone.name, "--compromised", "--yes",
-        at=survivor, data_dir=nothing, timeout_s=200,
-    ).stderr  # fmt: skip
+        *user,
+        "node",
+        "rm",
+        gone.name,
+        "--compromised",
+        "--yes",
+        at=survivor,
+        data_dir=nothing,
+        timeout_s=200,
+    ).stderr
     gone.kill()
     for node in (survivor, third):
         keys = json.loads((node.directory / "keys.json").read_bytes())["gossip_keys"]
         assert set(keys).isdisjoint(old_keys)
     assert gone_id not in secure.cube(*user, "-o", "json", "node", "ls", data_dir=nothing).stdout
     for sentence in (
-        "secrets of jobs that ran there: password\n", "so these too: other\n", "the new keys go to n2, n3",
-        f"added the cluster's new CA to {copy}", "replaced the CA", "cube events --topic audit",
-    ):  # fmt: skip
+        "secrets of jobs that ran there: password\n",
+        "so these too: other\n",
+        "the new keys go to n2, n3",
+        f"added the cluster's new CA to {copy}",
+        "replaced the CA",
+        "cube events --topic audit",
+    ):
         assert sentence in stderr
     assert "no nodes" not in secure.cube(*user, "node", "ls", data_dir=nothing).stdout
     assert copy.read_text().strip() == (survivor.directory / "ca.crt").read_text().strip()
@@ -361,9 +376,20 @@ def test_snapshot_saved_during_ca_rotation_is_restored_and_finishes_rotation(
     new = secure.add("new")
     new.trusted = new.directory
     secure.cube(
-        "raft", "snapshot", "restore", saved, "--data-dir", str(new.directory), "--keys", str(keys),
-        "--bind", new.host, "--raft", str(new.raft), at=new,
-    )  # fmt: skip
+        "raft",
+        "snapshot",
+        "restore",
+        saved,
+        "--data-dir",
+        str(new.directory),
+        "--keys",
+        str(keys),
+        "--bind",
+        new.host,
+        "--raft",
+        str(new.raft),
+        at=new,
+    )
     secure.start(new)
     wait_for("it leads alone", new.is_ready)
     wait_for("the rotation is over", lambda: phase(new) == "", 90)

@@ -323,14 +323,17 @@ def test_bootstrap_expect_forms_secure_cluster_from_shared_secret(
     secure.start(nodes[0], arguments=["--config", str(stranger)])
     for node in nodes[1:]:
         secure.start(node, arguments=["--config", str(config)])
-    wait_for("they know each other by the secret",
-        lambda: f"waiting for {nodes[0].address}" in nodes[1].log.read_text())  # fmt: skip
+    wait_for(
+        "they know each other by the secret",
+        lambda: f"waiting for {nodes[0].address}" in nodes[1].log.read_text(),
+    )
     assert not (nodes[1].directory / "node.crt").exists()
     nodes[0].kill()
     secure.start(nodes[0], arguments=["--config", str(config)])
-    founders = wait_for("one of them made the cluster", lambda: [
-        node for node in nodes if (node.directory / "operator-token").exists()
-    ])  # fmt: skip
+    founders = wait_for(
+        "one of them made the cluster",
+        lambda: [node for node in nodes if (node.directory / "operator-token").exists()],
+    )
     assert len(founders) == 1
     for node in nodes:
         node.trusted = founders[0].directory

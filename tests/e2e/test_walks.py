@@ -301,10 +301,14 @@ memory = "900GiB"
 def test_run_of_failing_batch_job_reports_failure_and_exits_1(cluster: TestCluster) -> None:
     cluster.form(1)
     done = cluster.cube(
-        "run", "-", "--timeout", "40s", code=None,
+        "run",
+        "-",
+        "--timeout",
+        "40s",
+        code=None,
         stdin=b'name="bad"\ntype="batch"\n[groups.g]\ndriver="process"\ncommand=["false"]\n'
         b'[groups.g.restart]\nattempts=1\ndelay="100ms"\n[groups.g.reschedule]\nattempts=1\ndelay="100ms"\n',
-    )  # fmt: skip
+    )
     assert done.returncode == 1, done.stderr
     assert "bad v1 failed" in done.stderr
     assert "bad.g.0: failed, exited with code 1" in done.stderr
@@ -380,8 +384,13 @@ def run_cube(arguments: list[str]) -> tuple[int, str]:
     from tests.e2e.harness import ROOT
 
     done = subprocess.run(
-        [sys.executable, "-m", "cube", *arguments], cwd=ROOT, capture_output=True, text=True,
-        timeout=60, check=False, env={**os.environ},
-    )  # fmt: skip
+        [sys.executable, "-m", "cube", *arguments],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+        env={**os.environ},
+    )
     assert "Traceback" not in done.stderr
     return done.returncode, done.stderr

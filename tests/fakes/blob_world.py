@@ -41,9 +41,13 @@ class BlobNode:
         members = BlobMembers(self.id, lambda: world.state)
         self.blobs = BlobKeeper(self.store, self.peers, members, self.clock, entropy.new_id)
         self.upkeep = BlobUpkeep(
-            self.blobs, members, DiskSpaceGauge(80), lambda: self.room, lambda: True,
+            self.blobs,
+            members,
+            DiskSpaceGauge(80),
+            lambda: self.room,
+            lambda: True,
             self.clock.monotonic_ms,
-        )  # fmt: skip
+        )
         self.up = contextlib.AsyncExitStack()
 
     def path(self, digest: str) -> Path:

@@ -182,21 +182,27 @@ class FakeCluster:
             MemberView(
                 node_id=node.id,
                 name=node.name,
-                state="alive" if node.id in self.heard or node.status is not NodeStatus.DOWN else "dead",
+                state="alive"
+                if node.id in self.heard or node.status is not NodeStatus.DOWN
+                else "dead",
                 incarnation=1,
                 gossip_address=node.facts.gossip_address,
                 http_address=node.facts.http_address,
                 raft_address=node.facts.raft_address,
                 last_seen_ms=START_MS,
                 stats=MemberStats(
-                    cpu_percent=25.0, cpu_cores=4, load_1m=0.5,
-                    memory_total_bytes=8 << 30, memory_used_bytes=2 << 30,
-                    disk_total_bytes=100 << 30, disk_used_bytes=10 << 30,
+                    cpu_percent=25.0,
+                    cpu_cores=4,
+                    load_1m=0.5,
+                    memory_total_bytes=8 << 30,
+                    memory_used_bytes=2 << 30,
+                    disk_total_bytes=100 << 30,
+                    disk_used_bytes=10 << 30,
                     failing=self.failing if node.id == self.id else "",
                 ),
             )
             for node in self.world.state.nodes.values()
-        ]  # fmt: skip
+        ]
 
     def joined(self) -> str | None:
         return self.not_joined
@@ -294,8 +300,13 @@ class FakeLocalTasks:
         if self.failure is not None:
             raise self.failure
         self.stats_asked += 1
-        return TaskStats(at_ms=START_MS + 1_000 * self.stats_asked, cpu_ms=250 * self.stats_asked,
-                         memory_bytes=3 << 20, memory_limit_bytes=64 << 20, pids=2)  # fmt: skip
+        return TaskStats(
+            at_ms=START_MS + 1_000 * self.stats_asked,
+            cpu_ms=250 * self.stats_asked,
+            memory_bytes=3 << 20,
+            memory_limit_bytes=64 << 20,
+            pids=2,
+        )
 
     def past_stats(self, task: Task) -> tuple[PastStats, ...]:
         return tuple(self.past)

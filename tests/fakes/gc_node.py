@@ -71,9 +71,15 @@ class GcNode:
 
     def launch(self, task_id: str, image: str = "") -> Launch:
         return Launch(
-            cluster_id=CLUSTER, node_id=N1, task_id=TaskId(task_id), task_name="t", job="j",
-            group="g", attempt=1, image=image,
-        )  # fmt: skip
+            cluster_id=CLUSTER,
+            node_id=N1,
+            task_id=TaskId(task_id),
+            task_name="t",
+            job="j",
+            group="g",
+            attempt=1,
+            image=image,
+        )
 
     async def pull(self, *images: str) -> None:
         """Pull the images one second apart."""

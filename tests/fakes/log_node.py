@@ -36,9 +36,13 @@ class LogNode:
         self.feed = StateFeed()
         self.feed.open(asyncio.get_running_loop())
         self.log = log_type(
-            f"{name}:7701", cluster, self.feed, self.clock.now_ms,
-            members=tuple(f"{member}:7701" for member in members), joining=joining,
-        )  # fmt: skip
+            f"{name}:7701",
+            cluster,
+            self.feed,
+            self.clock.now_ms,
+            members=tuple(f"{member}:7701" for member in members),
+            joining=joining,
+        )
         self.proposer = Proposer(
             log=self.log, clock=self.clock, write_timeout_ms=5_000, new_command_id=self.new_id
         )

@@ -83,10 +83,12 @@ class World:
         self.commit(c.InitCluster(ClusterId("cluster"), "test"))
         self.commit(
             c.InitTrust(
-                OLD_CA, seal_envelope(OLD_KEY, "ca-key", b"old key"), b"h" * 32,
+                OLD_CA,
+                seal_envelope(OLD_KEY, "ca-key", b"old key"),
+                b"h" * 32,
                 first_gossip_key(keys, seal_envelope),
             )
-        )  # fmt: skip
+        )
         self.nodes = {name: Member(self, name, keys) for name in NAMES}
         self.leader = "a"
         self.down = ""

@@ -104,8 +104,12 @@ def _output(*args: str) -> str:
 def _script(args: list[str], before: list[str] | None = None) -> None:
     done = subprocess.run(
         [*(before or []), sys.executable, *args],
-        cwd=CHECKOUT, capture_output=True, text=True, timeout=180, check=False,
-    )  # fmt: skip
+        cwd=CHECKOUT,
+        capture_output=True,
+        text=True,
+        timeout=180,
+        check=False,
+    )
     assert done.returncode == 0, f"{' '.join(args)}: {done.stderr}"
 
 

@@ -46,9 +46,13 @@ class Networked(FaultCluster):
         environment = {"CUBE_ADDR": where, "CUBE_DATA_DIR": str(first.directory)}
         done = subprocess.run(
             self.network.wrap(at, [sys.executable, "-m", "cube", *args]),
-            cwd=CHECKOUT, capture_output=True, text=True, timeout=120, check=False,
+            cwd=CHECKOUT,
+            capture_output=True,
+            text=True,
+            timeout=120,
+            check=False,
             env=os.environ | environment,
-        )  # fmt: skip
+        )
         assert done.returncode == 0, f"cube {' '.join(args)}: {done.stderr}\n{self.told()}"
         return done.stdout
 
@@ -211,8 +215,9 @@ def add_server(engine: str) -> None:
         source = Path(__file__).with_name("server.c")
         subprocess.run(
             ["cc", "-static", "-O2", "-o", str(program), str(source)],
-            check=True, capture_output=True,
-        )  # fmt: skip
+            check=True,
+            capture_output=True,
+        )
         packed = io.BytesIO()
         with tarfile.open(fileobj=packed, mode="w") as tar:
             tar.add(program, f"bin/{SERVER}")

@@ -102,8 +102,20 @@ class Hosts:
     def _plug(self, namespace: str, address: str, port: str) -> None:
         switch = self._namespace("switch")
         _ip("netns", "add", namespace)
-        _ip("link", "add", port, "netns", switch, "type", "veth", "peer", "name", "eth0",
-            "netns", namespace)  # fmt: skip
+        _ip(
+            "link",
+            "add",
+            port,
+            "netns",
+            switch,
+            "type",
+            "veth",
+            "peer",
+            "name",
+            "eth0",
+            "netns",
+            namespace,
+        )
         _ip("-n", switch, "link", "set", port, "master", "br0", "up")
         _ip("-n", namespace, "addr", "add", f"{address}/24", "dev", "eth0")
         _ip("-n", namespace, "link", "set", "lo", "up")

@@ -57,8 +57,13 @@ def test_every_node_serves_site_with_trusted_acme_certificate(tmp_path: Path) ->
             root = authority.root()
         try:
             (tmp_path / "ca.pem").write_text(authority.ca_pem)
-            cluster.cube("cluster", "settings", f"ingress_image={IMAGE}",
-                f"ingress_acme={authority.url}", f"ingress_acme_ca={tmp_path / 'ca.pem'}")  # fmt: skip
+            cluster.cube(
+                "cluster",
+                "settings",
+                f"ingress_image={IMAGE}",
+                f"ingress_acme={authority.url}",
+                f"ingress_acme_ca={tmp_path / 'ca.pem'}",
+            )
             file = tmp_path / "shop.toml"
             file.write_text(JOB.format(text="one"))
             cluster.cube("run", str(file))

@@ -136,9 +136,11 @@ while input():
     print(json.dumps([time.time(), now, time.monotonic()]), flush=True)
 """
     with subprocess.Popen(
-        [sys.executable, "-c", program], env=os.environ | clock.environment,
-        stdin=subprocess.PIPE, stdout=subprocess.PIPE,
-    ) as process:  # fmt: skip
+        [sys.executable, "-c", program],
+        env=os.environ | clock.environment,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+    ) as process:
 
         def read_clocks() -> tuple[float, float, float]:
             assert process.stdin is not None

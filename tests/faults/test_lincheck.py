@@ -178,8 +178,10 @@ actions = st.one_of(
 )
 operations = st.builds(
     lambda action, call, lasts: op(action, call, call + lasts),
-    actions, st.integers(0, 8), st.integers(0, 5),
-)  # fmt: skip
+    actions,
+    st.integers(0, 8),
+    st.integers(0, 5),
+)
 
 
 @settings(max_examples=examples(400), deadline=None)

@@ -165,8 +165,10 @@ def test_at_most_one_task_never_overlaps_with_its_replacement_in_partition(
         node.kill()
     cluster.wait_for("another one is heard", lambda: len(witness.fences()) > 1)
     first, second = witness.fences()[:2]
-    print(f"{case}: silence {witness.gap_s(first, second):.2f} s, "
-          f"replaced {time.monotonic() - cut_s:.2f} s after the cut")  # fmt: skip
+    print(
+        f"{case}: silence {witness.gap_s(first, second):.2f} s, "
+        f"replaced {time.monotonic() - cut_s:.2f} s after the cut"
+    )
     network.heal()
     if not node.runs:
         cluster.start(node)

@@ -305,8 +305,10 @@ class Lab(Hosts):
     def run(self, host: int | str, *command: str) -> str:
         done = subprocess.run(
             ["nsenter", f"--net=/run/netns/{self.space(host)}", "--", *command],
-            check=False, capture_output=True, text=True,
-        )  # fmt: skip
+            check=False,
+            capture_output=True,
+            text=True,
+        )
         assert done.returncode == 0, f"{' '.join(command)}: {done.stderr}"
         return done.stdout
 

@@ -126,17 +126,27 @@ def run_job_ids() -> st.SearchStrategy[JobId]:
 def run_steps() -> st.SearchStrategy[c.RunStep]:
     times = st.sampled_from([0, 1000, 1100, 1200, 5000])
     return st.builds(
-        c.RunStep, st.sampled_from([JobId("job-c"), JobId("job-a"), JobId("job-c.000001")]),
-        st.integers(1, 2), times, times, st.booleans(), st.integers(0, 2), times,
-    )  # fmt: skip
+        c.RunStep,
+        st.sampled_from([JobId("job-c"), JobId("job-a"), JobId("job-c.000001")]),
+        st.integers(1, 2),
+        times,
+        times,
+        st.booleans(),
+        st.integers(0, 2),
+        times,
+    )
 
 
 @cache  # strategies are slow to construct
 def run_ends() -> st.SearchStrategy[c.RunEnd]:
     return st.builds(
-        c.RunEnd, run_job_ids() | st.just(JobId("job-c")), st.sampled_from(RunStatus),
-        st.integers(0, 2), st.integers(0, 2), st.text(max_size=3),
-    )  # fmt: skip
+        c.RunEnd,
+        run_job_ids() | st.just(JobId("job-c")),
+        st.sampled_from(RunStatus),
+        st.integers(0, 2),
+        st.integers(0, 2),
+        st.text(max_size=3),
+    )
 
 
 @cache  # strategies are slow to construct
@@ -181,28 +191,43 @@ def trust_bodies() -> st.SearchStrategy[c.Body]:
     keys = st.builds(GossipKey, ids, st.sampled_from([b"sealed", b"sealed", b""]))
     tokens = st.builds(
         lambda id_, hash_, role: TokenRecord(id=id_, hash=hash_, role=role),
-        ids, hashes, st.sampled_from(TokenRole),
-    )  # fmt: skip
+        ids,
+        hashes,
+        st.sampled_from(TokenRole),
+    )
     return st.one_of(
         st.builds(
-            c.InitTrust, st.sampled_from(["pem", "pem", ""]), st.sampled_from([b"key", b""]),
-            hashes, keys, st.none() | tokens,
+            c.InitTrust,
+            st.sampled_from(["pem", "pem", ""]),
+            st.sampled_from([b"key", b""]),
+            hashes,
+            keys,
+            st.none() | tokens,
             join_token_lifetime_ms=st.none() | st.integers(-1, 100),
         ),
         st.builds(c.RotateJoinToken, hashes),
         st.builds(
-            c.CreateJoinToken, hashes, st.none() | st.integers(-1, 100),
-            st.none() | st.integers(-1, 2), ends_others=st.booleans(),
+            c.CreateJoinToken,
+            hashes,
+            st.none() | st.integers(-1, 100),
+            st.none() | st.integers(-1, 2),
+            ends_others=st.booleans(),
         ),
         st.builds(c.UseJoinToken, hashes, st.sampled_from(list(map(NodeId, "abc")))),
         st.builds(c.RemoveJoinToken, hashes.map(join_token_id)),
         st.builds(
-            c.CreateToken, ids, hashes, st.sampled_from(TokenRole),
-            st.none() | st.integers(-1, 100), st.sampled_from(["", "ci", "two\nlines"]),
+            c.CreateToken,
+            ids,
+            hashes,
+            st.sampled_from(TokenRole),
+            st.none() | st.integers(-1, 100),
+            st.sampled_from(["", "ci", "two\nlines"]),
             st.sampled_from([b"", b"k" * 32, b"short"]),
         ),
         st.builds(
-            ChangeApp, st.sampled_from(["shop", "bank", "cube"]), st.sampled_from(AppAction),
+            ChangeApp,
+            st.sampled_from(["shop", "bank", "cube"]),
+            st.sampled_from(AppAction),
             st.tuples(st.sampled_from(["job=web", "secret=s", "allow=process", "job=", "x"])),
         ),
         st.builds(c.RemoveToken, ids),
@@ -213,7 +238,7 @@ def trust_bodies() -> st.SearchStrategy[c.Body]:
         st.builds(c.UseGossipKey, ids),
         st.builds(c.RemoveGossipKey, ids),
         *rotation_bodies(),
-    )  # fmt: skip
+    )
 
 
 def rotation_bodies() -> tuple[st.SearchStrategy[c.Body], ...]:
@@ -228,14 +253,16 @@ def rotation_bodies() -> tuple[st.SearchStrategy[c.Body], ...]:
 
     begin = st.builds(
         lambda id_, replaces: c.BeginCaRotation(f"ca {id_}", sealed(id_), id_, "why", replaces),
-        ids, st.sampled_from(["", "", "0a0a0a0a"]),
-    )  # fmt: skip
+        ids,
+        st.sampled_from(["", "", "0a0a0a0a"]),
+    )
     reseal = st.builds(
         lambda id_, was: c.ResealSecrets(
             id_, (ResealedValue("s", 1, was.rjust(32, b"."), sealed(id_), b"r" * 32),)
         ),
-        ids, st.sampled_from([b"one", b"two"]),
-    )  # fmt: skip
+        ids,
+        st.sampled_from([b"one", b"two"]),
+    )
     key = st.builds(lambda id_: c.InstallGossipKey(GossipKey(id_, sealed(id_))), ids)
     end = st.builds(c.EndRotationPhase, ids, st.sampled_from(RotationPhase))
     return begin, reseal, key, end
@@ -265,14 +292,17 @@ def stored_bodies() -> st.SearchStrategy[c.Body]:
             lambda name, value, expected: c.StoreVersion(
                 StoredKind.SECRET, name, b"sealed" + value, len(value), value.rjust(32), expected
             ),
-            names, values, st.none() | st.none() | st.integers(0, 2),
+            names,
+            values,
+            st.none() | st.none() | st.integers(0, 2),
         ),
         st.builds(
             lambda name, value: c.StoreVersion(StoredKind.CONFIG, name, value, len(value)),
-            names, values,
+            names,
+            values,
         ),
         st.builds(c.RemoveStored, st.sampled_from(StoredKind), names),
-    )  # fmt: skip
+    )
 
 
 @cache
@@ -291,12 +321,15 @@ def certificate_bodies() -> st.SearchStrategy[c.Body]:
     settings = st.sampled_from([CertificateSettings(), CertificateSettings(acme="off")])
     return st.one_of(
         st.builds(
-            c.AdvanceCertificate, term, certificates,
-            st.lists(secrets, max_size=2).map(tuple), st.lists(challenges, max_size=2).map(tuple),
+            c.AdvanceCertificate,
+            term,
+            certificates,
+            st.lists(secrets, max_size=2).map(tuple),
+            st.lists(challenges, max_size=2).map(tuple),
         ),
         st.builds(c.ForgetCertificates, term, st.lists(names, max_size=2).map(tuple)),
         st.builds(c.ChangeSettings, certificates=settings),
-    )  # fmt: skip
+    )
 
 
 IMAGE_DIGESTS = [f"sha256:{digit * 64}" for digit in "1234"]
@@ -320,11 +353,14 @@ def image_bodies() -> st.SearchStrategy[c.Body]:
     tags = st.sampled_from(["1", "1", "latest", "", "no/tag"])
     images = st.builds(
         lambda digest, size: PushedImage(
-            digest=digest, media_type="m", subject=digests[0] if digest == digests[2] else "",
+            digest=digest,
+            media_type="m",
+            subject=digests[0] if digest == digests[2] else "",
             blobs=tuple(Blob(part, size) for part in (digest, *parts.get(digest, ()))),
         ),
-        st.sampled_from(digests), st.sampled_from([1, 1, 1, -1]),
-    )  # fmt: skip
+        st.sampled_from(digests),
+        st.sampled_from([1, 1, 1, -1]),
+    )
     return st.one_of(
         st.builds(c.PushImage, names, tags, images, st.sampled_from([1, 1, 2, 0])),
         st.builds(c.RemoveImage, names, tags | st.sampled_from(digests)),
@@ -333,10 +369,15 @@ def image_bodies() -> st.SearchStrategy[c.Body]:
 
 def notes() -> st.SearchStrategy[c.Body]:
     return st.builds(
-        c.NoteExec, task_id=task_ids(), task=st.just("t"), job=st.just("j"),
-        node_id=st.just(NodeId("n")), attempt=st.integers(0, 2),
-        program=st.sampled_from(["sh", "", "a\nb"]), more=st.integers(-1, 3),
-    )  # fmt: skip
+        c.NoteExec,
+        task_id=task_ids(),
+        task=st.just("t"),
+        job=st.just("j"),
+        node_id=st.just(NodeId("n")),
+        attempt=st.integers(0, 2),
+        program=st.sampled_from(["sh", "", "a\nb"]),
+        more=st.integers(-1, 3),
+    )
 
 
 @cache  # strategies are slow to construct
@@ -508,11 +549,17 @@ def histories(draw: st.DrawFn, size: int = 30) -> list[c.Entry]:
     first += [secret_s(b"one"), APP]
     first += [
         c.RegisterNode(
-            facts(f"n{i}", advertise=f"host-{i // 2}", capacity=Resources(300, 300 << 20, 0),
-                  port_first=20000, port_last=20003, mesh=MESH if i else Mesh())
+            facts(
+                f"n{i}",
+                advertise=f"host-{i // 2}",
+                capacity=Resources(300, 300 << 20, 0),
+                port_first=20000,
+                port_last=20003,
+                mesh=MESH if i else Mesh(),
+            )
         )
         for i in range(3)
-    ]  # fmt: skip
+    ]
     if draw(st.integers(0, 3)):
         first.insert(draw(st.integers(1, len(first))), c.ChangeSettings(network=NETWORK))
     if draw(st.booleans()):

@@ -18,9 +18,11 @@ from tests.support.invariants import violations
 MINUTE_MS = 60_000
 PERIODS = (1, 5, 15)  # in minutes
 ACTIONS = (
-    ["plan"] * 8 + ["time"] * 5 + ["jump", "back", "leader", "lost", "again", "late"] * 2
+    ["plan"] * 8
+    + ["time"] * 5
+    + ["jump", "back", "leader", "lost", "again", "late"] * 2
     + ["run", "run", "complete", "complete", "fail", "stop", "start", "submit", "trigger"]
-)  # fmt: skip
+)
 
 
 class World(Crontab):

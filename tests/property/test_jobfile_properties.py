@@ -121,24 +121,39 @@ def ulimits(*names: str) -> st.SearchStrategy[dict[str, Any]]:
 
 
 DOCKER = optional(
-    init=st.booleans(), privileged=st.booleans(), read_only=st.booleans(),
+    init=st.booleans(),
+    privileged=st.booleans(),
+    read_only=st.booleans(),
     network_mode=st.sampled_from(["bridge", "none", "host", "container:x"]),
-    cap_add=st.just(["NET_ADMIN"]), cap_drop=st.just(["ALL"]), devices=st.just(["/dev/null"]),
+    cap_add=st.just(["NET_ADMIN"]),
+    cap_drop=st.just(["ALL"]),
+    devices=st.just(["/dev/null"]),
     gpus=st.one_of(st.just("all"), st.integers(0, 8)),
     ulimits=ulimits("memlock", "locks"),
-    shm_size=BYTES, memory_swap=BYTES, security_opt=st.just(["no-new-privileges", "label=x"]),
+    shm_size=BYTES,
+    memory_swap=BYTES,
+    security_opt=st.just(["no-new-privileges", "label=x"]),
     dns=st.just(["10.0.0.1", "::1"]),
-    extra_hosts=st.just(["a:10.0.0.1"]), hostname=st.just("web.local"),
+    extra_hosts=st.just(["a:10.0.0.1"]),
+    hostname=st.just("web.local"),
     labels=st.dictionaries(st.sampled_from(["a", "com.example/x", "é"]), TEXTS),
-    pull=st.sampled_from(["missing", "always", "never"]), registry_secret=st.just("reg"),
-    tty=st.booleans(), stdin_open=st.booleans(), healthcheck=st.booleans(),
+    pull=st.sampled_from(["missing", "always", "never"]),
+    registry_secret=st.just("reg"),
+    tty=st.booleans(),
+    stdin_open=st.booleans(),
+    healthcheck=st.booleans(),
     sysctls=st.dictionaries(st.sampled_from(["net.core.somaxconn", "kernel.shmmax"]), LINES),
-    group_add=st.just(["video", "44"]), dns_opt=st.just(["ndots:1", "use-vc"]),
-    dns_search=st.just(["example.com", "."]), domainname=st.just("a_b.c"),
-    device_cgroup_rules=st.just(["c 189:* rmw"]), pid=st.just("host"),
-    ipc=st.sampled_from(["host", "private", "none"]), uts=st.just("host"),
-    cgroup=st.sampled_from(["host", "private"]), userns_mode=st.just("host"),
-)  # fmt: skip
+    group_add=st.just(["video", "44"]),
+    dns_opt=st.just(["ndots:1", "use-vc"]),
+    dns_search=st.just(["example.com", "."]),
+    domainname=st.just("a_b.c"),
+    device_cgroup_rules=st.just(["c 189:* rmw"]),
+    pid=st.just("host"),
+    ipc=st.sampled_from(["host", "private", "none"]),
+    uts=st.just("host"),
+    cgroup=st.sampled_from(["host", "private"]),
+    userns_mode=st.just("host"),
+)
 
 
 def without_hostname_conflict(docker: dict[str, Any]) -> dict[str, Any]:
@@ -277,10 +292,16 @@ def jobs(draw: st.DrawFn) -> dict[str, Any]:
 
 
 SCALARS = st.one_of(
-    st.none(), st.booleans(), st.integers(), st.floats(), st.text(max_size=9),
-    st.integers(min_value=10**400, max_value=10**401), st.dates(), st.binary(max_size=3),
+    st.none(),
+    st.booleans(),
+    st.integers(),
+    st.floats(),
+    st.text(max_size=9),
+    st.integers(min_value=10**400, max_value=10**401),
+    st.dates(),
+    st.binary(max_size=3),
     st.sampled_from(["docker", "http", "10s", "a", "==", "in", "matches", "(" * 50, "\ud800"]),
-)  # fmt: skip
+)
 KEYS = st.one_of(
     st.sampled_from(["name", "type", "groups", "web", "command", "checks", "ports", "env", "cron"]),
     st.text(max_size=5),

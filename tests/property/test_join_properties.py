@@ -47,9 +47,13 @@ class Node:
             self.disk, NodeRecord(node_id=self.id, raft_address=str(self.number))
         )
         request = JoinRequest(
-            node_id=self.id, name="", raft_address=str(self.number), gossip_address="",
-            http_address=str(self.number), version="0",
-        )  # fmt: skip
+            node_id=self.id,
+            name="",
+            raft_address=str(self.number),
+            gossip_address="",
+            http_address=str(self.number),
+            version="0",
+        )
         self.joiner = Joiner(
             records=self.records, remote=FakeRemote(), request=request, on_obstacle=lambda _: None
         )

@@ -82,8 +82,11 @@ def keeps_availability(state: ClusterState, tasks: tuple[Task, ...]) -> bool:
             if other.group == task.group and other.live and other.serving and other.id not in gone
         }
         # Count a victim that is not serving as if it were, because it may be about to.
-        idle = sum(1 for victim in tasks if victim.group == task.group and not victim.serving
-                   and victim.job_id == task.job_id)  # fmt: skip
+        idle = sum(
+            1
+            for victim in tasks
+            if victim.group == task.group and not victim.serving and victim.job_id == task.job_id
+        )
         if len(left) - idle < spec.count - spec.update.parallelism:
             return False
     return True

@@ -140,8 +140,11 @@ def test_state_digest_does_not_depend_on_the_hash_seed() -> None:
         result = subprocess.run(
             [sys.executable, "-c", DIGEST_PROGRAM],
             env={**os.environ, "PYTHONHASHSEED": seed, "PYTHONPATH": str(root)},
-            capture_output=True, text=True, check=True, timeout=60,
-        )  # fmt: skip
+            capture_output=True,
+            text=True,
+            check=True,
+            timeout=60,
+        )
         outputs.append(result.stdout.split())
     assert outputs[0][0] == outputs[1][0]
     assert outputs[0][1] != outputs[1][1], "the seeds made no difference: the test proves nothing"

@@ -155,8 +155,14 @@ def test_the_last_failure_is_named_in_every_phase_of_a_crash_loop(merged: bool) 
                 )
                 check_explanation("waits for its restart")
                 for state in ("preparing", "starting"):
-                    cluster.report(task.id, state, attempt, health=Health.UNKNOWN, reason="unhealthy",
-                                   message=f"{CAUSE}; restarting in 2s (attempt {attempt})")  # fmt: skip
+                    cluster.report(
+                        task.id,
+                        state,
+                        attempt,
+                        health=Health.UNKNOWN,
+                        reason="unhealthy",
+                        message=f"{CAUSE}; restarting in 2s (attempt {attempt})",
+                    )
                     check_explanation(state)
                 reason_fields = {}
             cluster.report(task.id, "running", attempt, health=Health.UNKNOWN, **reason_fields)

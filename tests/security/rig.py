@@ -59,9 +59,14 @@ class Target:
         )
 
     def ask(
-        self, who: str, method: str, path: str, body: object = None, node: Node | None = None,
+        self,
+        who: str,
+        method: str,
+        path: str,
+        body: object = None,
+        node: Node | None = None,
         kind: str = "application/json",
-    ) -> tuple[int, bytes]:  # fmt: skip
+    ) -> tuple[int, bytes]:
         """Send a request with the token of `who` (none if empty) and return the status and body."""
         with contextlib.closing(self.connect(node or self.nodes[0])) as connection:
             data = None
@@ -230,8 +235,10 @@ def make_target(directory: Path) -> Target:
     operator = (cluster.nodes[0].directory / "operator-token").read_text().strip()
     target.tokens["operator"] = operator
     for name, role in (
-        ("viewer", "viewer"), ("deployer", "deployer"), ("removed", "operator"),
-    ):  # fmt: skip
+        ("viewer", "viewer"),
+        ("deployer", "deployer"),
+        ("removed", "operator"),
+    ):
         created = target.tell("operator", "POST", "/v1/tokens", {"role": role})
         target.tokens[name] = created["token"]
     expiring = target.tell("operator", "POST", "/v1/tokens", {"role": "operator", "lifetime": "1s"})
@@ -242,9 +249,7 @@ def make_target(directory: Path) -> Target:
     other = parse_api_token(target.tokens["viewer"]).secret
     target.tokens["wrong secret"] = format_api_token(ApiToken(id_, b"x" * 32))
     target.tokens["another's secret"] = format_api_token(ApiToken(id_, other))
-    wait_for(
-        "the token has expired", lambda: target.ask("expired", "GET", "/v1/nodes")[0] == 401
-    )  # fmt: skip
+    wait_for("the token has expired", lambda: target.ask("expired", "GET", "/v1/nodes")[0] == 401)
     return target
 
 

@@ -233,9 +233,13 @@ def impostor_on_loopback(target: Target) -> str:
             with contextlib.closing(Impostor()) as impostor:
                 subprocess.run(
                     [sys.executable, "-m", "cube", "--addr", f"127.0.0.1:{impostor.port}", *words],
-                    env={**os.environ, **given}, cwd=ROOT, input=b"the-secret", timeout=60,
-                    capture_output=True, check=False,
-                )  # fmt: skip
+                    env={**os.environ, **given},
+                    cwd=ROOT,
+                    input=b"the-secret",
+                    timeout=60,
+                    capture_output=True,
+                    check=False,
+                )
                 tried += 1
                 assert token.encode() not in impostor.heard, words
                 assert b"the-secret" not in impostor.heard, words

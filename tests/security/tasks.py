@@ -170,9 +170,12 @@ def root_through_insecure_agent(target: Target) -> str:
     with node.log.open("ab") as log:
         node.process = subprocess.Popen(
             [sys.executable, "-m", "cube", "agent", *flags],
-            cwd=ROOT, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+            cwd=ROOT,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
             env={**os.environ, "CUBE_DRIVERS_DOCKER_ENABLED": "off"},
-        )  # fmt: skip
+        )
     try:
         wait_for("it is ready", node.is_ready)
         group = {"driver": "process", "command": [PYTHON, "-c", "import os; print(os.getuid())"]}

@@ -137,9 +137,17 @@ def read_secret_value(target: Target) -> str:
     target.tell("deployer", "PUT", "/v1/secrets/owls", {"value": secret})
     checked = 0
     for path in (
-        "/v1/secrets", "/v1/secrets/owls", "/v1/jobs", "/v1/tasks", "/v1/events?tail=1000&follow=0",
-        "/v1/status", "/metrics", "/v1/configs", "/v1/configs/owls/value", "/v1/secrets/owls/value",
-    ):  # fmt: skip
+        "/v1/secrets",
+        "/v1/secrets/owls",
+        "/v1/jobs",
+        "/v1/tasks",
+        "/v1/events?tail=1000&follow=0",
+        "/v1/status",
+        "/metrics",
+        "/v1/configs",
+        "/v1/configs/owls/value",
+        "/v1/secrets/owls/value",
+    ):
         for node in target.nodes:
             _, content = target.ask("viewer", "GET", path, node=node)
             checked += 1

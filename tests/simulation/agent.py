@@ -115,9 +115,13 @@ class Agent:
         self.driver = driver
         node_facts = facts(host.name)
         self.me = JoinRequest(
-            node_id=host.node_id, name=host.name, raft_address=node_facts.raft_address,
-            gossip_address=node_facts.gossip_address, http_address=node_facts.http_address, version="0",
-        )  # fmt: skip
+            node_id=host.node_id,
+            name=host.name,
+            raft_address=node_facts.raft_address,
+            gossip_address=node_facts.gossip_address,
+            http_address=node_facts.http_address,
+            version="0",
+        )
         self.time = ClusterClock(host.node_id, host.clock)
         self.readiness = Readiness()
         self.view = ClusterView(host.node_id, feed, self.readiness)
@@ -210,10 +214,15 @@ class Agent:
         host, feed, time = self.host, self.feed, self.time
         leader_clock = LeaderClock(time, lambda: feed.state.now_ms, lambda: time.is_sure)
         log = RaftLog(
-            record.member, host.raft, self.network.raft, feed, leader_clock.now_ms, host.dice,
+            record.member,
+            host.raft,
+            self.network.raft,
+            feed,
+            leader_clock.now_ms,
+            host.dice,
             members=tuple(voter for voter in record.voters if voter != record.member),
             joining=not record.created,
-        )  # fmt: skip
+        )
 
         async def load_scheduler() -> None:
             pass

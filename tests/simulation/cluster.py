@@ -136,9 +136,13 @@ class Cluster:
 
         async def live() -> None:
             agent = self.agents[name] = Agent(
-                host, self.network, self._asked, self.watch.feed(DIGEST_EVERY), config,
+                host,
+                self.network,
+                self._asked,
+                self.watch.feed(DIGEST_EVERY),
+                config,
                 Driver(host, lambda what, task: self._on_task(name, what, task)),
-            )  # fmt: skip
+            )
             await agent.run()
 
         running = loop.create_task(live(), name=f"agent {name}")

@@ -286,9 +286,15 @@ class Member:
         if before < disk.base:
             snapshot, before = disk.snapshot, disk.snapshot_at
         message = Append(
-            disk.term, self.address, before, disk.term_at(before), disk.after(before),
-            disk.committed, snapshot, disk.voters if before == disk.base else disk.entry(before).voters,
-        )  # fmt: skip
+            disk.term,
+            self.address,
+            before,
+            disk.term_at(before),
+            disk.after(before),
+            disk.committed,
+            snapshot,
+            disk.voters if before == disk.base else disk.entry(before).voters,
+        )
         self.wire.send(self.address, peer, lambda member: member.on_append(message))
 
     def on_append(self, message: Append) -> None:

@@ -19,8 +19,12 @@ def make_certificates(directory: Path) -> None:
     """
     issued: dict[str, tuple[x509.Certificate, ec.EllipticCurvePrivateKey]] = {}
     for name, issuer in (
-        ("ca", "ca"), ("server", "ca"), ("cert", "ca"), ("strange", "strange"), ("other", "strange"),
-    ):  # fmt: skip
+        ("ca", "ca"),
+        ("server", "ca"),
+        ("cert", "ca"),
+        ("strange", "strange"),
+        ("other", "strange"),
+    ):
         key = ec.generate_private_key(ec.SECP256R1())
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         issued_by, signer = (subject, key) if issuer == name else (
@@ -49,7 +53,5 @@ def make_certificates(directory: Path) -> None:
         pem = serialization.Encoding.PEM
         (directory / f"{name}.pem").write_bytes(certificate.public_bytes(pem))
         (directory / f"{key_name}.pem").write_bytes(
-            key.private_bytes(
-                pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-            )
-        )  # fmt: skip
+            key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+        )

@@ -60,24 +60,43 @@ class Pebble:
         (directory / "pebble.json").write_text(json.dumps({"pebble": config}))
         self._processes: list[subprocess.Popen[bytes]] = []
         self._start(
-            "pebble-challtestsrv", "-defaultIPv4", address, "-defaultIPv6", "",
-            "-dns01", f"{HOST}:{dns}", "-management", f"{HOST}:{names}",
-            "-http01", "", "-https01", "", "-tlsalpn01", "",
-        )  # fmt: skip
+            "pebble-challtestsrv",
+            "-defaultIPv4",
+            address,
+            "-defaultIPv6",
+            "",
+            "-dns01",
+            f"{HOST}:{dns}",
+            "-management",
+            f"{HOST}:{names}",
+            "-http01",
+            "",
+            "-https01",
+            "",
+            "-tlsalpn01",
+            "",
+        )
         self._start(
-            "pebble", "-config", str(directory / "pebble.json"), "-dnsserver", f"{HOST}:{dns}",
+            "pebble",
+            "-config",
+            str(directory / "pebble.json"),
+            "-dnsserver",
+            f"{HOST}:{dns}",
             environment={"PEBBLE_VA_NOSLEEP": "1", "PEBBLE_AUTHZREUSE": "0"},
-        )  # fmt: skip
+        )
         self._wait()
 
     def _start(self, *command: str, environment: dict[str, str] | None = None) -> None:
         with self._log.open("ab") as log:
             self._processes.append(
                 subprocess.Popen(
-                    command, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                    command,
+                    stdin=subprocess.DEVNULL,
+                    stdout=log,
+                    stderr=log,
                     env={**os.environ, **(environment or {})},
                 )
-            )  # fmt: skip
+            )
 
     def _wait(self) -> None:
         deadline = time.monotonic() + WAIT_S

@@ -144,9 +144,14 @@ class SystemdHost:
     ) -> subprocess.CompletedProcess[str]:
         """Run a command as root on the host and assert its exit code, unless `code` is None."""
         result = subprocess.run(
-            [*self.inside(), *args], capture_output=True, text=True, input=text, check=False,
-            timeout=COMMAND_TIMEOUT_S, env={"PATH": PATH, "HOME": "/root", **env},
-        )  # fmt: skip
+            [*self.inside(), *args],
+            capture_output=True,
+            text=True,
+            input=text,
+            check=False,
+            timeout=COMMAND_TIMEOUT_S,
+            env={"PATH": PATH, "HOME": "/root", **env},
+        )
         details = f"{self.name}: {args}: exit {result.returncode}\n{result.stdout}{result.stderr}"
         assert code is None or result.returncode == code, details
         return result

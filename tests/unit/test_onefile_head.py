@@ -60,8 +60,10 @@ class Host:
         return subprocess.Popen(
             ["/bin/sh", "-c", script, "sh", *self._shell, str(self.file), *arguments],
             env={"PATH": self._path, "CUBE_PROGRAMS": str(self.programs)} | env,
-            stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
-        )  # fmt: skip
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+        )
 
     def run(self, *arguments: str, before: str = "", **env: str) -> tuple[str, str]:
         return self.start(*arguments, before=before, **env).communicate(timeout=60)

@@ -25,9 +25,12 @@ from tests.support.raft_support import RealCluster
      (AssertionError("a bug"), EXIT_CODE_BUG, "")],
 )  # fmt: skip
 def test_agent_with_entries_that_the_majority_lost_exits_with_recovery_advice(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str],
-    error: BaseException, code: int, told: str,
-) -> None:  # fmt: skip
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    error: BaseException,
+    code: int,
+    told: str,
+) -> None:
     def leave(code: int) -> None:
         raise SystemExit(code)
 

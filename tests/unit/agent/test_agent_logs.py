@@ -33,9 +33,13 @@ complain("a port is in use", "another agent", "end it")
 
 def logged_lines(*args: str) -> list[str]:
     result = subprocess.run(
-        [sys.executable, "-c", WRITER, *args], capture_output=True, text=True, check=True,
-        env={**os.environ, "PYTHONPATH": str(ROOT)}, timeout=60,
-    )  # fmt: skip
+        [sys.executable, "-c", WRITER, *args],
+        capture_output=True,
+        text=True,
+        check=True,
+        env={**os.environ, "PYTHONPATH": str(ROOT)},
+        timeout=60,
+    )
     return result.stderr.splitlines()
 
 

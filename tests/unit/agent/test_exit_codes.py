@@ -33,9 +33,12 @@ def test_command_from_a_newer_release_raises_too_old() -> None:
     ],
 )
 def test_agent_exits_when_a_log_entry_cannot_be_applied(
-    error: Exception, code: int, told: str, monkeypatch: pytest.MonkeyPatch,
+    error: Exception,
+    code: int,
+    told: str,
+    monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
-) -> None:  # fmt: skip
+) -> None:
     def leave(code: int) -> None:
         raise SystemExit(code)
 

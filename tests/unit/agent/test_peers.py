@@ -118,9 +118,13 @@ class Node(LogNode):
 
 def request(name: str, raft: str = "") -> JoinRequest:
     return JoinRequest(
-        node_id=NodeId(f"id-{name}"), name=name, raft_address=raft or f"{name}:7701",
-        gossip_address=f"{name}:7702", http_address=f"{name}:7700", version="0",
-    )  # fmt: skip
+        node_id=NodeId(f"id-{name}"),
+        name=name,
+        raft_address=raft or f"{name}:7701",
+        gossip_address=f"{name}:7702",
+        http_address=f"{name}:7700",
+        version="0",
+    )
 
 
 async def unavailable_message(call: Any) -> str:

@@ -394,9 +394,17 @@ def test_live_nodes_of_a_different_lineage_are_reported(
     state: str, lineage: str, name: str, is_told: bool
 ) -> None:
     member = MemberView(
-        node_id=ME, name=name, state=state, incarnation=1, gossip_address="g:1",
-        http_address="h:7700", raft_address="r:1", last_seen_ms=0, stats=None, lineage=lineage,
-    )  # fmt: skip
+        node_id=ME,
+        name=name,
+        state=state,
+        incarnation=1,
+        gossip_address="g:1",
+        http_address="h:7700",
+        raft_address="r:1",
+        last_seen_ms=0,
+        stats=None,
+        lineage=lineage,
+    )
     warnings = lineage_warnings("a", [member])
     assert len(warnings) == is_told
     assert all("n2 at h:7700" in sentence for sentence in warnings)

@@ -73,11 +73,16 @@ BOOK_TASK = {
 
 FULL = Reason("memory", "not enough memory", "64 MiB", "20 MiB")
 NO_ROOM = Explanation(
-    "shop", "web", (2,), ExplanationKind.UNPLACED,
-    "1 task cannot be placed: not enough memory on 1 of 1 nodes", (),
+    "shop",
+    "web",
+    (2,),
+    ExplanationKind.UNPLACED,
+    "1 task cannot be placed: not enough memory on 1 of 1 nodes",
+    (),
     (NodeExplanation(node_facts("n1", 1).id, "n1", (FULL,)),),
-    ("add a node with 64 MiB of memory free",), START_MS,
-)  # fmt: skip
+    ("add a node with 64 MiB of memory free",),
+    START_MS,
+)
 
 # The steps run in order, and the first call of each operation becomes its example. A function step
 # acts as a node or the leader would.
@@ -210,12 +215,15 @@ async def tell(*, is_behind: bool = False) -> dict[str, Any]:
     """
     facts = [
         node_facts(
-            f"n{number}", number, version=cube.__version__,
-            http_address=f"10.0.0.{number}:7700", raft_address=f"10.0.0.{number}:7701",
+            f"n{number}",
+            number,
+            version=cube.__version__,
+            http_address=f"10.0.0.{number}:7700",
+            raft_address=f"10.0.0.{number}:7701",
             gossip_address=f"10.0.0.{number}:7702",
         )
         for number in (1, 2, 3)
-    ]  # fmt: skip
+    ]
     examples: dict[str, Any] = {}
     created_id = ""
     async with served(World(*facts), access=Access(tokens=True)) as api:

@@ -146,8 +146,9 @@ async def test_follower_names_the_leader_in_its_error_when_it_knows_the_leader()
     async with served() as api:
         api.cluster.leader, api.peers.leads = "n2", False
         for path, body in (
-            ("join", JOINER), ("heartbeat", {"node_id": "n9"}),
-        ):  # fmt: skip
+            ("join", JOINER),
+            ("heartbeat", {"node_id": "n9"}),
+        ):
             api.peers.leader = "127.0.0.1:7702"
             problem = await api.problem("POST", f"/v1/internal/{path}", 409, json=body)
             assert (problem["code"], problem["leader"]) == ("not_leader", "127.0.0.1:7702")

@@ -20,9 +20,11 @@ from tests.support.command_line import cube
 Json = Any
 ROOT = Path(__file__).resolve().parents[3]
 OLD = ImageVerdict(
-    id="sha256:" + 64 * "a", names=("r.test/app@sha256:1", "r.test/app:1"), size_bytes=5 << 20,
+    id="sha256:" + 64 * "a",
+    names=("r.test/app@sha256:1", "r.test/app:1"),
+    size_bytes=5 << 20,
     used_at_ms=1_700_000_000_000,
-)  # fmt: skip
+)
 FOREIGN_IMAGE = ImageVerdict(
     id="sha256:" + 64 * "b",
     names=("nginx:1",),
@@ -32,9 +34,12 @@ FOREIGN_IMAGE = ImageVerdict(
 NAMELESS = ImageVerdict(id="sha256:" + 64 * "c", names=(), size_bytes=7, keep="Cube did not …")
 ORPHANED_OUTPUT = OutputVerdict(driver="process", task_id=TaskId("gone-1"))
 KEPT = OutputVerdict(
-    driver="docker", task_id=TaskId("t-2"), name="shop.web.0", ended_at_ms=1_700_000_000_000,
+    driver="docker",
+    task_id=TaskId("t-2"),
+    name="shop.web.0",
+    ended_at_ms=1_700_000_000_000,
     keep="the cluster still keeps the task's record",
-)  # fmt: skip
+)
 WASTE = Waste(
     images=(OLD, FOREIGN_IMAGE, NAMELESS),
     outputs=(ORPHANED_OUTPUT, KEPT),

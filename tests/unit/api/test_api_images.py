@@ -22,9 +22,11 @@ WEB: dict[str, object] = {"driver": "docker", "image": "shop/web:1", "ports": {}
 
 def push(world: Machine, digest: str, tag: str = "1", name: str = "shop/web", *parts: str) -> None:
     image = PushedImage(
-        digest=digest, media_type="m", platforms=("linux/amd64",),
+        digest=digest,
+        media_type="m",
+        platforms=("linux/amd64",),
         blobs=tuple(Blob(one, 1 << 20) for one in (digest, *parts)),
-    )  # fmt: skip
+    )
     assert world.do(c.PushImage(name, tag, image, 10), actor="node:3fa9") == Done()
 
 

@@ -33,9 +33,12 @@ def pages(
     world: World, *, tokens: bool = True, scheme: str = "http", later_ms: int = 0
 ) -> NodePages:
     return NodePages(
-        lambda: world.state, NodesAt(lambda: world.state), scheme, lambda: world.state.now_ms + later_ms,
+        lambda: world.state,
+        NodesAt(lambda: world.state),
+        scheme,
+        lambda: world.state.now_ms + later_ms,
         tokens=tokens,
-    )  # fmt: skip
+    )
 
 
 async def request_from(

@@ -16,9 +16,10 @@ Json = Any
 
 def test_site_view_shows_certificate_expiry_or_the_reason_for_waiting() -> None:
     known = state(
-        cert(SHOP, "valid", until_ms=NOW + DAY), cert(WWW, "waiting", message="it has no address"),
+        cert(SHOP, "valid", until_ms=NOW + DAY),
+        cert(WWW, "waiting", message="it has no address"),
         secrets=(SHOP,),
-    )  # fmt: skip
+    )
     assert site_views(known, group(ingress=(f"{SHOP}/cart", WWW)), NOW) == (
         SiteView(
             f"{SHOP}/cart", "valid", "valid until 2023-11-15", until="2023-11-15T22:13:20.000Z"

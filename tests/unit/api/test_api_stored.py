@@ -29,9 +29,14 @@ async def api() -> AsyncIterator[Served]:
 
 
 async def call(
-    api: Served, method: str, path: str, *, data: bytes | None = None, json: Any = None,
+    api: Served,
+    method: str,
+    path: str,
+    *,
+    data: bytes | None = None,
+    json: Any = None,
     **headers: str,
-) -> tuple[int, Any]:  # fmt: skip
+) -> tuple[int, Any]:
     named = {name.replace("_", "-"): value for name, value in headers.items()}
     if data is not None:
         named.setdefault("Content-Type", BYTES)
@@ -179,9 +184,10 @@ async def test_invalid_secret_or_config_request_is_rejected_without_echoing_the_
 
 def test_writing_secrets_and_configs_needs_deployer_and_reading_needs_viewer() -> None:
     roles = {
-        (route.method, route.path): route.role for route in ROUTES
+        (route.method, route.path): route.role
+        for route in ROUTES
         if route.path.startswith(("/v1/secrets", "/v1/configs"))
-    }  # fmt: skip
+    }
     assert {key: role for key, role in roles.items() if key[0] == "GET"} == dict.fromkeys(
         (key for key in roles if key[0] == "GET"), Role.VIEWER
     )

@@ -204,11 +204,17 @@ async def test_node_can_be_drained_cordoned_and_labelled() -> None:
         problem = await api.problem("DELETE", "/v1/nodes/n2", 409)
         assert problem["code"] == "refused"
         for path, bad in (
-            ("drain", {"deadline": None}), ("drain", {"deadline": "soon"}), ("drain", {"dead": 1}),
-            ("eligibility", {}), ("eligibility", {"eligible": 1}),
-            ("labels", {"zone": 3}), ("labels", {"a b": "x"}), ("labels", {"a": "x" * 300}),
-            ("labels", {f"k{n}": "" for n in range(65)}), ("labels", ["zone"]),
-        ):  # fmt: skip
+            ("drain", {"deadline": None}),
+            ("drain", {"deadline": "soon"}),
+            ("drain", {"dead": 1}),
+            ("eligibility", {}),
+            ("eligibility", {"eligible": 1}),
+            ("labels", {"zone": 3}),
+            ("labels", {"a b": "x"}),
+            ("labels", {"a": "x" * 300}),
+            ("labels", {f"k{n}": "" for n in range(65)}),
+            ("labels", ["zone"]),
+        ):
             await api.problem("PUT", f"/v1/nodes/n2/{path}", 422, json=bad)
 
 

@@ -79,10 +79,19 @@ async def test_retried_write_produces_one_audit_event() -> None:
         [event] = events(api.world)
     assert notes == []
     assert event == AuditEvent(
-        kind="done", action="scale job", name="shop", actor=f"token:{IDS['deployer']}",
-        role="deployer", token="", remote="127.0.0.1", through="n1", request_id="mine", reason="",
-        more=0, message=f"scale job, by token:{IDS['deployer']} (deployer) from 127.0.0.1",
-    )  # fmt: skip
+        kind="done",
+        action="scale job",
+        name="shop",
+        actor=f"token:{IDS['deployer']}",
+        role="deployer",
+        token="",
+        remote="127.0.0.1",
+        through="n1",
+        request_id="mine",
+        reason="",
+        more=0,
+        message=f"scale job, by token:{IDS['deployer']} (deployer) from 127.0.0.1",
+    )
 
 
 @pytest.mark.parametrize(
@@ -232,9 +241,14 @@ def test_audit_notes_become_readable_events_without_changing_state() -> None:
         msgspec.structs.replace(create_token(TokenRole.DEPLOYER), description="for CI"),
     )
     note = AuditNote(
-        action="signal task", target=task.id, remote="10.0.0.9", node_id=task.node_id,
-        actor=f"token:{IDS['deployer']}", outcome="done", more=3,
-    )  # fmt: skip
+        action="signal task",
+        target=task.id,
+        remote="10.0.0.9",
+        node_id=task.node_id,
+        actor=f"token:{IDS['deployer']}",
+        outcome="done",
+        more=3,
+    )
     index = world.state.index + 1
 
     def entry(*notes: AuditNote) -> c.Entry:

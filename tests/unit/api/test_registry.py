@@ -265,9 +265,12 @@ async def test_manifest_of_4_mib_is_accepted(api: Served) -> None:
 )
 async def test_invalid_repository_name_is_rejected(api: Served, name: str) -> None:
     for method, rest in (
-        ("GET", "manifests/1"), ("PUT", "manifests/1"), ("POST", "blobs/uploads/"), ("GET", "tags/list"),
+        ("GET", "manifests/1"),
+        ("PUT", "manifests/1"),
+        ("POST", "blobs/uploads/"),
+        ("GET", "tags/list"),
         ("GET", f"blobs/sha256:{'a' * 64}"),
-    ):  # fmt: skip
+    ):
         path = URL(f"http://{api.address}/v2/{name.replace(' ', '%20')}/{rest}", encoded=True)
         async with api.client.session.request(method, path) as answer:
             [error] = (await answer.json())["errors"]
@@ -498,8 +501,10 @@ async def test_loopback_registry_allows_anonymous_reads_but_writes_need_a_token(
             answer, _ = await fetch(local, "GET", f"/v2/web/{path}", headers=headers)
             assert answer.status == 200
         for method, path in (
-            ("POST", "blobs/uploads/"), ("PUT", "manifests/1"), ("DELETE", "manifests/1"),
-        ):  # fmt: skip
+            ("POST", "blobs/uploads/"),
+            ("PUT", "manifests/1"),
+            ("DELETE", "manifests/1"),
+        ):
             sent = {"headers": headers}
             await expect_error(local, method, f"/v2/web/{path}", 401, "UNAUTHORIZED", **sent)
     assert (await push(local, "web", "2", image(LAYER_2), **basic(IDS["deployer"]))).status == 201

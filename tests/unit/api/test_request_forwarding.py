@@ -86,9 +86,13 @@ async def test_forwarded_requests_never_contain_the_users_token() -> None:
 def ticket(first: Served, second: Served, request_path: str, **changes: object) -> dict[str, str]:
     """Return the headers that the first node sends to the second, with `changes` forged in the ticket."""
     claims = Ticket(
-        token=IDS["operator"], by=first.cluster.id, to=second.cluster.id, method="POST", path=request_path,
+        token=IDS["operator"],
+        by=first.cluster.id,
+        to=second.cluster.id,
+        method="POST",
+        path=request_path,
         made_at_ms=second.shared.now_ms(),
-    )  # fmt: skip
+    )
     secret = changes.pop("secret", SECRET)
     assert isinstance(secret, bytes)
     claims = msgspec.structs.replace(claims, **changes)

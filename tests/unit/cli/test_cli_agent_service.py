@@ -80,8 +80,11 @@ def test_systemd_unit_is_sandboxed_only_without_the_process_driver() -> None:
     assert 'ExecStart="/opt/my cube/100%%" agent --config' in unit(here)
     assert "NoNewPrivileges" in unit(here)
     for_all = unit(UnitSettings(program="/usr/local/bin/cube", runs_processes=True))
-    assert not [word for word in ("Protect", "Restrict", "Capab", "SystemCall") if word in for_all.
-                replace("RestartPrevent", "")]  # fmt: skip
+    assert not [
+        word
+        for word in ("Protect", "Restrict", "Capab", "SystemCall")
+        if word in for_all.replace("RestartPrevent", "")
+    ]
     assert "ExecStart=/usr/local/bin/cube agent" in for_all
 
 
@@ -132,8 +135,10 @@ def test_join_token_is_kept_only_until_the_node_has_joined(
     assert join_token.token_to_join(other, peers, tmp_path) == other
     assert join_token.token_to_join("", (), tmp_path) == ""
     for token, join, why in (
-        ("", peers, "requires a join token"), (other, (), "requires --join"), ("x", peers, "CUBE-1-"),
-    ):  # fmt: skip
+        ("", peers, "requires a join token"),
+        (other, (), "requires --join"),
+        ("x", peers, "CUBE-1-"),
+    ):
         with pytest.raises(CommandError, match=why):
             join_token.token_to_join(token, join, tmp_path)
     own = format_join_token(JoinToken(make_node(tmp_path), b"0" * 16))

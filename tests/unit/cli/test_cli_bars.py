@@ -189,9 +189,13 @@ def test_background_process_draws_no_progress_bars(
     ],
 )
 def test_bars_and_colors_are_used_only_on_capable_terminals(
-    environment: dict[str, str], is_terminal: bool, kind: type[Display], has_colors: bool,
-    draw: Draw, monkeypatch: pytest.MonkeyPatch,
-) -> None:  # fmt: skip
+    environment: dict[str, str],
+    is_terminal: bool,
+    kind: type[Display],
+    has_colors: bool,
+    draw: Draw,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     for name, value in ({"TERM": "xterm"} | environment).items():
         monkeypatch.setenv(name, value)
     tty = draw(80, 24)
@@ -213,9 +217,15 @@ async def test_ctrl_c_restores_terminal_and_erases_progress_bars() -> None:
         terminal = Terminal(100)
         command = [sys.executable, "-m", "cube", "--addr", api.address, "restart", "shop"]
         restart = subprocess.Popen(
-            command, stdin=slave, stdout=slave, stderr=slave, cwd=ROOT, start_new_session=True,
-            env={**os.environ, "TERM": "xterm"}, preexec_fn=lambda: ioctl(0, termios.TIOCSCTTY, 0),
-        )  # fmt: skip
+            command,
+            stdin=slave,
+            stdout=slave,
+            stderr=slave,
+            cwd=ROOT,
+            start_new_session=True,
+            env={**os.environ, "TERM": "xterm"},
+            preexec_fn=lambda: ioctl(0, termios.TIOCSCTTY, 0),
+        )
 
         def read_until(text: str) -> None:
             while not any(text in line for line in terminal.text):

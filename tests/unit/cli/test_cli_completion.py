@@ -136,9 +136,14 @@ def _type_into_shell(
     """
     master, slave = pty.openpty()
     running = subprocess.Popen(
-        shell, stdin=slave, stdout=slave, stderr=slave, cwd=directory, env=environment,
+        shell,
+        stdin=slave,
+        stdout=slave,
+        stderr=slave,
+        cwd=directory,
+        env=environment,
         start_new_session=True,
-    )  # fmt: skip
+    )
     os.close(slave)
     os.set_blocking(master, False)
     shown, calls_file = b"", directory / "given"
@@ -207,9 +212,15 @@ async def test_fish_completes_names_with_descriptions(tmp_path: Path) -> None:
         queries = "complete -C 'cube logs sh'; complete -C 'cube node show it'"
         script = f"cube completion fish | source; {queries}"
         done = await asyncio.to_thread(
-            subprocess.run, [shell, "--no-config", "-c", script], capture_output=True, text=True,
-            timeout=WAIT_S, check=True, cwd=tmp_path, env=_environment(api, tmp_path),
-        )  # fmt: skip
+            subprocess.run,
+            [shell, "--no-config", "-c", script],
+            capture_output=True,
+            text=True,
+            timeout=WAIT_S,
+            check=True,
+            cwd=tmp_path,
+            env=_environment(api, tmp_path),
+        )
     first, second = done.stdout.splitlines()
     assert first == "shop\tservice, running"
     assert second.startswith(f"{HOSTILE_NAME}\t")

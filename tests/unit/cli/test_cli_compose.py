@@ -239,10 +239,14 @@ def test_yaml_is_imported_only_for_compose_files(tmp_path: Path) -> None:
         (["job", "validate", str(file)], True),
     ):
         done = subprocess.run(
-            [sys.executable, "-c", MODULES, *arguments], capture_output=True, text=True, timeout=60,
-            check=True, cwd=tmp_path,
+            [sys.executable, "-c", MODULES, *arguments],
+            capture_output=True,
+            text=True,
+            timeout=60,
+            check=True,
+            cwd=tmp_path,
             env={**os.environ, "CUBE_ADDR": "127.0.0.1:1", "PYTHONPATH": os.pathsep.join(sys.path)},
-        )  # fmt: skip
+        )
         assert json.loads(done.stdout.splitlines()[-1])[1] is expected, arguments
 
 

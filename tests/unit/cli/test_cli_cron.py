@@ -18,19 +18,43 @@ from tests.fakes.client import FakeClient
 NOW = datetime.datetime(2026, 3, 29, 0, 30, tzinfo=datetime.UTC)
 
 RUN = RunView(
-    run=2, status="completed", trigger="schedule", version=1, scheduled_at="2026-03-29T00:00:00.000Z",
-    started_at="2026-03-29T00:00:01.000Z", finished_at="2026-03-29T00:04:01.000Z", count=1,
-    completed=3, failed=1, message="",
-)  # fmt: skip
+    run=2,
+    status="completed",
+    trigger="schedule",
+    version=1,
+    scheduled_at="2026-03-29T00:00:00.000Z",
+    started_at="2026-03-29T00:00:01.000Z",
+    finished_at="2026-03-29T00:04:01.000Z",
+    count=1,
+    completed=3,
+    failed=1,
+    message="",
+)
 SKIPPED = RunView(
-    run=None, status="skipped", trigger="schedule", version=1, scheduled_at="2026-03-28T00:00:00.000Z",
-    started_at=None, finished_at=None, count=4, completed=0, failed=0, message="run 1 has not ended",
-)  # fmt: skip
+    run=None,
+    status="skipped",
+    trigger="schedule",
+    version=1,
+    scheduled_at="2026-03-28T00:00:00.000Z",
+    started_at=None,
+    finished_at=None,
+    count=4,
+    completed=0,
+    failed=0,
+    message="run 1 has not ended",
+)
 JOB = JobView(
-    name="nightly", type="cron", version=1, status="completed", spec={}, created_at=None,
-    groups={"g": GroupCounts(1)}, modified_index=1, next_run_at="2026-03-30T00:00:00.000Z",
+    name="nightly",
+    type="cron",
+    version=1,
+    status="completed",
+    spec={},
+    created_at=None,
+    groups={"g": GroupCounts(1)},
+    modified_index=1,
+    next_run_at="2026-03-30T00:00:00.000Z",
     runs=(RUN, SKIPPED),
-)  # fmt: skip
+)
 
 
 @pytest.fixture(autouse=True)

@@ -19,16 +19,30 @@ from cube.model.views.tasks import TaskView
 from tests.fakes.clock import FakeTime
 
 JOB = JobView(
-    name="j", type="service", version=2, status="running", spec={}, created_at=None,
-    groups={"g": GroupCounts(0)}, modified_index=1,
-)  # fmt: skip
+    name="j",
+    type="service",
+    version=2,
+    status="running",
+    spec={},
+    created_at=None,
+    groups={"g": GroupCounts(0)},
+    modified_index=1,
+)
 SERVING_JOB = msgspec.structs.replace(
     JOB, groups={"g": GroupCounts(1)}, spec={"groups": {"g": {"update": {"min_healthy": 10.0}}}}
 )
 ROLLOUT = DeploymentView(
-    id="j.v2", job="j", from_version=1, version=2, status="running", groups={}, deadline_at=None,
-    message="", created_at=None, replaces=True,
-)  # fmt: skip
+    id="j.v2",
+    job="j",
+    from_version=1,
+    version=2,
+    status="running",
+    groups={},
+    deadline_at=None,
+    message="",
+    created_at=None,
+    replaces=True,
+)
 
 
 class Agent:
@@ -63,11 +77,33 @@ def no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def task(id_: str, **changes: Any) -> TaskView:
     found = TaskView(
-        id=id_, name="j.g.0", job="j", group="g", slot=0, version=2, attempt=1, node_id="a",
-        node_name="n1", state="running", desired="run", health=None, driver="process", image=None,
-        handle="1", address="127.0.0.1", ports={}, restarts=0, exit_code=None, oom_killed=False,
-        reason="", message="", created_at=None, started_at=None, finished_at=None, history=(),
-    )  # fmt: skip
+        id=id_,
+        name="j.g.0",
+        job="j",
+        group="g",
+        slot=0,
+        version=2,
+        attempt=1,
+        node_id="a",
+        node_name="n1",
+        state="running",
+        desired="run",
+        health=None,
+        driver="process",
+        image=None,
+        handle="1",
+        address="127.0.0.1",
+        ports={},
+        restarts=0,
+        exit_code=None,
+        oom_killed=False,
+        reason="",
+        message="",
+        created_at=None,
+        started_at=None,
+        finished_at=None,
+        history=(),
+    )
     return msgspec.structs.replace(found, **changes)
 
 

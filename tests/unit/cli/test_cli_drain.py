@@ -22,9 +22,15 @@ from tests.unit.cli.test_cli_shown import TASK
 
 ROOT = Path(__file__).resolve().parents[3]
 JOB = JobView(
-    name="j", type="service", version=1, status="running", spec={}, created_at=None,
-    groups={"g": GroupCounts(1)}, modified_index=1,
-)  # fmt: skip
+    name="j",
+    type="service",
+    version=1,
+    status="running",
+    spec={},
+    created_at=None,
+    groups={"g": GroupCounts(1)},
+    modified_index=1,
+)
 
 
 def task_on(node: str | None, slot: int = 0, **changes: Any) -> TaskView:
@@ -76,10 +82,18 @@ def test_drain_reports_tasks_held_by_a_rollout_instead_of_waiting(
 ) -> None:
     here, canary = task_on("a"), task_on("b", version=2)
     deployment = DeploymentView(
-        id="j.v2", job="j", from_version=1, version=2, status=status, deadline_at=None, message="",
+        id="j.v2",
+        job="j",
+        from_version=1,
+        version=2,
+        status=status,
+        deadline_at=None,
+        message="",
         groups={"g": DeploymentGroupView(desired=3, healthy=1, canaries=1, promoted=False)},
-        created_at=None, replaces=True, awaits_promotion=status == "running",
-    )  # fmt: skip
+        created_at=None,
+        replaces=True,
+        awaits_promotion=status == "running",
+    )
     polls = [here, canary, task_on("a", 1)], [here, canary, task_on("b", 1)]
     watch = DrainWatch(cluster(*polls, deployment=deployment), "a", "n1", None)
     assert watch.until_empty() == Left(("j.g.1",), (), ())

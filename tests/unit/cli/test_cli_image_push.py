@@ -60,9 +60,13 @@ def test_unsupported_image_name_is_rejected_with_a_hint(image: str, hint: str) -
 
 def test_push_without_docker_suggests_pushing_an_archive(tmp_path: Path) -> None:
     done = subprocess.run(
-        [sys.executable, "-m", "cube", "image", "push", "web:1"], capture_output=True, text=True,
-        check=False, cwd=ROOT, env={**os.environ, "PATH": str(tmp_path)},
-    )  # fmt: skip
+        [sys.executable, "-m", "cube", "image", "push", "web:1"],
+        capture_output=True,
+        text=True,
+        check=False,
+        cwd=ROOT,
+        env={**os.environ, "PATH": str(tmp_path)},
+    )
     assert done.returncode == 1
     assert "error: there is no `docker` command on this machine" in done.stderr
     assert "cube image push --file web.tar" in done.stderr

@@ -139,9 +139,13 @@ def test_secret_arguments_are_masked_in_the_process_list(arguments: tuple[str, .
     command = [sys.executable, "-m", "cube", *arguments]
     environment = {**os.environ, "CUBE_JOIN_TOKEN": "OTHER"}
     with subprocess.Popen(
-        command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, env=environment,
+        command,
+        cwd=ROOT,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
+        env=environment,
         stderr=subprocess.DEVNULL,
-    ) as process:  # fmt: skip
+    ) as process:
         try:
             process_files = Path(f"/proc/{process.pid}")
             deadline = time.monotonic() + WAIT_S

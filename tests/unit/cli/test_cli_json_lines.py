@@ -60,9 +60,10 @@ async def test_last_json_line_is_the_outcome(words: str, refused: str, tmp_path:
 def test_json_lines_test_covers_every_command_that_waits() -> None:
     root = make_root()
     waiting = {
-        name for name in COMMANDS
+        name
+        for name in COMMANDS
         if getattr(root.get_command(None, name), "waits", False)  # type: ignore[arg-type]
-    }  # fmt: skip
+    }
     assert waiting | {"node"} == {words.split()[0] for words in WAITING}
 
 

@@ -78,8 +78,10 @@ def test_log_merge_emits_each_line_once_in_time_order(
 ) -> None:
     ordered = {str(n): sorted(times) for n, times in enumerate(sources)}
     merge = Merge(patience_ms=None)
-    waiting = {name: [line(at, f"{name}.{i}") for i, at in enumerate(times)]
-               for name, times in ordered.items()}  # fmt: skip
+    waiting = {
+        name: [line(at, f"{name}.{i}") for i, at in enumerate(times)]
+        for name, times in ordered.items()
+    }
     for name in waiting:
         merge.open(name)
     found = []
@@ -184,9 +186,11 @@ async def test_following_logs_exits_when_token_is_removed(name: str) -> None:
         [task] = api.world.running(job_spec())
         token = bearer(IDS["viewer"])["Authorization"].removeprefix("Bearer ")
         process = await asyncio.create_subprocess_exec(
-            *cube(api, "-f", task.id if name == "TASK" else name), stderr=subprocess.PIPE, cwd=ROOT,
+            *cube(api, "-f", task.id if name == "TASK" else name),
+            stderr=subprocess.PIPE,
+            cwd=ROOT,
             env={**os.environ, "CUBE_TOKEN": token},
-        )  # fmt: skip
+        )
         assert process.stderr is not None
         try:
             async with asyncio.timeout(TIMEOUT_S):
@@ -204,9 +208,14 @@ async def on_terminal(api: Served, *arguments: str, **env: str) -> bytes:
         outer, inner = pty.openpty()
         terminal = {name: value for name, value in os.environ.items() if "COLOR" not in name}
         done = subprocess.run(
-            cube(api, *arguments), stdout=inner, stdin=subprocess.DEVNULL, check=False,
-            timeout=TIMEOUT_S, cwd=ROOT, env={**terminal, "TERM": "xterm", **env},
-        )  # fmt: skip
+            cube(api, *arguments),
+            stdout=inner,
+            stdin=subprocess.DEVNULL,
+            check=False,
+            timeout=TIMEOUT_S,
+            cwd=ROOT,
+            env={**terminal, "TERM": "xterm", **env},
+        )
         os.close(inner)
         output = os.read(outer, 4096)
         os.close(outer)
@@ -222,9 +231,13 @@ async def test_control_characters_are_sanitized_on_terminals_but_not_in_pipes() 
         api.world.running(job_spec())
         api.local_tasks.chunks = [LogChunk("stdout", raw_output, START_MS)]
         done = await asyncio.to_thread(
-            subprocess.run, cube(api, "shop", "--no-prefix"), capture_output=True, check=True,
-            timeout=TIMEOUT_S, cwd=ROOT,
-        )  # fmt: skip
+            subprocess.run,
+            cube(api, "shop", "--no-prefix"),
+            capture_output=True,
+            check=True,
+            timeout=TIMEOUT_S,
+            cwd=ROOT,
+        )
         assert done.stdout == raw_output
         sanitized = "?]0;evil? \ufffd2J\t".encode()
         assert await on_terminal(api, "shop.web.0") == sanitized + b"\x1b[1;31mred\x1b[0m\r\n"

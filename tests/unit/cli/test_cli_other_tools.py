@@ -60,9 +60,12 @@ TREE = tree(root.make_root())
     ],
 )
 def test_command_from_another_tool_suggests_the_cube_equivalent(
-    typed: str, told: str, capsys: pytest.CaptureFixture[str], tmp_path: Path,
+    typed: str,
+    told: str,
+    capsys: pytest.CaptureFixture[str],
+    tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
-) -> None:  # fmt: skip
+) -> None:
     monkeypatch.chdir(tmp_path)
     assert root.run(typed.split()) == 2
     assert capsys.readouterr().err.splitlines()[-1] == f"  try: {told}"

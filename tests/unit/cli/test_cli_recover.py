@@ -42,8 +42,11 @@ def answer(directory: Path, word: str) -> tuple[int, str]:
     master, slave = pty.openpty()
     process = subprocess.Popen(
         [sys.executable, "-m", "cube", "cluster", "recover", "--data-dir", str(directory)],
-        stdin=slave, stdout=slave, stderr=slave, cwd=ROOT,
-    )  # fmt: skip
+        stdin=slave,
+        stdout=slave,
+        stderr=slave,
+        cwd=ROOT,
+    )
     os.close(slave)
     os.write(master, word.encode() + b"\n")
     shown = b""

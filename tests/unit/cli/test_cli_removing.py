@@ -38,18 +38,31 @@ def test_stop_waits_for_the_group_with_the_longest_shutdown() -> None:
     }
     counts = GroupCounts(count=1, running=1, healthy=1, pending=0, failed=0)
     job = JobView(
-        name="j", type="service", version=1, status="running", spec={"groups": groups},
-        groups=dict.fromkeys(groups, counts), created_at=None, modified_index=1,
-    )  # fmt: skip
+        name="j",
+        type="service",
+        version=1,
+        status="running",
+        spec={"groups": groups},
+        groups=dict.fromkeys(groups, counts),
+        created_at=None,
+        modified_index=1,
+    )
     assert stop_s(job) == 302.5
 
 
 def test_job_removal_lists_the_nodes_that_keep_its_volumes() -> None:
     def volume(job: str, name: str, node: str, slot: int = 0) -> VolumeView:
         return VolumeView(
-            name=name, node_id=node, node_name=node, node_status="ready", job=job, group="db",
-            slot=slot, tasks=(), created_at=None,
-        )  # fmt: skip
+            name=name,
+            node_id=node,
+            node_name=node,
+            node_status="ready",
+            job=job,
+            group="db",
+            slot=slot,
+            tasks=(),
+            created_at=None,
+        )
 
     one, twice, others = (
         volume("j", "data", "n2"),

@@ -87,9 +87,18 @@ def test_restore_creates_a_single_node_cluster_without_the_old_nodes(tmp_path: P
     file = save(tmp_path / "s", world.state)
     directory = tmp_path / "data"
     done = cube_alone(
-        "raft", "snapshot", "restore", file, "--data-dir", directory, "--raft", "7801",
-        "--keys", keys_file(tmp_path / "k"), "--insecure",
-    )  # fmt: skip
+        "raft",
+        "snapshot",
+        "restore",
+        file,
+        "--data-dir",
+        directory,
+        "--raft",
+        "7801",
+        "--keys",
+        keys_file(tmp_path / "k"),
+        "--insecure",
+    )
     assert done.code == 0, done.err
     assert f"next: cube agent --data-dir {directory} --insecure --raft 7801" in done.err
     assert "Never start nodes of the old cluster" in done.err
@@ -119,9 +128,16 @@ def test_restored_secrets_can_be_decrypted_with_the_supplied_keys(tmp_path: Path
     directory = tmp_path / "data"
     file = save(tmp_path / "s", world.state)
     done = cube_alone(
-        "raft", "snapshot", "restore", file, "--data-dir", directory,
-        "--keys", keys_file(tmp_path / "k"), "--insecure",
-    )  # fmt: skip
+        "raft",
+        "snapshot",
+        "restore",
+        file,
+        "--data-dir",
+        directory,
+        "--keys",
+        keys_file(tmp_path / "k"),
+        "--insecure",
+    )
     assert done.code == 0, done.err
     stored = restored_state(directory)[1].stored["secret/db"]
     cluster_key = read_keys(directory / "keys.json").cluster_key
@@ -134,9 +150,15 @@ def test_restored_node_gets_a_certificate_from_the_old_ca(tmp_path: Path) -> Non
     world = a_world(has_ca=True)
     directory = tmp_path / "data"
     done = cube_alone(
-        "raft", "snapshot", "restore", save(tmp_path / "s", world.state), "--data-dir", directory,
-        "--keys", keys_file(tmp_path / "k"),
-    )  # fmt: skip
+        "raft",
+        "snapshot",
+        "restore",
+        save(tmp_path / "s", world.state),
+        "--data-dir",
+        directory,
+        "--keys",
+        keys_file(tmp_path / "k"),
+    )
     assert done.code == 0, done.err
     ca = world.state.trust.ca_certificate_pem
     assert (directory / "ca.crt").read_text() == ca
@@ -303,8 +325,12 @@ def test_interrupted_restore_blocks_agent_start_and_can_be_retried(
     ports = ("--http", http, "--raft", raft, "--gossip", gossip)
     started = subprocess.run(  # the agent holds the directory's lock until it exits
         [sys.executable, "-m", "cube", "agent", "--insecure", "--data-dir", directory, *ports],
-        capture_output=True, text=True, timeout=60, check=False, cwd=ROOT,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+        cwd=ROOT,
+    )
     assert started.returncode == 1
     assert "node.json in the data directory is damaged" in started.stderr
     restore()

@@ -16,14 +16,33 @@ from cube.model.views.services import AnswerView, EndpointView, ServiceView
 from tests.fakes.client import FakeClient
 
 DB = ServiceView(
-    "shop.db", "shop", "db", "", "", (), vip="10.1.2.3", healthy=1, count=1,
-    names=("db", "my_db"), networks=("shop",),
-)  # fmt: skip
+    "shop.db",
+    "shop",
+    "db",
+    "",
+    "",
+    (),
+    vip="10.1.2.3",
+    healthy=1,
+    count=1,
+    names=("db", "my_db"),
+    networks=("shop",),
+)
 WEB = ServiceView(
-    "shop.web.80", "shop", "web", "80", "tcp", (EndpointView("t", "shop.web.0", "n1", "h1:20001"),),
-    vip="10.1.2.4", published=8080, healthy=1, count=2, names=("web",), networks=("front", "shop"),
+    "shop.web.80",
+    "shop",
+    "web",
+    "80",
+    "tcp",
+    (EndpointView("t", "shop.web.0", "n1", "h1:20001"),),
+    vip="10.1.2.4",
+    published=8080,
+    healthy=1,
+    count=2,
+    names=("web",),
+    networks=("front", "shop"),
     answers=(AnswerView("http://h1:8080/", is_everywhere=True),),
-)  # fmt: skip
+)
 BLOG = msgspec.structs.replace(DB, name="blog.db", job="blog", vip="10.1.2.5", networks=("blog",))
 ALL = (DB, WEB, BLOG)
 
@@ -46,12 +65,14 @@ def test_each_port_gets_a_line_and_the_shared_note_is_printed_once(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     admin = msgspec.structs.replace(
-        WEB, group="admin", published=0,
+        WEB,
+        group="admin",
+        published=0,
         answers=(
             AnswerView("http://h2:81/", "n2"),
             AnswerView("http://127.0.0.1:82/", "n2", is_local=True),
         ),
-    )  # fmt: skip
+    )
     other = msgspec.structs.replace(WEB, group="api", published=8081, healthy=0)
     print_answers([DB, WEB, other, admin], note)
     captured = capsys.readouterr()

@@ -42,25 +42,59 @@ ROOT = Path(__file__).resolve().parents[3]
 LONG_S = 2 * rollout.NO_PROGRESS_S
 
 TASK = TaskView(
-    id="t0", name="j.g.0", job="j", group="g", slot=0, version=1, attempt=1, node_id="a",
-    node_name="n1", state="running", desired="run", health=None, driver="process", image=None,
-    handle="1", address="127.0.0.1", ports={}, restarts=0, exit_code=None, oom_killed=False,
-    reason="", message="", created_at=None, started_at=None, finished_at=None, history=(),
-)  # fmt: skip
+    id="t0",
+    name="j.g.0",
+    job="j",
+    group="g",
+    slot=0,
+    version=1,
+    attempt=1,
+    node_id="a",
+    node_name="n1",
+    state="running",
+    desired="run",
+    health=None,
+    driver="process",
+    image=None,
+    handle="1",
+    address="127.0.0.1",
+    ports={},
+    restarts=0,
+    exit_code=None,
+    oom_killed=False,
+    reason="",
+    message="",
+    created_at=None,
+    started_at=None,
+    finished_at=None,
+    history=(),
+)
 
 
 def task(slot: int, state: str = "running", message: str = "", desired: str = "run") -> TaskView:
     return msgspec.structs.replace(
-        TASK, id=f"t{slot}", name=f"j.g.{slot}", slot=slot, state=state, message=message,
-        desired=desired, node_name="n1" if state != "pending" else None,
-    )  # fmt: skip
+        TASK,
+        id=f"t{slot}",
+        name=f"j.g.{slot}",
+        slot=slot,
+        state=state,
+        message=message,
+        desired=desired,
+        node_name="n1" if state != "pending" else None,
+    )
 
 
 def job(count: int) -> JobView:
     return JobView(
-        name="j", type="service", version=1, status="running", spec={}, created_at=None,
-        groups={"g": GroupCounts(count)}, modified_index=1,
-    )  # fmt: skip
+        name="j",
+        type="service",
+        version=1,
+        status="running",
+        spec={},
+        created_at=None,
+        groups={"g": GroupCounts(count)},
+        modified_index=1,
+    )
 
 
 # Progress output without a terminal
@@ -179,9 +213,16 @@ class UnplacedJobClient:
     def why(self, name: str) -> WhyView:
         self.asked += 1
         item = ExplanationView(
-            job=name, group="g", slots=(1,), kind="unplaced", summary="1 task not placed",
-            reasons=(), nodes=(), suggestions=("cube node uncordon n1",), since=None,
-        )  # fmt: skip
+            job=name,
+            group="g",
+            slots=(1,),
+            kind="unplaced",
+            summary="1 task not placed",
+            reasons=(),
+            nodes=(),
+            suggestions=("cube node uncordon n1",),
+            since=None,
+        )
         return WhyView(name, "degraded", (item,), 1)
 
 
@@ -254,9 +295,16 @@ def test_placement_reason_includes_required_and_available_amounts(
 ) -> None:
     reason = ReasonView("cpu", "not enough cpu", "0.1", "0.067 free")
     item = ExplanationView(
-        job="j", group="g", slots=(0,), kind="unplaced", summary="1 task not placed", reasons=(),
-        nodes=(NodeReasons("a", "n1", (reason,)),), suggestions=(), since=None,
-    )  # fmt: skip
+        job="j",
+        group="g",
+        slots=(0,),
+        kind="unplaced",
+        summary="1 task not placed",
+        reasons=(),
+        nodes=(NodeReasons("a", "n1", (reason,)),),
+        suggestions=(),
+        since=None,
+    )
     print_explanations([item], print)
     assert "not enough cpu (needs 0.1, 0.067 free)" in capsys.readouterr().out
 
@@ -267,10 +315,16 @@ def test_placement_reason_omits_a_value_already_in_its_text(
     message = "constraint node.name == c is not met"
     for have, expected in (("a", f"{message} (a)"), ("c", message)):
         item = ExplanationView(
-            job="j", group="g", slots=(0,), kind="unplaced", summary="1 task not placed", reasons=(),
-            nodes=(NodeReasons("a", "n1", (ReasonView("constraint", message, "", have),)),), suggestions=(),
+            job="j",
+            group="g",
+            slots=(0,),
+            kind="unplaced",
+            summary="1 task not placed",
+            reasons=(),
+            nodes=(NodeReasons("a", "n1", (ReasonView("constraint", message, "", have),)),),
+            suggestions=(),
             since=None,
-        )  # fmt: skip
+        )
         print_explanations([item], print)
         assert capsys.readouterr().out.splitlines()[-1] == f"  n1  {expected}"
 
@@ -306,9 +360,14 @@ def test_response_from_another_server_is_reported_as_not_a_cube_agent(
 def shell(script: str, **environment: str) -> subprocess.CompletedProcess[str]:
     script = f'cube() {{ "$PYTHON" -m cube "$@"; }}; {script}'
     return subprocess.run(
-        ["bash", "-c", script], timeout=60, check=False, cwd=ROOT, text=True, capture_output=True,
+        ["bash", "-c", script],
+        timeout=60,
+        check=False,
+        cwd=ROOT,
+        text=True,
+        capture_output=True,
         env={**os.environ, "PYTHON": sys.executable, **environment},
-    )  # fmt: skip
+    )
 
 
 def test_cube_without_a_command_prints_help() -> None:
@@ -321,8 +380,11 @@ def test_cube_without_a_command_prints_help() -> None:
 def test_non_utf8_locale_causes_no_traceback() -> None:
     done = shell(
         "printf 'name = \"x–y\"' | cube run -",
-        LC_ALL="C", PYTHONUTF8="0", PYTHONCOERCECLOCALE="0", PYTHONIOENCODING="",
-    )  # fmt: skip
+        LC_ALL="C",
+        PYTHONUTF8="0",
+        PYTHONCOERCECLOCALE="0",
+        PYTHONIOENCODING="",
+    )
     assert "Traceback" not in done.stderr
 
 
@@ -349,8 +411,11 @@ def test_exit_code_is_kept_when_stderr_cannot_be_written(command: str, code: int
 
 @pytest.mark.parametrize("closed", ["<&-", ">&-", "2>&-"])
 def test_closed_standard_streams_cause_no_traceback(closed: str) -> None:
-    done = shell(f"cube job validate - {closed} < /dev/null" if closed != "<&-" else
-                 f"cube job validate - {closed}")  # fmt: skip
+    done = shell(
+        f"cube job validate - {closed} < /dev/null"
+        if closed != "<&-"
+        else f"cube job validate - {closed}"
+    )
     assert done.returncode == 2
     assert "Traceback" not in done.stderr
 

@@ -96,9 +96,18 @@ async def test_commands_warn_once_on_stderr_when_quorum_is_lost(
     async with served(cluster_type=IsolatedCluster) as api:
         api.world.running(job_spec("shop"))
         for words in (
-            "ps", "ps -o json", "node ls", "status", "status shop", "job ls", "service ls", "top --once",
-            "volume ls", "deployment ls", "events",
-        ):  # fmt: skip
+            "ps",
+            "ps -o json",
+            "node ls",
+            "status",
+            "status shop",
+            "job ls",
+            "service ls",
+            "top --once",
+            "volume ls",
+            "deployment ls",
+            "events",
+        ):
             code, out, err = await cube(api, words)
             assert code == 0, err
             assert err.count("no quorum: 1 of 2 voters are not responding: n2") == 1, words

@@ -41,9 +41,14 @@ def run(*arguments: str) -> Done:
 def modules(*lines: str) -> list[tuple[str, int, set[str]]]:
     """Run commands in one process and return each with its exit code and the modules imported so far."""
     done = subprocess.run(
-        [sys.executable, "-c", MODULES, *lines], capture_output=True, text=True, timeout=60,
-        check=True, cwd=ROOT, env={**os.environ, "CUBE_ADDR": "127.0.0.1:1", "PYTHONPATH": str(ROOT)},
-    )  # fmt: skip
+        [sys.executable, "-c", MODULES, *lines],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=True,
+        cwd=ROOT,
+        env={**os.environ, "CUBE_ADDR": "127.0.0.1:1", "PYTHONPATH": str(ROOT)},
+    )
     records = [json.loads(line) for line in done.stderr.splitlines() if line.startswith("[")]
     assert len(records) == len(lines)
     return [(line, code, set(names)) for line, code, names in records]
@@ -51,9 +56,20 @@ def modules(*lines: str) -> list[tuple[str, int, set[str]]]:
 
 def test_client_commands_import_no_heavy_modules() -> None:
     for line, code, names in modules(
-        "ps", "status", "node ls", "why x", "logs x", "exec x -- ls", "stop x", "top", "raft members",
-        "raft transfer", "raft snapshot save no-such-file", "run cube/examples/hello.toml", "--help",
-    ):  # fmt: skip
+        "ps",
+        "status",
+        "node ls",
+        "why x",
+        "logs x",
+        "exec x -- ls",
+        "stop x",
+        "top",
+        "raft members",
+        "raft transfer",
+        "raft snapshot save no-such-file",
+        "run cube/examples/hello.toml",
+        "--help",
+    ):
         assert code == (0 if line == "--help" else 7), line
         assert HEAVY & names == set(), line
 
@@ -68,9 +84,14 @@ def test_agent_imports_docker_sdk_lazily() -> None:
     """Importing the SDK accounts for a fifth of the time an agent needs to resume its tasks."""
     script = "import cube.agent.run, sys; print({'docker', 'requests'} & set(sys.modules))"
     done = subprocess.run(
-        [sys.executable, "-c", script], capture_output=True, text=True, timeout=60,
-        check=True, cwd=ROOT, env={**os.environ, "PYTHONPATH": str(ROOT)},
-    )  # fmt: skip
+        [sys.executable, "-c", script],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=True,
+        cwd=ROOT,
+        env={**os.environ, "PYTHONPATH": str(ROOT)},
+    )
     assert done.stdout.strip() == "set()"
 
 

@@ -51,9 +51,14 @@ def contexts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Contexts:
     ],
 )
 def test_flags_and_environment_take_precedence_over_current_context(
-    contexts: Contexts, monkeypatch: pytest.MonkeyPatch,
-    addr: str | None, name: str | None, env: dict[str, str], address: str, context: str | None,
-) -> None:  # fmt: skip
+    contexts: Contexts,
+    monkeypatch: pytest.MonkeyPatch,
+    addr: str | None,
+    name: str | None,
+    env: dict[str, str],
+    address: str,
+    context: str | None,
+) -> None:
     for key, value in env.items():
         monkeypatch.setenv(key, value)
     target = choose(contexts, addr=addr, context_name=name)

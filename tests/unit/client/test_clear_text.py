@@ -158,9 +158,15 @@ def test_client_does_not_follow_redirects() -> None:
 def cube(*arguments: str, **env: str) -> subprocess.CompletedProcess[str]:
     clean = {name: value for name, value in os.environ.items() if not name.startswith("CUBE_")}
     return subprocess.run(
-        [sys.executable, "-m", "cube", *arguments], env=clean | env, cwd=ROOT, input=SECRET.decode(),
-        capture_output=True, text=True, timeout=2 * TIMEOUT_S, check=False,
-    )  # fmt: skip
+        [sys.executable, "-m", "cube", *arguments],
+        env=clean | env,
+        cwd=ROOT,
+        input=SECRET.decode(),
+        capture_output=True,
+        text=True,
+        timeout=2 * TIMEOUT_S,
+        check=False,
+    )
 
 
 def test_cli_suggests_explicit_http_address_when_server_has_no_tls(tmp_path: Path) -> None:

@@ -104,7 +104,7 @@ async def test_api_problem_exposes_all_error_details() -> None:
             (lambda: client.submit(HELLO, expected_version=7), 412),
             (lambda: client.job("../../etc"), 404),
             (lambda: client.tasks(state="runing"), 400),
-        ):  # fmt: skip
+        ):
             with pytest.raises(ApiProblem) as caught:
                 await in_thread(call)
             assert caught.value.status == status

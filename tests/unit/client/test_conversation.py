@@ -44,9 +44,14 @@ async def done(
     api: Served, *arguments: str, given: bytes = b""
 ) -> subprocess.CompletedProcess[bytes]:
     return await asyncio.to_thread(
-        subprocess.run, cube(api, *arguments), input=given, capture_output=True,
-        timeout=TIMEOUT_S, check=False, cwd=ROOT,
-    )  # fmt: skip
+        subprocess.run,
+        cube(api, *arguments),
+        input=given,
+        capture_output=True,
+        timeout=TIMEOUT_S,
+        check=False,
+        cwd=ROOT,
+    )
 
 
 async def test_exec_forwards_input_output_and_exit_code() -> None:
@@ -102,9 +107,15 @@ class Terminal:
         self._inner = inner
         self.before = termios.tcgetattr(inner)
         self.program = subprocess.Popen(
-            arguments, stdin=inner, stdout=inner, stderr=inner, cwd=ROOT, start_new_session=True,
-            env={**os.environ, "TERM": "xterm"}, preexec_fn=_restore_sigint,
-        )  # fmt: skip
+            arguments,
+            stdin=inner,
+            stdout=inner,
+            stderr=inner,
+            cwd=ROOT,
+            start_new_session=True,
+            env={**os.environ, "TERM": "xterm"},
+            preexec_fn=_restore_sigint,
+        )
         self.seen = b""
 
     @property

@@ -18,7 +18,7 @@ from cube.cluster.audit_notes import (
     REFUSED_PER_ACTOR_MAX,
     WINDOW_MS,
     AuditNotes,
-)  # fmt: skip
+)
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.events import AuditEvent
 from cube.model.ids import NodeId

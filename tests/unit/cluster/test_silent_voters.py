@@ -13,16 +13,29 @@ from cube.ports.log import LogStatus, RaftRole, Voter
 
 def quorum_warning(alive: list[str], leader: str | None = None, voters: str = "abc") -> str:
     status = LogStatus(
-        role=RaftRole.VOTER, term=1, leader=leader, commit_index=1, applied_index=1,
-        voters=tuple(Voter(name) for name in voters), quorum=False, ready=True,
-    )  # fmt: skip
+        role=RaftRole.VOTER,
+        term=1,
+        leader=leader,
+        commit_index=1,
+        applied_index=1,
+        voters=tuple(Voter(name) for name in voters),
+        quorum=False,
+        ready=True,
+    )
     members = [
         MemberView(
-            node_id=NodeId(name), name=name, state="alive" if name in alive else "dead", incarnation=0,
-            gossip_address="", http_address="", raft_address=name, last_seen_ms=0, stats=None,
+            node_id=NodeId(name),
+            name=name,
+            state="alive" if name in alive else "dead",
+            incarnation=0,
+            gossip_address="",
+            http_address="",
+            raft_address=name,
+            last_seen_ms=0,
+            stats=None,
         )
         for name in "abc"
-    ]  # fmt: skip
+    ]
     return without_quorum(status, "a", members, ClusterState())
 
 

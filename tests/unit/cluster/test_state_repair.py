@@ -75,10 +75,15 @@ class Node:
             judged = world.leader.keeper.digests.hear(self.id, digests.own_digest())
             if judged is not None:
                 digests.tell(world.leader.address, judged)
-        await self.keeper.look(RepairDependencies(
-            cast("Log", self), world.remote, world.hand_over, self.compact,
-            lambda: self.registered.append(self.told),
-        ))  # fmt: skip
+        await self.keeper.look(
+            RepairDependencies(
+                cast("Log", self),
+                world.remote,
+                world.hand_over,
+                self.compact,
+                lambda: self.registered.append(self.told),
+            )
+        )
 
     def status(self) -> Any:
         """Return the status of this node's Raft log."""
@@ -283,9 +288,12 @@ async def test_equal_states_with_different_digests_raise_no_alarm(
     diverged = world.nodes[2]
     real = StateDigests.own_digest
     monkeypatch.setattr(
-        diverged.keeper.digests, "own_digest",
-        lambda: (own := real(diverged.keeper.digests)) and msgspec.structs.replace(own, digest="other"),
-    )  # fmt: skip
+        diverged.keeper.digests,
+        "own_digest",
+        lambda: (
+            (own := real(diverged.keeper.digests)) and msgspec.structs.replace(own, digest="other")
+        ),
+    )
     for _ in range(2):
         world.work()
         await world.look()

@@ -137,7 +137,7 @@ def test_extends_chain_length_and_file_count_are_limited() -> None:
         return {
             f"f{n}.yaml": text({"s": {"extends": {"file": f"f{n + 1}.yaml", "service": "s"}}})
             for n in range(length)
-        } | {f"f{length}.yaml": text({"s": {"image": "end"}})}  # fmt: skip
+        } | {f"f{length}.yaml": text({"s": {"image": "end"}})}
 
     main = text({"s": {"extends": {"file": "f0.yaml", "service": "s"}}})
     assert read({MAIN: main}, chain(CHAIN_MAX - 2)).spec.groups["s"].image == "end"
@@ -588,9 +588,10 @@ def test_messages_about_an_inactive_service_list_its_profiles() -> None:
     notes = read({MAIN: PROFILES}, profiles=("w",)).notes
     assert "services.b: is left out: none of its profiles (x, y) is active" in notes
     assert 'profiles: no service has the profile "w"; there are x, y, z' in notes
-    assert 'profiles: no service has the profile "w"; there are none' in read(
-        {MAIN: text({"a": {"image": "a"}})}, profiles=("w",)
-    ).notes  # fmt: skip
+    assert (
+        'profiles: no service has the profile "w"; there are none'
+        in read({MAIN: text({"a": {"image": "a"}})}, profiles=("w",)).notes
+    )
 
 
 def test_single_file_project_gives_the_same_result_as_parsing_the_file() -> None:

@@ -326,9 +326,14 @@ def test_default_data_directory_depends_on_user_and_xdg_data_home() -> None:
 
 
 SCALARS = st.one_of(
-    st.none(), st.booleans(), st.integers(), st.floats(), st.text(max_size=8),
-    st.just(10**400), st.sampled_from(["auto", "10s", "1MiB", "127.0.0.1", "20000-29999"]),
-)  # fmt: skip
+    st.none(),
+    st.booleans(),
+    st.integers(),
+    st.floats(),
+    st.text(max_size=8),
+    st.just(10**400),
+    st.sampled_from(["auto", "10s", "1MiB", "127.0.0.1", "20000-29999"]),
+)
 VALUES = st.one_of(SCALARS, st.lists(SCALARS, max_size=3))
 PATHS = st.sampled_from([f"{path}.{key}" for path in SECTIONS for key in keys_of(path)])
 

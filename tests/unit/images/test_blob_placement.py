@@ -93,8 +93,10 @@ def test_node_fetches_its_assigned_blobs_and_evicts_idle_ones(
 
 def test_disk_full_state_has_hysteresis() -> None:
     gauge = DiskSpaceGauge(80)
-    is_full = [bool(gauge.step(DiskRoom(total_bytes=100, free_bytes=free))) for free in
-            (21, 20, 19, 20, 24, 25, 20, 19)]  # fmt: skip
+    is_full = [
+        bool(gauge.step(DiskRoom(total_bytes=100, free_bytes=free)))
+        for free in (21, 20, 19, 20, 24, 25, 20, 19)
+    ]
     assert is_full == [False, False, True, True, True, False, False, True]
     assert not DiskSpaceGauge(100).step(DiskRoom(total_bytes=100, free_bytes=0))
     assert not gauge.step(None)
@@ -140,8 +142,11 @@ class BlobDownloadModel:
     def settle(self) -> None:
         """Reassign sources until every live node downloads from a live node."""
         for _ in range(20 * len(self.nodes)):
-            lost = [node for node, source in self.source.items()
-                    if source in self.dead and node not in self.dead]  # fmt: skip
+            lost = [
+                node
+                for node, source in self.source.items()
+                if source in self.dead and node not in self.dead
+            ]
             if not lost:
                 return
             for node in lost:

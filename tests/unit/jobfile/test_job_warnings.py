@@ -17,10 +17,10 @@ TWO = GROUP + VOLUME + '[groups.h]\nimage = "i"\n' + VOLUME
 def test_default_job_settings_produce_no_warnings(name: str) -> None:
     assert warnings(parse_toml((EXAMPLES / f"{name}.toml").read_bytes())) == []
     written_out = (
-        'priority = 50\n' + GROUP + 'at_most_one = false\nupdate = { order = "stop-first", '
+        "priority = 50\n" + GROUP + 'at_most_one = false\nupdate = { order = "stop-first", '
         'min_healthy = "10s", deadline = "5m", canaries = 0, on_failure = "rollback" }\n'
         'docker = { gpus = "", registry_secret = "" }\n'
-    )  # fmt: skip
+    )
     with pytest.raises(Exception, match="registry_secret"):  # an empty secret name is invalid
         parse_toml(written_out.encode())
     spec = parse_toml(written_out.replace(', registry_secret = ""', "").encode())

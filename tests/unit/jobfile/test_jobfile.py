@@ -174,8 +174,11 @@ def test_health_check_without_a_port_uses_the_only_tcp_port() -> None:
 def test_default_update_deadline_grows_with_start_period_and_min_healthy() -> None:
     start = 'ports.p.target = 80\nchecks = [{ type = "tcp", start_period = "10m" }]'
     for key, minutes in (
-        ("", 5), (start, 20), ('update.min_healthy = "1h"', 120), ('stop_timeout = "1h"', 5),
-    ):  # fmt: skip
+        ("", 5),
+        (start, 20),
+        ('update.min_healthy = "1h"', 120),
+        ('stop_timeout = "1h"', 5),
+    ):
         spec = parse_toml(f"{MINIMAL}{key}\n".encode())
         assert spec.groups["web"].update.deadline_ms == minutes * 60_000
         assert parse_tree(render(spec)) == spec

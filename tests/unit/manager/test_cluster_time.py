@@ -126,11 +126,15 @@ def run_with_leader(
             await leader.do(c.RegisterNode(facts(name)))
         await leader.do(
             c.SubmitJob(
-                job("minutely", {"g": group()}, type=JobType.CRON,
-                    cron=CronSpec("* * * * *", overlap=Overlap.ALLOW)),
+                job(
+                    "minutely",
+                    {"g": group()},
+                    type=JobType.CRON,
+                    cron=CronSpec("* * * * *", overlap=Overlap.ALLOW),
+                ),
                 JobId("j"),
             )
-        )  # fmt: skip
+        )
         await test(leader)
         await leader.stop()
 

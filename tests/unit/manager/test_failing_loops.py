@@ -56,9 +56,16 @@ def member(name: str, told: str, state: str = "alive") -> MemberView:
     machine = Machine(name)
     [node] = machine.state.nodes.values()
     return MemberView(
-        node_id=node.id, name=name, state=state, incarnation=1, gossip_address="", http_address="",
-        raft_address=node.facts.raft_address, last_seen_ms=0, stats=MemberStats(failing=told),
-    )  # fmt: skip
+        node_id=node.id,
+        name=name,
+        state=state,
+        incarnation=1,
+        gossip_address="",
+        http_address="",
+        raft_address=node.facts.raft_address,
+        last_seen_ms=0,
+        stats=MemberStats(failing=told),
+    )
 
 
 def test_job_explanation_mentions_a_failing_leader_loop() -> None:

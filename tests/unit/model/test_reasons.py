@@ -70,9 +70,16 @@ def test_free_text_stop_reason_is_preserved(text: str) -> None:
     old = codec.encode_command(plan(text))
     assert codec.encode_command(codec.decode_command(old)) == old
     task = Task(
-        id=TaskId("t"), job_id=JobId("j"), job="j", group="g", slot=0, version=1, node_id=NodeId("n"),
-        desired=Desired.STOP, desired_reason=text,
-    )  # fmt: skip
+        id=TaskId("t"),
+        job_id=JobId("j"),
+        job="j",
+        group="g",
+        slot=0,
+        version=1,
+        node_id=NodeId("n"),
+        desired=Desired.STOP,
+        desired_reason=text,
+    )
     is_preempted = text.startswith("preempted")
     assert task.stop_reason is (StopReason.PREEMPTED if is_preempted else StopReason.OTHER)
     assert task.preempted_by == ("shop.web" if is_preempted else "")

@@ -27,9 +27,18 @@ def digest_of(data: bytes) -> DigestOf:
 
 
 HEADER = SavedHeader(
-    cluster_id="c", cluster_name="prod", index=7, term=2, digest=digest_of(STATE).hex, size=9,
-    saved_at_ms=1, jobs=1, nodes=2, tasks=3, program="0.1.0",
-)  # fmt: skip
+    cluster_id="c",
+    cluster_name="prod",
+    index=7,
+    term=2,
+    digest=digest_of(STATE).hex,
+    size=9,
+    saved_at_ms=1,
+    jobs=1,
+    nodes=2,
+    tasks=3,
+    program="0.1.0",
+)
 
 
 def read(data: bytes) -> SavedHeader:

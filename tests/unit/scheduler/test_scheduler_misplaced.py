@@ -275,9 +275,11 @@ def test_task_sharing_another_groups_network_moves_with_that_group() -> None:
         label(cluster, name, zone="east")
     vpn = group(driver=DriverName.DOCKER, image="x", placement=IN_ZONE)
     inside = group(
-        driver=DriverName.DOCKER, image="x", placement=IN_ZONE,
+        driver=DriverName.DOCKER,
+        image="x",
+        placement=IN_ZONE,
         docker=DockerOptions(network_mode="group:vpn"),
-    )  # fmt: skip
+    )
     cluster.submit(job("web", {"vpn": vpn, "g": inside}))
     cluster.roll()
     [name] = cluster.where("web").values()
@@ -311,9 +313,8 @@ def test_flapping_node_label_causes_only_a_few_task_moves() -> None:
             label(cluster, name, zone="east" if name == east else "west")
         cluster.settle()
     moved = [
-        task for task in cluster.state.tasks.values()
-        if task.stop_reason is StopReason.NOT_ELIGIBLE
-    ]  # fmt: skip
+        task for task in cluster.state.tasks.values() if task.stop_reason is StopReason.NOT_ELIGIBLE
+    ]
     assert moved
     events = [event for step in cluster.steps for event in step.events]
     assert sum(getattr(event, "kind", "") == "placed" for event in events) <= 8

@@ -466,9 +466,13 @@ def test_why_reports_failing_image_healthcheck_and_how_to_disable_it() -> None:
     [task] = world.running(job_spec(web={}))
     message = "check HEALTHCHECK: curl localhost → exit code 7"
     task = world.report(
-        task, TaskState.RUNNING, health=Health.UNHEALTHY, reason="unhealthy", message=message,
+        task,
+        TaskState.RUNNING,
+        health=Health.UNHEALTHY,
+        reason="unhealthy",
+        message=message,
         image_checked=True,
-    )  # fmt: skip
+    )
     assert not task.serving
     [found] = explain(world.state, 0, "shop")
     assert found.summary == f"1 task unhealthy: {message}"

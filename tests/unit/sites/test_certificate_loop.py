@@ -67,9 +67,15 @@ class Cluster(Machine):
     def means(self) -> CertificateDependencies:
         clock = FakeClock()
         return CertificateDependencies(
-            self, self.propose, self, self.authority, self, lambda: self.now_ms, clock,
+            self,
+            self.propose,
+            self,
+            self.authority,
+            self,
+            lambda: self.now_ms,
+            clock,
             lambda: "random",
-        )  # fmt: skip
+        )
 
     def leader(self) -> CertificateOrderer:
         self.term += 1

@@ -44,9 +44,11 @@ SHOP, WWW = "shop.example.com", "www.example.com"
 
 
 def state(
-    *known: SiteCertificate, secrets: tuple[str, ...] = (), users: tuple[str, ...] = (),
+    *known: SiteCertificate,
+    secrets: tuple[str, ...] = (),
+    users: tuple[str, ...] = (),
     acme: str = LETS_ENCRYPT,
-) -> ClusterState:  # fmt: skip
+) -> ClusterState:
     base = ClusterState()
     settings = msgspec.structs.replace(base.settings, certificates=CertificateSettings(acme=acme))
     stored = {}

@@ -149,9 +149,14 @@ async def test_user_certificate_is_served_unless_it_is_damaged() -> None:
 
 def launch(name: str, task_id: str = "t") -> Launch:
     return Launch(
-        cluster_id=ClusterId("c"), node_id=NodeId("id-a"), task_id=TaskId(task_id), task_name="t",
-        job=name, group="g", attempt=1,
-    )  # fmt: skip
+        cluster_id=ClusterId("c"),
+        node_id=NodeId("id-a"),
+        task_id=TaskId(task_id),
+        task_name="t",
+        job=name,
+        group="g",
+        attempt=1,
+    )
 
 
 def test_only_proxy_tasks_mount_the_config_directory_with_current_sites() -> None:

@@ -32,9 +32,14 @@ def secret(name: str, value: bytes = b"pem") -> c.OwnSecret:
 
 
 def advance(
-    machine: Machine, stage: str, *secrets: c.OwnSecret, name: str = NAME, term: int = 1,
-    challenges: tuple[tuple[str, str], ...] = (), **changes: int,
-) -> Outcome:  # fmt: skip
+    machine: Machine,
+    stage: str,
+    *secrets: c.OwnSecret,
+    name: str = NAME,
+    term: int = 1,
+    challenges: tuple[tuple[str, str], ...] = (),
+    **changes: int,
+) -> Outcome:
     one = SiteCertificate(name=name, stage=CertificateStage(stage))
     one = msgspec.structs.replace(one, **changes)
     return machine.do(c.AdvanceCertificate(term, one, secrets, challenges))

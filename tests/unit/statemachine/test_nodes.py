@@ -102,9 +102,11 @@ def test_cordon_and_drain_events_describe_the_effect_on_the_node() -> None:
     machine = Machine("n1")
     reported = []
     for body in (
-        c.SetEligibility(N1, False), c.SetDrain(N1, 60_000),
-        c.SetDrain(N1, None), c.SetEligibility(N1, True),
-    ):  # fmt: skip
+        c.SetEligibility(N1, False),
+        c.SetDrain(N1, 60_000),
+        c.SetDrain(N1, None),
+        c.SetEligibility(N1, True),
+    ):
         machine.do(body)
         [event] = machine.steps[-1].events
         assert isinstance(event, NodeEvent)

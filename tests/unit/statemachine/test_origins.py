@@ -17,10 +17,8 @@ class Shop(Machine):
     def send(self, command: str, origin: str, edits: tuple[str, ...] = (), name: str = "g") -> None:
         spec = job("shop", {name: group(command=(command,))})
         self.do(
-            c.SubmitJob(
-                spec, JobId("shop"), origin=origin, edits=edits, may_restore_groups=True
-            )
-        )  # fmt: skip
+            c.SubmitJob(spec, JobId("shop"), origin=origin, edits=edits, may_restore_groups=True)
+        )
 
     @property
     def newest(self) -> JobVersion:

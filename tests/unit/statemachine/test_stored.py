@@ -75,14 +75,20 @@ def assert_rejected(outcome: Outcome, reason: RejectReason, *words: str) -> None
 
 def succeed(machine: Machine, name: str = "web") -> None:
     """Mark the newest deployment as successful, which makes it a rollback target."""
-    step = DeploymentStep(job_of(machine, name).id, job_of(machine, name).version,
-                          DeploymentStatus.SUCCESSFUL)  # fmt: skip
+    step = DeploymentStep(
+        job_of(machine, name).id, job_of(machine, name).version, DeploymentStatus.SUCCESSFUL
+    )
     machine.do(c.ApplyPlan(machine.term, f"ok-{machine.state.index}", deployments=(step,)))
 
 
 def fail(machine: Machine, name: str = "web") -> None:
-    step = DeploymentStep(job_of(machine, name).id, job_of(machine, name).version,
-                          DeploymentStatus.FAILED, "it broke", roll_back=True)  # fmt: skip
+    step = DeploymentStep(
+        job_of(machine, name).id,
+        job_of(machine, name).version,
+        DeploymentStatus.FAILED,
+        "it broke",
+        roll_back=True,
+    )
     machine.do(c.ApplyPlan(machine.term, f"bad-{machine.state.index}", deployments=(step,)))
 
 
@@ -200,9 +206,11 @@ def test_job_using_missing_secrets_or_configs_is_rejected_listing_all_of_them() 
     machine = Machine()
     outcome = machine.submit(spec)
     assert_rejected(
-        outcome, RejectReason.REFUSED,
-        "no config conf, no secret db, no secret login, no secret tls", "`cube config set conf`",
-    )  # fmt: skip
+        outcome,
+        RejectReason.REFUSED,
+        "no config conf, no secret db, no secret login, no secret tls",
+        "`cube config set conf`",
+    )
     _ = put_config(machine, b"x"), put(machine, "1"), put(machine, "2", "tls")
     assert_rejected(
         machine.submit(spec), RejectReason.REFUSED, "no secret login", "cube secret set login"
@@ -313,9 +321,10 @@ def test_rollback_restores_old_secret_version_unless_it_was_removed() -> None:
     succeed(machine)
     assert machine.do(c.RemoveStored(SECRET, "db")) == Done()
     assert_rejected(
-        machine.do(c.RollBackJob("web", 2)), RejectReason.REFUSED,
+        machine.do(c.RollBackJob("web", 2)),
+        RejectReason.REFUSED,
         "version 2 of web uses version 2 of secret db, which is gone",
-    )  # fmt: skip
+    )
     # A new secret with the same name does not satisfy references to the removed one.
     assert put(machine, "new") == StoredAccepted(SECRET, "db", 3, True)
     assert_rejected(machine.do(c.RollBackJob("web", 2)), RejectReason.REFUSED, "which is gone")
@@ -360,9 +369,11 @@ def test_secret_used_by_a_job_cannot_be_removed() -> None:
     for name in "gfedcba":
         _ = machine.submit(job_using_secret(name))
     assert_rejected(
-        machine.do(c.RemoveStored(SECRET, "db")), RejectReason.REFUSED,
-        "used by a, b, c, d, e and 2 more", "first",
-    )  # fmt: skip
+        machine.do(c.RemoveStored(SECRET, "db")),
+        RejectReason.REFUSED,
+        "used by a, b, c, d, e and 2 more",
+        "first",
+    )
     for name in "bcdefg":
         _ = machine.do(c.DeleteJob(name))
     _ = machine.do(c.StopJob("a"))

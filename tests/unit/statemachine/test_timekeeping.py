@@ -227,7 +227,15 @@ def test_time_correction_covers_every_timestamp_field_in_the_state() -> None:
             walk(getattr(info, name, None)) if hasattr(info, name) else None
 
     for kind in (
-        Node, Job, Task, Volume, Stored, SiteCertificate, Challenge, Repository, TrustState,
-    ):  # fmt: skip
+        Node,
+        Job,
+        Task,
+        Volume,
+        Stored,
+        SiteCertificate,
+        Challenge,
+        Repository,
+        TrustState,
+    ):
         walk(msgspec.inspect.type_info(kind))
     assert found == listed | FOREIGN

@@ -29,8 +29,11 @@ class Loops:
         self.handed: list[tuple[str, str]] = []
         self.proposed: Counter[str] = Counter()
         self.fails = 0  # number of upcoming proposals that fail with OutcomeUnknown
-        self.tasks = [asyncio.create_task(run(node)) for node in world.nodes.values()
-                      for run in (self._live, self._lead)]  # fmt: skip
+        self.tasks = [
+            asyncio.create_task(run(node))
+            for node in world.nodes.values()
+            for run in (self._live, self._lead)
+        ]
 
     async def _live(self, node: Member) -> None:
         while True:

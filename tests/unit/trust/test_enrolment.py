@@ -359,9 +359,7 @@ class Joiner:
         self.remote.desks[address] = lambda request: self.cluster.desk.enrol(HOST, request)
 
     def run(self, *addresses: str) -> EnrolRefusal | None:
-        return run_virtual(
-            self.enrolment.run(addresses, self.cluster.token, NODE, ["10.0.0.2"])
-        )  # fmt: skip
+        return run_virtual(self.enrolment.run(addresses, self.cluster.token, NODE, ["10.0.0.2"]))
 
 
 def test_joining_node_stores_its_keys_certificate_and_ca() -> None:

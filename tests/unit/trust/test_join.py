@@ -130,9 +130,13 @@ class Newcomer:
         self.records = Records(self.disk, NodeRecord(node_id=B, raft_address="b:1"))
         self.obstacles: list[str] = []
         request = JoinRequest(
-            node_id=B, name="b", raft_address="b:1", gossip_address="b:2", http_address="b:0",
+            node_id=B,
+            name="b",
+            raft_address="b:1",
+            gossip_address="b:2",
+            http_address="b:0",
             version="0",
-        )  # fmt: skip
+        )
         self.joiner = Joiner(
             records=self.records,
             remote=self.remote,
@@ -261,9 +265,13 @@ def test_three_nodes_bootstrapping_at_different_times_create_one_cluster() -> No
             await asyncio.sleep(after_s)
             records = Records(FakeDisk(), NodeRecord(node_id=NodeId(name), raft_address=name))
             request = JoinRequest(
-                node_id=NodeId(name), name=name, raft_address=name, gossip_address=name,
-                http_address=name, version="0",
-            )  # fmt: skip
+                node_id=NodeId(name),
+                name=name,
+                raft_address=name,
+                gossip_address=name,
+                http_address=name,
+                version="0",
+            )
             remote = FakeRemote()
             joiner = Joiner(
                 records=records, remote=remote, request=request, on_obstacle=lambda _: None

@@ -156,9 +156,7 @@ async def test_gossip_key_that_cannot_be_decrypted_is_ignored() -> None:
 
 def keyed(in_use: bytes, *secrets: bytes, index: int = 7) -> TrustState:
     keys = tuple(GossipKey(key_id(secret), b"sealed") for secret in secrets)
-    return TrustState(
-        gossip_keys=keys, gossip_in_use=key_id(in_use), gossip_changed_index=index
-    )  # fmt: skip
+    return TrustState(gossip_keys=keys, gossip_in_use=key_id(in_use), gossip_changed_index=index)
 
 
 @pytest.mark.parametrize(
@@ -181,10 +179,16 @@ def test_gossip_key_rotation_waits_for_all_nodes_at_each_step(
 
 def member(name: str, state: str, applied_index: int) -> MemberView:
     return MemberView(
-        node_id=NodeId(name), name=name, state=state, incarnation=1, gossip_address="",
-        http_address="", raft_address="", last_seen_ms=0,
+        node_id=NodeId(name),
+        name=name,
+        state=state,
+        incarnation=1,
+        gossip_address="",
+        http_address="",
+        raft_address="",
+        last_seen_ms=0,
         stats=MemberStats(applied_index=applied_index),
-    )  # fmt: skip
+    )
 
 
 def test_new_leader_completes_a_gossip_key_rotation_in_progress() -> None:
@@ -209,7 +213,7 @@ def test_new_leader_completes_a_gossip_key_rotation_in_progress() -> None:
 
         rotation = asyncio.create_task(
             rotate_keys(cluster.machine, lambda: is_leader, members, propose)
-        )  # fmt: skip
+        )
         for key in (ONE, TWO):
             await cluster.do(c.InstallGossipKey(sealed(key)))
         await asyncio.sleep(60)

@@ -116,9 +116,13 @@ async def test_handshake_fails_without_a_valid_cluster_certificate_or_tls_1_3(
     old.maximum_version = ssl.TLSVersion.TLSv1_2
     async with server(a) as port:
         for context in (
-            ca_only_context(ca.pem), unverified_context(), foreign_node.client, expired.client,
-            future.client, old,
-        ):  # fmt: skip
+            ca_only_context(ca.pem),
+            unverified_context(),
+            foreign_node.client,
+            expired.client,
+            future.client,
+            old,
+        ):
             with pytest.raises(OSError):
                 await ask(port, context)
     for node in (foreign_node, expired, future):

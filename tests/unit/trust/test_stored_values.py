@@ -46,9 +46,15 @@ class World:
 
 def launch(**fields: Any) -> Launch:
     return Launch(
-        cluster_id=ClusterId("c"), node_id=NodeId("n"), task_id=TaskId("t"), task_name="j.g.0",
-        job="j", group="g", attempt=1, **fields,
-    )  # fmt: skip
+        cluster_id=ClusterId("c"),
+        node_id=NodeId("n"),
+        task_id=TaskId("t"),
+        task_name="j.g.0",
+        job="j",
+        group="g",
+        attempt=1,
+        **fields,
+    )
 
 
 def file(ref: StoredRef, version: int = 1) -> LaunchFile:
@@ -62,10 +68,12 @@ def test_launch_receives_the_secret_and_config_versions_it_references() -> None:
     _ = world.machine.do(c.StoreVersion(StoredKind.CONFIG, "conf", b"\x00text", 5))
     found = world.values.complete(
         launch(
-            env={"A": "plain"}, env_from={"P": LaunchValue(DB, 1)}, files=(file(DB, 2), file(CONF)),
+            env={"A": "plain"},
+            env_from={"P": LaunchValue(DB, 1)},
+            files=(file(DB, 2), file(CONF)),
             login_from=LaunchValue(DB, 0),
         )
-    )  # fmt: skip
+    )
     assert found.env == {"A": "plain", "P": "one"}
     assert [one.data for one in found.files] == [b"two", b"\x00text"]
     assert (found.login, found.login_from, found.env_from) == ("two", None, {})

@@ -52,8 +52,13 @@ ORDER = ExecOrder(argv=("mysql", "-pSECRET"), tty=True)
 
 def note_of(task: str, number: int = 0) -> ExecNote:
     body = NoteExec(
-        task_id=TaskId(task), task=task, job="j", node_id=NodeId("n"), attempt=1, program=f"p{number}"
-    )  # fmt: skip
+        task_id=TaskId(task),
+        task=task,
+        job="j",
+        node_id=NodeId("n"),
+        attempt=1,
+        program=f"p{number}",
+    )
     return ExecNote(body, "somebody")
 
 

@@ -15,9 +15,15 @@ from tests.fakes.network import FakePorts
 HTTP = LaunchPort("http", 8080, 80, Protocol.TCP, "10.0.0.1")
 DNS = LaunchPort("dns", 53, 53, Protocol.UDP, "10.0.0.1")
 LAUNCH = Launch(
-    cluster_id=ClusterId("c"), node_id=NodeId("n"), task_id=TaskId("t"), task_name="shop.web.0",
-    job="shop", group="web", attempt=1, ports=(HTTP, DNS),
-)  # fmt: skip
+    cluster_id=ClusterId("c"),
+    node_id=NodeId("n"),
+    task_id=TaskId("t"),
+    task_name="shop.web.0",
+    job="shop",
+    group="web",
+    attempt=1,
+    ports=(HTTP, DNS),
+)
 
 
 class Engine:

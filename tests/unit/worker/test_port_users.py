@@ -35,8 +35,11 @@ class OtherProgram:
     def __init__(self, **env: str) -> None:
         self.process = subprocess.Popen(
             [sys.executable, "-c", PROGRAM, "--password=hunter2"],
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=os.environ | env,
-        )  # fmt: skip
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+            env=os.environ | env,
+        )
         assert self.process.stdout is not None
         self.tcp, self.udp, self.both = map(int, self.process.stdout.readline().split())
 

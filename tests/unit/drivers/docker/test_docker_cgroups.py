@@ -73,9 +73,15 @@ def test_usage_read_from_cgroup_files_matches_engine_statistics(
     inspected = {"Id": "ID", "State": {"Pid": 7}, "HostConfig": {"NetworkMode": mode}}
     own = mode == "default"
     assert usage_of(inspected, 8, "/c") == TaskStats(
-        at_ms=8, cpu_ms=5, memory_bytes=4000, pids=3, read_bytes=11, written_bytes=20,
-        received_bytes=100 if own else None, sent_bytes=20 if own else None,
-    )  # fmt: skip
+        at_ms=8,
+        cpu_ms=5,
+        memory_bytes=4000,
+        pids=3,
+        read_bytes=11,
+        written_bytes=20,
+        received_bytes=100 if own else None,
+        sent_bytes=20 if own else None,
+    )
     monkeypatch.setitem(FILES, "/c/memory/docker/ID/memory.limit_in_bytes", "8192\n")
     monkeypatch.setitem(FILES, "/c/docker/ID/memory.max", "8192\n")
     limited = usage_of(inspected, 8, "/c")

@@ -28,9 +28,15 @@ async def test_missing_network_is_created_once_for_concurrent_tasks() -> None:
     engine: Any = Engine()
     driver._maybe_engine = engine
     launch = Launch(
-        cluster_id=ClusterId("c"), node_id=NodeId("n"), task_id=TaskId("t"), task_name="t",
-        job="j", group="g", attempt=1, network=LaunchNetwork(address="10.212.1.2"),
-    )  # fmt: skip
+        cluster_id=ClusterId("c"),
+        node_id=NodeId("n"),
+        task_id=TaskId("t"),
+        task_name="t",
+        job="j",
+        group="g",
+        attempt=1,
+        network=LaunchNetwork(address="10.212.1.2"),
+    )
     repaired = await asyncio.gather(
         *(driver._restore_missing(launch, "network_missing") for _ in range(3))
     )

@@ -21,9 +21,16 @@ ENGINE_STATS = {
 
 def test_complete_engine_statistics_are_converted_to_task_stats() -> None:
     assert stats_of(ENGINE_STATS, 40_000, 7) == TaskStats(
-        at_ms=7, cpu_ms=2_500, memory_bytes=6_000, memory_limit_bytes=40_000, pids=3,
-        read_bytes=12, written_bytes=6, received_bytes=11, sent_bytes=22,
-    )  # fmt: skip
+        at_ms=7,
+        cpu_ms=2_500,
+        memory_bytes=6_000,
+        memory_limit_bytes=40_000,
+        pids=3,
+        read_bytes=12,
+        written_bytes=6,
+        received_bytes=11,
+        sent_bytes=22,
+    )
 
 
 def test_missing_engine_statistics_are_left_unset() -> None:

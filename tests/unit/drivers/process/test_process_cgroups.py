@@ -14,9 +14,14 @@ from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.launch import Launch
 
 UNLIMITED = Launch(
-    cluster_id=ClusterId("c"), node_id=NodeId("node-1"), task_id=TaskId("task"), task_name="shop.web.0",
-    job="shop", group="web", attempt=1,
-)  # fmt: skip
+    cluster_id=ClusterId("c"),
+    node_id=NodeId("node-1"),
+    task_id=TaskId("task"),
+    task_name="shop.web.0",
+    job="shop",
+    group="web",
+    attempt=1,
+)
 LIMITS = msgspec.structs.replace(
     UNLIMITED,
     cpu_milli=250,

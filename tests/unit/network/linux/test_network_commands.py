@@ -33,9 +33,14 @@ def plan(*peers: Peer, transport: Transport = Transport.WIREGUARD) -> NodeNetwor
 def service(*addresses: str) -> NodeNetwork:
     endpoints = tuple(Endpoint(one) for one in addresses)
     one = Service(
-        job_id=JobId("j"), job="shop", group="db", address="10.214.0.1", names=("db",),
-        networks=("shop",), endpoints=endpoints,
-    )  # fmt: skip
+        job_id=JobId("j"),
+        job="shop",
+        group="db",
+        address="10.214.0.1",
+        names=("db",),
+        networks=("shop",),
+        endpoints=endpoints,
+    )
     return msgspec.structs.replace(plan(FAR), services=(one,))
 
 
