@@ -115,23 +115,39 @@ class Agent:
         self.driver = driver
         node_facts = facts(host.name)
         self.me = JoinRequest(
-            node_id=host.node_id, name=host.name, raft_address=node_facts.raft_address,
-            gossip_address=node_facts.gossip_address, http_address=node_facts.http_address, version="0",
-        )  # fmt: skip
+            node_id=host.node_id,
+            name=host.name,
+            raft_address=node_facts.raft_address,
+            gossip_address=node_facts.gossip_address,
+            http_address=node_facts.http_address,
+            version="0",
+        )
         self.time = ClusterClock(host.node_id, host.clock)
         self.readiness = Readiness()
         self.view = ClusterView(host.node_id, feed, self.readiness)
         digests = StateDigests(host.node_id, feed, self.time)
-        self.keeper = StateRepair(digests, feed, self.time, host.disk, lambda _: "nowhere")
+        self.keeper = StateRepair(
+            digests=digests, feed=feed, clock=self.time, disk=host.disk, keep=lambda _: "nowhere"
+        )
         self.records = Records(
             host.disk, NodeRecord(node_id=host.node_id, raft_address=node_facts.raft_address)
         )
         self.remote = Peers(network, agents, host.name, self.time, digests)
-        self.joiner = Joiner(self.records, self.remote, self.me, self.readiness.not_ready)
+        self.joiner = Joiner(
+            records=self.records,
+            remote=self.remote,
+            request=self.me,
+            on_obstacle=self.readiness.not_ready,
+        )
         self.desk = PeerRequestHandler(
-            self.view, lambda: self.joiner.bootstrap_view(0), self.me.gossip_address,
-            cast("Any", None), None, digests, lambda _key: None,
-        )  # fmt: skip
+            cluster=self.view,
+            bootstrap_view=lambda: self.joiner.bootstrap_view(0),
+            gossip_address=self.me.gossip_address,
+            desk=cast("Any", None),
+            seal_shared=None,
+            digests=digests,
+            take_key=lambda _key: None,
+        )
         self._simulated_host = SimulatedHost(node_facts, self.keeper)
         self.served = InProcessApi(self)
 
@@ -152,7 +168,12 @@ class Agent:
         await log.start()
         measuring = NodeTelemetry(self.host.node_id, self.time, self.feed, self.new_id)
         node = self.node = Node(
-            self.me, record, self.config, dependencies, self.readiness, measuring
+            me=self.me,
+            record=record,
+            config=self.config,
+            outside=dependencies,
+            readiness=self.readiness,
+            measuring=measuring,
         )
         self.view.enter(node)
 
@@ -193,10 +214,15 @@ class Agent:
         host, feed, time = self.host, self.feed, self.time
         leader_clock = LeaderClock(time, lambda: feed.state.now_ms, lambda: time.is_sure)
         log = RaftLog(
-            record.member, host.raft, self.network.raft, feed, leader_clock.now_ms, host.dice,
+            record.member,
+            host.raft,
+            self.network.raft,
+            feed,
+            leader_clock.now_ms,
+            host.dice,
             members=tuple(voter for voter in record.voters if voter != record.member),
             joining=not record.created,
-        )  # fmt: skip
+        )
 
         async def load_scheduler() -> None:
             pass
@@ -215,7 +241,9 @@ class Agent:
             drivers={"process": self.driver},
             prober=host,
             ports=host,
-            launches=LaunchNetworks(host.node_id, feed, None, lambda _number: ""),
+            launches=LaunchNetworks(
+                node_id=host.node_id, states=feed, loop=None, parent_of=lambda _number: ""
+            ),
             values=StoredValues(
                 lambda: feed.state, Keyring(host.disk), lambda *_: b"", lambda *_: b""
             ),

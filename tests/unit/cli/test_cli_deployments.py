@@ -19,16 +19,30 @@ from cube.model.views.tasks import TaskView
 from tests.fakes.clock import FakeTime
 
 JOB = JobView(
-    name="j", type="service", version=2, status="running", spec={}, created_at=None,
-    groups={"g": GroupCounts(0)}, modified_index=1,
-)  # fmt: skip
+    name="j",
+    type="service",
+    version=2,
+    status="running",
+    spec={},
+    created_at=None,
+    groups={"g": GroupCounts(0)},
+    modified_index=1,
+)
 SERVING_JOB = msgspec.structs.replace(
     JOB, groups={"g": GroupCounts(1)}, spec={"groups": {"g": {"update": {"min_healthy": 10.0}}}}
 )
 ROLLOUT = DeploymentView(
-    id="j.v2", job="j", from_version=1, version=2, status="running", groups={}, deadline_at=None,
-    message="", created_at=None, replaces=True,
-)  # fmt: skip
+    id="j.v2",
+    job="j",
+    from_version=1,
+    version=2,
+    status="running",
+    groups={},
+    deadline_at=None,
+    message="",
+    created_at=None,
+    replaces=True,
+)
 
 
 class Agent:
@@ -63,17 +77,39 @@ def no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def task(id_: str, **changes: Any) -> TaskView:
     found = TaskView(
-        id=id_, name="j.g.0", job="j", group="g", slot=0, version=2, attempt=1, node_id="a",
-        node_name="n1", state="running", desired="run", health=None, driver="process", image=None,
-        handle="1", address="127.0.0.1", ports={}, restarts=0, exit_code=None, oom_killed=False,
-        reason="", message="", created_at=None, started_at=None, finished_at=None, history=(),
-    )  # fmt: skip
+        id=id_,
+        name="j.g.0",
+        job="j",
+        group="g",
+        slot=0,
+        version=2,
+        attempt=1,
+        node_id="a",
+        node_name="n1",
+        state="running",
+        desired="run",
+        health=None,
+        driver="process",
+        image=None,
+        handle="1",
+        address="127.0.0.1",
+        ports={},
+        restarts=0,
+        exit_code=None,
+        oom_killed=False,
+        reason="",
+        message="",
+        created_at=None,
+        started_at=None,
+        finished_at=None,
+        history=(),
+    )
     return msgspec.structs.replace(found, **changes)
 
 
 def watch(agent: Agent, job: JobView = JOB) -> Watch:
     agent.wanted = job
-    watcher = Watch(agent, "j", 2, None, "j.v2")  # type: ignore[arg-type]
+    watcher = Watch(client=agent, job="j", version=2, timeout_s=None, deployment="j.v2")  # type: ignore[arg-type]
     watcher.until_done()
     return watcher
 
@@ -274,7 +310,7 @@ def test_deployment_failure_includes_a_hint_for_its_cause(
     agent = Agent({"status": "failed"})
     failed = task("t1", state="failed", reason=reason, exit_code=exit_code)
     agent.found = (failed, task("t2", state="starting"))
-    watcher = Watch(agent, "j", 2, None, "j.v2")  # type: ignore[arg-type]
+    watcher = Watch(client=agent, job="j", version=2, timeout_s=None, deployment="j.v2")  # type: ignore[arg-type]
     watcher.advice = to_compose_terms
     with pytest.raises(CommandError) as caught:
         watcher.until_done()
