@@ -85,11 +85,32 @@ def read_compose(
 
 
 def _check_directory(files: Sequence[str]) -> None:
-    """Reject a symlink that would give the later files a base directory outside their own tree."""
-    directories = [directory_of(file) for file in files]
-    common = Path(os.path.commonpath(directories))
-    if not real_path(directories[0]).is_relative_to(real_path(common)):
-        ReadGate(common).check(directories[0])
+    """Reject a symlink that would give a later file a base directory outside its own tree.
+
+    Each file is compared separately, so that a distant file does not widen the tree of the others.
+    """
+    base = directory_of(files[0])
+    for file in files[1:]:
+        if real_path(directory_of(file)) == real_path(base):
+            continue
+        common = Path(os.path.commonpath([_written_directory(files[0]), _written_directory(file)]))
+        # A link to an ancestor must not widen the tree either.
+        trees = [one for one in (common, *common.parents) if _is_within(one, common)]
+        for tree in trees:
+            if not _is_within(base, tree):
+                ReadGate(tree).check(base)
+
+
+def _written_directory(file: str) -> Path:
+    """Return a file's directory, resolving only the symlinks that lead to the current directory."""
+    path, logical_cwd = Path(os.path.normpath(file)), directory_of("-")
+    if path.is_relative_to(logical_cwd):
+        path = path.relative_to(logical_cwd)
+    return Path(os.path.abspath(path)).parent
+
+
+def _is_within(path: Path, directory: Path) -> bool:
+    return real_path(path).is_relative_to(real_path(directory))
 
 
 def with_existing_volumes(client: Client, composed: Composed) -> Composed:

@@ -103,6 +103,61 @@ def test_first_compose_file_linked_into_another_project_is_rejected(
         read_job(JobFiles((str(project / "base/compose.yaml"), str(project / second))))
 
 
+@pytest.mark.parametrize(
+    ("target", "names"),
+    [
+        ("../other", "base/compose.yaml over.yaml ../mine.yaml"),
+        ("../other", "base/compose.yaml ../mine.yaml over.yaml"),
+        ("../other/sub", "base/../compose.yaml over.yaml"),
+        ("..", "base/other/compose.yaml base/shop/over.yaml"),
+    ],
+)
+def test_link_into_another_project_is_rejected_however_the_files_are_named(
+    project: Path, target: str, names: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (project.parent / "other/sub").mkdir(parents=True)
+    compose(project.parent / "other", "")
+    (project.parent / "other/.env").write_text("A=canary\n")
+    (project.parent / "mine.yaml").write_text("services: {web: {user: me}}")
+    (project / "base").symlink_to(target)
+    (project / "over.yaml").write_text("services: {web: {env_file: .env}}")
+    monkeypatch.chdir(project)
+    with pytest.raises(CommandError, match="refusing to read"):
+        read_job(JobFiles(tuple(names.split())))
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        "../other/compose.yaml over.yaml",
+        "../current/compose.yaml ../current/sub/over.yaml",
+        "../current/compose.yaml ../current/sub/over.yaml over.yaml",
+    ],
+)
+def test_compose_files_in_sibling_or_linked_directories_are_merged(
+    project: Path, names: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (project.parent / "other/sub").mkdir(parents=True)
+    compose(project.parent / "other", "")
+    (project.parent / "current").symlink_to("other")
+    for directory in (project, project.parent / "other/sub"):
+        (directory / "over.yaml").write_text("services: {web: {user: merged}}")
+    monkeypatch.chdir(project)
+    assert b"merged" in read_job(JobFiles(tuple(names.split()))).data
+
+
+def test_parent_compose_file_is_merged_from_a_linked_working_directory(
+    project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    compose(project, "")
+    (project / "conf/over.yaml").write_text("services: {web: {user: merged}}")
+    (project.parent / "links").mkdir()
+    (cwd := project.parent / "links/conf").symlink_to(project / "conf")
+    monkeypatch.chdir(cwd)
+    monkeypatch.setenv("PWD", str(cwd))
+    assert b"merged" in read_job(JobFiles(("../compose.yaml", "over.yaml"))).data
+
+
 def test_fifo_as_env_file_is_rejected(project: Path) -> None:
     os.mkfifo(project / "fifo")
     with pytest.raises(CommandError, match="not a regular file"):
