@@ -61,7 +61,13 @@ class HeldPorts:
         """Return True if a task can use the port. Ports reserved here count as free."""
         if (protocol, port) in self._tunnel_ports:
             return False
-        return (protocol, port) in self._held or port_free(host, port, protocol)
+        if (protocol, port) not in self._held:
+            return port_free(host, port, protocol)
+        # A reservation at loopback addresses proves nothing about the other addresses.
+        held_at = tuple(self._at_loopback.get((protocol, port), ()))
+        return not held_at or not port_users.is_used_outside(
+            port, protocol, held_at, connections=False, host=host
+        )
 
     def is_used_elsewhere(self, port: Port) -> bool:
         """Return True if a program uses the port on an address that Cube does not forward.

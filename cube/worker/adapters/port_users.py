@@ -39,11 +39,16 @@ def user_of(host: str, port: int, protocol: Protocol) -> str:
 
 
 def is_used_outside(
-    port: int, protocol: Protocol, networks: tuple[str, ...], *, connections: bool = True
+    port: int,
+    protocol: Protocol,
+    networks: tuple[str, ...],
+    *,
+    connections: bool = True,
+    host: str = "0.0.0.0",
 ) -> bool:
-    """Return True if a socket uses this port at an IPv4 address outside these networks."""
+    """Return True if a socket uses this port of `host` at an IPv4 address outside these networks."""
     parsed_networks = [ipaddress.IPv4Network(network) for network in networks]
-    sockets = _sockets("0.0.0.0", port, protocol, connections=connections)
+    sockets = _sockets(host, port, protocol, connections=connections)
     used = [at for _, _, at in sockets if at.version == 4]
     return any(all(at not in network for network in parsed_networks) for at in used)
 

@@ -125,3 +125,19 @@ def test_listener_on_an_address_other_than_the_nodes_is_detected(
     target = "127.0.0.53" if listener == "0.0.0.0" else listener  # connections must not count
     with socket.create_server((listener, port)), socket.create_connection((target, port)):
         assert HeldPorts(HERE).is_used_elsewhere((Protocol.TCP, port)) is is_used
+
+
+def test_port_held_at_loopback_does_not_mask_a_listener_at_the_nodes_address() -> None:
+    """A task that passes this check is taken for the listener, and its job can then publish the port."""
+    [port] = free_ports(1)
+    key = (Protocol.TCP, port)
+    held = HeldPorts()
+    assert not held.hold(frozenset({key}), {key: frozenset({"127.0.0.53"})})
+    try:
+        assert held.port_free(HERE, port, Protocol.TCP)
+        with socket.create_server((HERE, port)):
+            assert not held.port_free(HERE, port, Protocol.TCP)
+            assert not held.port_free("0.0.0.0", port, Protocol.TCP)
+            assert held.port_free("127.0.0.53", port, Protocol.TCP)
+    finally:
+        held.hold(frozenset())
