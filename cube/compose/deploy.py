@@ -6,7 +6,7 @@ import re
 
 from cube.compose.notes import Weight
 from cube.compose.section import ComposeSection, GroupDraft
-from cube.jobfile.group import PIDS_MAX
+from cube.jobfile.group_keys import PIDS_MAX
 from cube.model.job import COUNT_MAX, GroupSpec
 from cube.model.parsing.tree_reader import shown
 from cube.model.parsing.tree_text import limited_int

@@ -19,7 +19,7 @@ from cube.compose.section import (
     as_text,
     job_name,
 )
-from cube.jobfile.network import ALIAS, ALIAS_ACCEPTED
+from cube.jobfile.keys import ALIAS, ALIAS_ACCEPTED
 from cube.model.job import PARTNER_MODE, PORTS_MAX
 from cube.model.parsing.addresses import is_loopback
 from cube.model.parsing.tree_reader import join, kind, shown

@@ -21,7 +21,7 @@ from cube.compose.section import ComposeSection, Reading, job_name, storage_name
 from cube.compose.service import Known, group_name, read_service
 from cube.compose.stored_values import read_values, stored_names
 from cube.compose.surroundings import Surroundings
-from cube.jobfile.group import NAME, NAME_ACCEPTED
+from cube.jobfile.keys import NAME, NAME_ACCEPTED
 from cube.jobfile.read import parse_tree
 from cube.model.errors import BadConfig, ConfigError
 from cube.model.job import GROUPS_MAX, JobSpec, MountSpec, MountType

@@ -12,7 +12,7 @@ from cube.compose.builds import default_image_name, read_build
 from cube.compose.dotenv import read_dotenv
 from cube.compose.notes import Weight
 from cube.compose.section import ComposeSection, GroupDraft, Reading, as_text, job_name
-from cube.jobfile.group import NAME
+from cube.jobfile.keys import NAME
 from cube.model.parsing.tree_reader import join, kind, shown, spelling_hint
 
 SHELL = ("/bin/sh", "-c")

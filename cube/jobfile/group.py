@@ -1,37 +1,31 @@
 """Parse one group of a job file into a GroupSpec.
 
 Relations between groups are checked in read.py, and the longer sections are parsed in parts.py.
-Defaults come from cube.model.job, except those that depend on the job type, the driver or another
-key.
+The keys are declared in keys.py. This module adds the rules between keys, and the defaults that
+depend on the job type, the driver or another key.
 """
 
 from __future__ import annotations
 
 import re
+from typing import Any
 
 from cube.jobfile.docker import ID_TOO_HIGH, is_id_too_high, read_docker
+from cube.jobfile.group_keys import RESCHEDULE, RESOURCES, RESTART, UPDATE
+from cube.jobfile.keys import ARGV_ACCEPTED, ENV_SECRET, ENV_SERVICE, GROUP
 from cube.jobfile.network import (
-    NAME,
-    NAME_ACCEPTED,
     check_network_conflicts,
-    read_aliases,
     read_ingress,
-    read_networks,
+    read_names,
     read_ports,
 )
 from cube.jobfile.parts import absolute, read_checks, read_mounts, read_placement
 from cube.jobfile.stored import reject_kernel_path
 from cube.jobfile.ulimits import read_ulimits
-from cube.model.images.references import REFERENCE, REFERENCE_CHARS_MAX
 from cube.model.job import (
-    ARGV_BYTES_MAX,
-    ARGV_MAX,
-    COUNT_MAX,
     ENV_BYTES_MAX,
     ENV_MAX,
-    GROUPS_MAX,
     LOST_AFTER_MS_MAX,
-    LOST_AFTER_MS_MIN,
     CheckSpec,
     DockerOptions,
     DriverName,
@@ -45,18 +39,13 @@ from cube.model.job import (
     UpdateOrder,
     UpdatePolicy,
 )
-from cube.model.network import service_names
 from cube.model.parsing import signals
 from cube.model.parsing.tree_reader import Table, as_text, kind, shown, text_problem
 from cube.model.resources import Resources
-from cube.model.storage.stored_values import NAME as SECRET_NAME
-from cube.model.storage.stored_values import NAME_ACCEPTED as SECRET_NAME_ACCEPTED
 from cube.model.units import DURATION_MS_MAX, format_duration
 
 DOCKER_MEMORY_MIN = 6 << 20  # the engine rejects a limit below 6 MiB
-PIDS_MAX = 4_194_304  # the kernel's PID_MAX_LIMIT
 SHUTDOWN_DELAY_MS = 2_000  # for groups with ports; gives clients time to drop the address
-ATTEMPTS_MAX = 1_000_000
 ENV_NAME_CHARS_MAX = 256
 
 # Names that other orchestrators use, and common mistakes, mapped to Cube's keys.
@@ -78,10 +67,7 @@ SYNONYMS = {
     "every_node": "everywhere",
 }  # fmt: skip
 
-__all__ = ["NAME", "NAME_ACCEPTED", "SYNONYMS", "read_group"]
 
-_USER = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}\$?(:[A-Za-z0-9_][A-Za-z0-9_.-]{0,62})?")
-_DEPENDENCY = re.compile(rf"({NAME.pattern}/)?{NAME.pattern}")
 _ENV_NAME = re.compile(r"[^\s=\x00-\x1f\x7f]+")
 # Variables that Cube sets (see cube/worker/core/launch.py). Overriding them would give tasks false
 # information.
@@ -93,60 +79,59 @@ _DEFAULT = GroupSpec()
 
 def read_group(table: Table, job_type: JobType) -> GroupSpec:
     """Parse a group, recording every error in `table`."""
-    count = table.integer("count", 1, 0, COUNT_MAX)
-    driver = table.choice("driver", DriverName, _DEFAULT.driver, but=DriverName.FAKE.value)
+    count = GROUP.read(table, "count")
+    driver = GROUP.read(table, "driver")
     image, command, entrypoint = _program(table, driver)
     ports = read_ports(table.table("ports"), driver, table)
-    resources, cpu_max, memory_max, pids = _resources(table.table("resources"), driver)
-    everywhere = table.boolean("everywhere", False)
+    resources, limits = _resources(table.table("resources"), driver)
+    everywhere = GROUP.read(table, "everywhere")
     checks = read_checks(table, ports)
     update = _update(table, None if everywhere else count, checks)
-    at_most_one = table.boolean("at_most_one", False)
-    one_shot = table.boolean("one_shot", False)
+    at_most_one = GROUP.read(table, "at_most_one")
+    one_shot = GROUP.read(table, "one_shot")
     env, env_services = _env(table.table("env"))
-    group = GroupSpec(
+    fields = GROUP.read_all(
+        table,
         count=count,
         driver=driver,
         image=image,
         command=command,
         entrypoint=entrypoint,
-        env=env,
-        env_services=env_services,
-        user=_user(table, driver),
-        working_dir=_working_dir(table, driver),
-        stop_signal=_signal(table, driver),
-        stop_timeout_ms=table.duration_ms("stop_timeout", _DEFAULT.stop_timeout_ms),
-        shutdown_delay_ms=table.duration_ms("shutdown_delay", SHUTDOWN_DELAY_MS if ports else 0),
-        depends_on=_depends_on(table),
-        at_most_one=at_most_one,
-        on_partition=table.choice("on_partition", OnPartition, _on_partition(at_most_one)),
-        lost_after_ms=_lost_after(table),
-        resources=resources,
-        cpu_max_milli=cpu_max,
-        memory_max_bytes=memory_max,
-        pids=pids,
         ports=ports,
-        mounts=read_mounts(table, driver),
-        checks=checks,
-        restart=_restart(table.table("restart"), JobType.BATCH if one_shot else job_type),
-        reschedule=_reschedule(table.table("reschedule"), job_type),
-        update=update,
-        docker=_docker(table, driver),
-        placement=read_placement(table),
-        ulimits=read_ulimits(table.table("ulimits"), driver),
-        aliases=read_aliases(table),
-        networks=read_networks(table),
-        ingress=read_ingress(table),
-        one_shot=one_shot,
+        resources=resources,
         everywhere=everywhere,
+        checks=checks,
+        update=update,
+        at_most_one=at_most_one,
+        one_shot=one_shot,
+        env=env,
+        user=lambda: _user(table, driver),
+        working_dir=lambda: _working_dir(table, driver),
+        stop_signal=lambda: _signal(table, driver),
+        shutdown_delay=lambda: GROUP.read(
+            table, "shutdown_delay", SHUTDOWN_DELAY_MS if ports else 0
+        ),
+        depends_on=lambda: read_names(table, "depends_on"),
+        on_partition=lambda: GROUP.read(table, "on_partition", _on_partition(at_most_one)),
+        lost_after=lambda: _lost_after(table),
+        mounts=lambda: read_mounts(table, driver),
+        restart=lambda: _restart(table.table("restart"), JobType.BATCH if one_shot else job_type),
+        reschedule=lambda: _reschedule(table.table("reschedule"), job_type),
+        docker=lambda: _docker(table, driver),
+        placement=lambda: read_placement(table),
+        ulimits=lambda: read_ulimits(table.table("ulimits"), driver),
+        aliases=lambda: read_names(table, "aliases"),
+        networks=lambda: read_names(table, "networks"),
+        ingress=lambda: read_ingress(table),
     )
+    group = GroupSpec(**fields, **limits, env_services=env_services)
     _check_conflicts(table, group, job_type)
     table.close(SYNONYMS)
     return group
 
 
 def _user(table: Table, driver: DriverName) -> str:
-    user = table.text("user", pattern=_USER, accepted="write a name or id, or user:group")
+    user: str = GROUP.read(table, "user")
     if driver is DriverName.DOCKER and any(map(is_id_too_high, user.split(":"))):
         table.error("user", ID_TOO_HIGH)
     return user
@@ -224,7 +209,7 @@ def _on_partition(at_most_one: bool) -> OnPartition:
 
 def _lost_after(table: Table) -> int:
     key, default_ms = "lost_after", _DEFAULT.lost_after_ms
-    value_ms = table.duration_ms(key, default_ms, LOST_AFTER_MS_MIN)
+    value_ms: int = GROUP.read(table, key)
     if table.ok(key) and value_ms > LOST_AFTER_MS_MAX:
         table.error(key, f"must be at most {format_duration(LOST_AFTER_MS_MAX)}")
         return default_ms
@@ -232,17 +217,9 @@ def _lost_after(table: Table) -> int:
 
 
 def _program(table: Table, driver: DriverName) -> tuple[str, tuple[str, ...], tuple[str, ...]]:
-    image = table.text(
-        "image",
-        pattern=REFERENCE,
-        accepted='write a reference such as "nginx:1.27", in lower case',
-        chars_max=REFERENCE_CHARS_MAX,
-    )
-    argv = 'write the words of the command: ["python3", "-m", "http.server"]'
-    command = table.texts("command", ARGV_MAX, lines=True, bytes_max=ARGV_BYTES_MAX, accepted=argv)
-    entrypoint = table.texts(
-        "entrypoint", ARGV_MAX, lines=True, bytes_max=ARGV_BYTES_MAX, accepted=argv
-    )
+    image = GROUP.read(table, "image")
+    command = GROUP.read(table, "command")
+    entrypoint = GROUP.read(table, "entrypoint")
     if not table.ok("driver"):
         return image, command, entrypoint
     if driver is DriverName.DOCKER:
@@ -253,7 +230,7 @@ def _program(table: Table, driver: DriverName) -> tuple[str, tuple[str, ...], tu
             table.error("entrypoint", "is empty, so the container runs nothing", "add a command")
     else:
         if table.ok("command") and not (command and command[0]):
-            table.error("command", "is required by the process driver", argv)
+            table.error("command", "is required by the process driver", ARGV_ACCEPTED)
         if table.has("image"):
             table.error("image", "the process driver runs a command, not an image")
         if entrypoint:
@@ -274,15 +251,9 @@ def _env(table: Table) -> tuple[dict[str, str | SecretRef], dict[str, str]]:
         elif isinstance(value, dict):
             inner = table.inner(name, value)
             if inner.has("service"):
-                services[name] = inner.text(
-                    "service", pattern=service_names.NAME, accepted=service_names.NAME_ACCEPTED
-                )
+                services[name] = ENV_SERVICE.read(inner, "service", "")
             else:
-                env[name] = SecretRef(
-                    inner.text(
-                        "secret", required=True, pattern=SECRET_NAME, accepted=SECRET_NAME_ACCEPTED
-                    )
-                )
+                env[name] = SecretRef(ENV_SECRET.read(inner, "secret", ""))
             inner.close()
         elif (text := as_text(value)) is None:
             accepted = "text, a number, {secret = …} or {service = …}"
@@ -312,27 +283,24 @@ def _signal(table: Table, driver: DriverName) -> str:
     return name
 
 
-def _depends_on(table: Table) -> tuple[str, ...]:
-    names = table.texts(
-        "depends_on", GROUPS_MAX, pattern=_DEPENDENCY, accepted='write "group" or "job/group"'
-    )
-    for name in sorted(set(names)):
-        if names.count(name) > 1:
-            table.error("depends_on", f"names {name} more than once")
-    return names
-
-
-def _resources(table: Table, driver: DriverName) -> tuple[Resources, int, int, int]:
-    cpu_max = table.cpu_milli("cpu_max", 0)
-    memory_max = table.size_bytes("memory_max", 0)
+def _resources(table: Table, driver: DriverName) -> tuple[Resources, dict[str, Any]]:
+    """Return the reservations, and the limits by their field names in GroupSpec."""
+    cpu_max = RESOURCES.read(table, "cpu_max")
+    memory_max = RESOURCES.read(table, "memory_max")
     # A default reservation must not exceed an explicit limit.
-    cpu, memory = _DEFAULT.resources.cpu_milli, _DEFAULT.resources.memory_bytes
-    resources = Resources(
-        cpu_milli=table.cpu_milli("cpu", min(cpu, cpu_max or cpu)),
-        memory_bytes=table.size_bytes("memory", min(memory, memory_max or memory)),
-        disk_bytes=table.size_bytes("disk", _DEFAULT.resources.disk_bytes),
+    cpu, memory = RESOURCES.default("cpu"), RESOURCES.default("memory")
+    fields = RESOURCES.read_all(
+        table,
+        cpu=RESOURCES.read(table, "cpu", min(cpu, cpu_max or cpu)),
+        cpu_max=cpu_max,
+        memory=RESOURCES.read(table, "memory", min(memory, memory_max or memory)),
+        memory_max=memory_max,
     )
-    pids = table.integer("pids", _DEFAULT.pids, 1, PIDS_MAX)
+    resources = Resources(
+        cpu_milli=fields.pop("resources.cpu_milli"),
+        memory_bytes=fields.pop("resources.memory_bytes"),
+        disk_bytes=fields.pop("resources.disk_bytes"),
+    )
     if cpu_max and cpu_max < resources.cpu_milli and table.ok("cpu", "cpu_max"):
         table.error(
             "cpu_max",
@@ -349,22 +317,21 @@ def _resources(table: Table, driver: DriverName) -> tuple[Resources, int, int, i
     if driver is DriverName.DOCKER and is_too_small and table.ok("memory_max"):
         table.error("memory_max", "is below 6MiB, the least that Docker accepts as a limit")
     table.close({"ram": "memory", "mem": "memory", "cpus": "cpu", "memory_limit": "memory_max"})
-    return resources, cpu_max, memory_max, pids
+    return resources, fields
 
 
 def _restart(table: Table, job_type: JobType) -> RestartPolicy:
     runs_to_completion = job_type in (JobType.BATCH, JobType.CRON)
-    default = RestartPolicy(
-        policy=RestartCondition.ON_FAILURE if runs_to_completion else RestartCondition.ALWAYS
+    policy = RestartCondition.ON_FAILURE if runs_to_completion else RestartCondition.ALWAYS
+    delay_ms = RESTART.read(table, "delay")
+    max_delay_ms = max(delay_ms, RESTART.default("max_delay"))
+    fields = RESTART.read_all(
+        table,
+        policy=lambda: RESTART.read(table, "policy", policy),
+        delay=delay_ms,
+        max_delay=lambda: RESTART.read(table, "max_delay", max_delay_ms),
     )
-    delay = table.duration_ms("delay", default.delay_ms)
-    spec = RestartPolicy(
-        policy=table.choice("policy", RestartCondition, default.policy),
-        attempts=table.integer("attempts", default.attempts, 0, ATTEMPTS_MAX),
-        window_ms=table.duration_ms("window", default.window_ms, 1_000),
-        delay_ms=delay,
-        max_delay_ms=table.duration_ms("max_delay", max(delay, default.max_delay_ms)),
-    )
+    spec = RestartPolicy(**fields)
     _check_delays(table, spec.delay_ms, spec.max_delay_ms)
     table.close({"mode": "policy", "condition": "policy", "max_attempts": "attempts"})
     return spec
@@ -372,13 +339,16 @@ def _restart(table: Table, job_type: JobType) -> RestartPolicy:
 
 def _reschedule(table: Table, job_type: JobType) -> ReschedulePolicy:
     runs_to_completion = job_type in (JobType.BATCH, JobType.CRON)
-    default = ReschedulePolicy(attempts=1 if runs_to_completion else 0)
-    delay = table.duration_ms("delay", default.delay_ms)
-    spec = ReschedulePolicy(
-        attempts=table.integer("attempts", default.attempts, 0, ATTEMPTS_MAX),
-        delay_ms=delay,
-        max_delay_ms=table.duration_ms("max_delay", max(delay, default.max_delay_ms)),
+    attempts = 1 if runs_to_completion else 0
+    delay_ms = RESCHEDULE.read(table, "delay")
+    max_delay_ms = max(delay_ms, RESCHEDULE.default("max_delay"))
+    fields = RESCHEDULE.read_all(
+        table,
+        attempts=lambda: RESCHEDULE.read(table, "attempts", attempts),
+        delay=delay_ms,
+        max_delay=lambda: RESCHEDULE.read(table, "max_delay", max_delay_ms),
     )
+    spec = ReschedulePolicy(**fields)
     _check_delays(table, spec.delay_ms, spec.max_delay_ms)
     table.close()
     return spec
@@ -392,25 +362,24 @@ def _check_delays(table: Table, delay_ms: int, max_delay_ms: int) -> None:
 def _update(group: Table, count: int | None, checks: tuple[CheckSpec, ...]) -> UpdatePolicy:
     """Read the update policy. `count` is None if the group runs on every node."""
     table, default = group.table("update"), _DEFAULT.update
-    min_healthy_ms = table.duration_ms("min_healthy", default.min_healthy_ms)
+    min_healthy_ms = UPDATE.read(table, "min_healthy")
     # The default deadline allows twice the slowest start that the health checks permit.
     slowest_ms = max([min_healthy_ms, *(check.start_period_ms for check in checks)])
     deadline_ms = min(max(default.deadline_ms, 2 * slowest_ms), DURATION_MS_MAX)
-    spec = UpdatePolicy(
-        parallelism=table.integer("parallelism", default.parallelism, 1, COUNT_MAX),
-        order=table.choice("order", UpdateOrder, default.order),
-        min_healthy_ms=min_healthy_ms,
-        deadline_ms=table.duration_ms("deadline", deadline_ms, 1_000),
-        canaries=table.integer("canaries", default.canaries, 0, COUNT_MAX),
-        on_failure=table.choice("on_failure", type(default.on_failure), default.on_failure),
+    fields = UPDATE.read_all(
+        table,
+        min_healthy=min_healthy_ms,
+        deadline=lambda: UPDATE.read(table, "deadline", deadline_ms),
     )
+    spec = UpdatePolicy(**fields)
     if count is not None and spec.canaries > count and table.ok("canaries"):
         table.error("canaries", f"{spec.canaries} are more than count = {count}")
     if spec.min_healthy_ms >= spec.deadline_ms and table.ok("min_healthy", "deadline"):
         table.error(
-            "min_healthy", "must be less than deadline, or no task is ever healthy in time",
+            "min_healthy",
+            "must be less than deadline, or no task is ever healthy in time",
             f'set deadline = "{format_duration(deadline_ms)}", or leave it out',
-        )  # fmt: skip
+        )
     for position, check in enumerate(checks if table.ok("deadline") else ()):
         if check.start_period_ms >= spec.deadline_ms:
             group.errors.add(

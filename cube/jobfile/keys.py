@@ -1,9 +1,363 @@
-"""The job file keys that hold sizes or durations, for code that formats their values."""
+"""The table of job file keys, which drives parsing, rendering, the JSON schema and the reference.
+
+This module declares the job and its groups. The tables inside a group are in group_keys.py and
+docker_keys.py. Rules that involve several keys are in the parser: read.py and the modules below it.
+"""
 
 from __future__ import annotations
 
-SIZE_KEYS = frozenset({"memory", "memory_max", "disk", "shm_size", "memory_swap", "size"})
-DURATION_KEYS = frozenset(
-    {"stop_timeout", "shutdown_delay", "lost_after", "interval", "timeout", "start_period", "window",
-     "delay", "max_delay", "min_healthy", "deadline"}
-)  # fmt: skip
+import re
+
+from cube.jobfile.docker_keys import DOCKER, ULIMITS
+from cube.jobfile.group_keys import (
+    AFFINITY,
+    CHECK,
+    MOUNT,
+    PLACEMENT,
+    PORT,
+    RESCHEDULE,
+    RESOURCES,
+    RESTART,
+    UPDATE,
+)
+from cube.jobfile.section import (
+    ONLY_CONTAINERS,
+    REQUIRED,
+    Key,
+    NamedSubtables,
+    Section,
+    Subtable,
+    Subtables,
+)
+from cube.jobfile.values import (
+    SCALARS,
+    TEXT_MAPPING,
+    Boolean,
+    Choice,
+    Custom,
+    Duration,
+    Either,
+    Integer,
+    Size,
+    Text,
+    Texts,
+    ValueType,
+    mapping,
+    nullable,
+)
+from cube.model.images.references import REFERENCE, REFERENCE_CHARS_MAX
+from cube.model.job import (
+    ARGV_BYTES_MAX,
+    ARGV_MAX,
+    CHECKS_MAX,
+    COUNT_MAX,
+    GROUPS_MAX,
+    LOST_AFTER_MS_MIN,
+    MOUNTS_MAX,
+    CronSpec,
+    DriverName,
+    GroupSpec,
+    JobSpec,
+    JobType,
+    OnPartition,
+    Overlap,
+    SecretRef,
+)
+from cube.model.network import service_names
+from cube.model.network.addressing import ALIASES_MAX, NETWORKS_MAX
+from cube.model.storage import stored_values
+
+NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+NAME_ACCEPTED = "accepted: a-z, 0-9 and -, 1 to 63 characters, no - at either end"
+# A single host name label, lenient enough for Compose service names such as my_db or Redis.
+ALIAS = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?")
+ALIAS_ACCEPTED = "accepted: letters, digits, - and _, 1 to 63 characters, no dots"
+ARGV_ACCEPTED = 'write the words of the command: ["python3", "-m", "http.server"]'
+CRON_CHARS_MAX = 256
+TIMEZONE_CHARS_MAX = 64
+INGRESS_MAX = 16  # per group
+
+ABSOLUTE_PATH = Text(re.compile(r"/.*"), "write an absolute path such as /data")
+ENV_SECRET = Text(stored_values.NAME, stored_values.NAME_ACCEPTED, required=True)
+ENV_SERVICE = Text(service_names.NAME, service_names.NAME_ACCEPTED)
+
+_ARGV = Texts(ARGV_MAX, accepted=ARGV_ACCEPTED, lines=True, bytes_max=ARGV_BYTES_MAX)
+_USER = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}\$?(:[A-Za-z0-9_][A-Za-z0-9_.-]{0,62})?")
+_DEPENDENCY = re.compile(rf"({NAME.pattern}/)?{NAME.pattern}")
+_NETWORK = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
+_LABEL = r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?"
+_SITE = re.compile(rf"(?=[^/]{{1,253}}(/|$)){_LABEL}(\.{_LABEL})*(/[A-Za-z0-9._~/-]{{0,200}})?")
+_SITE_ACCEPTED = 'write "shop.example.com" or "example.com/shop"'
+_ENV_VALUE = {
+    "type": sorted([*SCALARS, "object"]),
+    "properties": {
+        "secret": nullable(ENV_SECRET.schema()),
+        "service": nullable(ENV_SERVICE.schema()),
+    },
+    "additionalProperties": False,
+}
+
+
+def _render_env(env: dict[str, str | SecretRef]) -> object:
+    return {
+        name: {"secret": value.secret} if isinstance(value, SecretRef) else value
+        for name, value in env.items()
+    }
+
+
+def _runs_containers(group: GroupSpec) -> bool:
+    return group.driver is not DriverName.PROCESS
+
+
+GROUP = Section(
+    Key(
+        "driver",
+        type=Choice(DriverName, excluded=DriverName.FAKE.value),
+        help="`docker` runs containers, and `process` runs programs directly on the host.",
+    ),
+    Key(
+        "image",
+        type=Text(
+            REFERENCE,
+            'write a reference such as "nginx:1.27", in lower case',
+            chars_max=REFERENCE_CHARS_MAX,
+        ),
+        applies=_runs_containers,
+        help="The image to run, as `name:tag` or `name@digest`.",
+        process_help=ONLY_CONTAINERS,
+        example='"nginx:1.27"',
+        default_note=REQUIRED,
+        more="images.md",
+    ),
+    Key(
+        "command",
+        type=_ARGV,
+        help="Overrides the image's default command.",
+        process_help='The program and its arguments. To use a shell, write `["sh", "-c", "…"]`.',
+        example='["nginx", "-g", "daemon off;"]',
+    ),
+    Key(
+        "entrypoint",
+        type=_ARGV,
+        applies=_runs_containers,
+        help="Overrides the image's entrypoint.",
+        process_help=ONLY_CONTAINERS,
+        example='["/usr/bin/tini", "--"]',
+    ),
+    Key(
+        "env",
+        type=mapping(_ENV_VALUE, _render_env),
+        help='Environment variables: text, `{ secret = "NAME" }`, or `{ service = "GROUP.PORT" }` '
+        "for the address of a service.",
+        process_help="+The only other variables are PATH, HOME, LANG and those that Cube sets.",
+        example='{ LOG_LEVEL = "info" }',
+        more="network.md#addresses",
+    ),
+    Key(
+        "user",
+        type=Text(_USER, "write a name or id, or user:group"),
+        nullable=True,
+        help="The user or `user:group` in the container. Overrides the image's user.",
+        process_help="A host account that `[drivers.process] users` allows. By default, each task "
+        "gets its own account.",
+        example='"101"',
+        more="drivers.md#driversprocess-users",
+    ),
+    Key(
+        "working_dir",
+        type=ABSOLUTE_PATH,
+        nullable=True,
+        help="The directory in which the program starts. Overrides the image's working directory.",
+        process_help="A host directory that the task's user can enter. By default, each task gets "
+        "its own directory.",
+        example='"/srv"',
+    ),
+    Key("count", type=Integer(0, COUNT_MAX), help="The number of tasks."),
+    Key(
+        "everywhere",
+        type=Boolean(),
+        after="one_shot",
+        help="`true` runs one task on every node that meets the constraints, instead of `count` "
+        "tasks.",
+    ),
+    Key(
+        "at_most_one",
+        type=Boolean(),
+        help="`true` guarantees that two tasks of the group never run at once, even during a "
+        "network partition.",
+    ),
+    Key(
+        "one_shot",
+        type=Boolean(),
+        after="depends_on",
+        help="`true` marks a group in a service that runs to completion, such as a migration. "
+        "Groups that depend on it start after it has completed.",
+    ),
+    Key(
+        "depends_on",
+        type=Texts(GROUPS_MAX, _DEPENDENCY, 'write "group" or "job/group"'),
+        help='Groups that must be healthy before this group starts: `"db"`, or `"JOB/GROUP"` for a '
+        "group in another job.",
+        example='["stock/api"]',
+    ),
+    Key(
+        "on_partition",
+        type=Choice(OnPartition),
+        help="What a node does with the task when it loses contact with the leader: `keep` it "
+        "running, or `stop` it after `lost_after`.",
+        default_note="`keep`; `stop` with `at_most_one`",
+    ),
+    Key(
+        "lost_after",
+        field="lost_after_ms",
+        type=Duration(LOST_AFTER_MS_MIN),
+        help="How long the node waits for the leader before it stops the task.",
+        example='"30s"',
+        default_note="`30s`",
+        needs='on_partition = "stop"',
+    ),
+    Key(
+        "stop_signal",
+        type=Custom(json_schema={"type": ["integer", "string"]}, to_tree=str),
+        nullable=True,
+        help="The signal that asks the program to exit. Defaults to the image's stop signal.",
+        process_help="The signal that asks all of the task's processes to exit.",
+        example='"SIGTERM"',
+    ),
+    Key(
+        "stop_timeout",
+        field="stop_timeout_ms",
+        type=Duration(),
+        help="The time between the stop signal and SIGKILL.",
+    ),
+    Key(
+        "shutdown_delay",
+        field="shutdown_delay_ms",
+        type=Duration(),
+        help="The time between taking the task out of load balancing and sending the stop signal.",
+        example='"2s"',
+        default_note="2s with ports, else 0",
+        default_varies=True,
+    ),
+    Key(
+        "ulimits",
+        type=ULIMITS,
+        help="Per-process limits, such as the number of open files. Each is a number or `{ soft = "
+        "…, hard = … }`, and -1 means unlimited.",
+        example="{ nofile = 65536 }",
+    ),
+    Key(
+        "aliases",
+        type=Texts(ALIASES_MAX, ALIAS, ALIAS_ACCEPTED),
+        help="Additional host names under which other tasks can reach the group.",
+        example='["database"]',
+    ),
+    Key(
+        "networks",
+        type=Texts(NETWORKS_MAX, _NETWORK, "letters, digits, -, _ and ."),
+        help="Groups that share a network can reach each other, even across jobs. By default, all "
+        "groups of a job share one network.",
+        example='["back"]',
+        more="network.md",
+    ),
+    Key(
+        "ingress",
+        type=Either(Texts(INGRESS_MAX, _SITE, _SITE_ACCEPTED), Text(_SITE, _SITE_ACCEPTED), str),
+        help="Host names, each with an optional path, at which every node serves the group over "
+        "HTTPS.",
+        example='["shop.example.com"]',
+        more="network.md#sites",
+    ),
+    Key("resources", type=Subtable(RESOURCES), inline=True),
+    Key("ports", type=NamedSubtables(PORT, NAME)),
+    Key("mounts", type=Subtables(MOUNT, MOUNTS_MAX)),
+    Key("checks", type=Subtables(CHECK, CHECKS_MAX)),
+    Key("restart", type=Subtable(RESTART)),
+    Key("reschedule", type=Subtable(RESCHEDULE)),
+    Key("update", type=Subtable(UPDATE)),
+    Key("placement", type=Subtable(PLACEMENT)),
+    Key("docker", type=Subtable(DOCKER), applies=_runs_containers),
+    defaults=GroupSpec(stop_signal=""),
+    intro="A group is a set of identical tasks. `X` is its name, which is also its host name within "
+    "the job. Its tasks are called `shop.X.0`, `shop.X.1` and so on.",
+)
+
+CRON = Section(
+    Key(
+        "schedule",
+        type=Text(chars_max=CRON_CHARS_MAX, required=True),
+        help="A cron expression: minute, hour, day, month and weekday.",
+        example='"30 6 * * *"',
+    ),
+    Key("timezone", type=Text(chars_max=TIMEZONE_CHARS_MAX), help="The time zone of the schedule."),
+    Key(
+        "overlap",
+        type=Choice(Overlap),
+        help="What happens if the previous run has not completed: `forbid` skips the new run, "
+        "`replace` stops the old run, and `allow` runs both.",
+    ),
+    defaults=CronSpec(schedule=""),
+    intro='The schedule of a job. Required for `type = "cron"`, and not allowed for other types.',
+)
+
+JOB = Section(
+    Key(
+        "name",
+        type=Text(NAME, NAME_ACCEPTED, required=True),
+        help="The job's name: a-z, 0-9 and -, at most 63 characters.",
+        example='"shop"',
+    ),
+    Key(
+        "type",
+        type=Choice(JobType, required=True),
+        help="`service` runs until it is stopped, `batch` runs to completion, `cron` runs to "
+        "completion on a schedule, and `system` runs one task on every node.",
+        example='"service"',
+    ),
+    Key(
+        "priority",
+        type=Integer(1, 100),
+        help="Jobs with a higher priority are placed first, and can evict other jobs if the "
+        "cluster setting `preemption` is on.",
+    ),
+    Key(
+        "meta",
+        type=TEXT_MAPPING,
+        help="Free-form metadata about the job. Cube only displays it.",
+        example='{ team = "web" }',
+    ),
+    Key("cron", type=Subtable(CRON), applies=lambda job: job.cron is not None),
+    Key("groups", type=NamedSubtables(GROUP, NAME, required=True), after="cron"),
+    defaults=JobSpec(name="", type=JobType.SERVICE, groups={}),
+    intro="These keys go at the top of the file.",
+)
+
+# The sections of the reference by table path, where X stands for a user-chosen name.
+SECTIONS = {
+    "": JOB,
+    "cron": CRON,
+    "groups.X": GROUP,
+    "groups.X.resources": RESOURCES,
+    "groups.X.ports.X": PORT,
+    "groups.X.mounts[]": MOUNT,
+    "groups.X.checks[]": CHECK,
+    "groups.X.restart": RESTART,
+    "groups.X.reschedule": RESCHEDULE,
+    "groups.X.update": UPDATE,
+    "groups.X.placement": PLACEMENT,
+    "groups.X.placement.affinities[]": AFFINITY,
+    "groups.X.docker": DOCKER,
+}
+
+
+def _names_of(value_type: type[ValueType]) -> frozenset[str]:
+    return frozenset(
+        key.name
+        for section in SECTIONS.values()
+        for key in section.keys.values()
+        if isinstance(key.type, value_type)
+    )
+
+
+SIZE_KEYS = _names_of(Size)
+DURATION_KEYS = _names_of(Duration)

@@ -3,26 +3,19 @@
 from __future__ import annotations
 
 import re
+from functools import partial
 
-from cube.model.job import PORTS_MAX, DriverName, GroupSpec, PortSpec, Protocol
-from cube.model.network.addressing import ALIASES_MAX, NETWORKS_MAX
+from cube.jobfile.group_keys import PORT
+from cube.jobfile.keys import GROUP, NAME, NAME_ACCEPTED
+from cube.model.job import PORTS_MAX, DriverName, GroupSpec, PortSpec
 from cube.model.network.ingress import site_name, site_port
-from cube.model.parsing.addresses import PORT_MAX, is_loopback
+from cube.model.parsing.addresses import is_loopback
 from cube.model.parsing.tree_reader import Table, join, shown
 
-NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
-NAME_ACCEPTED = "accepted: a-z, 0-9 and -, 1 to 63 characters, no - at either end"
 # Host names, brackets and IPv6 zones are rejected, because the text is passed to the node's packet
 # filter and to the engine.
 BARE_ADDRESS = re.compile(r"[0-9a-fA-F.:]+")
-# A single host name label, lenient enough for Compose service names such as my_db or Redis.
-ALIAS = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?")
-ALIAS_ACCEPTED = "accepted: letters, digits, - and _, 1 to 63 characters, no dots"
-NETWORK = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
-INGRESS_MAX = 16  # per group
 
-_LABEL = r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?"
-_SITE = re.compile(rf"(?=[^/]{{1,253}}(/|$)){_LABEL}(\.{_LABEL})*(/[A-Za-z0-9._~/-]{{0,200}})?")
 _PORT_SYNONYMS = {
     "container": "target", "to": "target", "static": "host", "published": "publish", "host_ip": "address",
 }  # fmt: skip
@@ -36,13 +29,8 @@ def read_ports(table: Table, driver: DriverName, group: Table) -> dict[str, Port
             table.error(name, "is not a name for a port", NAME_ACCEPTED)
             continue
         port = table.inner(name, tree)
-        spec = PortSpec(
-            target=port.integer("target", 0, 1, PORT_MAX),
-            host=port.integer("host", 0, 0, PORT_MAX),
-            protocol=port.choice("protocol", Protocol, Protocol.TCP),
-            publish=port.integer("publish", 0, 0, PORT_MAX),
-            address=_address(port, is_on_host=driver is DriverName.PROCESS or host_network),
-        )
+        address = partial(_address, port, is_on_host=driver is DriverName.PROCESS or host_network)
+        spec = PortSpec(**PORT.read_all(port, address=address))
         if spec.address and spec.publish:
             hint = "write host instead of publish"
             port.error("address", "conflicts with publish, which is for all hosts", hint)
@@ -65,7 +53,7 @@ def _address(port: Table, *, is_on_host: bool) -> str:
 
     Other addresses are rejected because it is not known which node has them.
     """
-    address = port.text("address")
+    address: str = PORT.read(port, "address")
     if address and not (BARE_ADDRESS.fullmatch(address) and is_loopback(address)):
         port.error("address", f"{shown(address)} is not accepted", "accepted: 127.0.0.1, ::1")
         return ""
@@ -75,15 +63,9 @@ def _address(port: Table, *, is_on_host: bool) -> str:
     return address
 
 
-def read_aliases(table: Table) -> tuple[str, ...]:
-    names = table.texts("aliases", ALIASES_MAX, pattern=ALIAS, accepted=ALIAS_ACCEPTED)
-    return _check_unique(table, "aliases", names)
-
-
-def read_networks(table: Table) -> tuple[str, ...]:
-    accepted = "letters, digits, -, _ and ."
-    names = table.texts("networks", NETWORKS_MAX, pattern=NETWORK, accepted=accepted)
-    return _check_unique(table, "networks", names)
+def read_names(table: Table, key: str) -> tuple[str, ...]:
+    """Read a group's list of names, recording an error for each duplicate."""
+    return _check_unique(table, key, GROUP.read(table, key))
 
 
 def read_ingress(table: Table) -> tuple[str, ...]:
@@ -91,11 +73,9 @@ def read_ingress(table: Table) -> tuple[str, ...]:
 
     The host is converted to lower case, and a trailing slash is removed.
     """
-    accepted = 'write "shop.example.com" or "example.com/shop"'
-    if isinstance(table.raw("ingress"), str):
-        site = table.text("ingress", pattern=_SITE, accepted=accepted)
-        return (_site(site),) if site else ()
-    sites = table.texts("ingress", INGRESS_MAX, pattern=_SITE, accepted=accepted)
+    sites = GROUP.read(table, "ingress")
+    if isinstance(sites, str):
+        return (_site(sites),)
     return _check_unique(table, "ingress", tuple(map(_site, sites)))
 
 

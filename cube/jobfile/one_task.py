@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 
-from cube.jobfile.group import NAME
+from cube.jobfile.keys import NAME
 from cube.jobfile.read import parse_tree
 from cube.model.errors import BadConfig, ConfigError
 from cube.model.job import NAME_CHARS_MAX, DriverName, JobSpec
@@ -47,8 +47,14 @@ _POLICIES = {
 }
 # Fields that the book's client may send but only its worker sets. They are accepted and ignored.
 _IGNORED = (
-    "State", "ContainerID", "HostPorts", "StartTime", "FinishTime", "RestartCount", "Timestamp",
-)  # fmt: skip
+    "State",
+    "ContainerID",
+    "HostPorts",
+    "StartTime",
+    "FinishTime",
+    "RestartCount",
+    "Timestamp",
+)
 _BOOK_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9-]*")
 _PORT_PROTOCOL = re.compile(r"([0-9]{1,5})(?:/(tcp|udp))?")
 _PUBLISH = re.compile(r"(?:([0-9]{1,5}):)?([0-9]{1,5})(?:/(tcp|udp))?")

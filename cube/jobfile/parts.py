@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import difflib
 import re
+from dataclasses import replace
 
 import msgspec
 
+from cube.jobfile.group_keys import (
+    AFFINITY,
+    ATTRIBUTES_ACCEPTED,
+    CHECK,
+    CONSTRAINT,
+    MOUNT,
+    PLACEMENT,
+    VALUES_MAX,
+)
+from cube.jobfile.keys import ABSOLUTE_PATH, GROUP
 from cube.jobfile.stored import MODE, read_stored_mount, reject_kernel_path
 from cube.model.job import (
-    ARGV_BYTES_MAX,
-    ARGV_MAX,
-    CHECKS_MAX,
-    COUNT_MAX,
-    MOUNTS_MAX,
-    NAME_CHARS_MAX,
     Affinity,
     CheckSpec,
     CheckType,
@@ -22,10 +27,8 @@ from cube.model.job import (
     DriverName,
     MountSpec,
     MountType,
-    OnCheckFailure,
     Operator,
     Placement,
-    PlacementPolicy,
     PortSpec,
     Protocol,
 )
@@ -34,23 +37,13 @@ from cube.model.parsing.tree_reader import Table, as_text, kind, shown, text_pro
 from cube.model.storage.copies import FILE_VOLUME_SUFFIX, is_file_volume, volume_at
 from cube.model.storage.volumes import plain_path
 
-INTERVAL_MS_MIN = 100  # keeps a task's health checks from overloading the agent
-TIMEOUT_MS_MIN = 10
-STREAK_MAX = 1_000  # upper limit for healthy_after and unhealthy_after
-CONSTRAINTS_MAX = 64
-VALUES_MAX = 256  # values in one `in` condition
-
-_PATH = re.compile(r"/[^\s]*")
 _VOLUME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{1,127}")
 _VOLUME_ACCEPTED = "accepted: letters, digits, -, _ and ., 2 to 128 characters"
 _NO_MOUNTS = 'it sees the node\'s own files; for this write driver = "docker"'
-_ABSOLUTE = re.compile(r"/.*")
 _CONDITION_SYNONYMS = {"key": "attribute", "op": "operator", "target": "attribute"}
 _NODE_FACTS = ("id", "name", "os", "arch")
 _NODE_ATTRIBUTE = re.compile(r"node\.(?:labels\.[^\s]{1,128}|(?!labels$)[a-z_]{1,40})")
 _DRIVER_ATTRIBUTE = re.compile(r"driver\.[a-z]{1,20}(\.[A-Za-z0-9_.-]{1,64})?")
-_ATTRIBUTES = "accepted: node.id, node.name, node.os, node.arch, node.labels.X, driver.docker.X"
-_DEFAULT_CHECK = CheckSpec("", CheckType.HTTP)
 
 
 # -- checks -----------------------------------------------------------------------------------
@@ -58,7 +51,7 @@ _DEFAULT_CHECK = CheckSpec("", CheckType.HTTP)
 
 def read_checks(group: Table, ports: dict[str, PortSpec]) -> tuple[CheckSpec, ...]:
     """Read the group's checks. Unnamed checks are named after their type: http, http-2 and so on."""
-    tables = group.tables("checks", CHECKS_MAX)
+    tables = GROUP.read(group, "checks")
     explicit_names = {name for table in tables if isinstance(name := table.raw("name"), str)}
     taken: set[str] = set()
     checks = []
@@ -77,25 +70,12 @@ def read_checks(group: Table, ports: dict[str, PortSpec]) -> tuple[CheckSpec, ..
 
 
 def _check(table: Table, ports: dict[str, PortSpec], group: Table) -> CheckSpec:
-    type_ = table.choice("type", CheckType, CheckType.TCP, required=True)
+    type_ = CHECK.read(table, "type")
     # The timeout may exceed the interval, because each probe waits for the previous one to finish.
-    check = CheckSpec(
-        name=table.text("name", chars_max=NAME_CHARS_MAX),
-        type=type_,
-        port=table.text("port") or _only_port(type_, ports),
-        path=table.text(
-            "path", _DEFAULT_CHECK.path, pattern=_PATH, accepted="write a path such as /health"
-        ),
-        command=table.texts("command", ARGV_MAX, lines=True, bytes_max=ARGV_BYTES_MAX),
-        interval_ms=table.duration_ms("interval", _DEFAULT_CHECK.interval_ms, INTERVAL_MS_MIN),
-        timeout_ms=table.duration_ms("timeout", _DEFAULT_CHECK.timeout_ms, TIMEOUT_MS_MIN),
-        start_period_ms=table.duration_ms("start_period", _DEFAULT_CHECK.start_period_ms),
-        healthy_after=table.integer("healthy_after", _DEFAULT_CHECK.healthy_after, 1, STREAK_MAX),
-        unhealthy_after=table.integer(
-            "unhealthy_after", _DEFAULT_CHECK.unhealthy_after, 1, STREAK_MAX
-        ),
-        on_failure=table.choice("on_failure", OnCheckFailure, _DEFAULT_CHECK.on_failure),
+    fields = CHECK.read_all(
+        table, type=type_, port=lambda: CHECK.read(table, "port") or _only_port(type_, ports)
     )
+    check = CheckSpec(**fields)
     if table.ok("type") and table.has("type"):
         if type_ is CheckType.EXEC:
             _validate_exec_check(table, check)
@@ -142,7 +122,7 @@ def _validate_port_check(
 
 def read_mounts(group: Table, driver: DriverName) -> tuple[MountSpec, ...]:
     mounts: list[MountSpec] = []
-    tables = list(group.tables("mounts", MOUNTS_MAX))
+    tables = GROUP.read(group, "mounts")
     for table in tables:
         mount = _mount(table, driver)
         if mount.target and any(_is_same_place(mount, other) for other in mounts):
@@ -181,9 +161,7 @@ def _check_copy(table: Table, mount: MountSpec, mounts: list[MountSpec]) -> None
 
 def absolute(table: Table, key: str, *, required: bool = False) -> str:
     """Read an absolute path that has no ".." components."""
-    path = table.text(
-        key, required=required, pattern=_ABSOLUTE, accepted="write an absolute path such as /data"
-    )
+    path: str = replace(ABSOLUTE_PATH, required=required).read(table, key, "")
     if ".." in path.split("/"):
         table.error(key, "must not contain ..")
         return ""
@@ -191,7 +169,7 @@ def absolute(table: Table, key: str, *, required: bool = False) -> str:
 
 
 def _mount(table: Table, driver: DriverName) -> MountSpec:
-    type_ = table.choice("type", MountType, MountType.VOLUME, required=True)
+    type_ = MOUNT.read(table, "type")
     synonyms = {
         "src": "source", "dst": "target", "destination": "target", "readonly": "read_only",
         "name": "source", "secret": "source", "config": "source",
@@ -205,16 +183,14 @@ def _mount(table: Table, driver: DriverName) -> MountSpec:
     for key in ("mode", "uid", "gid"):
         if table.raw(key) is not None and table.ok("type"):
             table.error(key, "only the files of secrets and configs have one")
-    mount = MountSpec(
+    fields = MOUNT.read_all(
+        table,
         type=type_,
         target=reject_kernel_path(table, "target", absolute(table, "target", required=True)),
-        source=table.text("source"),
-        read_only=table.boolean("read_only", False),
-        size_bytes=table.size_bytes("size", 0),
-        exec=table.boolean("exec", False),
-        shared=table.boolean("shared", False),
-        create=table.boolean("create", False),
+        source=MOUNT.read(table, "source"),
+        **{key: MOUNT.default(key) for key in ("mode", "uid", "gid", "copy_to")},
     )
+    mount = MountSpec(**fields)
     if ".." in mount.source.split("/"):
         table.error("source", "must not contain ..")
     if plain_path(mount.target) == "/":
@@ -259,20 +235,14 @@ def read_placement(group: Table) -> Placement:
     if not group.has("placement"):
         return Placement()
     table = group.table("placement")
-    policy = None
-    if table.has("policy"):
-        policy = table.choice("policy", PlacementPolicy, PlacementPolicy.SPREAD)
-    placement = Placement(
-        policy=policy,
-        spread_over=_spread_over(table),
-        max_per_node=table.integer("max_per_node", 0, 0, COUNT_MAX),
-        constraints=tuple(
-            _constraint(inner) for inner in table.tables("constraints", CONSTRAINTS_MAX)
-        ),
-        affinities=tuple(_affinity(inner) for inner in table.tables("affinities", CONSTRAINTS_MAX)),
+    fields = PLACEMENT.read_all(
+        table,
+        spread_over=lambda: _spread_over(table),
+        constraints=lambda: tuple(map(_constraint, PLACEMENT.read(table, "constraints"))),
+        affinities=lambda: tuple(map(_affinity, PLACEMENT.read(table, "affinities"))),
     )
     table.close({"strategy": "policy", "spread": "spread_over", "constraint": "constraints"})
-    return placement
+    return Placement(**fields)
 
 
 def _constraint(table: Table) -> Constraint:
@@ -283,24 +253,24 @@ def _constraint(table: Table) -> Constraint:
 
 def _affinity(table: Table) -> Affinity:
     attribute, operator, value = _condition(table)
-    affinity = Affinity(attribute, operator, value, table.integer("weight", 50, -100, 100))
+    affinity = Affinity(attribute, operator, value, AFFINITY.read(table, "weight"))
     table.close(_CONDITION_SYNONYMS)
     return affinity
 
 
 def _spread_over(table: Table) -> tuple[str, ...]:
-    names = table.texts("spread_over", CONSTRAINTS_MAX, accepted=_ATTRIBUTES)
+    names: tuple[str, ...] = PLACEMENT.read(table, "spread_over")
     for name in names:
         if problem := _attribute_problem(name):
-            table.error("spread_over", problem, _ATTRIBUTES)
+            table.error("spread_over", problem, ATTRIBUTES_ACCEPTED)
     return names
 
 
 def _condition(table: Table) -> tuple[str, Operator, str | tuple[str, ...]]:
-    attribute = table.text("attribute", required=True)
+    attribute = CONSTRAINT.read(table, "attribute")
     if attribute and (problem := _attribute_problem(attribute)):
-        table.error("attribute", problem, _ATTRIBUTES)
-    operator = table.choice("operator", Operator, Operator.EQ)
+        table.error("attribute", problem, ATTRIBUTES_ACCEPTED)
+    operator = CONSTRAINT.read(table, "operator")
     value = table.raw("value")
     if not table.ok("operator"):
         return attribute, operator, ""

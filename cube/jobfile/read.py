@@ -7,7 +7,8 @@ import difflib
 
 import msgspec
 
-from cube.jobfile.group import NAME, NAME_ACCEPTED, read_group
+from cube.jobfile.group import read_group
+from cube.jobfile.keys import CRON, JOB, NAME, NAME_ACCEPTED, TIMEZONE_CHARS_MAX
 from cube.model.errors import BadConfig
 from cube.model.job import (
     CONDITIONS_MAX,
@@ -36,9 +37,6 @@ META_KEY_CHARS_MAX = 128
 # cronsim accepts seconds as a sixth field, but the scheduler is not that precise.
 CRON_FIELDS = ("minute", "hour", "day of the month", "month", "day of the week")
 SCHEDULE_ACCEPTED = "write minute hour day month weekday: 0 3 * * MON is every Monday at 3:00"
-CRON_CHARS_MAX = 256
-TIMEZONE_CHARS_MAX = 64
-PRIORITY_DEFAULT = 50
 
 _SYNONYMS = {"group": "groups", "kind": "type", "id": "name", "tasks": "groups", "labels": "meta"}
 
@@ -69,20 +67,25 @@ def parse_tree(tree: object) -> JobSpec:
 
 def read_job(root: Table) -> JobSpec:
     """Parse a job, recording every error in `root`."""
-    name = root.text("name", required=True, pattern=NAME, accepted=NAME_ACCEPTED)
-    type_ = root.choice("type", JobType, JobType.SERVICE, required=True)
-    priority = root.integer("priority", PRIORITY_DEFAULT, 1, 100)
-    meta = _meta(root.table("meta"))
-    cron = _cron(root, type_)
-    groups = _groups(root, type_, name)
-    for group_name, group in groups.items():
-        if cron is not None and cron.overlap is Overlap.ALLOW and group.at_most_one:
+    name = JOB.read(root, "name")
+    type_ = JOB.read(root, "type")
+    fields = JOB.read_all(
+        root,
+        name=name,
+        type=type_,
+        meta=lambda: _meta(root.table("meta")),
+        cron=lambda: _cron(root, type_),
+        groups=lambda: _groups(root, type_, name),
+    )
+    job = JobSpec(**fields)
+    for group_name, group in job.groups.items():
+        if job.cron is not None and job.cron.overlap is Overlap.ALLOW and group.at_most_one:
             root.errors.add(
                 f"groups.{group_name}.at_most_one",
                 'conflicts with cron.overlap = "allow", which briefly runs two tasks',
             )
     root.close(_SYNONYMS)
-    return JobSpec(name=name, type=type_, groups=groups, priority=priority, meta=meta, cron=cron)
+    return job
 
 
 def _meta(table: Table) -> dict[str, str]:
@@ -114,11 +117,7 @@ def _cron(root: Table, type_: JobType) -> CronSpec | None:
         )
         return None
     table = root.table("cron")
-    cron = CronSpec(
-        schedule=table.text("schedule", required=True, chars_max=CRON_CHARS_MAX),
-        timezone=table.text("timezone", "UTC", chars_max=TIMEZONE_CHARS_MAX),
-        overlap=table.choice("overlap", Overlap, Overlap.FORBID),
-    )
+    cron = CronSpec(**CRON.read_all(table))
     if table.ok("schedule") and (problem := _schedule_problem(cron.schedule)):
         table.error("schedule", problem, SCHEDULE_ACCEPTED)
     if table.ok("timezone") and not _is_timezone(cron.timezone):

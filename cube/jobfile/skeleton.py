@@ -11,12 +11,16 @@ import re
 import textwrap
 import tomllib
 from collections.abc import Iterator
+from typing import Any
 
-from cube.jobfile.facts import REQUIRED, Tree, default_of, sample_path, table_at
+from cube.jobfile.keys import SECTIONS
 from cube.jobfile.read import parse_tree
-from cube.jobfile.reference import SECTIONS, Key
+from cube.jobfile.reference import default_of
+from cube.jobfile.section import REQUIRED, Key
 from cube.model.errors import BadConfig
 from cube.model.job import CheckType, DriverName, MountType
+
+Tree = dict[str, Any]
 
 WIDTH = 96
 CONDITIONS = "groups.X.placement.affinities[]"  # shown inline in the values of [placement]
@@ -59,24 +63,24 @@ def skeleton(name: str, driver: DriverName) -> str:
     given = {"": f'name = "{name}"\ntype = "service"', **_UNCOMMENTED[driver]}
     job: Tree = {}
     for path, text in given.items():
-        table_at(job, path).update(tomllib.loads(text))
+        _table_at(job, path).update(tomllib.loads(text))
     lines = [INTRO]
     for path, section in SECTIONS.items():
         if path == CONDITIONS:
             continue
-        heading = f"[{sample_path(path)}]"
+        heading = f"[{_sample_path(path)}]"
         explained: set[str] = set()
         if path not in _OPTIONAL:
             text = given.get(path, "")
             if keys := list(_keys(job, path, text, explained)):
-                above = [*_comment(section.text), heading] if path else []
+                above = [*_comment(section.intro), heading] if path else []
                 lines += ["", *above, *text.splitlines(), *keys]
             continue
         for text in _OPTIONAL[path]:
             tree = _with_table(job, path, tomllib.loads(text))
             if _is_valid(tree):
                 title = f"[{heading.replace('[]', '')}]" if path.endswith("[]") else heading
-                lines += ["", *(() if explained else _comment(section.text))]
+                lines += ["", *(() if explained else _comment(section.intro))]
                 lines += [f"#{line}" for line in (title, *text.splitlines())]
                 lines += _keys(tree, path, text, explained)
     return "\n".join(lines) + "\n"
@@ -87,16 +91,18 @@ def _with_table(job: Tree, path: str, table: Tree) -> Tree:
     if path == "cron":
         return tree | {"type": "cron", "cron": table}
     above, _, key = path.removesuffix("[]").rpartition(".")
-    table_at(tree, above)[key] = [table]
+    _table_at(tree, above)[key] = [table]
     return tree
 
 
 def _keys(job: Tree, path: str, given: str, explained: set[str]) -> Iterator[str]:
     """Yield the table's remaining keys as comments, explaining each key only once."""
-    for name, key in SECTIONS[path].keys.items():
+    for name, key in SECTIONS[path].documented.items():
         default = default_of(path, name)
         value = (
-            key.example if key.example and (key.default or default in ("", REQUIRED)) else default
+            key.example
+            if key.example and (key.default_note or default in ("", REQUIRED))
+            else default
         )
         if name in tomllib.loads(given) or not _accepts(
             job, path, f"{key.needs}\n{name} = {value}"
@@ -113,15 +119,19 @@ def _keys(job: Tree, path: str, given: str, explained: set[str]) -> Iterator[str
 
 
 def _description(key: Key, driver: str | None) -> str:
-    text = key.text
-    if driver == DriverName.PROCESS and key.process:
-        text = f"{text} {key.process[1:]}" if key.process.startswith("+") else key.process
+    text = key.help
+    if driver == DriverName.PROCESS and key.process_help:
+        text = (
+            f"{text} {key.process_help[1:]}"
+            if key.process_help.startswith("+")
+            else key.process_help
+        )
     return f"{text} Requires `{key.needs}`." if key.needs else text
 
 
 def _accepts(job: Tree, path: str, text: str) -> bool:
     tree = copy.deepcopy(job)
-    table_at(tree, path).update(tomllib.loads(text))
+    _table_at(tree, path).update(tomllib.loads(text))
     return _is_valid(tree)
 
 
@@ -136,3 +146,18 @@ def _is_valid(tree: Tree) -> bool:
     except BadConfig:
         return False
     return True
+
+
+def _sample_path(section: str) -> str:
+    """Return the section's path in a sample job with a group "web" and a port "http"."""
+    return section.replace("groups.X", "groups.web").replace("ports.X", "ports.http")
+
+
+def _table_at(tree: Tree, section: str) -> Tree:
+    """Return the table at the section's path, creating it if it is missing."""
+    table: Any = tree
+    for part in _sample_path(section).split(".") if section else ():
+        table = table.setdefault(part.removesuffix("[]"), {})
+        table = table[0] if part.endswith("[]") else table
+    assert isinstance(table, dict)
+    return table

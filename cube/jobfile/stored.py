@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import re
 
-from cube.model.job import ID_MAX, DriverName, MountSpec, MountType
+from cube.jobfile.group_keys import MOUNT
+from cube.model.job import DriverName, MountSpec, MountType
 from cube.model.parsing.tree_reader import Table, kind, shown
 from cube.model.security.privileges import is_proc_path
 from cube.model.storage.stored_values import KIND_OF_MOUNT, NAME, NAME_ACCEPTED
@@ -36,16 +37,16 @@ def read_stored_mount(table: Table, type_: MountType, driver: DriverName) -> Mou
         type=type_,
         target=_target(table, type_, driver, source),
         source=source,
-        read_only=table.boolean("read_only", True) or True,
+        read_only=MOUNT.read(table, "read_only") or True,
         mode=_mode(table, MODE[type_]),
-        uid=_id(table, "uid"),
-        gid=_id(table, "gid"),
-        copy_to=table.text("copy_to"),
+        uid=MOUNT.read(table, "uid"),
+        gid=MOUNT.read(table, "gid"),
+        copy_to=MOUNT.read(table, "copy_to"),
     )
 
 
 def _target(table: Table, type_: MountType, driver: DriverName, source: str) -> str:
-    target = table.text("target") or source
+    target: str = MOUNT.read(table, "target") or source
     if not table.ok("target", "source") or not target:
         return ""
     if driver is DriverName.PROCESS:
@@ -87,7 +88,3 @@ def _mode(table: Table, default: int) -> int:
     else:
         return int(value, 8)
     return default
-
-
-def _id(table: Table, key: str) -> int | None:
-    return table.integer(key, 0, 0, ID_MAX) if table.has(key) else None

@@ -4,15 +4,29 @@ from __future__ import annotations
 
 import difflib
 
+from cube.jobfile.docker_keys import ULIMIT
 from cube.model.job import DriverName, Ulimit
 from cube.model.parsing.tree_reader import Table
 
-ULIMIT_MAX = (1 << 63) - 1
 # Limits that both drivers support. Each driver also has one of its own.
 _COMMON_NAMES = frozenset(
-    {"core", "cpu", "data", "fsize", "memlock", "msgqueue", "nice", "nofile", "nproc", "rss",
-     "rtprio", "rttime", "sigpending", "stack"}
-)  # fmt: skip
+    {
+        "core",
+        "cpu",
+        "data",
+        "fsize",
+        "memlock",
+        "msgqueue",
+        "nice",
+        "nofile",
+        "nproc",
+        "rss",
+        "rtprio",
+        "rttime",
+        "sigpending",
+        "stack",
+    }
+)
 ULIMIT_NAMES = {
     DriverName.DOCKER: _COMMON_NAMES | {"locks"},
     DriverName.PROCESS: _COMMON_NAMES | {"as"},
@@ -30,8 +44,8 @@ def read_ulimits(table: Table, driver: DriverName) -> tuple[Ulimit, ...]:
             table.error(name, f"is not a limit of the {driver.value} driver", hint)
         elif isinstance(value, dict):
             inner = table.inner(name, value)
-            soft = inner.integer("soft", 0, -1, ULIMIT_MAX)
-            hard = inner.integer("hard", soft, -1, ULIMIT_MAX)
+            soft = ULIMIT.read(inner, "soft", 0)
+            hard = ULIMIT.read(inner, "hard", soft)
             if not inner.has("soft"):
                 inner.error("soft", "is required")
             elif hard != -1 and (soft > hard or soft == -1) and inner.ok("soft", "hard"):
@@ -39,6 +53,6 @@ def read_ulimits(table: Table, driver: DriverName) -> tuple[Ulimit, ...]:
             inner.close()
             limits.append(Ulimit(name, soft, hard))
         else:
-            number = table.integer(name, 0, -1, ULIMIT_MAX)
+            number = ULIMIT.read(table, name, 0)
             limits.append(Ulimit(name, number, number))
     return tuple(sorted(limits, key=lambda limit: limit.name))

@@ -5,10 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from tables.kinds import type_of
-
-from cube.jobfile.facts import REQUIRED, default_of
-from cube.jobfile.reference import SECTIONS, Key, Section
+from cube.jobfile.keys import SECTIONS
+from cube.jobfile.reference import default_of, type_of
+from cube.jobfile.section import REQUIRED, Key, Section
 
 NOTHING = "–"
 # The heading and an example (a partial or complete job file) for each TOML table, by its path.
@@ -170,7 +169,7 @@ def reference() -> str:
     parts = [contents(EXAMPLES[path][0] for path in SECTIONS)]
     for path, section in SECTIONS.items():
         title, example = EXAMPLES[path]
-        parts += [f"## {title}", section.text, f"```toml\n{example.strip()}\n```"]
+        parts += [f"## {title}", section.intro, f"```toml\n{example.strip()}\n```"]
         parts.append(_table(path, section))
     return "\n\n".join(parts)
 
@@ -185,20 +184,20 @@ def contents(headings: Iterable[str]) -> str:
 
 def _table(path: str, section: Section) -> str:
     lines = ["| key | value | default | what it does |", "|---|---|---|---|"]
-    for name, key in section.keys.items():
+    for name, key in section.documented.items():
         default = default_of(path, name)
         if default != REQUIRED:
-            default = key.default or (f"`{default}`" if default else NOTHING)
+            default = key.default_note or (f"`{default}`" if default else NOTHING)
         lines.append(f"| `{name}` | {type_of(path, name)} | {default} | {_description(key)} |")
     return "\n".join(lines)
 
 
 def _description(key: Key) -> str:
-    parts = [key.text]
-    if key.process is None:
+    parts = [key.help]
+    if key.process_help is None:
         parts.append("Containers only.")
-    elif key.process:
-        text = key.process.lstrip("+")
+    elif key.process_help:
+        text = key.process_help.lstrip("+")
         parts.append(f"Processes: {text[0].lower()}{text[1:]}")
     if key.needs:
         parts.append(f"Requires `{key.needs}`.")

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import copy
 import re
 from collections.abc import Callable, Sequence
 
-from cube.jobfile.facts import Tree, jobs_with, sample_path, table_at
-from cube.jobfile.read import parse_tree
-from cube.model.errors import BadConfig, ConfigError
+from cube.model.errors import ConfigError
 
 _WRONG_TYPE: list[object] = [[]]
 _INVALID_CHOICE = "zzz"
@@ -27,14 +24,6 @@ _TYPES = {
 _CHOICES = re.compile(r"accepted: (\S+(?:, \S+)*)")
 _BETWEEN = re.compile(r"must be (?:between )?(-?\d+) (?:and|to) (\d+)(?:, not .*)?")
 _AT_LEAST = re.compile(r"must be at least (\d\S*)")
-
-
-def type_of(section: str, key: str) -> str:
-    """Describe the values that a job file key accepts. `section` is in reference.SECTIONS."""
-    for tree in jobs_with(section):
-        if kind := kind_of(lambda value, tree=tree: _errors_with(tree, section, key, value)):  # type: ignore[misc]
-            return kind
-    raise AssertionError(f"there is no key {key} in {section}")
 
 
 def kind_of(errors_with: Callable[[object], Sequence[ConfigError]]) -> str:
@@ -63,15 +52,3 @@ def kind_of(errors_with: Callable[[object], Sequence[ConfigError]]) -> str:
     if zero_errors and (least := _AT_LEAST.match(zero_errors[0].problem)):
         return f"{found[0]} from {least[1]}"
     return found[0]
-
-
-def _errors_with(tree: Tree, section: str, key: str, value: object) -> list[ConfigError]:
-    """Parse the job with the key set to `value`, and return the errors about that key."""
-    table_at(tree, section)[key] = value
-    path = sample_path(section).replace("[]", "[0]")
-    whole = f"{path}.{key}" if path else key
-    try:
-        parse_tree(copy.deepcopy(tree))
-    except BadConfig as bad:
-        return [one for one in bad.errors if one.path in (whole, f"{whole}[0]")]
-    return []

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import msgspec
 
-# A job in the structure of a job file. cube.jobfile.schema defines its keys.
+# A job in the structure of a job file. cube.jobfile.keys defines its keys.
 JobTree = Annotated[
     dict[str, object], msgspec.Meta(extra_json_schema={"$ref": "#/components/schemas/Job"})
 ]

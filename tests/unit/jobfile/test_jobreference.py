@@ -8,14 +8,14 @@ from itertools import groupby
 
 import pytest
 from tables.drivers import ALLOWED, PROCESS_ALLOWED
-from tables.kinds import type_of
 
-from cube.jobfile.facts import REQUIRED, default_of
+from cube.jobfile.keys import SECTIONS
 from cube.jobfile.read import parse_toml
-from cube.jobfile.reference import SECTIONS
+from cube.jobfile.reference import default_of, type_of
 from cube.jobfile.render import render
+from cube.jobfile.section import REQUIRED
 from cube.jobfile.skeleton import skeleton
-from cube.model.job import DriverName, JobSpec
+from cube.model.job import DriverName, GroupSpec, JobSpec
 from cube.model.security.privileges import ALLOW_WORDS, PROCESS_ALLOW_WORDS
 
 WITH_ALL = """
@@ -53,8 +53,8 @@ def test_job_file_reference_documents_exactly_the_keys_in_the_model() -> None:
     sections = {("", "cron"), ("", "groups")} | {("groups.X", name) for name in (
         "resources", "ports", "mounts", "checks", "restart", "reschedule", "update", "placement", "docker",
     )}  # fmt: skip
-    documented = {(path, key) for path, section in SECTIONS.items() for key in section.keys}
-    assert model - sections == documented, "cube/jobfile/reference.py has a sentence for each key"
+    documented = {(path, key) for path, section in SECTIONS.items() for key in section.documented}
+    assert model - sections == documented, "each key needs a help text"
 
 
 @pytest.mark.parametrize(
@@ -77,6 +77,16 @@ def test_documented_types_and_defaults_match_the_job_file_parser(
     section: str, key: str, type_: str, default: str
 ) -> None:
     assert (type_of(section, key), default_of(section, key)) == (type_, default)
+
+
+def test_every_field_of_the_model_has_a_job_file_key() -> None:
+    declared = {
+        (type(section.defaults), key.field)
+        for section in SECTIONS.values()
+        for key in section.keys.values()
+    }
+    fields = {(model, field) for model, _ in declared for field in model.__struct_fields__}
+    assert fields - declared == {(GroupSpec, "env_services")}  # written as part of `env`
 
 
 def test_every_driver_allow_option_is_documented() -> None:
@@ -140,5 +150,5 @@ def test_full_job_template_stays_valid_when_any_key_is_uncommented(driver: Drive
 def test_full_job_template_contains_every_documented_key() -> None:
     text = skeleton("shop", DriverName.DOCKER)
     for section in SECTIONS.values():
-        for key in section.keys:
+        for key in section.documented:
             assert re.search(rf"(^#?|[{{,] ){key} = ", text, re.M), key

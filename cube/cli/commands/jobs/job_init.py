@@ -23,7 +23,7 @@ EXAMPLE_BY_DRIVER = {"process": "hello", "docker": "nginx"}  # names of files in
 )
 def job_init(settings: Settings, name: str, has_all: bool, driver: str | None) -> None:
     """Print a job file to start with."""
-    from cube.jobfile.network import NAME, NAME_ACCEPTED
+    from cube.jobfile.keys import NAME, NAME_ACCEPTED
 
     if not NAME.fullmatch(name):
         raise CommandError(USAGE, f"{name!r} is not a name for a job", NAME_ACCEPTED)

@@ -24,7 +24,6 @@ from cube.cli.files.stored_values import plan_to_store
 from cube.cli.job_state import from_cluster
 from cube.cli.output import Style, note, out, print_json_result, table
 from cube.client.base import JSON
-from cube.jobfile.keys import DURATION_KEYS, SIZE_KEYS
 from cube.model.units import exact_duration, exact_size, plural
 from cube.model.views.dry_runs import (
     ChangeView,
@@ -232,6 +231,8 @@ def _split_by_mount(change: ChangeView) -> list[ChangeView]:
 
 def _format_value(path: str, value: object) -> str:
     """Format a value on one line, in the notation of a job file."""
+    from cube.jobfile.keys import DURATION_KEYS, SIZE_KEYS  # slow to import
+
     key = path.rpartition(".")[2]
     if isinstance(value, str):
         text = value

@@ -1,0 +1,285 @@
+"""The keys of [groups.X.docker]. See keys.py."""
+
+from __future__ import annotations
+
+import re
+
+from cube.jobfile.section import Key, Section
+from cube.jobfile.values import (
+    TEXT_MAPPING,
+    Boolean,
+    Either,
+    Integer,
+    Keyword,
+    Size,
+    Text,
+    Texts,
+    mapping,
+    nullable,
+)
+from cube.model.job import DockerOptions
+from cube.model.storage.stored_values import NAME
+
+DOCKER_LIST_MAX = 128
+GPUS_MAX = 1024
+HOSTNAME_CHARS_MAX = 64  # the kernel's HOST_NAME_MAX
+ULIMIT_MAX = (1 << 63) - 1
+
+EXTRA_HOST = re.compile(r"([^:=\s]{1,253})[:=]([^\s]{1,64})")
+EXTRA_HOST_ACCEPTED = 'write ["name:10.0.0.1"]'
+CAP_ADD_ACCEPTED = 'write ["NET_ADMIN"]'
+CAP_DROP_ACCEPTED = 'write ["ALL"]'
+
+ULIMIT = Integer(-1, ULIMIT_MAX)
+ULIMITS = mapping(
+    ULIMIT.schema()
+    | {
+        "type": ["integer", "object"],
+        "properties": {name: nullable(ULIMIT.schema()) for name in ("soft", "hard")},
+        "additionalProperties": False,
+    },
+    lambda limits: {limit.name: {"soft": limit.soft, "hard": limit.hard} for limit in limits},
+)
+
+_CAPABILITY = re.compile(r"(CAP_)?[A-Za-z_]{2,40}")
+_DEVICE = re.compile(r"/[^:\s]*(:/[^:\s]*)?(:[rwm]{1,3})?")
+_HOSTNAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,251}[A-Za-z0-9])?")
+_HOSTNAME_ACCEPTED = "letters, digits, -, _ and ."
+_GROUP = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
+_DNS_OPTION = re.compile(r"[a-z0-9-]{1,64}(:[0-9]{1,9})?")
+_DOMAIN = re.compile(r"\.|[A-Za-z0-9_]([A-Za-z0-9._-]{0,251}[A-Za-z0-9.])?")
+_DEVICE_RULE = re.compile(r"[abc] ([0-9]{1,9}|\*):([0-9]{1,9}|\*) [rwm]{1,3}")
+_NETWORK = re.compile(r"((container|group):)?[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
+# Accept only options that the engine itself understands. The Docker CLI accepts more, but
+# translates them first.
+_SECURITY = re.compile(
+    r"no-new-privileges([:=](true|false))?|disable|(label|apparmor|writable-cgroups)[:=].+"
+    r"|seccomp[:=](unconfined|builtin|\{.*)",
+    re.DOTALL,
+)
+_SECURITY_ACCEPTED = 'write ["no-new-privileges"], ["apparmor=NAME"] or ["seccomp=unconfined"]'
+
+
+def _namespace(*more: str) -> Keyword:
+    """Return the type of a namespace mode, which is "host" or one of `more`.
+
+    Joining another container's namespace is rejected, because tasks are short-lived.
+    """
+    return Keyword(choices=("host", *more))
+
+
+DOCKER = Section(
+    Key(
+        "init",
+        type=Boolean(),
+        help="`true` runs `docker-init` as process 1, which forwards signals. Images that have "
+        "their own init (s6-overlay, systemd) need `false`.",
+    ),
+    Key(
+        "pull",
+        type=Keyword(choices=("missing", "always", "never")),
+        help="When to look up a tag in its registry: `missing` (if the node lacks the image), "
+        "`always` (on each `cube run`) or `never`. All tasks of a version run the same image.",
+        more="images.md#tags-of-other-registries",
+    ),
+    Key(
+        "registry_secret",
+        type=Text(NAME),
+        nullable=True,
+        help="The secret that holds the registry credentials, as `user:password` or the contents "
+        "of a Docker config.json. Defaults to the credentials of the agent's user. Once a node has "
+        "pulled the image, other jobs can run it too.",
+        example='"registry-login"',
+    ),
+    Key(
+        "healthcheck",
+        type=Boolean(),
+        help="`false` ignores the image's HEALTHCHECK, which is otherwise used if the group has no "
+        "checks.",
+    ),
+    Key(
+        "read_only", type=Boolean(), help="`true` makes the container's root file system read-only."
+    ),
+    Key(
+        "shm_size",
+        field="shm_size_bytes",
+        type=Size(),
+        help="The size of /dev/shm. 0 uses Docker Engine's default.",
+        example='"64MiB"',
+    ),
+    Key(
+        "memory_swap",
+        field="memory_swap_bytes",
+        type=Size(),
+        help="Swap space in addition to `resources.memory_max`, which must be set.",
+    ),
+    Key(
+        "tty",
+        type=Boolean(),
+        help="`true` gives the program a terminal. All of its output then goes to stdout.",
+    ),
+    Key(
+        "stdin_open",
+        type=Boolean(),
+        help="`true` keeps standard input open. Nothing is written to it.",
+    ),
+    Key(
+        "labels",
+        type=TEXT_MAPPING,
+        help="The container's labels. Names that start with `cube.` are reserved.",
+        example='{ team = "web" }',
+    ),
+    Key(
+        "group_add",
+        type=Texts(DOCKER_LIST_MAX, _GROUP, 'write ["video"] or ["44"]'),
+        help="Additional groups for the container's user, by name or id.",
+        example='["44"]',
+    ),
+    Key(
+        "hostname",
+        type=Text(_HOSTNAME, _HOSTNAME_ACCEPTED, chars_max=HOSTNAME_CHARS_MAX),
+        nullable=True,
+        help="The container's host name. Defaults to its id.",
+        example='"web"',
+    ),
+    Key(
+        "domainname",
+        type=Text(_HOSTNAME, _HOSTNAME_ACCEPTED),
+        nullable=True,
+        help="The container's domain name.",
+        example='"example.com"',
+    ),
+    Key(
+        "dns",
+        type=Texts(DOCKER_LIST_MAX, accepted='write ["10.0.0.1"]'),
+        help="The addresses of name servers.",
+        example='["10.0.0.2"]',
+    ),
+    Key(
+        "dns_opt",
+        type=Texts(DOCKER_LIST_MAX, _DNS_OPTION, 'write ["ndots:1"]'),
+        help="Resolver options.",
+        example='["ndots:1"]',
+    ),
+    Key(
+        "dns_search",
+        type=Texts(DOCKER_LIST_MAX, _DOMAIN, 'write ["example.com"]'),
+        help="DNS search domains.",
+        example='["example.com"]',
+    ),
+    Key(
+        "extra_hosts",
+        type=Texts(DOCKER_LIST_MAX, EXTRA_HOST, EXTRA_HOST_ACCEPTED),
+        help="Entries for /etc/hosts, as `name:address`.",
+        example='["printer:10.0.0.7"]',
+    ),
+    Key(
+        "network_mode",
+        type=Text(_NETWORK, "bridge, host, none, …"),
+        nullable=True,
+        help="A network to use instead of the job's: `bridge` or `none`; `group:NAME` for another "
+        "group's network; `host` (**allow** `host_network`); a Docker network on the node "
+        "(**allow** `network`); or `container:NAME` (needs both).",
+        example='"bridge"',
+        more="network.md#one-network-for-two-groups",
+    ),
+    Key(
+        "cap_drop",
+        type=Texts(DOCKER_LIST_MAX, _CAPABILITY, CAP_DROP_ACCEPTED),
+        help="Capabilities to drop. `ALL` drops all of them.",
+        example='["ALL"]',
+    ),
+    Key(
+        "cap_add",
+        type=Texts(DOCKER_LIST_MAX, _CAPABILITY, CAP_ADD_ACCEPTED),
+        help="Capabilities to add (beyond Docker's default set: **allow** `cap_add`).",
+        example='["CHOWN"]',
+    ),
+    Key(
+        "security_opt",
+        type=Texts(DOCKER_LIST_MAX, _SECURITY, _SECURITY_ACCEPTED),
+        help="Options such as `apparmor=…` (**allow** `security_opt`). `no-new-privileges` is "
+        "always set.",
+        example='["no-new-privileges"]',
+    ),
+    Key(
+        "sysctls",
+        type=TEXT_MAPPING,
+        help="Kernel parameters for the container (beyond the safe set: **allow** `sysctls`).",
+        example='{ "net.core.somaxconn" = "1024" }',
+    ),
+    Key(
+        "devices",
+        type=Texts(DOCKER_LIST_MAX, _DEVICE, 'write ["/dev/ttyUSB0:/dev/ttyUSB0:rw"]'),
+        help="Host devices, as `/dev/x`, `/dev/x:/dev/y` or `/dev/x:/dev/y:rwm` (**allow** "
+        "`devices`).",
+        example='["/dev/ttyUSB0"]',
+    ),
+    Key(
+        "device_cgroup_rules",
+        type=Texts(DOCKER_LIST_MAX, _DEVICE_RULE, 'write ["c 189:* rmw"]'),
+        help="Access rules for devices that may appear later (**allow** `devices`).",
+        example='["c 189:* rmw"]',
+    ),
+    Key(
+        "gpus",
+        type=Either(
+            Text(accepted='write "all" or a number', chars_max=256), Integer(0, GPUS_MAX), int
+        ),
+        nullable=True,
+        help="`all`, a number, or comma-separated ids (**allow** `gpus`).",
+        example='"all"',
+    ),
+    Key(
+        "privileged",
+        type=Boolean(),
+        help="`true` gives the container full access to the host (**allow** `privileged`).",
+    ),
+    Key(
+        "pid",
+        type=_namespace(),
+        nullable=True,
+        help="`host` lets the container see all of the host's processes (**allow** "
+        "`host_namespaces`).",
+        example='"host"',
+    ),
+    Key(
+        "ipc",
+        type=_namespace("private", "shareable", "none"),
+        nullable=True,
+        help="The IPC namespace: `private`, `shareable`, `none`, or `host` (**allow** "
+        "`host_namespaces`).",
+        example='"private"',
+    ),
+    Key(
+        "uts",
+        type=_namespace(),
+        nullable=True,
+        help="`host` gives the container the node's host name (**allow** `host_namespaces`).",
+        example='"host"',
+    ),
+    Key(
+        "cgroup",
+        type=_namespace("private"),
+        nullable=True,
+        help="The cgroup namespace: `private`, or `host` (**allow** `host_namespaces`).",
+        example='"private"',
+    ),
+    Key(
+        "userns_mode",
+        type=_namespace(),
+        nullable=True,
+        help="`host` turns off user namespace remapping for the container (**allow** "
+        "`host_namespaces`).",
+        example='"host"',
+    ),
+    Key(
+        "ulimits",
+        type=ULIMITS,
+        help="The former location of the group's `ulimits`.",
+        example="{ nofile = 1024 }",
+    ),
+    defaults=DockerOptions(),
+    intro="Options for containers. An option marked **allow** is rejected unless the node's "
+    "configuration lists the given permission ([drivers.md](drivers.md)).",
+)

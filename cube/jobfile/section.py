@@ -1,0 +1,177 @@
+"""Key and Section, which declare the keys and tables of a job file. See keys.py for the job."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass
+from operator import attrgetter
+from typing import Any
+
+import msgspec
+
+from cube.jobfile.values import Schema, ValueType, nullable, pattern_schema
+from cube.model.parsing.tree_reader import Table
+
+Tree = dict[str, object]
+
+REQUIRED = "required"  # a `default_note` for keys that other keys usually make necessary
+ONLY_CONTAINERS = None  # a value of `process_help`
+
+_LINK = re.compile(r" ?\(?\[([^\]]+)\]\([^)]*\)\)?")
+
+
+@dataclass
+class Key:
+    """One key of a job file. Its default is the default of its field in the model."""
+
+    name: str
+    _: KW_ONLY
+    type: ValueType
+    field: str = ""  # the model's attribute, if it differs from `name`; may be a dotted path
+
+    # Rendering
+    nullable: bool = False  # render an empty or zero value as null
+    applies: Callable[[Any], object] | None = None  # omit the key if this is false for the spec
+    inline: bool = False  # the keys of this table are fields of the enclosing model
+    after: str = ""  # the preceding key, where the order differs from the model's
+
+    # Documentation, in Markdown
+    help: str = ""  # empty for a table that has its own section in the reference
+    process_help: str | None = ""  # replaces `help` for processes, or extends it after a leading +
+    example: str = ""  # a TOML value, for keys without a default
+    default_note: str = ""  # shown in the reference instead of the default
+    default_varies: bool = False  # leave the default out of the schema
+    needs: str = ""  # a TOML line that must accompany this key
+    more: str = ""  # a link to further documentation
+
+    def __post_init__(self) -> None:
+        self.field = self.field or self.name
+        self.value_in = attrgetter(self.field)
+
+    def render(self, spec: object) -> object:
+        """Return the key's value in `spec` as it appears in a job tree."""
+        value = spec if self.inline else self.value_in(spec)
+        return None if self.nullable and not value else self.type.render(value)
+
+
+class Section:
+    """One table of a job file. `defaults` is an instance of its model with the default values.
+
+    The reference lists the keys in the given order. They are read and rendered in the order of the
+    model's fields, unless `in_model_order` is false.
+    """
+
+    def __init__(
+        self, *keys: Key, defaults: msgspec.Struct, intro: str = "", in_model_order: bool = True
+    ) -> None:
+        self.intro = intro
+        self.defaults = defaults
+        self.keys = {key.name: key for key in keys}
+        self.documented = {key.name: key for key in keys if key.help}
+        self._ordered = sorted(keys, key=self._position) if in_model_order else list(keys)
+
+    def _position(self, key: Key) -> tuple[int, ...]:
+        if key.after:
+            return (*self._position(self.keys[key.after]), 0)
+        return (self.defaults.__struct_fields__.index(key.field),)
+
+    def default(self, name: str) -> Any:
+        return self.keys[name].value_in(self.defaults)
+
+    def read(self, table: Table, name: str, default: object = None) -> Any:
+        """Read one key, recording errors in `table`. `default` overrides the model's default."""
+        default = self.default(name) if default is None else default
+        return self.keys[name].type.read(table, name, default)
+
+    def read_all(self, table: Table, /, **given: object) -> dict[str, Any]:
+        """Read all keys, and return their values by field name.
+
+        Keys in `given` are not read. Each maps to its value, or to a function that returns it. The
+        function is called when it is the key's turn, so that errors are recorded in order.
+        """
+        fields = {}
+        for key in self._ordered:
+            value = given[key.name] if key.name in given else self.read(table, key.name)
+            fields[key.field] = value() if callable(value) else value
+        return fields
+
+    def render(self, spec: object) -> Tree:
+        """Return `spec` as a tree, with all keys that apply to it."""
+        return {
+            key.name: key.render(spec)
+            for key in self._ordered
+            if key.applies is None or key.applies(spec)
+        }
+
+    def schema(self) -> Schema:
+        schema: Schema = {
+            "type": "object",
+            "properties": {key.name: self._key_schema(key) for key in self._ordered},
+            "additionalProperties": False,
+        }
+        required = sorted(name for name, key in self.keys.items() if key.type.is_required)
+        return schema | ({"required": required} if required else {})
+
+    def _key_schema(self, key: Key) -> Schema:
+        schema = key.type.schema()
+        if not key.type.is_required:
+            schema = nullable(schema)
+            if not key.default_varies and not isinstance(key.type, Subtable):
+                default = key.type.literal(self.default(key.name))
+                if default or default is False:
+                    schema["default"] = default
+        return schema | ({"description": _LINK.sub("", key.help)} if key.help else {})
+
+
+@dataclass
+class Subtable(ValueType):
+    """A nested table, such as [groups.X.restart]."""
+
+    section: Section
+
+    def render(self, value: Any) -> object:
+        return self.section.render(value)
+
+    def schema(self) -> Schema:
+        return self.section.schema()
+
+
+@dataclass
+class Subtables(Subtable):
+    """A list of tables, such as [[groups.X.mounts]]. Reading it returns a Table for each item."""
+
+    description = "list of tables"
+
+    items_max: int
+
+    def read(self, table: Table, name: str, default: Any) -> Any:
+        return table.tables(name, self.items_max)
+
+    def render(self, value: Any) -> object:
+        return [self.section.render(item) for item in value]
+
+    def schema(self) -> Schema:
+        return {"type": "array", "maxItems": self.items_max, "items": self.section.schema()}
+
+
+@dataclass
+class NamedSubtables(Subtable):
+    """Tables with user-chosen names, such as [groups.X]. `required` asks for at least one."""
+
+    names: re.Pattern[str]
+    required: bool = False
+
+    def render(self, value: Any) -> object:
+        return {name: self.section.render(item) for name, item in value.items()}
+
+    def schema(self) -> Schema:
+        return {
+            "type": "object",
+            "additionalProperties": self.section.schema(),
+            "propertyNames": pattern_schema(self.names),
+        } | ({"minProperties": 1} if self.required else {})
+
+    @property
+    def is_required(self) -> bool:
+        return self.required

@@ -1,0 +1,317 @@
+"""The types of job file values. Each type can read, render and describe its values."""
+
+from __future__ import annotations
+
+import enum
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from cube.model import units
+from cube.model.parsing.tree_reader import LINE_CHARS_MAX, Table, shown
+
+Schema = dict[str, Any]
+
+SCALARS = ("boolean", "number", "string")  # JSON types that the parser converts to text
+_RANGE_SHOWN_MAX = 10**9  # a higher limit is of no interest in the reference
+
+
+class ValueType:
+    """The base class of all value types."""
+
+    description = ""  # Markdown for the reference
+
+    def read(self, table: Table, name: str, default: Any) -> Any:
+        """Return the key's value for the model, or `default` if it is absent or invalid."""
+        raise NotImplementedError(f"{name} needs its own parser")
+
+    def render(self, value: Any) -> object:
+        """Convert a value of the model to a value in a job tree."""
+        return value
+
+    def literal(self, value: Any) -> object:
+        """Convert a value of the model to the form that users write, with units."""
+        return self.render(value)
+
+    def schema(self) -> Schema:
+        """Return a new JSON schema for the values."""
+        raise NotImplementedError
+
+    def describe(self) -> str:
+        """Return the type and its limits as Markdown."""
+        return self.description
+
+    @property
+    def is_required(self) -> bool:
+        return False
+
+
+def json_types(schema: Schema) -> list[str]:
+    """Return the schema's `type` as a list."""
+    return [schema["type"]] if isinstance(schema["type"], str) else list(schema["type"])
+
+
+def nullable(schema: Schema) -> Schema:
+    """Return a copy of the schema that also accepts null."""
+    choices = {"enum": [*schema["enum"], None]} if "enum" in schema else {}
+    return schema | {"type": [*json_types(schema), "null"]} | choices
+
+
+def pattern_schema(pattern: re.Pattern[str] | None) -> Schema:
+    return {} if pattern is None else {"pattern": f"^({pattern.pattern})$"}
+
+
+def _code_list(words: tuple[str, ...]) -> str:
+    return ", ".join(f"`{word}`" for word in words)
+
+
+class Boolean(ValueType):
+    description = "`true`, `false`"
+
+    def read(self, table: Table, name: str, default: Any) -> Any:
+        return table.boolean(name, default)
+
+    def schema(self) -> Schema:
+        return {"type": "boolean"}
+
+
+@dataclass
+class Integer(ValueType):
+    """A whole number from `lowest` to `highest`, inclusive."""
+
+    lowest: int
+    highest: int
+
+    def read(self, table: Table, name: str, default: Any) -> Any:
+        return table.integer(name, default, self.lowest, self.highest)
+
+    def schema(self) -> Schema:
+        return {"type": "integer", "minimum": self.lowest, "maximum": self.highest}
+
+    def describe(self) -> str:
+        if self.highest >= _RANGE_SHOWN_MAX:
+            return "number"
+        return f"{self.lowest:,} to {self.highest:,}"
+
+
+@dataclass
+class Text(ValueType):
+    """One line of text. `accepted` is the hint in errors, and `choices` are shown in the reference."""
+
+    pattern: re.Pattern[str] | None = None
+    accepted: str = ""
+    chars_max: int = LINE_CHARS_MAX
+    required: bool = False
+    choices: tuple[str, ...] = ()
+
+    def read(self, table: Table, name: str, default: Any) -> Any:
+        return table.text(
+            name,
+            default,
+            required=self.required,
+            pattern=self.pattern,
+            accepted=self.accepted,
+            chars_max=self.chars_max,
+        )
+
+    def schema(self) -> Schema:
+        schema: Schema = {"type": "string"} | pattern_schema(self.pattern)
+        if self.required:
+            schema["minLength"] = 1
+        if self.chars_max != LINE_CHARS_MAX:
+            schema["maxLength"] = self.chars_max
+        return schema
+
+    def describe(self) -> str:
+        return _code_list(self.choices) or "text"
+
+    @property
+    def is_required(self) -> bool:
+        return self.required
+
+
+class Keyword(Text):
+    """Text that must be the default or one of `choices`, and that the model stores as a string."""
+
+    def read(self, table: Table, name: str, default: Any) -> Any:
+        text = super().read(table, name, default)
+        if text == default or text in self.choices:
+            return text
+        table.error(name, f"{shown(text)} is not accepted", f"accepted: {', '.join(self.choices)}")
+        return default
+
+
+@dataclass
+class Choice(ValueType):
+    """A member of an enum, other than `excluded`."""
+
+    members: type[enum.StrEnum]
+    required: bool = False
+    excluded: str = ""
+
+    def read(self, table: Table, name: str, default: Any) -> Any:
+        return table.choice(name, self.members, default, required=self.required, but=self.excluded)
+
+    def render(self, value: Any) -> object:
+        return None if value is None else value.value
+
+    def schema(self) -> Schema:
+        return {"type": "string", "enum": list(self._choices())}
+
+    def describe(self) -> str:
+        return _code_list(self._choices())
+
+    @property
+    def is_required(self) -> bool:
+        return self.required
+
+    def _choices(self) -> tuple[str, ...]:
+        return tuple(member.value for member in self.members if member.value != self.excluded)
+
+
+@dataclass
+class Duration(ValueType):
+    """A duration, in milliseconds in the model and in seconds in a rendered job."""
+
+    lowest_ms: int = 0
+
+    def read(self, table: Table, name: str, default: Any) -> Any:
+        return table.duration_ms(name, default, self.lowest_ms)
+
+    def render(self, value: Any) -> object:
+        return value / 1000
+
+    def literal(self, value: Any) -> object:
+        return units.exact_duration(value)
+
+    def schema(self) -> Schema:
+        # JSON Schema applies the pattern only to strings and the bounds only to numbers.
+        return {
+            "type": ["number", "string"],
+            "pattern": rf"^ *({units.NUMBER}(ms|s|m|h|d))+ *$",
+            "minimum": self.lowest_ms / 1000,
+            "maximum": units.DURATION_MS_MAX // 1000,
+        }
+
+    def describe(self) -> str:
+        if not self.lowest_ms:
+            return "duration"
+        return f"duration from {units.format_duration(self.lowest_ms)}"
+
+
+class Size(ValueType):
+    """A size in bytes."""
+
+    description = "size"
+
+    def read(self, table: Table, name: str, default: Any) -> Any:
+        return table.size_bytes(name, default)
+
+    def literal(self, value: Any) -> object:
+        return value and units.exact_size(value)
+
+    def schema(self) -> Schema:
+        return {
+            "type": ["number", "string"],
+            "pattern": rf"^ *{units.NUMBER} *([KMGT]i?B?|[kmgtbB])? *$",
+            "minimum": 0,
+            "maximum": units.SIZE_BYTES_MAX,
+        }
+
+
+class Cores(ValueType):
+    """An amount of CPU, in millicores in the model."""
+
+    description = "cores"
+
+    def read(self, table: Table, name: str, default: Any) -> Any:
+        return table.cpu_milli(name, default)
+
+    def render(self, value: Any) -> object:
+        return value / 1000
+
+    def schema(self) -> Schema:
+        return {
+            "type": ["number", "string"],
+            "pattern": r"^([0-9]{1,7}m|[0-9]{1,4}(\.[0-9]*)?)$",
+            "minimum": 0,
+            "maximum": units.CPU_MILLI_MAX // 1000,
+        }
+
+
+@dataclass
+class Texts(ValueType):
+    """A list of strings. `lines` allows line breaks in them."""
+
+    description = "list of texts"
+
+    items_max: int
+    pattern: re.Pattern[str] | None = None
+    accepted: str = ""
+    lines: bool = False
+    bytes_max: int = 64 * 1024
+
+    def read(self, table: Table, name: str, default: Any) -> Any:
+        return table.texts(
+            name,
+            self.items_max,
+            lines=self.lines,
+            bytes_max=self.bytes_max,
+            pattern=self.pattern,
+            accepted=self.accepted,
+        )
+
+    def render(self, value: Any) -> object:
+        return list(value)
+
+    def schema(self) -> Schema:
+        item = {"type": "string"} | pattern_schema(self.pattern)
+        return {"type": "array", "maxItems": self.items_max, "items": item}
+
+
+@dataclass
+class Either(ValueType):
+    """A value of type `usual`, or of type `other` if its Python type is `other_class`."""
+
+    usual: ValueType
+    other: ValueType
+    other_class: type
+
+    def read(self, table: Table, name: str, default: Any) -> Any:
+        is_other = type(table.raw(name)) is self.other_class
+        return (self.other if is_other else self.usual).read(table, name, default)
+
+    def render(self, value: Any) -> object:
+        return self.usual.render(value)
+
+    def schema(self) -> Schema:
+        usual, other = self.usual.schema(), self.other.schema()
+        return usual | other | {"type": sorted(json_types(usual) + json_types(other))}
+
+    def describe(self) -> str:
+        return self.usual.describe()
+
+
+@dataclass(kw_only=True)
+class Custom(ValueType):
+    """A value that has its own parser. `to_tree` converts it from the model."""
+
+    json_schema: Schema
+    to_tree: Callable[[Any], object]
+    description: str = "text"
+
+    def render(self, value: Any) -> object:
+        return self.to_tree(value)
+
+    def schema(self) -> Schema:
+        return dict(self.json_schema)
+
+
+def mapping(values: Schema, to_tree: Callable[[Any], object] = dict) -> Custom:
+    """Return the type of a table with user-chosen keys, whose values match the given schema."""
+    schema = {"type": "object", "additionalProperties": values}
+    return Custom(json_schema=schema, to_tree=to_tree, description="table")
+
+
+TEXT_MAPPING = mapping({"type": list(SCALARS)})
