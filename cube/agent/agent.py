@@ -155,7 +155,6 @@ class Agent:
             host_clock=base.clock,
             new_id=entropy.short_id,
             blobs=self._images.blobs,
-            sharing=self._images.sharing,
             measures=self._measuring.measures,
             note=self._measuring.writes.note,
             diagnose=diagnose,
@@ -211,7 +210,7 @@ class Agent:
         base, cluster_id = self.base, ClusterId(record.cluster_id or "")
         return await asyncio.to_thread(
             make_drivers, base.config, cluster_id, base.node_id, base.clock, self._task_files_max,
-            own_registry(base.feed, self._registry.address, self._images.sharing),
+            own_registry(base.feed, self._registry.address),
             self._measuring.measures.engine_answered, self._networking.identities,
         )  # fmt: skip
 

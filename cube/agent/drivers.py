@@ -12,7 +12,6 @@ from cube.config import Config, Switch
 from cube.drivers.docker.engine.settings import DockerSettings, OwnRegistry
 from cube.drivers.process.driver import ProcessDriver
 from cube.drivers.process.settings import ProcessSettings
-from cube.images.shared_images import SharedImages
 from cube.model.ids import ClusterId, NodeId
 from cube.model.security.privileges import account_range
 from cube.network.adapters.linux.identity import TaskIdentities
@@ -100,15 +99,9 @@ def permit(drivers: Mapping[str, Driver], config: Config) -> None:
         docker.permit(config.drivers.docker.allow)
 
 
-def own_registry(
-    feed: StateFeed, address: Callable[[], str], sharing: SharedImages | None
-) -> OwnRegistry:
+def own_registry(feed: StateFeed, address: Callable[[], str]) -> OwnRegistry:
     """Return the registry from which this node's engine pulls the cluster's images."""
-    return OwnRegistry(
-        address,
-        lambda image, digest: feed.state.repository_of(image, digest),
-        None if sharing is None else sharing.locate,
-    )
+    return OwnRegistry(address, lambda image, digest: feed.state.repository_of(image, digest))
 
 
 def runs_processes(config: Config) -> bool:

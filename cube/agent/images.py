@@ -9,12 +9,10 @@ from cube.config import Config
 from cube.host import entropy, machine
 from cube.images.adapters.blob_store import FileBlobs
 from cube.images.adapters.http_blobs import CONNECTIONS_MAX, HttpBlobs
-from cube.images.adapters.upstream_registry import UpstreamRegistries
 from cube.images.blob_keeper import BlobKeeper
 from cube.images.blob_members import BlobMembers
 from cube.images.blob_upkeep import BlobUpkeep
-from cube.images.core.blob_placement import DiskSpaceGauge, ranked
-from cube.images.shared_images import SharedImages
+from cube.images.core.blob_placement import DiskSpaceGauge
 
 DIRECTORY = "blobs"  # relative to the data directory
 
@@ -44,26 +42,11 @@ class NodeImages:
             base.clock.monotonic_ms,
             on_full=base.facts_changed.set,
         )
-        self._public = UpstreamRegistries()
-        self.sharing: SharedImages | None = None
-        if config.images.share:
-            self.sharing = SharedImages(
-                base.node_id,
-                self.blobs,
-                self._public,
-                self._peers,
-                lambda key: ranked(key, members.places()),
-                members.address,
-                base.clock,
-            )
 
     def adopt(self, config: Config) -> None:
         self._store.free_min_bytes = config.gc.disk_free_min_bytes
 
     async def close(self) -> None:
-        if self.sharing is not None:
-            await self.sharing.close()
-        await self._public.close()
         await self.blobs.close()
         await self._peers.close()
         self._store.close()

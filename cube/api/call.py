@@ -44,7 +44,6 @@ from cube.ports.blobs import ClusterBlobs
 from cube.ports.clock import Clock
 from cube.ports.cluster import Cluster, Peers, Proposed, SealSecret, TokenIssuer
 from cube.ports.diagnosis import Diagnosis
-from cube.ports.sharing import ImageSharing
 
 JSON = "application/json"
 INLINE_SLOTS_MAX = 4_000  # most slots and tasks of a job to process on the event loop (about 20 ms)
@@ -173,7 +172,6 @@ class Api:
         host_clock: Clock | None = None,
         new_id: Callable[[], str],
         blobs: ClusterBlobs | None = None,
-        sharing: ImageSharing | None = None,
         measures: Measures | None = None,
         note: Callable[[AuditNote], bool] = lambda _: True,
         diagnose: Callable[[], Diagnosis] = Diagnosis,
@@ -185,7 +183,6 @@ class Api:
         """
         self.access = access = access or Access()
         self.blobs = blobs  # None if this node stores no images
-        self.sharing = sharing  # None if this node does not share images from public registries
         self.uploads: set[str] = set()  # blob uploads that are receiving data right now
         # (application, digest) of recent uploads, which may not belong to an image yet.
         self.sent_blobs: deque[tuple[str, str]] = deque(maxlen=SENT_BLOBS_MAX)

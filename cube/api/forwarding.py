@@ -194,7 +194,7 @@ async def _ticket(call: Call, node: Node, method: str, target_url: URL) -> str:
 async def _store_token_key(call: Call, token: ApiToken) -> None:
     """Store the key that verifies this token's tickets in the cluster's state. May raise Problem.
 
-    Tokens created by older versions have no such key until it is first needed.
+    Tokens from before 0.2.0 have no such key until it is first needed, and 0.2.0 keeps them valid.
     """
     command = KeepTokenKey(token.id, call.api.tokens.token_key(token.secret))
     proposed = await call.api.cluster.propose(command, actor=call.actor)

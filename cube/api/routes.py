@@ -281,7 +281,6 @@ _PEERS = (
     _route("GET", "/v1/internal/blobs/{digest}/size", _NODE, _PEER, internal_images.size),
     _route("POST", "/v1/internal/blobs/{digest}/source", _NODE, _PEER, internal_images.source),
     _route("POST", "/v1/internal/blobs/{digest}/hold", _NODE, _PEER, internal_images.hold),
-    _route("POST", "/v1/internal/images/fetch", _NODE, _PEER, internal_images.fetch),
     # A joining host has no credentials yet, so these routes are open and their responses are
     # self-authenticating.
     _route("GET", "/v1/internal/bootstrap", _OPEN, _PEER, internal.bootstrap, "nonce"),

@@ -85,6 +85,10 @@ SECTIONS: dict[str, type[msgspec.Struct]] = {
     "telemetry": TelemetrySection,
 }
 
+# Keys of supported releases that no longer exist, by section. They are ignored with a warning, so
+# that an upgraded agent starts with its old configuration.
+_REMOVED_KEYS = {"images": ("share",)}
+
 _BOUNDS = {
     "bind.http": (1, 65_535),
     "bind.raft": (1, 65_535),
@@ -172,11 +176,14 @@ def build(tree: object, env: Mapping[str, str], flags: Mapping[str, object]) -> 
     _add_flags(layers, flags)
     root = Table(errors, "", _without_empty_sections(tree))
     drivers = root.table("drivers")
+    ignored_keys: list[str] = []
 
     def section(path: str) -> SectionReader:
         parent, _, key = path.rpartition(".")
         inner = drivers if parent == "drivers" else root
-        return SectionReader(errors, path, inner.raw(key), layers[path])
+        reader = SectionReader(errors, path, inner.raw(key), layers[path])
+        ignored_keys.extend(reader.discard(_REMOVED_KEYS.get(path, ())))
+        return reader
 
     # merged with the file's labels instead of replacing them
     labels = layers["node"].pop("labels", None)
@@ -202,6 +209,7 @@ def build(tree: object, env: Mapping[str, str], flags: Mapping[str, object]) -> 
         telemetry=_read_section(section("telemetry"), TelemetrySection),
         insecure=insecure,
         finds_address=finds_address,
+        ignored_keys=tuple(ignored_keys),
     )
     drivers.close({"exec": "process", "containers": "docker"})
     root.close({"server": "bind", "log": "logs", "driver": "drivers", "insecure": "--insecure"})
@@ -215,7 +223,7 @@ def build(tree: object, env: Mapping[str, str], flags: Mapping[str, object]) -> 
 def _env_names() -> dict[str, tuple[str, str]]:
     names = dict(_ENV_NAMES)
     for path in SECTIONS:
-        for key in keys_of(path):
+        for key in (*keys_of(path), *_REMOVED_KEYS.get(path, ())):
             names[f"CUBE_{path}_{key}".replace(".", "_").upper()] = (path, key)
     return names
 
@@ -247,7 +255,8 @@ def _add_environment(layers: Layers, env: Mapping[str, str], errors: Errors) -> 
             if name not in _ENV_NAMES or key not in layers[path]:
                 layers[path][key] = Given(name, from_text(_type_of(path, key), env[name]))
         elif name.startswith(prefixes) and name not in names:
-            near = difflib.get_close_matches(name[:80], names, n=1)
+            current = [known for known, (path, key) in names.items() if key in keys_of(path)]
+            near = difflib.get_close_matches(name[:80], current, n=1)
             errors.add(name[:80], "unknown key", f"did you mean `{near[0]}`?" if near else "")
 
 

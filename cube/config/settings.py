@@ -201,14 +201,12 @@ class ImagesSection(msgspec.Struct, frozen=True, kw_only=True):
 
     `port` is the loopback port from which this host's engine pulls them (0 disables it). The node
     accepts no more images once disk usage exceeds `disk_percent`. `keep_versions` is the number of
-    versions kept per repository, in addition to those that jobs need. `share` also stores images
-    from public registries.
+    versions kept per repository, in addition to those that jobs need.
     """
 
     port: int = 7705
     disk_percent: int = 80
     keep_versions: int = 10
-    share: bool = False
 
 
 class BackupSection(msgspec.Struct, frozen=True, kw_only=True):
@@ -230,9 +228,10 @@ class TelemetrySection(msgspec.Struct, frozen=True, kw_only=True):
 class Config(msgspec.Struct, frozen=True, kw_only=True):
     """The agent's complete configuration.
 
-    Two fields have no key in the file. `insecure` is only a flag, so that it cannot be left in a
+    Three fields have no key in the file. `insecure` is only a flag, so that it cannot be left in a
     file by accident. `finds_address` is True if no bind or advertise address was given, in which
-    case the agent detects one.
+    case the agent detects one. `ignored_keys` names the removed keys that were given, as the user
+    wrote them.
     """
 
     node: NodeSection = NodeSection()
@@ -251,3 +250,4 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     telemetry: TelemetrySection = TelemetrySection()
     insecure: bool = False
     finds_address: bool = True
+    ignored_keys: tuple[str, ...] = ()

@@ -5,9 +5,7 @@ A separate registry server stands in for the node's registry.
 
 from __future__ import annotations
 
-import base64
 import contextlib
-import json
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
@@ -41,9 +39,6 @@ class OwnRig(DockerRig):
     def __init__(self, host: str, port: int) -> None:
         self.port = port
         self.digests: set[str] = set()
-        # shared repository and digest by image, if [images] share is on
-        self.shared: dict[str, tuple[str, str]] | None = None
-        self.asked_to_share: list[tuple[str, str]] = []
         super().__init__(host)
 
     def _new_driver(self) -> DockerDriver:
@@ -56,13 +51,9 @@ class OwnRig(DockerRig):
             self.settings,
             SystemClock(),
             registry=OwnRegistry(
-                lambda: f"127.0.0.1:{self.port}" if self.port else "", repository_of, self._share
+                lambda: f"127.0.0.1:{self.port}" if self.port else "", repository_of
             ),
         )
-
-    async def _share(self, image: str, digest: str) -> tuple[str, str] | None:
-        self.asked_to_share.append((image, digest))
-        return (self.shared or {}).get(image)
 
     def asking(self, digest: str, pull: str = "missing", **changes: Any) -> Launch:
         launch = shell(self.launch(new_task_id()), "cat /version")
@@ -227,75 +218,3 @@ async def test_pull_error_names_engine_that_cannot_reach_node_registry(store: Di
             await rig.close()
     assert (failure.code, failure.transient) == ("registry_unreachable", True)
     assert f"Docker Engine at {engine.host} cannot reach this node's registry" in failure.message
-
-
-PUBLIC = "registry.test/app:1"
-
-
-@pytest.fixture
-async def public(rig: OwnRig, store: Distribution) -> AsyncIterator[str]:
-    """Yield the digest of a public image that the node's registry mirrors."""
-    with registry() as origin:
-        digest = origin.push("app", "1", "public")
-        store.copy(f"{origin.address}/app:1", PUBLIC)
-    rig.shared = {PUBLIC: ("registry.test/app", digest)}
-    yield digest
-    with contextlib.suppress(docker.errors.NotFound):
-        rig.client.remove_image(PUBLIC, force=True)
-
-
-async def test_shared_public_image_behaves_like_directly_pulled_image(
-    rig: OwnRig, store: Distribution, public: str
-) -> None:
-    driver = rig.driver
-    assert isinstance(driver, ImageStore)
-    pulls: list[ImagePulled] = []
-    driver.report_pulls(pulls.append)
-    launch = msgspec.structs.replace(rig.asking(""), image=PUBLIC)
-    assert await driver.prepare(launch) == public
-    await driver.start(launch)
-    await ended(rig, launch.task_id)
-    assert text(await read(rig, launch.task_id)) == "public"
-    [found] = [entry for entry in await driver.images() if PUBLIC in entry.names]
-    assert {entry.name for entry in pulls} == set(found.names), "or it would never be cleaned up"
-    await rig.restart()
-    request_count = len(store.asked())
-    for digest in ("", public):
-        again = msgspec.structs.replace(rig.asking(digest), image=PUBLIC)
-        assert await rig.driver.prepare(again) == public
-    assert (len(store.asked()), rig.asked_to_share) == (request_count, [(PUBLIC, "")])
-
-
-async def test_image_that_cannot_be_shared_is_pulled_from_its_own_registry(
-    rig: OwnRig,
-    public: str,
-    caplog: pytest.LogCaptureFixture,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    caplog.set_level("INFO")
-    with registry() as upstream:
-        digest = upstream.push("app", "1", "theirs")
-        image = f"{upstream.address}/app:1"
-        rig.shared = {image: ("registry.test/app", "sha256:" + 64 * "0")}
-        launch = msgspec.structs.replace(rig.asking(""), image=image)
-        assert await rig.driver.prepare(launch) == digest
-        assert caplog.text.count("docker_pull_not_shared") == 1
-        # Sharing is not even attempted for possibly private images or when the pull policy is
-        # "always".
-        upstream.push("app", "1", "newer")
-        rig.asked_to_share.clear()
-        always = msgspec.structs.replace(launch, docker=DockerOptions(pull="always"))
-        await rig.driver.prepare(always)
-        rig.client.remove_image(image, force=True)
-        await rig.restart()
-        await rig.driver.prepare(msgspec.structs.replace(launch, login="user:password"))
-        rig.client.remove_image(image, force=True)
-        await rig.restart()
-        config = {
-            "auths": {upstream.address: {"auth": base64.b64encode(b"user:password").decode()}}
-        }
-        (tmp_path / "config.json").write_text(json.dumps(config))
-        monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
-        await rig.driver.prepare(launch)
-    assert rig.asked_to_share == []

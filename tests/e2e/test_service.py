@@ -85,6 +85,17 @@ def test_agent_notifies_service_manager_of_readiness_reloads_and_liveness(
         assert node.get("/v1/livez") is not None, "only the log's thread stands still"
 
 
+def test_agent_with_a_removed_key_in_its_configuration_starts_and_warns(
+    cluster: TestCluster,
+) -> None:
+    config = cluster.directory / "cube.toml"
+    config.write_text("[images]\nshare = true\n")
+    node = cluster.add("n1")
+    cluster.start(node, arguments=["--config", str(config)])
+    wait_for("n1 is ready", lambda: cluster.all_ready(1))
+    assert "images.share no longer exists and is ignored" in node.log.read_text()
+
+
 def test_agent_in_terminal_prints_join_token_and_exits_0_on_hangup(tmp_path: Path) -> None:
     http, raft, gossip = map(str, free_ports(3))
     controller_fd, terminal_fd = pty.openpty()

@@ -18,7 +18,7 @@ tests/support/builders.py builds the jobs, groups and nodes that the fakes work 
   how a node maintains its network          World                       network.py
   how a node cleans up its disk             GcNode                      gc_node.py
   gossip                                    World                       gossip_world.py
-  image sharing between nodes               blob_world()                blob_world.py
+  blob transfers between nodes              blob_world()                blob_world.py
   CA rotation                               World                       rotation_world.py
   whole agents, with faults                                             tests/simulation
 

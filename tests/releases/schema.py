@@ -13,7 +13,6 @@ from cube.api.handlers import internal
 from cube.cluster.member_list import Meta, _Stats
 from cube.gossip.packets import Packet
 from cube.model.commands import Command
-from cube.model.images.sharing import Fetched, FetchRequest
 from cube.model.sessions import ExecOrder, FromCommand, ToCommand
 from cube.model.task import Task
 from cube.ports import blob_parts, cluster
@@ -31,7 +30,7 @@ ROOTS = (
     internal.NodeBody, internal.TransferBody, internal.KeyBody, internal.BeatBody, internal.Noted,
     blob_parts.SourceRequest, blob_parts.HoldRequest, blob_parts.Holding,
     blob_parts.BlobSize, blob_parts.BlobSource,
-    FetchRequest, Fetched, ExecOrder, ToCommand, FromCommand,
+    ExecOrder, ToCommand, FromCommand,
 )  # fmt: skip
 
 

@@ -30,6 +30,9 @@ from tests.releases.supported import RELEASES, Release
 
 # These log fields do not affect the state, so nodes that ignore them lose only events.
 IGNORABLE_FIELDS = ("Command.notes",)
+# The messages of `[images] share`, whose route no longer exists. A node of 0.2.0 treats the error
+# response like a node that is down: it asks the next node, and finally fetches the image itself.
+REMOVED_MESSAGES = ("FetchRequest", "Fetched", "Part")
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.version)
@@ -37,6 +40,9 @@ def test_every_schema_addition_since_a_release_has_a_feature_level(release: Rele
     old = release.schema()
     now = describe(LEVEL)
     added, broken = changes(old, now)
+    # If one of these names is used again, the new type is compared like any other.
+    removed = set(REMOVED_MESSAGES) - now.structs.keys() - now.enums.keys()
+    broken = [name for name in broken if name.partition(".")[0] not in removed]
     assert not broken, (
         f"nodes of {release.version} read these otherwise: keep them, and add others: {broken}"
     )

@@ -148,7 +148,6 @@ GET /v1/internal/blobs/{digest}
 GET /v1/internal/blobs/{digest}/size
 POST /v1/internal/blobs/{digest}/source
 POST /v1/internal/blobs/{digest}/hold
-POST /v1/internal/images/fetch
 """
 
 RIGHTS: dict[str, str] = {

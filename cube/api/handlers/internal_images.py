@@ -1,4 +1,4 @@
-"""Handlers for /v1/internal/blobs and /v1/internal/images, through which nodes exchange images.
+"""Handlers for /v1/internal/blobs, through which nodes exchange images.
 
 If a file turns out to be damaged while it is being sent, the response is aborted. The receiver
 resumes from that offset with another node, and verifies the hash of the whole blob.
@@ -17,7 +17,6 @@ from cube.api.handlers.internal import check_own
 from cube.api.query import integer
 from cube.api.streams import relay
 from cube.model.images.repository import BLOB_DIGEST
-from cube.model.images.sharing import FetchRequest
 from cube.ports.blob_parts import (
     BLOB_BYTES,
     BlobServer,
@@ -75,11 +74,3 @@ async def send(call: Call) -> web.StreamResponse:
     await relay(call, response, sending.pieces, follow=False)
     log.info("blob_sent digest=%s to=%s bytes=%d", digest, call.actor, length)
     return response
-
-
-async def fetch(call: Call) -> web.Response:
-    """Fetch image data from a public registry on behalf of another node."""
-    request, _ = await read_json(call, FetchRequest)
-    if call.api.sharing is None:
-        raise Problem("unavailable", "this node does not share images: [images] share is off")
-    return call.json(await call.api.sharing.fetch(request))

@@ -22,7 +22,7 @@ from aiohttp import web
 
 from cube.api.call import Call
 from cube.api.errors import Problem
-from cube.api.registry.manifests import DIGEST, blobs_of, check_digest, name_of, sharing_of
+from cube.api.registry.manifests import DIGEST, blobs_of, check_digest, name_of
 from cube.api.registry_errors import Refusal
 from cube.api.streams import (
     ClientGone,
@@ -50,13 +50,11 @@ _CHUNK = re.compile(r"(\d{1,18})-(\d{1,18})")
 
 async def show_blob(call: Call) -> web.StreamResponse:
     """Serve a blob or a byte range of it (GET and HEAD /v2/{name}/blobs/{digest})."""
-    name, digest, blobs = name_of(call), check_digest(call.path("digest")), blobs_of(call)
+    name_of(call)  # rejects an invalid name
+    digest, blobs = check_digest(call.path("digest")), blobs_of(call)
     if not call.may_read_blob(digest):
         raise Refusal("BLOB_UNKNOWN", f"this cluster has no blob {digest}")
     found = await blobs.find(digest)
-    sharing = sharing_of(call)
-    if found is None and sharing is not None and await sharing.blob(name, digest):
-        found = await blobs.find(digest)
     if found is None:
         raise Refusal("BLOB_UNKNOWN", f"this cluster has no blob {digest}")
     size = found.size_bytes

@@ -19,7 +19,7 @@ from aiohttp import web
 
 from cube.api.call import Call
 from cube.api.errors import Problem
-from cube.api.registry_errors import IS_LOCAL, VERSION, Refusal
+from cube.api.registry_errors import VERSION, Refusal
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.images.manifests import (
     INDEXES,
@@ -37,7 +37,6 @@ from cube.model.images.repository import (
     is_repository,
 )
 from cube.ports.blobs import ClusterBlobs
-from cube.ports.sharing import ImageSharing
 
 DIGEST = "Docker-Content-Digest"
 # Limit per response, with a link to the next page. Each referrer's manifest must be read, and may
@@ -129,7 +128,7 @@ async def show_manifest(call: Call) -> web.StreamResponse:
     name, reference, blobs = name_of(call), reference_of(call), blobs_of(call)
     found = await look(call, lambda: _entry(call.state.repositories.get(name), reference))
     if found is None:
-        return await _shared_manifest(call, name, reference)
+        raise unknown_manifest(call, name, reference)
     blob, type_ = found
     headers = {DIGEST: blob.digest}
     if type_ and call.request.method == "HEAD":
@@ -144,24 +143,6 @@ async def show_manifest(call: Call) -> web.StreamResponse:
     except ValueError:  # the blob is a layer, or a manifest without a media type
         raise unknown_manifest(call, name, reference) from None
     return web.Response(body=data, headers={**headers, "Content-Type": type_})
-
-
-def sharing_of(call: Call) -> ImageSharing | None:
-    """Return the image sharing service, but only for requests from this host's engine.
-
-    Other clients must not be able to make this node query public registries.
-    """
-    return call.api.sharing if call.request.app.get(IS_LOCAL) else None
-
-
-async def _shared_manifest(call: Call, name: str, reference: str) -> web.StreamResponse:
-    """Serve the manifest of an image from a public registry. Raise `Refusal` if it is unknown."""
-    sharing = sharing_of(call)
-    shared = None if sharing is None else await sharing.manifest(name, reference)
-    if shared is None:
-        raise unknown_manifest(call, name, reference)
-    digest, type_, data = shared
-    return web.Response(body=data, headers={DIGEST: digest, "Content-Type": type_})
 
 
 def unknown_manifest(call: Call, name: str, reference: str) -> Refusal:

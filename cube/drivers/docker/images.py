@@ -21,7 +21,6 @@ import contextlib
 import hashlib
 import json
 import logging
-import re
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import NamedTuple
@@ -65,10 +64,6 @@ POLICIES = ("missing", "always", "never")
 _FALLBACK_POLICIES = {"missing": ("always", "never"), "always": ("always",), "never": ("never",)}
 PROOFS = "cube.invalid"  # no pull can create such a name (RFC 2606)
 DIGEST_LINE = b'"status":"Digest: '  # marks the digest in a pull's progress output
-
-
-# Matches the local registry's prefix before a public registry's name, which contains a dot.
-_SHARED = re.compile(r"^127(?:\.\d+){3}:\d+/(?=[^/:]+\.[^/:]+/)")
 
 
 class LocalImage(NamedTuple):
@@ -247,9 +242,7 @@ class Images:
             # Another task may have pulled the same image during the wait.
             if may_use_local and (found := await self._find(reference)) is not None:
                 return digest or found.digest
-            pull = Pull(image, digest, launch.login, source)
-            shared = await self._pull_shared(pull) if may_use_local else ""
-            digest = shared or await self._pull_and_report(pull)
+            digest = await self._pull_and_report(Pull(image, digest, launch.login, source))
             _ = self._present.pop(reference, None)
             _ = await self._find(reference)  # validates and caches the pulled image
         return digest
@@ -331,31 +324,6 @@ class Images:
             if image_id is not None and names.get(wanted) != image_id:
                 self.on_pulled(ImagePulled(id=image_id, name=wanted, was_here=image_id in ids))
         return pulled
-
-    async def _pull_shared(self, pull: Pull) -> str:
-        """Pull a public image through this node's registry, and tag it as a direct pull would.
-
-        Return the digest, or "" if the image must be pulled from its own registry. An image is not
-        shared if it needs a login, or if this host has a login for its registry.
-        """
-        share, address = self._registry.share, self._registry.address()
-        if share is None or not address or pull.source or pull.login:
-            return ""
-        try:
-            if await asyncio.to_thread(header_for, _repository(pull.repository)[0], ""):
-                return ""
-            found = await share(pull.image, pull.digest)
-            if found is None:
-                return ""
-            repository, digest = found
-            source = f"{address}/{repository}"
-            await self._pull_and_report(Pull(pull.image, digest, source=source))
-            if not pull.digest:
-                await self._tag(pinned(source, digest), pull.image)
-        except DriverFailed as failure:
-            log.info("docker_pull_not_shared image=%s cause=%r", pull.image, failure.message)
-            return ""
-        return digest
 
     async def _tag(self, name: str, image: str) -> None:
         """Tag the local image `name` as `image`, and report the new name to on_pulled."""
@@ -441,8 +409,7 @@ def _digest_among(repo_digests: Iterable[str], reference: str) -> str:
 
 
 def _repository(name: str) -> tuple[str, str]:
-    """Return a name's normalized (registry, path), ignoring any local registry prefix."""
-    name = _SHARED.sub("", name)
+    """Return a name's normalized (registry, path)."""
     registry, path = docker.auth.resolve_repository_name(docker.utils.parse_repository_tag(name)[0])
     return registry, path.removeprefix("library/") if registry == docker.auth.INDEX_NAME else path
 

@@ -1,4 +1,4 @@
-"""Implementations of BlobPeers and SharingPeers that use the peers' HTTP API."""
+"""An implementation of BlobPeers that uses the peers' HTTP API."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ import aiohttp
 from cube.cluster.adapters.http_peers import HttpPeers, decoded
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
-from cube.model.images.sharing import Fetched, FetchRequest
 from cube.model.parsing.addresses import split_address
 from cube.ports.blob_parts import (
     BLOB_BYTES,
@@ -26,7 +25,6 @@ from cube.sockets import enlarge_receive_buffer
 
 CONNECT_TIMEOUT_S = 3.0
 ANSWER_S = 3.0
-FETCH_TIMEOUT_S = 5.0  # the peer responds within 2 s
 HOLD_TIMEOUT_S = 30.0  # the peer responds within 5 s unless its disk is busy
 STALL_TIMEOUT_S = 10.0  # after this, another node can send the rest of the blob
 CONNECTIONS_MAX = 256  # total across all peers, for both transfers and short requests
@@ -50,10 +48,6 @@ class HttpBlobs(HttpPeers):
     async def hold(self, address: str, digest: str, request: HoldRequest) -> Holding:
         body = await self._call("POST", address, f"blobs/{digest}/hold", request, HOLD_TIMEOUT_S)
         return decoded(body, Holding, address)
-
-    async def fetch(self, address: str, request: FetchRequest) -> Fetched:
-        body = await self._call("POST", address, "images/fetch", request, FETCH_TIMEOUT_S)
-        return decoded(body, Fetched, address)
 
     @contextlib.asynccontextmanager
     async def read(self, address: str, digest: str, first: int) -> AsyncIterator[Sending | None]:

@@ -232,6 +232,24 @@ def test_unknown_empty_sections_are_accepted_after_a_downgrade() -> None:
     assert build({"later": {}, "node": {"later": {}}, "drivers": {"later": {}}}, {}, {}) == DEFAULT
 
 
+@pytest.mark.parametrize("value", [True, False])
+def test_removed_key_in_the_file_is_ignored_and_named(value: bool) -> None:
+    config = build({"images": {"share": value, "port": 7000}}, {}, {})
+    assert (config.ignored_keys, config.images.port) == (("images.share",), 7000)
+
+
+def test_removed_key_in_the_environment_is_ignored_and_named() -> None:
+    assert build({}, {"CUBE_IMAGES_SHARE": "true"}, {}).ignored_keys == ("CUBE_IMAGES_SHARE",)
+
+
+def test_misspelt_removed_key_is_rejected_without_suggesting_the_removed_key() -> None:
+    with pytest.raises(BadConfig) as raised:
+        build({"images": {"shared": True}}, {"CUBE_IMAGES_SHARED": "true"}, {})
+    errors = raised.value.errors
+    assert {error.path for error in errors} == {"images.shared", "CUBE_IMAGES_SHARED"}
+    assert not any("share" in error.hint.lower() for error in errors)
+
+
 def test_backup_directory_inside_data_directory_is_rejected(tmp_path: Path) -> None:
     file = tmp_path / "cube.toml"
     file.write_text('[backup]\ndirectory = "/var/lib/cube/backups"\n')

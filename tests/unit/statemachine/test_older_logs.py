@@ -2,7 +2,8 @@
 
 `older_log.xz` holds a few histories with all kinds of commands, accepted and rejected, and one with
 rollouts, a drain and a lost node. It was written before exec sessions were recorded on tasks and
-before tokens had keys. Each release adds its own histories in tests/releases.
+before tokens had keys. Release 0.2.0 does not rewrite such entries, so its data directories may
+still contain them. Each release adds its own histories in tests/releases.
 """
 
 from __future__ import annotations

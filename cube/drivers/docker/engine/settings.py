@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import msgspec
@@ -31,11 +31,8 @@ class OwnRegistry:
     """This node's own registry, from which its engine pulls the cluster's images.
 
     `address` returns a loopback address, for which no engine requires TLS, or "" if there is no
-    registry. `repository_of` takes an image and a digest, like ClusterState.repository_of. `share`
-    returns the repository and digest under which the registry serves a public image, or None if it
-    does not serve it. The digest is empty if it is unknown.
+    registry. `repository_of` takes an image and a digest, like ClusterState.repository_of.
     """
 
     address: Callable[[], str] = lambda: ""
     repository_of: Callable[[str, str], str] = lambda image, digest: ""
-    share: Callable[[str, str], Awaitable[tuple[str, str] | None]] | None = None
