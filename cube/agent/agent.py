@@ -160,7 +160,6 @@ class Agent:
             host_clock=base.clock,
             new_id=entropy.short_id,
             blobs=self._images.blobs,
-            sharing=self._images.sharing,
             measures=self._measuring.measures,
             note=self._measuring.writes.note,
             diagnose=diagnose,
@@ -234,7 +233,7 @@ class Agent:
             node_id=base.node_id,
             clock=base.clock,
             files_max=self._task_files_max,
-            registry=own_registry(base.feed, self._registry.address, self._images.sharing),
+            registry=own_registry(base.feed, self._registry.address),
             on_answer=self._measuring.measures.engine_answered,
             identities=self._networking.identities,
         )
