@@ -12,9 +12,9 @@ import logging
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 
+import cube
 from cube.agent.base import Base
 from cube.agent.drivers import make_drivers, own_registry, permit
-from cube.agent.duplicate_identity import exit_on_duplicate_identity
 from cube.agent.host import NodeHost
 from cube.agent.images import NodeImages
 from cube.agent.joining import Joining
@@ -26,22 +26,30 @@ from cube.agent.node import Loops, Node
 from cube.agent.peers import PeerRequestHandler
 from cube.agent.real_dependencies import RealOutside, make_access, make_log, make_outside
 from cube.agent.registry import RegistryPort
-from cube.agent.removal import until_removed
+from cube.agent.removal import exit_on_duplicate_identity, until_removed
 from cube.agent.runtime.diagnosis import diagnose
 from cube.agent.runtime.fatal_errors import removed
 from cube.agent.runtime.reloading import adopted
 from cube.agent.runtime.watchdog import standing
 from cube.agent.sites import sealing_certificates
-from cube.agent.states import keep_state, make_state_keeper
 from cube.api.app import make_app
 from cube.api.call import Api, ApiSettings
+from cube.api.handlers.cluster.raft_snapshot import encoded
 from cube.cluster.adapters.http_peers import HttpPeers
+from cube.cluster.state_digests import StateDigests
+from cube.cluster.state_repair import RepairDependencies, StateRepair
 from cube.config import Config
 from cube.host import entropy
+from cube.host.file_disk import write_atomically
+from cube.model.cluster import ClusterState
+from cube.model.encoding.saved_state import encode_head
+from cube.model.errors import Unavailable
 from cube.model.ids import ClusterId
 from cube.model.security.trust import JoinToken
 from cube.ports.driver import Driver
+from cube.ports.remote import RemoteNodes
 from cube.raft.log import PySyncObjLog
+from cube.statemachine.divergence import REPLACED_STATE_FILE
 from cube.trust.joining.record import NodeRecord
 
 _log = logging.getLogger(__name__)
@@ -63,7 +71,7 @@ class Agent:
         self._networking = NodeNetworking(base)
         self._images = NodeImages(base)
         self._keys = KeyManager(base)
-        self._states = make_state_keeper(base)
+        self._states = _make_state_repair(base)
         self._host = NodeHost(base, self._networking, self._images, self._states)
         self._measuring = NodeTelemetry(base.node_id, base.time, base.feed, entropy.new_id)
         watch_certificates(self._measuring.measures, base)
@@ -223,7 +231,7 @@ class Agent:
             **self._networking.loops(node),
             "keys": self._keys.run(node, outside.seal.set_keys),
             "images": self._images.upkeep.run(),
-            "states": keep_state(self._states, base, node, outside.log, self._remote),
+            "states": _run_state_repair(self._states, base, node, outside.log, self._remote),
             "removals": base.trust.watch_trust(base.feed, outside.log.recheck_peers),
             "twins": exit_on_duplicate_identity(node.registration, base.feed, own, base.data_dir),
         }
@@ -235,3 +243,29 @@ class Agent:
         """
         await until_removed(node, self._networking)
         raise removed(self.name, self.base.records.now.cluster_name, str(self.base.data_dir))
+
+
+def _make_state_repair(base: Base) -> StateRepair:
+    """Create the state repair service, whose saved states `cube raft snapshot inspect` can read."""
+
+    def keep(state: ClusterState) -> str:
+        path = base.disk.path(REPLACED_STATE_FILE)
+        header, pieces = encoded(state, base.time.now_ms(), cube.__version__)
+        try:
+            write_atomically(path, encode_head(header) + b"".join(pieces))
+        except OSError as error:
+            raise Unavailable(f"cannot write {path}: {error.strerror}") from error
+        return str(path)
+
+    digests = StateDigests(base.node_id, base.feed, base.time)
+    return StateRepair(digests=digests, feed=base.feed, clock=base.time, disk=base.disk, keep=keep)
+
+
+async def _run_state_repair(
+    keeper: StateRepair, base: Base, node: Node, log: PySyncObjLog, remote: RemoteNodes
+) -> None:
+    """Run the state comparison and repair loop until cancelled."""
+    transfer_leadership = functools.partial(node.voter_loop.transfer, None)
+    await keeper.run(
+        RepairDependencies(log, remote, transfer_leadership, log.compact, base.facts_changed.set)
+    )

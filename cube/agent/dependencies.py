@@ -10,7 +10,7 @@ from typing import Protocol
 from cube.cluster.cluster_clock import ClusterClock
 from cube.cluster.leader_clock import LeaderClock
 from cube.cluster.state_feed import StateFeed
-from cube.gossip.randomness import Dice
+from cube.gossip.randomness import RandomSource
 from cube.gossip.seal import Seal
 from cube.model.cluster import NodeFacts
 from cube.model.diagnostics.node_gc import DiskRoom
@@ -81,6 +81,6 @@ class Outside:
     leased_from_ms: int | None = None  # start of the last lease that this node saved to disk
     write_lease: Callable[[int], None]  # may raise OSError
     new_id: Callable[[], str]  # returns a random string, for command ids and plan seeds
-    dice: Dice
+    dice: RandomSource
     # imports the scheduler's libraries, which takes 0.1 s
     load_scheduler: Callable[[], Awaitable[None]]

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 
 from cube.agent.base import Base
 from cube.agent.node import Node
-from cube.api.measures import Measures
+from cube.api.recorded_metrics import Measures
 from cube.cluster.adapters.http_peers import HttpPeers
 from cube.model.cluster import Node as ClusterNode
 from cube.model.errors import BadPacket, Unavailable

@@ -14,7 +14,7 @@ from asyncio import sslproto
 from aiohttp import web
 
 from cube.agent.runtime.gc_tuning import give_back_memory
-from cube.api.limits.connection_guard import HEADER_S, ConnectionGuard
+from cube.api.limits.connection_guard import HEADER_TIMEOUT_S, ConnectionGuard
 from cube.api.limits.connection_limits import ConnectionLimits, bounds_of
 from cube.config.settings import BindSection
 from cube.host import descriptors
@@ -135,7 +135,7 @@ class ApiServer:
                 lambda: guard,
                 connection,
                 ssl=tls,
-                ssl_handshake_timeout=None if tls is None else HEADER_S,
+                ssl_handshake_timeout=None if tls is None else HEADER_TIMEOUT_S,
                 ssl_shutdown_timeout=None if tls is None else TLS_SHUTDOWN_TIMEOUT_S,
             )
         # the client disconnected, does not speak TLS, or does not trust this node

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
-from cube.api.measures import Election, Measures
+from cube.api.recorded_metrics import Election, Measures
 from cube.cluster.audit_notes import AuditNotes
 from cube.cluster.proposer import Proposer
 from cube.cluster.state_feed import StateFeed

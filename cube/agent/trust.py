@@ -76,7 +76,7 @@ class NodeTrust:
         self._state = state = cluster.state
         self._nodes_at = NodesAt(state)
         self.certificates = X509Certificates()
-        self.tls = NodeTls(Path(config.node.data_dir), objection=self._objection)
+        self.tls = NodeTls(Path(config.node.data_dir), objection=self._rejection_reason)
         self.tokens = KeyringTokenIssuer(
             state, keyring, self.certificates, seal_envelope, entropy.secret
         )
@@ -149,7 +149,7 @@ class NodeTrust:
         """Return a connector that verifies that each peer is the node registered at its address."""
         return NodeConnector(self.tls.client, self.tls.peer, self._nodes_at, limit=connections_max)
 
-    def _objection(self, node_id: NodeId, key: str, shown: bytes) -> str:
+    def _rejection_reason(self, node_id: NodeId, key: str, shown: bytes) -> str:
         """Return the reason to reject a peer's certificate, or "". NodeTls calls this from any thread."""
         is_issuer = partial(is_issued_by, shown)
         try:

@@ -23,8 +23,8 @@ from cube.api.errors import Problem, did_you_mean, refused
 from cube.api.limits.fair_queue import QUEUED_PLANS_MAX, READING_BYTES_MAX, FairQueue
 from cube.api.limits.shares import Lane, Shares
 from cube.api.lookup import NodesAt, nodes_by_member, nodes_in_order
-from cube.api.measures import Measures
 from cube.api.query import flag, integer
+from cube.api.recorded_metrics import Measures
 from cube.api.registry_errors import IS_LOCAL
 from cube.api.render_tasks import RenderedTasks
 from cube.api.security import audit
@@ -50,7 +50,7 @@ JSON = "application/json"
 INLINE_SLOTS_MAX = 4_000  # most slots and tasks of a job to process on the event loop (about 20 ms)
 SENT_BLOBS_MAX = 10_000  # enough for five images of the maximum size
 T = TypeVar("T")
-What = TypeVarTuple("What")
+Args = TypeVarTuple("Args")
 View = TypeVar("View")
 _KEY = re.compile(r"[\x21-\x7e]{1,128}")  # an Idempotency-Key; long enough for a UUID and a prefix
 _VERSION = re.compile(r'"(\d{1,15})"')
@@ -310,7 +310,7 @@ class Call:
         await self.api.cluster.barrier(self.api.settings.barrier_timeout_ms)
         self.state = self.api.cluster.state()
 
-    async def find(self, look: Callable[[ClusterState, *What], T], *args: *What) -> T:
+    async def find(self, look: Callable[[ClusterState, *Args], T], *args: *Args) -> T:
         """Look up the target of a write in the state with `look`. May raise Problem or Unavailable.
 
         This node may be behind, so after a failed lookup it catches up and tries once more.

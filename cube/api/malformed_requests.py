@@ -20,7 +20,7 @@ from cube.model.diagnostics.log_throttle import LogThrottle
 ERROR_CHARS_MAX = 100  # the text includes client input, so it is quoted and truncated
 
 
-class Unreadable(logging.Filter):
+class MalformedRequestFilter(logging.Filter):
     """A filter for aiohttp's server log that condenses errors about malformed requests.
 
     If `is_told` is False, those errors are dropped entirely.
@@ -29,13 +29,13 @@ class Unreadable(logging.Filter):
     def __init__(self, *, is_told: bool = True) -> None:
         super().__init__()
         self._is_logged = is_told
-        self._seldom = LogThrottle()
+        self._throttle = LogThrottle()
 
     def filter(self, record: logging.LogRecord) -> bool:
         error = record.exc_info[1] if record.exc_info else None
         if not isinstance(error, HttpProcessingError | RequestPayloadError | ConnectionError):
             return True
-        count = self._seldom.note(int(time.monotonic() * 1000))
+        count = self._throttle.note(int(time.monotonic() * 1000))
         record.levelno, record.levelname = logging.WARNING, "WARNING"
         record.exc_info = record.exc_text = None
         record.msg = "requests_unreadable count=%d error=%s %r"
@@ -44,7 +44,7 @@ class Unreadable(logging.Filter):
 
 
 log = logging.getLogger("cube.api.http")
-log.addFilter(Unreadable())
+log.addFilter(MalformedRequestFilter())
 # Engines always try TLS first on the plain registry port, so do not log those errors.
 engines = logging.getLogger("cube.api.engines")
-engines.addFilter(Unreadable(is_told=False))
+engines.addFilter(MalformedRequestFilter(is_told=False))

@@ -32,7 +32,7 @@ from cube.sites.core.certified_names import certified_names
 Samples = Mapping[str, Mapping[tuple[str, ...], float]]
 
 
-class Figure(msgspec.Struct, frozen=True):
+class MetricSpec(msgspec.Struct, frozen=True):
     """The definition of one metric.
 
     `of_cluster` means that only the leader reports the metric. `counts` marks a counter, which
@@ -50,85 +50,91 @@ class Figure(msgspec.Struct, frozen=True):
         return f"{self.help} Only the leader reports it." if self.of_cluster else self.help
 
 
-def _cluster(name: str, help_: str, *labels: str) -> Figure:
-    return Figure(name, help_, labels, of_cluster=True)
+def _cluster(name: str, help_: str, *labels: str) -> MetricSpec:
+    return MetricSpec(name, help_, labels, of_cluster=True)
 
 
 METRICS = (
-    Figure("cube_build_info", "The release that runs here.", ("version", "python")),
-    Figure("cube_node_ready", "1 if this node can do its work, as /v1/readyz says."),
-    Figure(
+    MetricSpec(
+        "cube_build_info", "The Cube and Python versions of this node.", ("version", "python")
+    ),
+    MetricSpec("cube_node_ready", "1 if /v1/readyz reports this node as ready."),
+    MetricSpec(
         "cube_node_cpu_cores",
-        "Cores of this node. total: for tasks; reserved: by tasks; used: by the whole host.",
+        "CPU cores available to tasks (total), reserved by tasks, and used by the whole host.",
         ("kind",),
     ),
-    Figure(
+    MetricSpec(
         "cube_node_memory_bytes",
-        "Memory of this node. total and used: of the whole host; reserved: by tasks.",
+        "The host's total and used memory, and the memory reserved by tasks.",
         ("kind",),
     ),
-    Figure(
+    MetricSpec(
         "cube_node_disk_bytes",
-        "The file system of the data directory. kind is total or used.",
+        "Total and used space on the data directory's file system.",
         ("kind",),
     ),
-    Figure(
+    MetricSpec(
         "cube_node_clock_offset_seconds",
         "How far this host's clock is ahead of most nodes' clocks.",
     ),
-    Figure("cube_raft_is_leader", "1 on the leader."),
-    Figure("cube_raft_has_quorum", "1 if a majority of the voters responds."),
-    Figure("cube_raft_term", "Term of this node."),
-    Figure(
-        "cube_raft_commit_index", "Index of the last committed log entry, as this node knows it."
+    MetricSpec("cube_raft_is_leader", "1 on the leader."),
+    MetricSpec("cube_raft_has_quorum", "1 if a majority of the voters responds."),
+    MetricSpec("cube_raft_term", "This node's current Raft term."),
+    MetricSpec(
+        "cube_raft_commit_index", "Index of the last log entry that this node knows is committed."
     ),
-    Figure("cube_raft_applied_index", "Index of the last log entry that this node has applied."),
-    Figure("cube_gossip_members", "Nodes by state, as this node sees them.", ("state",)),
-    Figure(
+    MetricSpec(
+        "cube_raft_applied_index", "Index of the last log entry that this node has applied."
+    ),
+    MetricSpec("cube_gossip_members", "Nodes by state, as this node sees them.", ("state",)),
+    MetricSpec(
         "cube_task_cpu_seconds_total",
-        "Processor time of this node's running tasks, since each was started.",
+        "CPU time used by each running task on this node since it started.",
         ("job", "task"),
         counts=True,
     ),
-    Figure(
+    MetricSpec(
         "cube_task_memory_bytes",
-        "Memory that this node's running tasks use, without what the kernel could give back.",
+        "Memory used by each running task on this node, excluding reclaimable memory.",
         ("job", "task"),
     ),
     _cluster("cube_nodes", "Nodes by status.", "status"),
-    _cluster("cube_node_up", "0 for a node that is down; its tasks are replaced.", "node"),
+    _cluster(
+        "cube_node_up", "0 if the node is down, in which case its tasks are replaced.", "node"
+    ),
     _cluster("cube_jobs", "Jobs by status.", "status"),
     _cluster(
         "cube_job_wanted_tasks", "Tasks that a running service or system job should have.", "job"
     ),
-    _cluster("cube_job_healthy_tasks", "Of these, the tasks that are healthy.", "job"),
+    _cluster("cube_job_healthy_tasks", "Healthy tasks of a running service or system job.", "job"),
     _cluster(
         "cube_tasks",
-        "Tasks by state. Finished ones count for as long as the cluster keeps them.",
+        "Tasks by state. Finished tasks are counted until the cluster removes them.",
         "job",
         "state",
     ),
     _cluster(
         "cube_scheduler_pending_tasks",
-        "Tasks without a node, by what is missing. waiting: for another task, a rollout or a time; "
-        "failing: for the next attempt; other: anything else.",
+        "Unplaced tasks by reason: a missing resource, waiting (for a task, a rollout or a time), "
+        "failing (until the next attempt) or other.",
         "reason",
     ),
     _cluster("cube_deployments", "Jobs by the status of their newest deployment.", "status"),
     _cluster("cube_warnings", "Warnings that cube status shows."),
     _cluster(
         "cube_backup_timestamp_seconds",
-        "When the newest backup by [backup] was saved; 0 if there is none.",
+        "When the latest automatic backup was saved; 0 if there is none.",
     ),
     _cluster(
         "cube_site_certificate_expiry_timestamp_seconds",
-        "When the certificate of a site expires that Cube renews; 0 if it has none yet.",
+        "When a site's automatically renewed certificate expires; 0 if it has none yet.",
         "site",
     ),
 )
 
 
-class Seen(msgspec.Struct, frozen=True):
+class MetricInputs(msgspec.Struct, frozen=True):
     """A snapshot of all the inputs from which the metrics are computed.
 
     `summaries` covers the listed jobs. Like `pending` and `warnings`, it is empty unless this node
@@ -147,7 +153,7 @@ class Seen(msgspec.Struct, frozen=True):
     warnings: int = 0
 
 
-def samples_of(inputs: Seen) -> Samples:
+def samples_of(inputs: MetricInputs) -> Samples:
     """Return the samples of all metrics, by name.
 
     This takes about a microsecond per task, so run it off the event loop.
@@ -169,7 +175,7 @@ def _count(values: Iterable[str], known: Iterable[str]) -> dict[tuple[str, ...],
     return _labelled({**dict.fromkeys(known, 0), **Counter(values)})
 
 
-def _node_samples(inputs: Seen) -> dict[str, Mapping[tuple[str, ...], float]]:
+def _node_samples(inputs: MetricInputs) -> dict[str, Mapping[tuple[str, ...], float]]:
     log = inputs.log
     return {
         "cube_build_info": {(inputs.version, platform.python_version()): 1},
@@ -183,7 +189,7 @@ def _node_samples(inputs: Seen) -> dict[str, Mapping[tuple[str, ...], float]]:
     }
 
 
-def _host_samples(inputs: Seen) -> dict[str, Mapping[tuple[str, ...], float]]:
+def _host_samples(inputs: MetricInputs) -> dict[str, Mapping[tuple[str, ...], float]]:
     """Return samples from this node's gossiped statistics, which may be a few seconds old.
 
     The result is empty until the node has measured itself once.
@@ -229,7 +235,7 @@ def _task_samples(
     }
 
 
-def _cluster_samples(inputs: Seen) -> dict[str, Mapping[tuple[str, ...], float]]:
+def _cluster_samples(inputs: MetricInputs) -> dict[str, Mapping[tuple[str, ...], float]]:
     state = inputs.state
     serving = [
         (job, one)

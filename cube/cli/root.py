@@ -190,7 +190,7 @@ def _run(arguments: list[str] | None, settings: Settings) -> int:
     except UnicodeEncodeError:
         print_error("an argument contains characters that are not UTF-8")
         return USAGE
-    except Exception as error:  # noqa: BLE001 - the boundary: told, or raised again by report()
+    except Exception as error:  # noqa: BLE001 - report() prints or re-raises it
         if isinstance(error, OSError) and error.errno in _CANNOT_WRITE:
             _drop_output()
             print_error(f"cannot write the output: {error.strerror}")
@@ -210,7 +210,7 @@ def _make_streams_safe() -> None:
         stream = getattr(sys, name)
         if stream is None:
             mode = "r" if name == "stdin" else "w"
-            setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: SIM115 - to the end
+            setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: SIM115 - open until exit
         elif name != "stdin" and hasattr(stream, "reconfigure"):
             stream.reconfigure(errors="replace")
 

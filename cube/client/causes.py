@@ -12,7 +12,7 @@ from cube.model.parsing.addresses import is_loopback
 from cube.tls import explain_date_error, is_cut_off, tls_handshake, unauthenticated_context
 
 # timeout for the probe's handshake, and for the rejection by a port that requires a certificate
-LOOK_S = 2.0
+PROBE_TIMEOUT_S = 2.0
 _UNANSWERED = (http.client.RemoteDisconnected, ConnectionResetError, BrokenPipeError)
 _CLOSED = (*_UNANSWERED, http.client.IncompleteRead)
 _NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "HTTP_REQUEST")
@@ -64,7 +64,7 @@ def probe_port(host: str, port: int) -> str:
     Only the Raft port requires a client certificate. The probe sends nothing but a TLS handshake.
     """
     try:
-        plain = socket.create_connection((host, port), LOOK_S)
+        plain = socket.create_connection((host, port), PROBE_TIMEOUT_S)
         with tls_handshake(unauthenticated_context(), plain, host) as connection:
             # a rejection arrives immediately
             connection.settimeout(0.2 if is_loopback(host) else 0.5)

@@ -11,7 +11,7 @@ DIGITS_MAX = 14  # digits of a millisecond timestamp, enough until the year 5138
 # Smaller clock offsets are ignored, because they may just be network latency.
 LATENCY_TOLERANCE = datetime.timedelta(seconds=2)
 
-_off = [datetime.timedelta()]  # global, because a process runs one command against one cluster
+_offset = [datetime.timedelta()]  # global, because a process runs one command against one cluster
 
 
 def update_clock_offset(text: str) -> None:
@@ -22,17 +22,17 @@ def update_clock_offset(text: str) -> None:
     at_ms = whole_number(text, DIGITS_MAX)
     if at_ms is not None:
         cluster_time = datetime.datetime.fromtimestamp(at_ms / 1000, datetime.UTC)
-        offset = cluster_time - _own()
-        _off[0] = offset if abs(offset) > LATENCY_TOLERANCE else datetime.timedelta()
+        offset = cluster_time - _local_now()
+        _offset[0] = offset if abs(offset) > LATENCY_TOLERANCE else datetime.timedelta()
 
 
 def now() -> datetime.datetime:
-    return _own() + _off[0]
+    return _local_now() + _offset[0]
 
 
 def now_ms() -> int:
     return round(now().timestamp() * 1000)
 
 
-def _own() -> datetime.datetime:
-    return datetime.datetime.now(datetime.UTC)  # noqa: TID251 - a client is on its user's machine
+def _local_now() -> datetime.datetime:
+    return datetime.datetime.now(datetime.UTC)  # noqa: TID251 - clients use the local clock

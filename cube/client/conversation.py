@@ -30,7 +30,7 @@ UNSENT_BYTES_MAX = 256 * 1024  # stop reading input while this much is waiting t
 _MESSAGE_DECODER = msgspec.json.Decoder(FromCommand)
 
 
-class Ended(msgspec.Struct, frozen=True):
+class ExecResult(msgspec.Struct, frozen=True):
     """The result of an exec session.
 
     `exit_code` is None if it is unknown. `reason` gives additional details and may be empty.
@@ -58,7 +58,7 @@ class ExecSession:
         # kept, so that an agent that does not read cannot make memory grow.
         self._pong: Pong | None = None
         self._size: tuple[int, int] | None = None
-        self._ended: Ended | None = None
+        self._ended: ExecResult | None = None
         self.is_started = False
 
     def close(self) -> None:
@@ -77,7 +77,7 @@ class ExecSession:
 
     def run(
         self, stdin: int | None, outs: dict[int, int], wake: int, on_wake: Callable[[], None]
-    ) -> Ended:
+    ) -> ExecResult:
         """Relay input and output until the command exits, and return its result.
 
         If `stdin` is None, the command gets no input. `outs` maps streams 1 and 2 to file
@@ -198,7 +198,7 @@ class ExecSession:
             raise BadAnswer(f"the agent's answer is not understood: {error}") from None
         self.is_started = self.is_started or control.started
         if control.ended:
-            self._ended = Ended(control.exit_code, control.reason)
+            self._ended = ExecResult(control.exit_code, control.reason)
 
 
 def connect(transport: Transport, path: str, order: ExecOrder) -> ExecSession:

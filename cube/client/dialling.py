@@ -22,7 +22,7 @@ _IN_PROGRESS = (errno.EINPROGRESS, errno.EWOULDBLOCK, errno.EINTR)
 HostPort = tuple[str, int]  # host and port
 
 
-class Dialled(msgspec.Struct, frozen=True):
+class DialResult(msgspec.Struct, frozen=True):
     """The result of a connection race.
 
     `failures` maps the indexes of unreachable addresses to their errors. If `winner` is None, all
@@ -39,7 +39,7 @@ class _Attempt(msgspec.Struct, frozen=True):
     gives_up_at: float
 
 
-def dial(addresses: Sequence[HostPort], timeout_s: float) -> Dialled:
+def dial(addresses: Sequence[HostPort], timeout_s: float) -> DialResult:
     """Connect to the first address that accepts, allowing `timeout_s` for each attempt.
 
     The resulting socket is blocking and has the same timeout.
@@ -67,7 +67,7 @@ class _Race:
             loser.close()
         self._selector.close()
 
-    def run(self) -> Dialled:
+    def run(self) -> DialResult:
         next_at = time.monotonic()
         while self._waiting or self._targets or self._open:
             now = time.monotonic()
@@ -84,7 +84,7 @@ class _Race:
                     return won
                 next_at = time.monotonic()
             self._expire_attempts(time.monotonic())
-        return Dialled(None, None, self._failures)
+        return DialResult(None, None, self._failures)
 
     def _start_attempt(self, now: float) -> None:
         """Start the next connection attempt, or record its immediate failure."""
@@ -116,7 +116,7 @@ class _Race:
         self._open[connection] = _Attempt(number, now + self._timeout_s)
         self._selector.register(connection, selectors.EVENT_WRITE)
 
-    def _settle(self, connection: socket.socket) -> Dialled | None:
+    def _settle(self, connection: socket.socket) -> DialResult | None:
         """Finish a completed attempt. Return the result if it connected, or None if it failed."""
         code = connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         attempt = self._drop(connection)
@@ -131,7 +131,7 @@ class _Race:
             number: error for number, error in self._failures.items() if number != attempt.number
         }
         busy = {other.number for other in self._open.values()} | {n for n, _ in self._targets}
-        return Dialled(
+        return DialResult(
             attempt.number, connection, {n: error for n, error in tried.items() if n not in busy}
         )
 

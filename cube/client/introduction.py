@@ -34,7 +34,7 @@ def introduce(address: Address) -> Introduction:
     if address.scheme == "http":
         return Introduction(f"http://{host_port}", "")
     try:
-        return Introduction(f"https://{host_port}", _ask_ca(address))
+        return Introduction(f"https://{host_port}", _fetch_ca(address))
     except (OSError, ValueError, http.client.HTTPException) as error:
         cause = cause_of(error, address.host, address.port, is_tls=True, has_ca=True)
         if cause == NO_HTTPS and not address.scheme:
@@ -67,7 +67,7 @@ def format_fingerprint(digits: str) -> str:
     return " ".join(digits[start : start + 8] for start in range(0, len(digits), 8))
 
 
-def _ask_ca(address: Address) -> str:
+def _fetch_ca(address: Address) -> str:
     """Download an agent's CA certificate. May raise OSError, ValueError or HTTPException."""
     context = unauthenticated_context()
     dialled = dial([(address.host, address.port)], TIMEOUT_S)

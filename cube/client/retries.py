@@ -8,8 +8,8 @@ from typing import TypeVar
 
 from cube.client.errors import ApiProblem, NoAgent
 
-AGAIN_S = 0.5
-TOLD_AFTER_S = 3.0  # most elections finish within this time
+RETRY_DELAY_S = 0.5
+REPORT_AFTER_S = 3.0  # most elections finish within this time
 # The error codes from cube.api.errors that indicate a temporary condition.
 _TRANSIENT_CODES = frozenset({"unavailable", "not_joined", "not_ready", "behind", "overloaded"})
 
@@ -38,7 +38,7 @@ class ReadRetries:
                 is_transient = isinstance(error, NoAgent) or error.code in _TRANSIENT_CODES
                 if not is_transient or elapsed_s >= self._limit_s:
                     raise
-            if elapsed_s >= TOLD_AFTER_S and not is_reported:
+            if elapsed_s >= REPORT_AFTER_S and not is_reported:
                 is_reported = True
                 self._on_outage()
-            time.sleep(AGAIN_S)
+            time.sleep(RETRY_DELAY_S)

@@ -256,7 +256,7 @@ class Transport:
         connection = self._connection_for(address, reached)
         done = False
         try:
-            response = self._ask(connection, request)
+            response = self._issue_request(connection, request)
             body = response.read(ANSWER_BYTES_MAX + 1)
             if len(body) > ANSWER_BYTES_MAX:
                 raise BadAnswer(f"{address} answered more than {ANSWER_BYTES_MAX} bytes")
@@ -271,7 +271,7 @@ class Transport:
             else:
                 connection.close()
 
-    def _ask(
+    def _issue_request(
         self, connection: http.client.HTTPConnection, request: Request
     ) -> http.client.HTTPResponse:
         query = dict(request.query)
@@ -314,7 +314,7 @@ class Transport:
             connection = None
             try:
                 connection = self._connection_for(address, reached)
-                response = self._ask(connection, request)
+                response = self._issue_request(connection, request)
                 if response.status in (101, 200):
                     self.note_index(_headers(response))
                     self._prefer(address)
@@ -355,7 +355,7 @@ class Transport:
                 assert connection.sock is not None
                 if request.method in ("PATCH", "PUT"):
                     connection.sock.settimeout(UPLOAD_TIMEOUT_S)
-                response = self._ask(connection, request)
+                response = self._issue_request(connection, request)
             except (OSError, http.client.HTTPException) as error:
                 if connection is not None:
                     connection.close()

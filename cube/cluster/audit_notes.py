@@ -30,7 +30,7 @@ REFUSED_PER_ACTOR_MAX = 5  # all unauthenticated clients count as one actor
 REFUSED_MAX = 20
 ACTORS_MAX = 1_000  # maximum number of actors with a counter, roughly the number of tokens
 TOGETHER_S = 2.0  # notes that arrive within this time share one log entry
-LOOK_S = 10.0  # how often to check for counts that have not been reported
+FLUSH_INTERVAL_S = 10.0  # how often to check for counts that have not been reported
 
 
 def _is_same(one: AuditNote, second: AuditNote) -> bool:
@@ -101,7 +101,7 @@ class AuditNotes:
         Notes that are still queued when the agent exits appear only in this node's local log.
         """
         while True:
-            if await within(LOOK_S, self._wake.wait()):
+            if await within(FLUSH_INTERVAL_S, self._wake.wait()):
                 await asyncio.sleep(TOGETHER_S)
             else:
                 self._flush_counts()

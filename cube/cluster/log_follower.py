@@ -21,8 +21,8 @@ from cube.ports.log import Log, LogPosition, RaftRole
 from cube.ports.remote import NodeRemoved, Redirected, RemoteNodes
 
 # A voter replies after this long even without new entries, so that a dead voter is noticed.
-HOLD_MS = 1_000
-LOOK_S = 0.25  # interval between checks of whether to follow, and which node
+LONG_POLL_MS = 1_000
+POLL_INTERVAL_S = 0.25  # interval between checks of whether to follow, and which node
 STEP_S = 0.005  # sleep step, so that a pause can end early when a local caller awaits an entry
 # A voter that has had no leader for this long may have been removed without knowing it.
 LEADERLESS_MS = 2_000
@@ -90,11 +90,11 @@ class LogFollower:
                 )
             if choice is None:
                 self.source = self._next = None
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
             elif choice.at_ms > self._clock.monotonic_ms():
                 await self._pause(choice.at_ms)
             else:
-                await self._ask(choice.address)
+                await self._fetch_from(choice.address)
 
     def _must_follow(self) -> bool:
         status = self._log.status()
@@ -114,7 +114,7 @@ class LogFollower:
         """Return the nodes that could be followed, cached briefly to avoid scanning all nodes."""
         if now_ms < self._candidates_expire_ms:
             return self._cached_candidates
-        self._candidates_expire_ms = now_ms + round(LOOK_S * 1000)
+        self._candidates_expire_ms = now_ms + round(POLL_INTERVAL_S * 1000)
         status = self._log.status()
         voters = {voter.address for voter in status.voters}
         states = self._gossip_states()
@@ -139,9 +139,9 @@ class LogFollower:
         change.
         """
         left_s = (until_ms - self._clock.monotonic_ms()) / 1000
-        await asyncio.sleep(min(left_s, STEP_S if left_s < LOOK_S else LOOK_S))
+        await asyncio.sleep(min(left_s, STEP_S if left_s < POLL_INTERVAL_S else POLL_INTERVAL_S))
 
-    async def _ask(self, address: str) -> None:
+    async def _fetch_from(self, address: str) -> None:
         position = self._log.position()
         next_position = self._next
         if (
@@ -154,7 +154,7 @@ class LogFollower:
             node_id=self._node_id,
             was_member=self._node_id in self._feed.state.nodes,
             position=position,
-            wait_ms=HOLD_MS,
+            wait_ms=LONG_POLL_MS,
         )
         self._has_more = False
         try:

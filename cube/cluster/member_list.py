@@ -15,7 +15,7 @@ from cube.model.ids import NodeId
 from cube.model.lifecycle import GossipStatus
 from cube.ports.cluster import MemberStats, MemberView
 
-STATS_EVERY_S = 5.0  # slightly stale values are good enough for dashboard gauges
+STATS_INTERVAL_S = 5.0  # slightly stale values are good enough for dashboard gauges
 
 NAME_CHARS_MAX = 64
 TEXTS_BYTES_MAX = 138  # total for all text fields: STATS_BYTES_MAX minus the numeric fields
@@ -122,7 +122,7 @@ class MemberList:
                 self._gossip.set_stats(encode_stats(self._measure()))
             except Unavailable as error:  # other nodes keep the previous values
                 _log.debug("not_measured reason=%s", error)
-            await asyncio.sleep(STATS_EVERY_S)
+            await asyncio.sleep(STATS_INTERVAL_S)
 
     def states(self) -> dict[NodeId, GossipStatus]:
         """Return the gossip status of each known member."""

@@ -109,13 +109,13 @@ class Proposer:
         started_s = loop.time()
         try:
             deadline_ms = self._clock.monotonic_ms() + (timeout_ms or self._write_timeout_ms)
-            done = await self._until(deadline_ms, data)
+            done = await self._propose_until(deadline_ms, data)
             self._on_committed(loop.time() - started_s)
             return done
         finally:
             self._in_flight -= 1
 
-    async def _until(self, deadline_ms: int, data: bytes) -> Proposed:
+    async def _propose_until(self, deadline_ms: int, data: bytes) -> Proposed:
         unknown: OutcomeUnknown | None = None
         while True:
             leadership = self._leadership

@@ -33,7 +33,7 @@ from cube.statemachine.divergence import DIGEST_INTERVAL
 # cluster, and takes about 20 MB. The limit counts events because one entry may have ten thousand of
 # them.
 EVENTS_KEPT = 50_000
-TRAIL_STEPS_MAX = 10_000  # entries between two polls by the leader: a few seconds of a busy log
+TRACKED_STEPS_MAX = 10_000  # entries between two polls by the leader: a few seconds of a busy log
 # Entries with at least this many placements are applied with the garbage collector off, because it
 # took two fifths of the time. Any cyclic garbage that exists at that moment is never freed, but
 # such entries are too rare for the leak to matter.
@@ -60,7 +60,7 @@ class ChangeTracker:
     def __init__(self, state: ClusterState) -> None:
         self._last = state
         self._steps: deque[tuple[ClusterState, ClusterState, tuple[Event, ...] | None]] = deque(
-            maxlen=TRAIL_STEPS_MAX
+            maxlen=TRACKED_STEPS_MAX
         )
 
     def add(
@@ -239,7 +239,7 @@ class StateFeed:
             return apply(state, entry)
         except (MemoryError, RecursionError):
             raise
-        except Exception as error:  # noqa: BLE001 - a named boundary (DESIGN.md)
+        except Exception as error:  # noqa: BLE001 - error boundary, see DESIGN.md
             # This is a bug. Every replica hits it the same way and keeps the old state, which is
             # intact because it is immutable.
             _log.critical(

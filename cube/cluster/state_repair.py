@@ -27,7 +27,7 @@ from cube.ports.remote import Redirected, RemoteNodes
 from cube.statemachine.divergence import Judged, Verdict
 from cube.statemachine.snapshot import differences
 
-LOOK_S = 1.0  # heartbeats carry digests once a second
+POLL_INTERVAL_S = 1.0  # heartbeats carry digests once a second
 RETRY_MS = 30_000  # delay after a failure; long because a state may be large
 # A bug that makes the state diverge will do so again. Limit its cost to one state transfer a day,
 # and report each replacement for that long.
@@ -112,7 +112,7 @@ class StateRepair:
     async def run(self, around: RepairDependencies) -> None:
         while True:
             await self.look(around)
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     async def look(self, around: RepairDependencies) -> None:
         await self.digests.look()

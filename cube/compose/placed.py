@@ -126,14 +126,14 @@ class PlacedErrors(Errors):
     def __init__(self) -> None:
         super().__init__()
         self.places: dict[str, str] = {}
-        self._told: set[tuple[str, str]] = set()
+        self._reported: set[tuple[str, str]] = set()
 
     def add(self, path: str, problem: str, hint: str = "") -> None:
         error_key = (self.at(path), problem)
-        if error_key in self._told:
+        if error_key in self._reported:
             return
         if not self.full:  # errors beyond the limit are only counted
-            self._told.add(error_key)
+            self._reported.add(error_key)
         super().add(error_key[0], problem, hint)
 
     def at(self, path: str) -> str:

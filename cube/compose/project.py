@@ -18,7 +18,7 @@ from cube.compose.notes import Weight, summarize_notes
 from cube.compose.placed import places, plain
 from cube.compose.preparation import Build, ValueToStore
 from cube.compose.section import ComposeSection, Reading, job_name, storage_name
-from cube.compose.service import Known, group_name, read_service
+from cube.compose.service import ProjectDefinitions, group_name, read_service
 from cube.compose.stored_values import read_values, stored_names
 from cube.compose.surroundings import Surroundings
 from cube.jobfile.group import NAME, NAME_ACCEPTED
@@ -160,7 +160,7 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> None:
     groups = _groups(reading, active_services)
     # Inactive services count too, so that a profile does not change the kind of storage.
     reading.writable_paths.update(*(writable_paths(inner) for _, inner in services.values()))
-    known = Known(
+    known = ProjectDefinitions(
         project=project,
         groups=groups,
         left_out={
@@ -422,7 +422,7 @@ def _asks_for_restarts(service: dict[str, object]) -> bool:
     )
 
 
-def _mark_one_shots(reading: Reading, known: Known) -> None:
+def _mark_one_shots(reading: Reading, known: ProjectDefinitions) -> None:
     """Mark the services whose completion other services wait for as one-shot groups."""
     for group, path in reading.one_shots.items():
         policy = ("groups", group, "restart", "policy")

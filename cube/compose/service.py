@@ -30,7 +30,7 @@ _LISTS = (  # list fields of DockerOptions with the same names in Compose
 )  # fmt: skip
 
 
-class Known(msgspec.Struct, frozen=True):
+class ProjectDefinitions(msgspec.Struct, frozen=True):
     """The project-level definitions that a service may refer to."""
 
     project: str
@@ -49,7 +49,7 @@ def group_name(service: str) -> str:
 
 
 def read_service(
-    reading: Reading, path: str, service: str, tree: object, known: Known
+    reading: Reading, path: str, service: str, tree: object, known: ProjectDefinitions
 ) -> list[network.Name]:
     """Add the service to `reading.job` as a group, and record all of its errors.
 
@@ -75,7 +75,9 @@ def read_service(
     return network.read_names(section, group, known.groups, service)
 
 
-def _program(section: ComposeSection, group: GroupDraft, service: str, known: Known) -> None:
+def _program(
+    section: ComposeSection, group: GroupDraft, service: str, known: ProjectDefinitions
+) -> None:
     image = section.text("image")
     if section.has("build"):
         image = image or default_image_name(known.project, service)
@@ -209,7 +211,7 @@ def _labels(section: ComposeSection, group: GroupDraft) -> None:
         group.put("docker.labels", labels, section.at("labels"))
 
 
-def _depends_on(section: ComposeSection, group: GroupDraft, known: Known) -> None:
+def _depends_on(section: ComposeSection, group: GroupDraft, known: ProjectDefinitions) -> None:
     value = section.raw("depends_on")
     dependencies: dict[str, object] = {}
     if isinstance(value, dict):

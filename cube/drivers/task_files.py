@@ -146,7 +146,7 @@ class TaskFiles:
         agent.
         """
         return all(
-            _is_ours(Path(root, *self._path_parts[:depth]))
+            _is_agent_owned(Path(root, *self._path_parts[:depth]))
             for depth in range(1, len(self._path_parts) + 1)
         )
 
@@ -169,7 +169,7 @@ class TaskFiles:
             try:
                 _make_directory(home)
             except FileExistsError:
-                if not _is_ours(home):
+                if not _is_agent_owned(home):
                     raise DriverFailed(
                         "files_taken", f"{home} is there and not this agent's", transient=False
                     ) from None
@@ -221,7 +221,7 @@ def _write_error(error: OSError) -> DriverFailed:
     )
 
 
-def _is_ours(directory: Path) -> bool:
+def _is_agent_owned(directory: Path) -> bool:
     """Return True if the agent's user owns the directory and no other user can write to it.
 
     The check is needed because /dev/shm is world-writable.

@@ -11,7 +11,7 @@ from __future__ import annotations
 from cube.gossip.health import LocalHealth
 from cube.gossip.outbox import Outbox
 from cube.gossip.packets import Ack, Nack, Ping, PingRequest
-from cube.gossip.randomness import Dice
+from cube.gossip.randomness import RandomSource
 from cube.gossip.roster import Roster
 from cube.gossip.settings import GossipSettings
 from cube.model.ids import NodeId
@@ -62,7 +62,7 @@ class FailureDetector:
         roster: Roster,
         outbox: Outbox,
         health: LocalHealth,
-        dice: Dice,
+        dice: RandomSource,
     ) -> None:
         self._settings = settings
         self._roster = roster

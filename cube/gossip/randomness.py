@@ -8,7 +8,7 @@ from typing import Protocol, TypeVar
 T = TypeVar("T")
 
 
-class Dice(Protocol):
+class RandomSource(Protocol):
     """The subset of the random.Random and random.SystemRandom interface that gossip uses."""
 
     def random(self) -> float: ...

@@ -104,7 +104,7 @@ class Roster:
         expired = [i for i, s in self._suspicions.items() if s.deadline_ms <= now_ms]
         for node_id in expired:
             dead = msgspec.structs.replace(self.members[node_id], state=MemberState.DEAD)
-            self._settle(now_ms, self.members[node_id], dead, NOBODY)
+            self._apply_update(now_ms, self.members[node_id], dead, NOBODY)
         until_ms = now_ms - self._settings.reap_ms
         for node_id in [i for i, at_ms in self._gone_ms.items() if at_ms <= until_ms]:
             self._forget(node_id)
@@ -150,11 +150,11 @@ class Roster:
             # Add an unknown member only on evidence that it is alive. An unknown dead member has
             # already been forgotten, and adding it again would keep its rumour circulating forever.
             if claim.incarnation > 0 and claim.is_live and self._make_space():
-                self._settle(now_ms, None, claim, accuser)
+                self._apply_update(now_ms, None, claim, accuser)
             return
         after = merge(known, claim)
         if after != known:
-            self._settle(now_ms, known, after, accuser)
+            self._apply_update(now_ms, known, after, accuser)
         suspicion = self._suspicions.get(claim.node_id)
         is_accused = claim.state is MemberState.SUSPECT and claim.incarnation == after.incarnation
         if suspicion is not None and is_accused and accuser and suspicion.confirm(accuser):
@@ -188,7 +188,9 @@ class Roster:
         if after.stats_version != before.stats_version:
             self._rumours.add_stats(after)
 
-    def _settle(self, now_ms: int, before: Member | None, after: Member, accuser: NodeId) -> None:
+    def _apply_update(
+        self, now_ms: int, before: Member | None, after: Member, accuser: NodeId
+    ) -> None:
         node_id = after.node_id
         self.members[node_id] = after
         has_new_life = before is None or liveness_of(before) != liveness_of(after)

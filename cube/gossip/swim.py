@@ -25,7 +25,7 @@ from cube.gossip.member import (
 )
 from cube.gossip.outbox import Outbox
 from cube.gossip.packets import Ack, Gossip, Nack, Packet, Ping, PingRequest, Sync
-from cube.gossip.randomness import Dice
+from cube.gossip.randomness import RandomSource
 from cube.gossip.roster import Roster
 from cube.gossip.rumours import RumourQueue
 from cube.gossip.settings import GossipSettings
@@ -52,7 +52,7 @@ class Swim:
         address: str,
         meta: bytes,
         boot_incarnation: int,
-        dice: Dice,
+        dice: RandomSource,
     ) -> None:
         assert 0 < len(self_id) <= NODE_ID_CHARS_MAX
         assert 0 < len(address) <= ADDRESS_CHARS_MAX

@@ -15,7 +15,7 @@ from cube.model.diagnostics.log_throttle import LogThrottle
 from cube.model.parsing.addresses import join_address
 
 ACCEPTS_PER_TURN_MAX = 16  # limit per wakeup, so that other callbacks are not starved
-AGAIN_S = 1.0  # pause after running out of descriptors or memory, to avoid a busy loop
+RETRY_DELAY_S = 1.0  # pause after running out of descriptors or memory, to avoid a busy loop
 
 log = logging.getLogger(__name__)
 
@@ -39,7 +39,7 @@ class Acceptor:
         self._retry_timer: asyncio.TimerHandle | None = None
         self._failures = LogThrottle()
         self.port: int = self._listener.getsockname()[1]
-        self._look()
+        self._resume()
 
     def close(self) -> None:
         """Stop listening. This is safe to call more than once."""
@@ -49,7 +49,7 @@ class Acceptor:
             self._loop.remove_reader(self._listener)
             self._listener.close()
 
-    def _look(self) -> None:
+    def _resume(self) -> None:
         self._retry_timer = None
         self._loop.add_reader(self._listener, self._on_acceptable)
 
@@ -69,7 +69,7 @@ class Acceptor:
 
     def _pause(self, error: OSError) -> None:
         self._loop.remove_reader(self._listener)
-        self._retry_timer = self._loop.call_later(AGAIN_S, self._look)
+        self._retry_timer = self._loop.call_later(RETRY_DELAY_S, self._resume)
         count = self._failures.note(int(self._loop.time() * 1000))
         if count:
             log.warning("accept_failed port=%d count=%d error=%s", self.port, count, error)

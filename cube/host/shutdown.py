@@ -10,7 +10,7 @@ from pathlib import Path
 
 from cube.model.paths import SYSTEMD_BOOTED_DIR
 
-ANSWER_S = 1.0  # systemd normally responds within milliseconds
+RESPONSE_TIMEOUT_S = 1.0  # systemd normally responds within milliseconds
 
 
 async def is_host_shutting_down(
@@ -30,7 +30,7 @@ async def is_host_shutting_down(
     except OSError:
         return False
     try:
-        async with asyncio.timeout(ANSWER_S):
+        async with asyncio.timeout(RESPONSE_TIMEOUT_S):
             answer, _ = await process.communicate()
     except TimeoutError:
         with contextlib.suppress(ProcessLookupError):

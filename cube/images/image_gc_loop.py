@@ -191,7 +191,7 @@ class ImageGc:
             if not self._memories[name].records:
                 continue  # no tracked images, so there is no need to query the engine
             try:
-                count += await self._look(name)
+                count += await self._collect(name)
             except DriverFailed as failed:
                 if failed.code != self._failures.get(name):
                     _log.info("images_not_seen driver=%s code=%s", name, failed.code)
@@ -200,7 +200,7 @@ class ImageGc:
                 self._failures.pop(name, None)
         return count
 
-    async def _look(self, driver: str) -> int:
+    async def _collect(self, driver: str) -> int:
         now_ms = self._clock.monotonic_ms()
         self._retry_at_ms = {
             key: until for key, until in self._retry_at_ms.items() if until > now_ms

@@ -15,11 +15,11 @@ from cube.cluster.cluster_clock import ClusterClock
 from cube.cluster.leader_clock import SUSPICIOUS_GAP_MS, LeaderClock
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import ChangeTracker, StateFeed
-from cube.manager.level_watch import LevelWatch
 from cube.model.cluster import TIME_OFF_MS, ClusterState
 from cube.model.commands import ApplyPlan, Body, CorrectTime, Noop, RaiseLevel, SetNodeStatus
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
+from cube.model.levels import SETTLED_MS
 from cube.model.lifecycle import GossipStatus, NodeStatus
 from cube.model.outcome import PlanApplied, Rejected
 from cube.ports.clock import Clock
@@ -52,6 +52,32 @@ CLOCK_POLL_INTERVAL_S = 0.05
 
 
 _log = logging.getLogger(__name__)
+
+
+class LevelWatch:
+    """The leader's tracker of the feature level that all nodes support (see model.levels).
+
+    A new leader restarts the timer, which is harmless because it only delays the upgrade.
+    """
+
+    def __init__(self) -> None:
+        self._supported = 0
+        self._since_ms = 0
+
+    def look(self, state: ClusterState, now_ms: int) -> int | None:
+        """Return the level to raise the cluster to, or None.
+
+        All nodes must have supported the level for SETTLED_MS, and `hold_level` must be off.
+        """
+        supported = min((node.facts.level for node in state.nodes.values()), default=0)
+        if supported != self._supported:
+            self._supported, self._since_ms = supported, now_ms
+        is_settled = now_ms - self._since_ms >= SETTLED_MS
+        return (
+            supported
+            if supported > state.level and is_settled and not state.settings.hold_level
+            else None
+        )
 
 
 class LeaderLoop:

@@ -28,7 +28,9 @@ from cube.statemachine.apply import apply
 
 STEPS_MAX = 5_000  # plans; rolling out a thousand tasks one at a time takes four thousand
 TASKS_MAX = 20_000  # tasks placed; this many take a few seconds of CPU time
-LOOKS_MAX = 1_000_000  # tasks examined across all plans; this many take about seven seconds
+TASKS_EXAMINED_MAX = (
+    1_000_000  # tasks examined across all plans; this many take about seven seconds
+)
 TIME_MAX_MS = 7 * 24 * 3_600_000  # virtual time; longer than any realistic drain deadline
 SIGTERM_EXIT = 143
 _STARTING_STATES = (TaskState.SCHEDULED, TaskState.PREPARING, TaskState.STARTING)
@@ -98,7 +100,7 @@ class Simulation:
                 return
             moved = self._plan()
             self._tasks_examined += sum(len(self.state.ids_of_job(job_id)) for job_id in job_ids)
-            if self._tasks_examined > LOOKS_MAX:
+            if self._tasks_examined > TASKS_EXAMINED_MAX:
                 self.cut = self.cut or "stopped: it takes too long to foresee the rest"
             if self.cut:
                 return

@@ -17,9 +17,9 @@ from cube.cluster.core.clocks import is_off
 from cube.cluster.core.voter_selection import (
     AddVoter,
     Decision,
+    LeaderView,
     Member,
     RemoveVoter,
-    Seen,
     Step,
     TransferLeadership,
     choose_successor,
@@ -139,7 +139,9 @@ class VoterLoop:
                 raise Unavailable(f"there is no node {node_id}")
             to = node.facts.member
         give_up_at_ms = self._clock.monotonic_ms() + SUCCESSOR_WAIT_MS
-        while (refusal := may_transfer(view := self._seen(self._feed.state), to)) is not None:
+        while (
+            refusal := may_transfer(view := self._membership_view(self._feed.state), to)
+        ) is not None:
             can_pass = to is None or to in view.voters
             if (
                 not can_pass
@@ -196,7 +198,7 @@ class VoterLoop:
             raise Unavailable(
                 f"{node.name} is {node.standing}; only a node that is down can lose its vote"
             )
-        refusal = may_remove(self._seen(self._feed.state), node.facts.member)
+        refusal = may_remove(self._membership_view(self._feed.state), node.facts.member)
         if refusal is not None:
             raise Unavailable(refusal)
         await self._log.remove_voter(node.facts.member, STEP_MS)
@@ -221,9 +223,9 @@ class VoterLoop:
         state = self._feed.state
         if not self._log.status().leads or not state.nodes:
             return Decision(None, "")
-        return decide(self._seen(state))
+        return decide(self._membership_view(state))
 
-    def _seen(self, state: ClusterState) -> Seen:
+    def _membership_view(self, state: ClusterState) -> LeaderView:
         progress = {one.address: one for one in self.progress_here()}
         voters = self._voters() | {self._raft_address}
         members = {
@@ -252,7 +254,7 @@ class VoterLoop:
                     silent_ms=one.silent_ms,
                     lag=one.lag if is_heard else None,
                 )
-        return Seen(
+        return LeaderView(
             leader=self._raft_address,
             voters=voters,
             members=members,

@@ -43,7 +43,7 @@ def silence_ms(node: Node, now_ms: int) -> int:
     return max(0, now_ms - node.status_at_ms)
 
 
-def why_kept(
+def removal_blocker(
     node: Node, tasks: Iterable[Task], job_of: Callable[[JobId], Job | None], now_ms: int
 ) -> str:
     """Return why a down node cannot be removed yet, or "" if it can.

@@ -22,7 +22,9 @@ from cube.network.core.values import NodeNetwork
 BATCH_DELAY_S = 0.05  # delay after a change, to batch the next changes into one transaction
 POLL_INTERVAL_S = 0.25  # how often to poll gossip for suspects
 RETRY_S, RETRY_MAX_S = 0.5, 30.0  # backoff after a failure, doubling each time
-STANDS_S = 20.0  # how long a task waits for its network before its start fails and is retried
+READY_TIMEOUT_S = (
+    20.0  # how long a task waits for its network before its start fails and is retried
+)
 ANY_ADDRESS = "0.0.0.0"
 UNRESPONSIVE_STATES = ("suspect", "dead")
 
@@ -71,13 +73,13 @@ class NetworkLoop:
         self._holder = holder
         self._planner = Planner(node_id)
         self._suspects: frozenset[NodeId] = frozenset()
-        self._may_begin = asyncio.Event()
+        self._may_start = asyncio.Event()
         self._disturbed = asyncio.Event()
         self._is_first = True
         self._is_removed = False
-        self._is_sure = False  # the last apply completed, so `real` is accurate
-        self._came = asyncio.Event()  # replaced whenever `real` changes
-        self._refusal = ""
+        self._is_in_sync = False  # the last apply completed, so `real` is accurate
+        self._network_changed = asyncio.Event()  # replaced whenever `real` changes
+        self._last_error = ""
         self.wanted: NodeNetwork | None = None
         self.real: NodeNetwork | None = None
         # Ports that are skipped because another program uses them, with that program's name if
@@ -87,12 +89,12 @@ class NetworkLoop:
 
     def on_caught_up(self) -> None:
         """Start applying the state, now that it is current. Until then the network is left untouched."""
-        self._may_begin.set()
+        self._may_start.set()
 
     def on_removed(self) -> None:
         """Tear down the network because this node was removed, regardless of the last known state."""
         self._is_removed = True
-        self._may_begin.set()
+        self._may_start.set()
 
     @property
     def has_left(self) -> bool:
@@ -104,27 +106,27 @@ class NetworkLoop:
 
         `gossip` returns each node's gossip state (MemberList.states).
         """
-        await self._may_begin.wait()
+        await self._may_start.wait()
         pause_s = RETRY_S
         while True:
             state = self._states.state
             try:
-                await self._follow(state, gossip())
+                await self._reconcile(state, gossip())
             except Unavailable as error:
-                if str(error) != self._refusal:
+                if str(error) != self._last_error:
                     _log.warning("network_failed cause=%s", error)
-                self._refusal = str(error)
+                self._last_error = str(error)
                 await asyncio.sleep(pause_s)
                 pause_s = min(pause_s * 2, RETRY_MAX_S)
                 continue
-            if self._refusal:
+            if self._last_error:
                 _log.info("network_restored")
-            self._refusal = ""
+            self._last_error = ""
             pause_s = RETRY_S
             await asyncio.sleep(BATCH_DELAY_S)
-            await self._news(state)
+            await self._wait_for_change(state)
 
-    async def _news(self, state: ClusterState) -> None:
+    async def _wait_for_change(self, state: ClusterState) -> None:
         """Wait until the state changes, the network is modified externally, or it is time to poll."""
         if self._disturbed.is_set():
             return
@@ -136,7 +138,7 @@ class NetworkLoop:
             disturbed.cancel()
             changed.cancel()
 
-    async def _follow(self, state: ClusterState, gossip_states: Mapping[NodeId, str]) -> None:
+    async def _reconcile(self, state: ClusterState, gossip_states: Mapping[NodeId, str]) -> None:
         """Plan the network for this state and apply it. Raise Unavailable on failure."""
         silent = frozenset(
             id_
@@ -154,15 +156,15 @@ class NetworkLoop:
         if self._disturbed.is_set():
             # clear first, so changes during the apply are repaired next time
             self._disturbed.clear()
-            self._is_sure = False
+            self._is_in_sync = False
             _log.info("network_disturbed")
-        if wanted == self.real and self._is_sure:
+        if wanted == self.real and self._is_in_sync:
             return
-        self._is_sure = False
+        self._is_in_sync = False
         await self._network.apply(wanted)
         if self.real is None:
             self._network.on_disturbed(self._disturbed.set)
-        self._is_sure = True
+        self._is_in_sync = True
         self._set_real(wanted)
 
     async def _leave(self, state: ClusterState) -> None:
@@ -179,7 +181,7 @@ class NetworkLoop:
 
     def _set_real(self, real: NodeNetwork | None) -> None:
         self.real = real
-        event, self._came = self._came, asyncio.Event()
+        event, self._network_changed = self._network_changed, asyncio.Event()
         event.set()
 
     async def _without_taken(self, wanted: NodeNetwork) -> NodeNetwork:
@@ -227,17 +229,17 @@ class NetworkLoop:
     async def changed(self, real: NodeNetwork | None) -> NodeNetwork | None:
         """Wait until the applied network differs from `real`, and return it."""
         while self.real is real:
-            await self._came.wait()
+            await self._network_changed.wait()
         return self.real
 
     async def wait_until_connected(self, address: str) -> None:
         """Wait until the task with this address is connected, or raise DriverFailed on timeout."""
         try:
-            async with asyncio.timeout(STANDS_S):
+            async with asyncio.timeout(READY_TIMEOUT_S):
                 while self.real is None or address not in self.real.clients:
-                    await self._came.wait()
+                    await self._network_changed.wait()
         except TimeoutError:
-            cause = f": {self._refusal}" if self._refusal else ""
+            cause = f": {self._last_error}" if self._last_error else ""
             raise DriverFailed(
                 "network_not_ready",
                 f"the network between tasks is not ready{cause}",

@@ -133,7 +133,7 @@ class Applier:
             try:
                 with file:
                     self._replica.load(file.read(), index)
-            except Exception as error:  # noqa: BLE001 - raised on the Raft thread
+            except Exception as error:  # noqa: BLE001 - re-raised on the Raft thread
                 self._load_error = error
             self._is_loaded = True
             self._member.wake()

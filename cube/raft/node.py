@@ -350,7 +350,7 @@ class RaftNode:
         self.snapshots.close()
         try:
             self.applier.end_loading()
-        except Exception as error:  # noqa: BLE001 - nobody is left to be told
+        except Exception as error:  # noqa: BLE001 - there is no caller to report it to
             logger.error("raft_load_failed error=%r", error)
         self.journal._destroy()
         os.close(self._lock_fd)

@@ -122,7 +122,7 @@ class RaftThread:
                 node.close()
                 node.member.close_pipe()
                 raise
-        except BaseException as error:  # noqa: BLE001 - start() raises it on the caller's side
+        except BaseException as error:  # noqa: BLE001 - start() re-raises it in the caller
             self._is_dead = True
             self._post(_resolve_future, started, error)
             return

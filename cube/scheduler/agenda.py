@@ -24,11 +24,11 @@ from cube.scheduler.work import JobWork
 # (about 1 µs). A job is always examined completely. Like the placement limits in plan_draft, these
 # exist because planning blocks the event loop.
 REQUESTS_MAX = 400
-LOOKED_MAX = 10_000
-JOB_LOOKS = 30  # fixed cost per job, whether or not its tasks are checked
+PLAN_COST_MAX = 10_000
+JOB_COST = 30  # fixed cost per job, whether or not its tasks are checked
 RECONCILE_COST = 5  # cost of reconciling one task
 SLOTS_PER_COST_UNIT = 10  # requested slots per cost unit, whether or not they are placed
-COMPARE_LOOKS = 2  # cost of matching one node against a condition that no plan has cached yet
+COMPARE_COST = 2  # cost of matching one node against a condition that no plan has cached yet
 # Schedules parsed per plan, at 70 µs each. A new leader has to parse those of all cron jobs.
 SCHEDULES_MAX = 250
 
@@ -71,7 +71,7 @@ class Agenda:
         # Budgets for this plan. Jobs revisited within a round use the second, which is half as
         # large.
         self._first_budget, self._second_budget = _Budget(0), _Budget(0)
-        self._seen: list[JobId] = []
+        self._examined_in_plan: list[JobId] = []
         self._newly_idle: set[JobId] = set()
 
     def note(self, before: ClusterState, after: ClusterState, events: Iterable[Event]) -> None:
@@ -106,8 +106,11 @@ class Agenda:
         queue = self._catch_up(state)
         busy = frozenset[JobId]() if ahead is None else _jobs_of(state, ahead)
         full_at, self._full_at = None if ahead is None else self._full_at, None
-        self._first_budget, self._second_budget = _Budget(LOOKED_MAX), _Budget(LOOKED_MAX // 2)
-        self._seen, self._newly_idle = [], set()
+        self._first_budget, self._second_budget = (
+            _Budget(PLAN_COST_MAX),
+            _Budget(PLAN_COST_MAX // 2),
+        )
+        self._examined_in_plan, self._newly_idle = [], set()
         schedules, is_cut = 0, False
         for key in queue:
             job = state.jobs[key[-1]]
@@ -153,21 +156,21 @@ class Agenda:
             looks += len(self._state.nodes) * RECONCILE_COST
         looks += sum([len(request.slots) for request in work.requests]) // SLOTS_PER_COST_UNIT
         self._budget_of(job).requests -= len(work.requests)
-        self._record_result(job, work, looks + compared * COMPARE_LOOKS)
+        self._record_result(job, work, looks + compared * COMPARE_COST)
 
     def _budget_of(self, job: Job) -> _Budget:
         return self._second_budget if job.id in self._revisited else self._first_budget
 
     def _record_result(self, job: Job, work: JobWork, looks: int) -> None:
         """Record what the job is waiting for, and charge `looks` cost units to its budget."""
-        self._budget_of(job).looks -= looks + JOB_LOOKS
+        self._budget_of(job).looks -= looks + JOB_COST
         if work.idle:
             self._idle[job.id] = job
             self._newly_idle.add(job.id)
             return
         if work.sleeps and work.wake_at_ms is not None:
             self._asleep[job.id] = (job, work.wake_at_ms)
-        self._seen.append(job.id)
+        self._examined_in_plan.append(job.id)
 
     def _is_sleeping(self, job: Job, draft: PlanDraft, now_ms: int) -> bool:
         """Return True if the job is sleeping, and pass its wake-up time to the draft."""
@@ -186,8 +189,8 @@ class Agenda:
         draft.wake(self._round_wake_at_ms)
         if is_cut:
             draft.cut()
-            self._examined.update(self._seen)
-            self._revisited.difference_update(self._seen)
+            self._examined.update(self._examined_in_plan)
+            self._revisited.difference_update(self._examined_in_plan)
             self._round_wake_at_ms = draft.wake_at_ms
         elif not draft.full:
             self._begin_round()

@@ -18,12 +18,12 @@ from cube.model.task import Task
 from cube.scheduler import cron, dependencies, rollout, singleton
 from cube.scheduler.failures import failing_nodes
 from cube.scheduler.misplaced import MisplacedTasks
-from cube.scheduler.restart import Next, SlotPast, slot_history, up_to_date
+from cube.scheduler.restart import Next, SlotHistory, slot_history, up_to_date
 from cube.scheduler.rollout import Backlog, StepAction
 from cube.scheduler.slots import Slot, reap_surplus
 from cube.scheduler.work import GroupProgress, PlacementRequest, WaitCause, Waiting, WorkDraft
 
-NEW = SlotPast(Next.PLACE)  # the history of a slot that never had a task
+NEW = SlotHistory(Next.PLACE)  # the history of a slot that never had a task
 _PLACED_REASON = {
     TaskState.LOST: StopReason.LOST,
     TaskState.FAILED: StopReason.FAILED,
@@ -34,7 +34,7 @@ _PLACED_REASON = {
 class Vacancy(msgspec.Struct, frozen=True):
     """A slot that may be filled, and the version to fill it with."""
 
-    past: SlotPast
+    past: SlotHistory
     version: int
 
 
@@ -273,7 +273,7 @@ class GroupPass:
         self._in_transit += 1
         return True
 
-    def _wait(self, number: int, past: SlotPast) -> None:
+    def _wait(self, number: int, past: SlotHistory) -> None:
         """Record that the slot gets no new task, temporarily or permanently depending on `past`."""
         cause = WaitCause.OVER
         if past.verdict is Next.OVER and past.last is not None:
@@ -505,7 +505,7 @@ def count_by_node(tasks: Sequence[Task]) -> Mapping[NodeId, int]:
     return Counter(task.node_id for task in tasks if not task.ended)
 
 
-def placed_reason(past: SlotPast) -> StopReason:
+def placed_reason(past: SlotHistory) -> StopReason:
     """Return the Task.placed_reason for a new task in a slot with this history."""
     if past.last is None:
         return StopReason.NONE

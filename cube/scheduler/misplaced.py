@@ -54,7 +54,7 @@ class MisplacedTasks:
         """Return why `version` (0 for the newest) forbids the task's node, or None if it is allowed."""
         key = (task.node_id, version)
         if key not in self._obstacles:
-            self._obstacles[key] = self._look(task.node_id, version)
+            self._obstacles[key] = self._find_obstacle(task.node_id, version)
         return self._obstacles[key]
 
     def crowding(self, task: Task) -> Reason | None:
@@ -67,7 +67,7 @@ class MisplacedTasks:
         self._kept_on[task.node_id] = count
         return None
 
-    def _look(self, node_id: NodeId, version: int) -> Reason | None:
+    def _find_obstacle(self, node_id: NodeId, version: int) -> Reason | None:
         node = self._draft.state.nodes.get(node_id)
         spec = self._draft.job.spec_of(version) if version else None
         group = self._group if spec is None else spec.groups.get(self._name)

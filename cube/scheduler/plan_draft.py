@@ -28,7 +28,7 @@ _UPDATE_BYTES = 6  # pair header and version
 _RUN_BYTES = 64  # RunStep or RunEnd overhead, excluding strings
 _NODE_ID_BYTES = 64  # a UUID takes 36; node registration limits the length of ids
 _VERDICT_BYTES = 32  # DeploymentStep overhead, excluding strings
-_LEAST = 16  # a plan with space for fewer slots counts as full, to avoid tiny fragments
+_SLOTS_MIN = 16  # a plan with space for fewer slots counts as full, to avoid tiny fragments
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -127,7 +127,7 @@ class PlanDraft:
         )
         capacity = (self._bytes - self._group_bytes(request)) // bytes_per_slot
         capacity = min(capacity, PLANNED_MAX - self._placed)
-        if capacity < min(len(request.slots), _LEAST):
+        if capacity < min(len(request.slots), _SLOTS_MIN):
             self.full = True
             return 0
         return capacity

@@ -54,7 +54,7 @@ class Next(enum.Enum):
     OVER = "over"  # attempts are exhausted, or the task was stopped permanently
 
 
-class SlotPast(msgspec.Struct, frozen=True):
+class SlotHistory(msgspec.Struct, frozen=True):
     """The scheduling consequences of a slot's history.
 
     `failed_on` is the node of the last failure. `avoid` maps the nodes that rejected the task to
@@ -70,7 +70,7 @@ class SlotPast(msgspec.Struct, frozen=True):
     is_refused: bool = False
 
 
-_FRESH = SlotPast(Next.PLACE)
+_FRESH = SlotHistory(Next.PLACE)
 
 
 def up_to_date(job: Job, task: Task, version: int = 0) -> bool:
@@ -111,7 +111,7 @@ def slot_history(
     nodes: Mapping[NodeId, Node],
     now_ms: int,
     version: int = 0,
-) -> SlotPast:
+) -> SlotHistory:
     """Decide what a slot's finished tasks, oldest first, mean for a new task of `version`.
 
     Version 0 means the newest. `group` is the group's spec in that version.
@@ -122,18 +122,18 @@ def slot_history(
     if job.spec.type is JobType.BATCH:
         for task in reversed(ended):
             if completed_by_itself(task) and up_to_date(job, task, version):
-                return SlotPast(Next.DONE, last=task)
+                return SlotHistory(Next.DONE, last=task)
         if last.stop_reason is StopReason.TASK_STOPPED and up_to_date(job, last, version):
-            return SlotPast(Next.OVER, last=last)
+            return SlotHistory(Next.OVER, last=last)
     if not up_to_date(job, last, version):
         if group.one_shot and has_run_once(job, ended, version):
-            return SlotPast(Next.DONE, last=last)
-        return SlotPast(Next.PLACE, last=last)  # earlier failures belong to a different version
+            return SlotHistory(Next.DONE, last=last)
+        return SlotHistory(Next.PLACE, last=last)  # earlier failures belong to a different version
     match last.state:
         case TaskState.LOST:
             return _after_loss(last, nodes.get(last.node_id), now_ms)
         case TaskState.FAILED if last.reason == PARTITIONED:
-            return SlotPast(Next.PLACE, last=last)
+            return SlotHistory(Next.PLACE, last=last)
         case TaskState.FAILED if last.desired is Desired.RUN:
             return _after_failure(group, last, now_ms)
         case TaskState.REJECTED:
@@ -144,8 +144,8 @@ def slot_history(
         case TaskState.COMPLETED if last.desired is Desired.RUN:
             if group.restart.policy is RestartCondition.ALWAYS:
                 return _after_failure(group, last, now_ms)  # back off to avoid a busy loop
-            return SlotPast(Next.DONE, last=last)
-    return SlotPast(Next.PLACE, avoid=_avoid(ended, now_ms), last=last)
+            return SlotHistory(Next.DONE, last=last)
+    return SlotHistory(Next.PLACE, avoid=_avoid(ended, now_ms), last=last)
 
 
 def stays_ended(group: GroupSpec, failed: Task) -> bool:
@@ -183,13 +183,13 @@ def _delay_ms(group: GroupSpec, number: int) -> int:
     )
 
 
-def _after_failure(group: GroupSpec, last: Task, now_ms: int) -> SlotPast:
+def _after_failure(group: GroupSpec, last: Task, now_ms: int) -> SlotHistory:
     due_ms = retry_at_ms(group, last)
     if due_ms is None:
-        return SlotPast(Next.OVER, failed_on=last.node_id, last=last)
+        return SlotHistory(Next.OVER, failed_on=last.node_id, last=last)
     if due_ms > now_ms:
-        return SlotPast(Next.WAIT, due_ms, last.node_id, last=last)
-    return SlotPast(Next.PLACE, failed_on=last.node_id, last=last)
+        return SlotHistory(Next.WAIT, due_ms, last.node_id, last=last)
+    return SlotHistory(Next.PLACE, failed_on=last.node_id, last=last)
 
 
 def _count_final_rejections(
@@ -225,7 +225,7 @@ def _count_final_rejections(
     return 0 if any(filters.may_ever_take(group, node, since_ms) for node in others) else count
 
 
-def _after_final_rejection(group: GroupSpec, last: Task, count: int, now_ms: int) -> SlotPast:
+def _after_final_rejection(group: GroupSpec, last: Task, count: int, now_ms: int) -> SlotHistory:
     """Back off as after a failure, once all suitable nodes have rejected the task.
 
     Retries continue as far as the group's policy allows. While another task serves the slot, they
@@ -234,10 +234,10 @@ def _after_final_rejection(group: GroupSpec, last: Task, count: int, now_ms: int
     due_ms = last.state_at_ms + _delay_ms(group, count)
     verdict = Next.WAIT if due_ms > now_ms else Next.PLACE
     until_ms = due_ms if verdict is Next.WAIT else 0
-    return SlotPast(verdict, until_ms, last.node_id, last=last, is_refused=True)
+    return SlotHistory(verdict, until_ms, last.node_id, last=last, is_refused=True)
 
 
-def _after_rejection(ended: Sequence[Task], last: Task, now_ms: int) -> SlotPast:
+def _after_rejection(ended: Sequence[Task], last: Task, now_ms: int) -> SlotHistory:
     """Retry on another node immediately, but back off after several rejections in a row."""
     in_a_row = 0
     for task in reversed(ended):
@@ -250,20 +250,20 @@ def _after_rejection(ended: Sequence[Task], last: Task, now_ms: int) -> SlotPast
         pause_ms = doubling_ms(number, REJECTED_PAUSE_MS, most_ms)
         until_ms = last.state_at_ms + pause_ms
         if until_ms > now_ms:
-            return SlotPast(Next.WAIT, until_ms, last=last)
-    return SlotPast(Next.PLACE, avoid=_avoid(ended, now_ms), last=last)
+            return SlotHistory(Next.WAIT, until_ms, last=last)
+    return SlotHistory(Next.PLACE, avoid=_avoid(ended, now_ms), last=last)
 
 
-def _after_loss(last: Task, node: Node | None, now_ms: int) -> SlotPast:
+def _after_loss(last: Task, node: Node | None, now_ms: int) -> SlotHistory:
     """Replace a lost task at once, unless its node is back and may report it as still running."""
     if last.released or last.desired is not Desired.RUN or node is None:
-        return SlotPast(Next.PLACE, last=last)
+        return SlotHistory(Next.PLACE, last=last)
     if node.status in (NodeStatus.DOWN, NodeStatus.LEFT):
-        return SlotPast(Next.PLACE, last=last)
+        return SlotHistory(Next.PLACE, last=last)
     until_ms = node.status_at_ms + RETURNED_WAIT_MS
     if until_ms > now_ms and node.status_at_ms > last.state_at_ms:
-        return SlotPast(Next.WAIT, until_ms, last=last)
-    return SlotPast(Next.PLACE, last=last)
+        return SlotHistory(Next.WAIT, until_ms, last=last)
+    return SlotHistory(Next.PLACE, last=last)
 
 
 def _avoid(ended: Sequence[Task], now_ms: int) -> dict[NodeId, int]:

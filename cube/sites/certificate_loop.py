@@ -27,8 +27,8 @@ from cube.sites.core.acme_interface import (
     CertificateAuthority,
     CertificateOrder,
     NameChecker,
+    NameCheckResult,
     OrderRefused,
-    Reached,
     Revocation,
 )
 from cube.sites.core.certified_names import certified_names
@@ -38,7 +38,7 @@ DECISION_INTERVAL_S = 1.0  # pause between decisions, because jobs may change co
 SLEEP_MAX_S = 60.0  # maximum sleep, because the leader's clock may be adjusted
 # How long to wait for a name to serve a challenge before an order and during one, and the polling
 # interval.
-PROBE_S, ANSWERS_S, POLL_INTERVAL_S = 3.0, 20.0, 0.25
+PROBE_TIMEOUT_S, CHALLENGE_TIMEOUT_S, POLL_INTERVAL_S = 3.0, 20.0, 0.25
 PROBE_LEFT_MS = 60_000  # minimum remaining lifetime of the probe challenge
 
 _log = logging.getLogger(__name__)
@@ -133,18 +133,18 @@ class CertificateOrderer:
         decision = machine.decide(state, self._names, now_ms, self._checked_at_ms)
         try:
             match decision:
-                case machine.RestUntil(at_ms=at_ms):
-                    await self._rest(state.index, at_ms)
+                case machine.SleepUntil(at_ms=at_ms):
+                    await self._sleep(state.index, at_ms)
                 case machine.ForgetNames(names=names):
-                    await self._agree(ForgetCertificates(self._term, names))
+                    await self._commit(ForgetCertificates(self._term, names))
                 case machine.OrderNext(name=name, goes_on=goes_on):
                     self._checked_at_ms[name] = now_ms
-                    if goes_on or await self._leads_here(name):
+                    if goes_on or await self._may_order(name):
                         await self._order(name)
         except Unavailable as error:
             _log.info("certificate_waits cause=%s", error)
 
-    async def _rest(self, index: int, at_ms: int | None) -> None:
+    async def _sleep(self, index: int, at_ms: int | None) -> None:
         """Sleep until the state advances past `index` or the time `at_ms` is reached."""
         wait_s = SLEEP_MAX_S if at_ms is None else (at_ms - self._deps.now_ms()) / 1000
         await within(max(0, min(wait_s, SLEEP_MAX_S)), self._deps.states.changed(index))
@@ -154,13 +154,13 @@ class CertificateOrderer:
     def _known(self, name: str) -> SiteCertificate | None:
         return self._deps.states.state.certificates.get(name)
 
-    def _kept(self, name: str) -> str:
+    def _secret_text(self, name: str) -> str:
         return (self._deps.secrets.kept(name) or b"").decode()
 
     def _stolen(self, name: str) -> str:
         """Return the value of a secret that is marked as exposed, or an empty string."""
         secret = self._deps.states.state.stored.get(StoredRef(StoredKind.SECRET, name).key)
-        return self._kept(name) if secret is not None and secret.newest.is_exposed else ""
+        return self._secret_text(name) if secret is not None and secret.newest.is_exposed else ""
 
     async def advance(
         self,
@@ -177,9 +177,9 @@ class CertificateOrderer:
             value = text.encode()
             data, fingerprint = self._deps.secrets.seal(name, value)
             sealed.append(OwnSecret(name, data, len(value), fingerprint))
-        await self._agree(AdvanceCertificate(self._term, certificate, tuple(sealed), challenges))
+        await self._commit(AdvanceCertificate(self._term, certificate, tuple(sealed), challenges))
 
-    async def _agree(self, body: Body) -> None:
+    async def _commit(self, body: Body) -> None:
         try:
             outcome = (await self._deps.propose(body, actor="leader")).outcome
         except OutcomeUnknown as error:
@@ -189,7 +189,7 @@ class CertificateOrderer:
 
     # Ordering a certificate for one name
 
-    async def _leads_here(self, name: str) -> bool:
+    async def _may_order(self, name: str) -> bool:
         """Return True if an order for the name may start; otherwise record the reason in the state."""
         now_ms, state = self._deps.now_ms(), self._deps.states.state
         before = self._known(name)
@@ -199,7 +199,7 @@ class CertificateOrderer:
         known = state.acme_challenges.get(self._probe[0])
         if certificate != before or known is None or known.until_ms - now_ms < PROBE_LEFT_MS:
             await self.advance(certificate, challenges=(self._probe,))
-        reached = await self._until_answered(name, *self._probe, limit_s=PROBE_S)
+        reached = await self._until_answered(name, *self._probe, limit_s=PROBE_TIMEOUT_S)
         now_ms = self._deps.now_ms()
         if machine.may_order(
             certificate, now_ms, leads_here=reached.leads_here, is_answered=reached.is_answered
@@ -213,7 +213,7 @@ class CertificateOrderer:
 
     async def _until_answered(
         self, name: str, token: str, answer: str, *, limit_s: float
-    ) -> Reached:
+    ) -> NameCheckResult:
         """Poll the name until it serves the challenge or `limit_s` has passed.
 
         Proxies get a new challenge shortly after it is committed, and some nodes are slower than
@@ -280,12 +280,12 @@ class CertificateOrderer:
             directory=settings.acme,
             email=settings.email,
             ca_pem=settings.acme_ca,
-            account_key=self._kept(ACCOUNT),
+            account_key=self._secret_text(ACCOUNT),
         )
         if stolen := self._stolen(ACCOUNT):
             return msgspec.structs.replace(order, account_key="", stolen_account_key=stolen)
         try:
-            stored = msgspec.json.decode(self._kept(ORDER), type=_StoredOrder)
+            stored = msgspec.json.decode(self._secret_text(ORDER), type=_StoredOrder)
         except msgspec.DecodeError:  # no order is stored
             return order
         if (stored.name, stored.directory) != (name, settings.acme):
@@ -298,7 +298,7 @@ class CertificateOrderer:
         Raise Unavailable if the name returns a wrong response. No response at all is not an error.
         """
         await self.advance(one, challenges=((token, answer),))
-        reached = await self._until_answered(one.name, token, answer, limit_s=ANSWERS_S)
+        reached = await self._until_answered(one.name, token, answer, limit_s=CHALLENGE_TIMEOUT_S)
         if reached.is_answered and not reached.leads_here:
             raise _PointsElsewhereError(reached.message)
 
@@ -308,15 +308,17 @@ class _ClusterOrderStore:
 
     def __init__(self, orderer: CertificateOrderer, one: SiteCertificate, directory: str) -> None:
         self._orderer = orderer
-        self._one = one
+        self._certificate = one
         self._directory = directory
 
     async def keep_account(self, key_pem: str) -> None:
-        await self._orderer.advance(self._one, {ACCOUNT: key_pem})
+        await self._orderer.advance(self._certificate, {ACCOUNT: key_pem})
 
     async def keep_order(self, url: str, key_pem: str) -> None:
-        stored = _StoredOrder(self._one.name, self._directory, url, key_pem)
-        await self._orderer.advance(self._one, {ORDER: msgspec.json.encode(stored).decode()})
+        stored = _StoredOrder(self._certificate.name, self._directory, url, key_pem)
+        await self._orderer.advance(
+            self._certificate, {ORDER: msgspec.json.encode(stored).decode()}
+        )
 
     async def answer(self, token: str, answer: str) -> None:
-        await self._orderer.answer(self._one, token, answer)
+        await self._orderer.answer(self._certificate, token, answer)

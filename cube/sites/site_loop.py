@@ -26,9 +26,9 @@ from cube.sites.core.proxy_config import Certificate, SitePlanner, challenges_of
 from cube.sites.core.proxy_interface import SiteCertificates, SiteProxy
 from cube.trust.stored_values import StoredValues
 
-TOGETHER_S = 0.05  # changes within this time are batched into one configuration
+DEBOUNCE_S = 0.05  # changes within this time are batched into one configuration
 DAY_MS = 86_400_000
-LOOK_S = 1.0  # how often to check for a new proxy or a certificate to renew
+POLL_INTERVAL_S = 1.0  # how often to check for a new proxy or a certificate to renew
 
 _log = logging.getLogger(__name__)
 
@@ -63,7 +63,7 @@ class SiteLoop:
         # parsed certificate secrets, by host
         self._parsed_secrets: dict[str, tuple[Stored | None, Certificate | None]] = {}
         self._document_inputs: tuple[object, ...] = ()
-        self._made = b""  # the last configuration built
+        self._cached_document = b""  # the last configuration built
         # the proxy's identity and the configuration sent to it
         self._sent: tuple[object, bytes] = (None, b"")
         # None while a previous agent's challenges may still be there
@@ -81,11 +81,11 @@ class SiteLoop:
             state = self._states.state
             mark = self._proxy.mark()
             if mark is not None:
-                await self._follow(state, mark)
-            await within(LOOK_S, self._states.changed(state.index))
-            await asyncio.sleep(TOGETHER_S)
+                await self._sync_proxy(state, mark)
+            await within(POLL_INTERVAL_S, self._states.changed(state.index))
+            await asyncio.sleep(DEBOUNCE_S)
 
-    async def _follow(self, state: ClusterState, mark: object) -> None:
+    async def _sync_proxy(self, state: ClusterState, mark: object) -> None:
         """Send the current challenges and configuration to the proxy.
 
         A rejected configuration is not retried until the configuration or the proxy changes.
@@ -119,8 +119,11 @@ class SiteLoop:
         if inputs != self._document_inputs:  # usually a cheap identity comparison
             found = {host: self._certificate(state, host) for host in {site.host for site in sites}}
             config = document(sites, found)
-            self._document_inputs, self._made = inputs, msgspec.json.encode(config, order="sorted")
-        return self._made
+            self._document_inputs, self._cached_document = (
+                inputs,
+                msgspec.json.encode(config, order="sorted"),
+            )
+        return self._cached_document
 
     def _certificate(self, state: ClusterState, host: str) -> Certificate:
         """Return the certificate from the host's secret if usable, otherwise the cluster's own."""
@@ -177,7 +180,7 @@ class SiteLoop:
                     with contextlib.suppress(Unavailable, OutcomeUnknown):
                         _ = await propose(RestartTask(task.id), actor="node")
                         restarted.add(task.id)
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
 
 def _is_trusted_task(state: ClusterState, task_id: TaskId) -> bool:

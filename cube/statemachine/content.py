@@ -10,13 +10,13 @@ from collections.abc import Callable
 
 from cube.model.cluster import ClusterState
 from cube.model.encoding.content import encode_content
-from cube.model.encoding.saved_state import DigestOf
+from cube.model.encoding.saved_state import StreamDigest
 from cube.statemachine.snapshot import dump_slices
 
 
 def content_digest(state: ClusterState, pause: Callable[[], object] = lambda: None) -> str:
     """Return the state's digest as 32 hex digits. `pause` is called every millisecond or two."""
-    digest = DigestOf()
+    digest = StreamDigest()
     for data in dump_slices(state, encode_content):
         digest.add(data)
         pause()

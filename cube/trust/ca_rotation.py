@@ -217,7 +217,7 @@ class CaRotations:
             now_ms = self._clock.monotonic_ms()
             lacking_since_ms = lacking_since_ms or now_ms
             is_lost = key is None and now_ms - lacking_since_ms > KEY_LOST_AFTER_S * 1000
-            step = self._lost(rotation) if is_lost else self._step()
+            step = self._restart_with_new_key(rotation) if is_lost else self._step()
             if step is not None:
                 await _propose_step(step, propose)
 
@@ -242,7 +242,7 @@ class CaRotations:
         nodes = self._state().nodes.values()
         await asyncio.gather(*map(give, key_recipients(nodes, rotation, self._node_id, leader)))
 
-    def _lost(self, rotation: CaRotation) -> Body | None:
+    def _restart_with_new_key(self, rotation: CaRotation) -> Body | None:
         """Return a command that restarts the rotation after the new key was lost.
 
         Return None if it is too late because something already depends on the key.

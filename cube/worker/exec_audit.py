@@ -26,7 +26,7 @@ NOTES_PER_TASK_MAX = 6  # execs recorded individually per task and window; the r
 NOTES_MAX = 60  # per window for the whole node, which also limits scripts that loop over tasks
 WAITING_MAX = 256  # notes queued while there is no quorum; further execs are only counted
 TASKS_MAX = 1_000  # tasks with exec counters; nearly always more than a node runs
-LOOK_S = 5.0  # interval between checks for counts to record
+FLUSH_INTERVAL_S = 5.0  # interval between checks for counts to record
 RETRY_S = 1.0  # can be short, because propose() has already waited for a leader
 
 _log = logging.getLogger(__name__)
@@ -161,7 +161,7 @@ class ExecAudit:
                     await self._propose_note(self._waiting[0], propose)
                     self._waiting.popleft()
                 self._wake.clear()
-                if not await within(LOOK_S, self._wake.wait()):
+                if not await within(FLUSH_INTERVAL_S, self._wake.wait()):
                     self._waiting.extend(self._tally.due(self._clock.monotonic_ms()))
         finally:
             if self._waiting:

@@ -12,7 +12,7 @@ from cube.model.ids import NodeId
 from cube.ports.reaper import Reaper
 
 # Periodic checks catch orphans that appeared later, or that survived an engine outage.
-LOOK_S = 60.0
+POLL_INTERVAL_S = 60.0
 
 _log = logging.getLogger(__name__)
 
@@ -34,14 +34,14 @@ class Orphans:
         self._failures: dict[str, str] = {}  # last error code, by driver name
 
     async def run(self) -> None:
-        """Stop orphaned tasks after each node removal and every LOOK_S seconds, until cancelled."""
+        """Stop orphaned tasks after each node removal and every POLL_INTERVAL_S, until cancelled."""
         while True:
             known = self._states.state.trust.removed_nodes
             removed = known.keys() - {self._node_id}
             if removed:
                 for name, reaper in sorted(self._reapers.items()):
                     await self._reap(name, reaper, removed)
-            await within(LOOK_S, self._wait_for_removal(known))
+            await within(POLL_INTERVAL_S, self._wait_for_removal(known))
 
     async def _reap(self, name: str, reaper: Reaper, removed: set[NodeId]) -> None:
         try:

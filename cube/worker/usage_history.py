@@ -17,7 +17,7 @@ from cube.model.task import Task
 from cube.ports.cluster import PastStats
 
 # At this rate, sampling fifty containers or processes costs 0.4 % of a core.
-EVERY_MS = 15_000
+SAMPLE_INTERVAL_MS = 15_000
 SAMPLES_PER_TASK = 40  # samples per task: ten minutes, about 8 KB
 TASKS_MAX = 500  # about 4 MB in total
 _SLACK_MS = 1_000  # a sample this much too early is still recorded
@@ -30,7 +30,7 @@ class UsageHistory:
 
     def __init__(self, look: Callable[[Task], Awaitable[TaskStats]]) -> None:
         """Create the history. `look` samples a task and calls note(); it may raise DriverFailed."""
-        self._look = look
+        self._sample = look
         # samples are stored encoded, which takes a fifth of the memory
         self._samples: dict[TaskId, deque[bytes]] = {}
         self._newest_ms: dict[TaskId, int] = {}
@@ -38,7 +38,7 @@ class UsageHistory:
     def note(self, task: Task, stats: TaskStats) -> None:
         since_ms = stats.at_ms - self._newest_ms.get(task.id, 0)
         # a negative value means that the clock was corrected
-        if 0 <= since_ms < EVERY_MS - _SLACK_MS:
+        if 0 <= since_ms < SAMPLE_INTERVAL_MS - _SLACK_MS:
             return
         if task.id not in self._samples and len(self._samples) >= TASKS_MAX:
             return
@@ -63,7 +63,7 @@ class UsageHistory:
                 del self._samples[task_id], self._newest_ms[task_id]
             for task in running:
                 with contextlib.suppress(DriverFailed):  # the task has ended, or its engine is down
-                    await self._look(task)
-                await asyncio.sleep(EVERY_MS / 1000 / len(running))
+                    await self._sample(task)
+                await asyncio.sleep(SAMPLE_INTERVAL_MS / 1000 / len(running))
             if not running:
-                await asyncio.sleep(EVERY_MS / 1000)
+                await asyncio.sleep(SAMPLE_INTERVAL_MS / 1000)

@@ -215,7 +215,7 @@ class WorkerLoop:
         ):
             self._last_queued = (tasks, is_caught_up)
             is_waiting = self._newest is not None
-            self._newest = wanted_of(state, tasks, self._node_id, is_caught_up)
+            self._newest = assignments_of(state, tasks, self._node_id, is_caught_up)
             if not is_waiting:
                 self._inputs.put_nowait(self._newest)
         lease = self._lease
@@ -421,7 +421,7 @@ class WorkerLoop:
         self._inputs.put_nowait(i.Reported(report.token, self._states.state.index))
 
 
-def wanted_of(
+def assignments_of(
     state: ClusterState, tasks: list[Task], node_id: NodeId, is_caught_up: bool
 ) -> i.Assignments:
     """Build the state machine's Assignments input from the cluster state."""

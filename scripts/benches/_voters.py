@@ -75,7 +75,7 @@ class Workers:
 
     def __init__(self, member: Member) -> None:
         self._member = member
-        self._seen = 0
+        self._last_index = 0
         self._tasks: dict[NodeId, list[TaskId]] = {}
         self._reporting: set[asyncio.Task[None]] = set()
         self._gate = asyncio.Semaphore(REPORTERS)
@@ -85,7 +85,7 @@ class Workers:
         """Report the tasks that are already placed, and then every new task, until cancelled."""
         feed = self._member.feed
         state = feed.state
-        self._seen = state.index
+        self._last_index = state.index
         for task in state.tasks.values():
             if task.state is TaskState.SCHEDULED:
                 self._tasks.setdefault(task.node_id, []).append(task.id)
@@ -95,15 +95,15 @@ class Workers:
                 report = asyncio.create_task(self._report(node_id, self._tasks.pop(node_id)))
                 self._reporting.add(report)
                 report.add_done_callback(self._reporting.discard)
-            await feed.changed(self._seen)
+            await feed.changed(self._last_index)
             await asyncio.sleep(REPORT_DELAY_S)
             self._read_placements()
 
     def _read_placements(self) -> None:
-        events = self._member.feed.events_since(self._seen, 1 << 31)
+        events = self._member.feed.events_since(self._last_index, 1 << 31)
         assert events is not None, "the nodes are too slow for the feed"
         for entry in events:
-            self._seen = entry.index
+            self._last_index = entry.index
             for event in entry.events:
                 if isinstance(event, TaskEvent) and event.kind == "placed":
                     self._tasks.setdefault(event.node_id, []).append(event.task_id)

@@ -46,7 +46,7 @@ class Bare:
     def __init__(self, host: str, in_flight: int) -> None:
         self._in_flight = in_flight
         self.client: Any = transport.connect({"base_url": host}, 60)
-        self._made = 0
+        self._created_count = 0
 
     def run(self, count: int) -> float:
         """Start `count` containers, and return the seconds until the last one has started."""
@@ -59,11 +59,11 @@ class Bare:
         return took
 
     def _start_container(self) -> str:
-        self._made += 1
+        self._created_count += 1
         launch = Launch(
             cluster_id=ClusterId(LABEL),
             node_id=NodeId("bare"),
-            task_id=TaskId(f"{time.time_ns():x}{self._made:x}"),
+            task_id=TaskId(f"{time.time_ns():x}{self._created_count:x}"),
             task_name="bare.g.0",
             job="bare",
             group="g",

@@ -216,7 +216,7 @@ async def run(learners: int, *, fsync: bool) -> dict[str, Any]:
             if not group:
                 continue
             command = [sys.executable, __file__, name, founder, str(int(fsync)), kind, *group]
-            process = subprocess.Popen(  # noqa: ASYNC220 - nothing else is to run meanwhile
+            process = subprocess.Popen(  # noqa: ASYNC220 - blocking is intended
                 command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd=Path.cwd()
             )
             assert process.stdout is not None

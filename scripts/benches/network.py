@@ -76,15 +76,15 @@ class Flow:
         argv = ["nsenter", f"--net={space}", self._program, "serve", str(PORT)]
         self._serving.append(subprocess.Popen(argv))
 
-    def _ask(self, what: str, space: str, address: str, count: int) -> float:
+    def _run(self, what: str, space: str, address: str, count: int) -> float:
         argv = ["nsenter", f"--net={space}", self._program, what, address, str(PORT), str(count)]
         return float(subprocess.run(argv, check=True, capture_output=True, timeout=60).stdout)
 
     def gbit_s(self, space: str, address: str) -> float:
-        return self._ask("send", space, address, FLOW_MS) * 8 / 1e9
+        return self._run("send", space, address, FLOW_MS) * 8 / 1e9
 
     def round_trip_us(self, space: str, address: str) -> float:
-        return self._ask("ping", space, address, PINGS) / 1e3
+        return self._run("ping", space, address, PINGS) / 1e3
 
     def close(self) -> None:
         for one in self._serving:

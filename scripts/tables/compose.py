@@ -8,7 +8,12 @@ from cube.compose.keys import SECTIONS, Support
 def reference() -> str:
     parts = []
     for name, keys in SECTIONS.items():
-        parts += [f"## {name}", "", "| key | | becomes, or why not |", "|---|---|---|"]
+        parts += [
+            f"## {name}",
+            "",
+            "| key | support | equivalent in Cube, or why it is unsupported |",
+            "|---|---|---|",
+        ]
         for key, entry in keys.items():
             description = entry.words + (f" ({entry.hint})" if entry.hint else "")
             if entry.neutral:

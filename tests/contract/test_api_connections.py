@@ -43,7 +43,7 @@ OPEN_REQUEST = b"GET /v1/livez HTTP/1.1\r\nHost: localhost\r\n\r\n"
 @pytest.fixture
 async def port(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[int]:
     """Start the agent's API server with token authentication and no TLS, and yield its port."""
-    monkeypatch.setattr(connection_guard, "HEADER_S", HEADER_TIMEOUT_S)
+    monkeypatch.setattr(connection_guard, "HEADER_TIMEOUT_S", HEADER_TIMEOUT_S)
     world = World()
     numbers = itertools.count()
     api = Api(
@@ -115,7 +115,7 @@ async def test_new_client_is_served_despite_many_silent_connections(
 ) -> None:
     """The server closes the oldest silent connections and logs only one line about it."""
     # effectively disables the timeout
-    monkeypatch.setattr(connection_guard, "HEADER_S", 10 * DEADLINE_S)
+    monkeypatch.setattr(connection_guard, "HEADER_TIMEOUT_S", 10 * DEADLINE_S)
     silent = [await asyncio.open_connection(HOST, port) for _ in range(600)]
     assert await status(port) == 200
     async with asyncio.timeout(DEADLINE_S):
@@ -162,7 +162,7 @@ async def test_repeated_malformed_requests_are_logged_only_once(
     port: int, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     [known] = malformed_requests.log.filters
-    monkeypatch.setattr(known, "_seldom", LogThrottle())
+    monkeypatch.setattr(known, "_throttle", LogThrottle())
     for sent in (
         b"GET / HTTP/9\r\n\r\n",
         b"\0\r\n\r\n",
@@ -181,7 +181,7 @@ async def test_accept_is_retried_when_file_descriptors_run_out(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The connection waits in the kernel's backlog until a descriptor is free."""
-    monkeypatch.setattr(accepting, "AGAIN_S", 0.01)
+    monkeypatch.setattr(accepting, "RETRY_DELAY_S", 0.01)
     accepted: asyncio.Queue[socket.socket] = asyncio.Queue()
     acceptor = Acceptor(HOST, 0, 10, lambda connection, _: accepted.put_nowait(connection))
     client = socket.create_connection((HOST, acceptor.port))

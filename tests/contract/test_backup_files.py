@@ -81,7 +81,7 @@ async def test_backup_fails_when_directory_is_missing_or_disk_is_too_full(tmp_pa
 async def test_backup_to_hanging_disk_times_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backup_files, "SILENCE_S", 0.01)
+    monkeypatch.setattr(backup_files, "CALL_TIMEOUT_S", 0.01)
     files, resume = files_in(tmp_path), threading.Event()
 
     def hang() -> Encoded:

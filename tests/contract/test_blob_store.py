@@ -196,7 +196,7 @@ async def test_throttled_hashing_of_large_blob_can_be_cancelled(
     store: FileBlobs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await add(store, noise(3 * PIECE_BYTES))
-    monkeypatch.setattr(blob_store, "SLOWLY_BYTES_PER_S", 1)  # Hashing would take 36 days.
+    monkeypatch.setattr(blob_store, "RECHECK_BYTES_PER_S", 1)  # Hashing would take 36 days.
     started, hash_of = threading.Event(), blob_store._hash_of
 
     def hashing(fd: int, stop: threading.Event, *, slowly: bool) -> str:

@@ -227,14 +227,14 @@ def test_retry_delay_is_parsed_from_acme_rate_limit_message() -> None:
     code = """
 import datetime
 from acme.messages import Error
-from cube.sites.adapters.acme.ordering import _judged
+from cube.sites.adapters.acme.ordering import _classify_error
 at = datetime.datetime.now(datetime.UTC) + datetime.timedelta(hours=5)
 detail = f"too many certificates (5) already issued, retry after {at:%Y-%m-%d %H:%M:%S} UTC: see"
-refused = _judged(Error.with_code("rateLimited", detail=detail))
+refused = _classify_error(Error.with_code("rateLimited", detail=detail))
 assert refused.message == detail
 assert 17_900_000 < refused.retry_after_ms <= 18_000_000, refused
-assert _judged(Error.with_code("rejectedIdentifier", detail="no")).retry_after_ms == 0
-assert type(_judged(Error.with_code("serverInternal", detail="later"))).__name__ == "Disturbed"
+assert _classify_error(Error.with_code("rejectedIdentifier", detail="no")).retry_after_ms == 0
+assert type(_classify_error(Error.with_code("serverInternal", detail="later"))).__name__ == "Disturbed"
 """
     subprocess.run([sys.executable, "-c", code], check=True)
 

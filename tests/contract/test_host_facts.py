@@ -71,7 +71,7 @@ async def test_host_shutdown_is_detected_through_systemctl(
     systemctl = tmp_path / "systemctl"
     systemctl.write_text(f"#!/bin/sh\n[ $1 = is-system-running ] && exec sh -c '{answer}'\n")
     systemctl.chmod(0o755)
-    monkeypatch.setattr(shutdown, "ANSWER_S", 0.3 if "sleep" in answer else 30.0)
+    monkeypatch.setattr(shutdown, "RESPONSE_TIMEOUT_S", 0.3 if "sleep" in answer else 30.0)
     assert await is_host_shutting_down(str(systemctl), tmp_path) is is_ending
 
 

@@ -16,7 +16,7 @@ from cube.model.ids import ClusterId, NodeId
 from cube.model.security.trust import JoinToken, NodeKeys
 from cube.ports.trust import EnrolGrant, EnrolRefusal, EnrolRequest, RefusalCode
 from cube.trust.adapters.authority import X509Certificates, make_request
-from cube.trust.adapters.http_join import ANSWER_BYTES_MAX, CA_PATH, ENROL_PATH, HttpJoin
+from cube.trust.adapters.http_join import CA_PATH, ENROL_PATH, RESPONSE_BYTES_MAX, HttpJoin
 from cube.trust.adapters.tls import NodeTls
 from cube.trust.joining.certificates import CERTIFICATE, Enrolment
 from cube.trust.joining.keyring import Keyring
@@ -102,7 +102,7 @@ async def test_join_secret_is_not_sent_to_server_that_only_presents_the_ca(
     ("body", "status"),
     [
         (b"", 200), (b"{}", 200), (b"\xff\xfe", 200), (b"[" * 50_000, 200), (b"", 403), (b"{}", 403),
-        (b"x" * (ANSWER_BYTES_MAX + 1), 200), (msgspec.json.encode(GRANT), 302), (b"", 500),
+        (b"x" * (RESPONSE_BYTES_MAX + 1), 200), (msgspec.json.encode(GRANT), 302), (b"", 500),
         (b'{"certificate_pem": "", "keys": {"cluster_key": "c2VjcmV0", "gossip_keys": []}}', 200),
     ],
 )  # fmt: skip
@@ -116,7 +116,7 @@ async def test_unexpected_enrolment_response_is_a_transient_error(
         with pytest.raises(Unavailable) as found:
             await HttpJoin().enrol(address, ca.pem, REQUEST)
         assert "c2Vjc" not in str(found.value)
-        if status == 200 and len(body) <= ANSWER_BYTES_MAX:
+        if status == 200 and len(body) <= RESPONSE_BYTES_MAX:
             with contextlib.suppress(BadPacket):
                 await HttpJoin().ca(address)
         else:

@@ -56,7 +56,7 @@ class CaddyProcess:
             stderr=subprocess.DEVNULL,
         )  # fmt: skip
         async with asyncio.timeout(20):
-            while self.proxy.mark() is None or not self._listens():  # noqa: ASYNC110 - another process
+            while self.proxy.mark() is None or not self._listens():  # noqa: ASYNC110 - polls another process
                 await asyncio.sleep(0.02)
 
     def _listens(self) -> bool:

@@ -146,7 +146,7 @@ def test_unprivileged_agent_rejects_files_that_need_another_owner(
     home = Path(memory, "cube-4321")
     home.mkdir(mode=0o711)
     monkeypatch.setattr(os, "geteuid", lambda: 4321)
-    monkeypatch.setattr(task_files, "_is_ours", lambda _: True)
+    monkeypatch.setattr(task_files, "_is_agent_owned", lambda _: True)
     files = TaskFiles(NODE, "docker", [memory])
     with pytest.raises(DriverFailed, match=r'mode = "0444"') as caught:
         _ = files.write(launch(file("/a")), (101, 101))

@@ -62,7 +62,7 @@ def _run(request: list[str]) -> None:
         code = 1
         try:
             code = root.run(arguments)
-        except BaseException:  # noqa: BLE001 - as an interpreter that ends does
+        except BaseException:  # noqa: BLE001 - print it, as the interpreter would
             traceback.print_exc()
         finally:
             with contextlib.suppress(OSError):  # The client may have stopped waiting.

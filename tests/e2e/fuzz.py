@@ -177,7 +177,7 @@ class Fuzz:
             try:
                 with requests.Session() as session:
                     self._ask(operation, session)
-            except Exception as error:  # noqa: BLE001 - whatever it is, it is told
+            except Exception as error:  # noqa: BLE001 - every error is reported
                 parts = error.exceptions if isinstance(error, ExceptionGroup) else [error]
                 self.faults[operation.label] = "\n".join(str(one) or repr(one) for one in parts)
         at.is_whole = False

@@ -34,7 +34,7 @@ class FakeAuthority:
     """
 
     def __init__(self, ask: Callable[[str, str], str | None], now_ms: Callable[[], int]) -> None:
-        self._ask = ask
+        self._fetch_challenge = ask
         self._now_ms = now_ms
         self.orders: dict[str, _Order] = {}
         self.accounts: list[str] = []
@@ -70,7 +70,9 @@ class FakeAuthority:
             answer = f"{found.token}.{account}"
             await desk.answer(found.token, answer)
             self._check_reachable()
-            found.stage = "valid" if self._ask(found.name, found.token) == answer else "invalid"
+            found.stage = (
+                "valid" if self._fetch_challenge(found.name, found.token) == answer else "invalid"
+            )
         if found.stage == "invalid":
             raise OrderRefused(f"http://{found.name}/.well-known/… does not answer as it should")
         now_ms = self._now_ms()

@@ -32,39 +32,39 @@ class FakeRemote:
         self.progresses: dict[str, Callable[[], tuple[Progress, ...]]] = {}
         self.asked: list[tuple[str, str]] = []
 
-    def _ask(self, verb: str, address: str, answers: Mapping[str, T]) -> T:
+    def _handler_for(self, verb: str, address: str, answers: Mapping[str, T]) -> T:
         self.asked.append((verb, address))
         if address not in answers:
             raise Unavailable(f"cannot reach {address}")
         return answers[address]
 
     async def join(self, address: str, request: JoinRequest) -> JoinGrant:
-        return self._ask("join", address, self.joins)(request)
+        return self._handler_for("join", address, self.joins)(request)
 
     async def remove_vote(self, address: str, node_id: NodeId) -> None:
-        self._ask("remove_vote", address, self.beats)
+        self._handler_for("remove_vote", address, self.beats)
 
     async def transfer(self, address: str, node_id: NodeId | None) -> None:
-        self._ask("transfer", address, self.transfers)(node_id)
+        self._handler_for("transfer", address, self.transfers)(node_id)
 
     async def progress(self, address: str) -> tuple[Progress, ...]:
-        return self._ask("progress", address, self.progresses)()
+        return self._handler_for("progress", address, self.progresses)()
 
     async def heartbeat(
         self, address: str, node_id: NodeId, log_index: int, *, wants_lease: bool = False
     ) -> int | None:
         self.log_index_told = log_index
-        self._ask("heartbeat", address, self.beats)(node_id)
+        self._handler_for("heartbeat", address, self.beats)(node_id)
         return self.leases.get(address) if wants_lease else None
 
     async def log(self, address: str, request: LogRequest) -> bytes:
-        return await self._ask("log", address, self.logs)(request)
+        return await self._handler_for("log", address, self.logs)(request)
 
     async def state(self, address: str) -> bytes:
-        return self._ask("state", address, self.states)()
+        return self._handler_for("state", address, self.states)()
 
     async def bootstrap(self, address: str) -> BootstrapView:
-        return self._ask("bootstrap", address, self.views)()
+        return self._handler_for("bootstrap", address, self.views)()
 
     async def close(self) -> None:
         pass

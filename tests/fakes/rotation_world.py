@@ -243,7 +243,11 @@ class Member:
                 with contextlib.suppress(Unavailable):  # the node has not seen the rotation yet
                     self.world.nodes[lacking.name].rotations.take(key)
         has_key = self.rotations._key_of(rotation) is not None
-        step = self.rotations._step() if has_key or not is_lost else self.rotations._lost(rotation)
+        step = (
+            self.rotations._step()
+            if has_key or not is_lost
+            else self.rotations._restart_with_new_key(rotation)
+        )
         if step is None:
             trust = self.state.trust
             up = [node for node in self.world.nodes.values() if node.name != self.world.down]

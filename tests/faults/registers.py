@@ -107,7 +107,7 @@ class Client(threading.Thread):
                 else:
                     self._write(key, self._seen.get(key, 0))
                 self._stopped.wait(self._rng.uniform(0, PAUSE_S_MAX))
-        except Exception as error:  # noqa: BLE001 - told by the thread that joins this one
+        except Exception as error:  # noqa: BLE001 - the joining thread reports it
             self.wrong.append(f"client {self.number}: {error!r}")
         finally:
             self._disconnect()

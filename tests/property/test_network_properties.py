@@ -283,7 +283,9 @@ def table() -> NameTable:
 
 
 TABLE = table()
-CLIENT_ADDRESSES = st.sampled_from([*TABLE._askers, "10.212.1.1", "10.212.9.9", "192.0.2.1", "::1"])
+CLIENT_ADDRESSES = st.sampled_from(
+    [*TABLE._clients, "10.212.1.1", "10.212.9.9", "192.0.2.1", "::1"]
+)
 LABELS = st.sampled_from(
     [b"a", b"c", b"p", b"tasks", b"0", b"_p", b"_tcp", b"cube", b"com", b"\xff."]
 )

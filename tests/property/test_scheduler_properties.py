@@ -349,7 +349,7 @@ def test_plan_made_ahead_of_an_uncommitted_plan_applies_cleanly(
         machine.do(node)
     used = Scheduler()
     module = agenda if bound[0] == "REQUESTS_MAX" else plan_draft
-    with mock.patch.object(module, *bound), mock.patch.object(plan_draft, "_LEAST", 1):
+    with mock.patch.object(module, *bound), mock.patch.object(plan_draft, "_SLOTS_MIN", 1):
         for number, together in enumerate(steps):
             for step in together:
                 happen(machine, step)

@@ -30,7 +30,7 @@ from cube.worker.core import inputs as i
 from cube.worker.core import instructions as do
 from cube.worker.core.machine import Worker
 from cube.worker.core.settings import WorkerSettings
-from cube.worker.worker_loop import wanted_of
+from cube.worker.worker_loop import assignments_of
 from tests.support import builders
 from tests.support.examples import examples
 
@@ -168,7 +168,7 @@ class World:
         if self.reaches(node) and node.view is not self.machine.state:
             node.view = self.machine.state
             node.inputs.append(
-                wanted_of(node.view, node.view.tasks_of_node(node.id), node.id, True)
+                assignments_of(node.view, node.view.tasks_of_node(node.id), node.id, True)
             )
         if local_ms >= node.beat_at_ms:
             node.beat_at_ms = local_ms + 1_000

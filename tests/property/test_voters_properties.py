@@ -16,9 +16,9 @@ from cube.cluster.core.voter_selection import (
     LIVE_MS,
     AddVoter,
     Decision,
+    LeaderView,
     Member,
     RemoveVoter,
-    Seen,
     Step,
     TransferLeadership,
     decide,
@@ -63,7 +63,7 @@ class World:
     def is_available(self) -> bool:
         return 2 * sum(self.is_up(v) for v in self.voters) > len(self.voters)
 
-    def seen(self) -> Seen:
+    def seen(self) -> LeaderView:
         assert self.leader is not None
         members = {
             address: Member(
@@ -76,7 +76,7 @@ class World:
             )
             for address in self.registered | self.voters
         }
-        return Seen(
+        return LeaderView(
             leader=self.leader,
             voters=self.voters,
             members=members,

@@ -34,7 +34,7 @@ from cube.worker.core import instructions as do
 from cube.worker.core.local_task import Phase
 from cube.worker.core.machine import Worker
 from cube.worker.core.settings import WorkerSettings
-from cube.worker.worker_loop import wanted_of
+from cube.worker.worker_loop import assignments_of
 from tests.support import builders
 from tests.support.examples import examples
 
@@ -243,7 +243,7 @@ class World:
         if complete:
             self.told = {task.id: task for task in tasks}
             self.is_told = self.is_any_told = True
-        self.step(wanted_of(state, tasks, NODE, complete))
+        self.step(assignments_of(state, tasks, NODE, complete))
 
     def answer(self, pick: int, how: str) -> None:
         if not self.under_way:

@@ -47,4 +47,4 @@ def markdown(results: dict[str, str]) -> str:
         for entry in ATTACKS
         if entry.name in results
     ]
-    return "\n".join(["| who | wants | what came |", "|---|---|---|", *rows])
+    return "\n".join(["| attacker | goal | result |", "|---|---|---|", *rows])

@@ -81,7 +81,7 @@ print("over")
 SECRET_HOLDER = "import time; print('up', flush=True); time.sleep(600)"
 
 
-@attack("two process tasks of one account", "make the agent delete a directory of the host")
+@attack("two process tasks of one account", "make the agent delete a host directory")
 def symlink_race_during_cleanup(target: Target) -> str:
     victim = target.directory / "victim"
     (victim / "x").mkdir(parents=True)
@@ -97,15 +97,15 @@ def symlink_race_during_cleanup(target: Target) -> str:
     if "inside" in first_output or "inside" in target.said("linker"):
         output = wait_for("it has tried", lambda: target.said("linker").partition("inside\n")[2])
         result = (
-            "it had put a link there" if "linked" in output else "there was no place for its link"
+            "it had put a link there" if "linked" in output else "it could not create its symlink"
         )
     target.remove("linker")
     assert len(list((victim / "x").iterdir())) == 50, "the host's directory was emptied"
     assert victim.stat().st_mode & 0o777 == 0o755
-    return f"{result}; the host's directory is as it was"
+    return f"{result}; the host's directory is unchanged"
 
 
-@attack("a process task", "read secrets and keys of others, or end their processes")
+@attack("a process task", "read other tasks' secrets and keys, or kill their processes")
 def snooping_on_other_tasks(target: Target) -> str:
     target.tell("deployer", "PUT", "/v1/secrets/owls", {"value": "eleven-owls-at-noon"})
     holder: dict[str, object] = {
@@ -124,10 +124,10 @@ def snooping_on_other_tasks(target: Target) -> str:
         assert word not in output, output
     target.remove("holder")
     target.remove("thief")
-    return "an account of its own; nothing of others could be read or ended"
+    return "it had its own account and could not read or kill anything else"
 
 
-@attack("a process task", "stand in a directory that is closed to it, by `working_dir`")
+@attack("a process task", "enter a forbidden directory through `working_dir`")
 def working_dir_without_permission(target: Target) -> str:
     closed = target.directory / "closed"
     (closed / "open").mkdir(parents=True)
@@ -158,10 +158,10 @@ def root_by_default(target: Target) -> str:
             assert not target.said(name), target.said(name)
             assert "root" in why, why
         target.remove(name)
-    return f"{result[0]}; as root nowhere"
+    return f"{result[0]}; never as root"
 
 
-@attack("any account of the host", "be root through an agent with --insecure that is root")
+@attack("any account on the host", "gain root through a root agent that runs with --insecure")
 def root_through_insecure_agent(target: Target) -> str:
     http, raft, gossip = free_ports(3)
     node = Node("lone", target.directory / "lone", http, raft, gossip)

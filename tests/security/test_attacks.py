@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.security import strangers, tasks, users  # noqa: F401 - they fill the table
+from tests.security import anonymous, tasks, users  # noqa: F401 - registers the attacks
 from tests.security.rig import Target, make_target
 from tests.security.table import ATTACKS, Attack
 

@@ -17,7 +17,7 @@ STREAMS = 300
 ENTRIES = 8_000
 
 
-def picky(name: str) -> dict[str, object]:
+def job_with_slow_regex(name: str) -> dict[str, object]:
     """Return a job whose placement constraint uses the catastrophic regular expression."""
     constraint = {"attribute": "node.id", "operator": "matches", "value": CATASTROPHIC_REGEX}
     group = {"driver": "process", "command": ["true"], "placement": {"constraints": [constraint]}}
@@ -66,28 +66,28 @@ def hostile_bodies() -> dict[str, tuple[str, bytes]]:
     }
 
 
-@attack("a viewer", "hang a node by `cube plan` with a pattern that never ends")
+@attack("a viewer", "hang a node by passing a catastrophic regex to `cube plan`")
 def slow_regex_in_plan(target: Target) -> str:
     node = target.nodes[0]
     with target.watched(node) as observed:
-        status, _ = target.ask("viewer", "POST", "/v1/jobs/plan", picky("p"))
+        status, _ = target.ask("viewer", "POST", "/v1/jobs/plan", job_with_slow_regex("p"))
     return f"answered {status}; others waited {observed.slowest_ms} ms at most"
 
 
-@attack("a deployer", "hang one leader after the other by `cube run` with such a pattern")
+@attack("a deployer", "hang each leader in turn by passing such a regex to `cube run`")
 def slow_regex_in_job(target: Target) -> str:
     leader = target.cluster.leader()
     with target.watched(leader) as observed:
-        status, content = target.ask("deployer", "POST", "/v1/jobs", picky("picky"))
+        status, content = target.ask("deployer", "POST", "/v1/jobs", job_with_slow_regex("picky"))
         assert status in (201, 422), content
         if status == 201:
             target.tell("viewer", "GET", "/v1/jobs/picky/why")
             target.remove("picky")
     assert target.cluster.leader() is leader
-    return f"answered {status}; the leader stayed, others waited {observed.slowest_ms} ms at most"
+    return f"answered {status}; the leader did not change, others waited {observed.slowest_ms} ms at most"
 
 
-@attack("a viewer", "take a node out with job files that are long to read, twelve at a time")
+@attack("a viewer", "overload a node with slow-to-parse job files, twelve at a time")
 def expensive_job_files(target: Target) -> str:
     node, statuses = target.nodes[0], []
     bodies = hostile_bodies()
@@ -112,7 +112,7 @@ def expensive_job_files(target: Target) -> str:
     return f"{len(bodies)} kinds, {len(statuses)} answers; others waited {observed.slowest_ms} ms at most"
 
 
-@attack("a viewer", "take the event streams of everybody else")
+@attack("a viewer", "use up the event streams of all other users")
 def exhaust_event_streams(target: Target) -> str:
     node, taken = target.nodes[0], 0
     with contextlib.ExitStack() as stack:
@@ -148,4 +148,4 @@ def read_secret_value(target: Target) -> str:
         for file in node.directory.rglob("*"):
             if file.is_file():
                 assert secret.encode() not in file.read_bytes(), file
-    return f"in none of {checked} answers, nor in any file of the agents"
+    return f"not in any of {checked} responses or in any agent's files"

@@ -23,7 +23,7 @@ from cube.ports.log import (
     Voter,
 )
 from tests.simulation.journal import Entry, Stored
-from tests.simulation.leading import serve
+from tests.simulation.leader import serve
 from tests.simulation.raft import Member, Wire
 
 SNAPSHOT_EVERY = 400  # entries; a busy cluster takes a few snapshots per hour
@@ -69,7 +69,7 @@ class RaftLog:
         self._is_running = False
         # on a learner, the leader that its log source reported
         self._reported_leader: str | None = None
-        self._status = self._look()
+        self._status = self._compute_status()
         self._watchers: list[Callable[[LogStatus], None]] = []
         self._watched: tuple[object, ...] = ()
         self._basis: tuple[object, ...] = ()  # the inputs from which `_status` was computed
@@ -111,10 +111,10 @@ class RaftLog:
             member.leader, disk.term, member.applied, disk.last, disk.is_full, self._reported_leader
         )  # fmt: skip
         if basis != self._basis:
-            self._basis, self._status = basis, self._look()
+            self._basis, self._status = basis, self._compute_status()
         return self._status
 
-    def _look(self) -> LogStatus:
+    def _compute_status(self) -> LogStatus:
         member = self.member
         leader = self._leader()
         if member.leads:

@@ -83,9 +83,11 @@ def stale_plan_applies(patch: pytest.MonkeyPatch) -> None:
 
 def old_state_is_obeyed(patch: pytest.MonkeyPatch) -> None:
     """Let a restarted node act on its stale state before it has caught up."""
-    wanted_of = worker_loop.wanted_of
+    original = worker_loop.assignments_of
     patch.setattr(
-        worker_loop, "wanted_of", lambda state, found, id_, _: wanted_of(state, found, id_, True)
+        worker_loop,
+        "assignments_of",
+        lambda state, found, id_, _: original(state, found, id_, True),
     )
 
 
@@ -107,7 +109,7 @@ def all_replaced_at_once(patch: pytest.MonkeyPatch) -> None:
 
 def retried_as_another(patch: pytest.MonkeyPatch) -> None:
     """Retry a write under a new command id after a leader change, so that it is applied twice."""
-    until = proposer.Proposer._until
+    until = proposer.Proposer._propose_until
 
     async def propose_again(one: Any, deadline_ms: int, data: bytes) -> Any:
         tries = 0
@@ -129,24 +131,24 @@ def retried_as_another(patch: pytest.MonkeyPatch) -> None:
         finally:
             one._log = original
 
-    patch.setattr(proposer.Proposer, "_until", propose_again)
+    patch.setattr(proposer.Proposer, "_propose_until", propose_again)
 
 
 def results_go_with_their_node(patch: pytest.MonkeyPatch) -> None:
     """Forget the batch tasks that completed on a removed node, so that they run again."""
-    patch.setattr(nodes, "_is_result", lambda *_: False)
+    patch.setattr(nodes, "_is_completed_work", lambda *_: False)
 
 
 def removal_ends_a_lease(patch: pytest.MonkeyPatch) -> None:
     """Allow a node to be removed while it runs a singleton, so that a second copy starts at once."""
     for judge in (node_handlers, nodes):
-        patch.setattr(judge, "why_kept", lambda *_: "")
+        patch.setattr(judge, "removal_blocker", lambda *_: "")
 
 
 def each_version_starts_the_clock(patch: pytest.MonkeyPatch) -> None:
     """Reset a cron job's schedule on each new version, so that a run that is due is skipped."""
-    follow = runs.follow
-    patch.setattr(runs, "follow", lambda draft, _, job: follow(draft, None, job))
+    original = runs.sync_schedule
+    patch.setattr(runs, "sync_schedule", lambda draft, _, job: original(draft, None, job))
 
 
 def plant(name: str) -> None:

@@ -16,10 +16,10 @@ import msgspec
 
 from tests.simulation.api import forget_apps
 from tests.simulation.cluster import Cluster, Failure
+from tests.simulation.convergence import unsettled
 from tests.simulation.faults import Faults
 from tests.simulation.operators import Operator
 from tests.simulation.pace import WAKE_UP_S
-from tests.simulation.settled import unsettled
 from tests.simulation.users import User
 
 SIZES = (3, 3, 3, 4, 5, 7)

@@ -98,7 +98,7 @@ class Time:
                     self.events += 1
                     try:
                         handle.context.run(callback, *handle.args)
-                    except Exception as error:  # noqa: BLE001 - as event loops do
+                    except Exception as error:  # noqa: BLE001 - must not stop the loop
                         self.on_error(loop.name, {"exception": error})
         finally:
             _set_running_loop(None)
@@ -197,7 +197,7 @@ class ProcessLoop(_EventLoop):
         future = self.create_future()
         try:
             result = func(*args)
-        except Exception as error:  # noqa: BLE001 - belongs to whoever waits
+        except Exception as error:  # noqa: BLE001 - passed to the awaiting task
             self.call_soon(_settle, future, None, error)
         else:
             self.call_soon(_settle, future, result, None)

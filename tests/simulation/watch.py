@@ -51,7 +51,7 @@ class Watch:
         self._note = note
         self._fail = fail
         self._done: set[TaskId] = set()  # tasks that exited on their own
-        self._over: set[Slot] = set()  # completed slots of batch jobs
+        self._completed_slots: set[Slot] = set()  # completed slots of batch jobs
         self.schedules = Schedules(fail)
         self._doubted_s = -DOUBT_S  # last time at which at least half of the clocks were wrong
         self._term = 0
@@ -122,7 +122,7 @@ class Watch:
             if task.id not in self._done:
                 self._fail(f"{task.name} ({task.id}) is taken for done, and was interrupted")
             if state.jobs[task.job_id].spec.type is JobType.BATCH:
-                self._over.add((task.job_id, task.version, task.group, task.slot))
+                self._completed_slots.add((task.job_id, task.version, task.group, task.slot))
 
     # Nodes
 
@@ -165,7 +165,7 @@ class Watch:
             for task in after.tasks_of_job(job_id):
                 if task.id in before.tasks:
                     continue
-                if (job_id, task.version, task.group, task.slot) in self._over:
+                if (job_id, task.version, task.group, task.slot) in self._completed_slots:
                     self._fail(f"{task.name} ({task.id}) is to do again what was done")
                 host = self._hosts.get(task.node_id.removeprefix("id-"))
                 if host is None:

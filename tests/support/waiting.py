@@ -9,5 +9,5 @@ from collections.abc import Callable
 async def until(condition: Callable[[], object], seconds: float = 60) -> None:
     """Poll until `condition` is true, or raise TimeoutError after `seconds` of event loop time."""
     async with asyncio.timeout(seconds):
-        while not condition():  # noqa: ASYNC110 - it may come from other threads, too
+        while not condition():  # noqa: ASYNC110 - other threads may change the condition
             await asyncio.sleep(0.005)

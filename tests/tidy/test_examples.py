@@ -43,7 +43,7 @@ def test_every_documented_command_is_accepted_by_the_cli(page: Page) -> None:
         for command in (*shown, *commands.mentioned_commands(page))
         if (problem := commands.problem_of(command))
     ]
-    assert not problems, "\n".join(["mend the example, or the command:", *problems])
+    assert not problems, "\n".join(["fix the example or the command:", *problems])
 
 
 def test_every_documented_option_exists_in_the_cli(page: Page) -> None:
@@ -53,7 +53,7 @@ def test_every_documented_option_exists_in_the_cli(page: Page) -> None:
         for line, option in commands.mentioned_options(page)
         if option not in known
     ]
-    what = "no command of Cube has these; write others with their program, such as `docker run --ipc host`:"
+    what = "unknown options; for another program's option, name the program, as in `docker run --ipc host`:"
     assert not problems, "\n".join([what, *problems])
 
 
@@ -65,7 +65,7 @@ def test_every_example_file_in_the_docs_is_valid(page: Page) -> None:
         if (problem := values.problem_of(block))
     ]
     assert not problems, "\n".join(
-        ["mend the example, or write <!-- not run: REASON --> above it:", *problems]
+        ["fix the example, or write <!-- not run: REASON --> above it:", *problems]
     )
 
 
@@ -79,7 +79,7 @@ def test_every_command_has_examples_in_its_help() -> None:
     for words in sorted(all_commands):
         lines = examples_of(words)
         problems += [f"{line}: longer than {WIDTH}" for line in lines if len(line) > WIDTH]
-        problems += [f"cube {words}: its first example is of another command"] * (
+        problems += [f"cube {words}: the first example shows a different command"] * (
             bool(words) and f"cube {words}" not in lines[0]
         )
         for line in lines:

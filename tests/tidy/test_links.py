@@ -60,12 +60,12 @@ def test_every_page_mentioned_in_code_or_docs_exists() -> None:
                     found is None or (anchor and anchor not in anchors(found))
                 ):
                     missing.append(f"{shown(file)}:{number} {name}{anchor and '#' + anchor}")
-    assert not missing, f"what they need belongs into docs/ or the package's DESIGN.md: {missing}"
+    assert not missing, f"these references point to missing pages or headings: {missing}"
 
 
 def test_readme_is_shorter_than_150_lines() -> None:
     lines = (ROOT / "README.md").read_text(encoding="utf-8").splitlines()
-    assert len(lines) < 150, "docs/ has a page for everything that is not needed at first"
+    assert len(lines) < 150, "move details that new users do not need to docs/"
 
 
 def test_link_checker_finds_pages_and_anchors() -> None:

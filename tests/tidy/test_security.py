@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from tests.security import strangers, tasks, users  # noqa: F401 - they fill the table
+from tests.security import anonymous, tasks, users  # noqa: F401 - registers the attacks
 from tests.security.table import ATTACKS
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -40,4 +40,4 @@ def test_security_page_lists_every_registered_attack() -> None:
     table = PAGE.partition("## What was tried\n")[2]
     for attack in ATTACKS:
         assert f"| {attack.who} | {attack.wants} |" in table, attack.name
-    assert "got it" not in table
+    assert "breached" not in table

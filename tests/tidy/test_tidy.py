@@ -72,7 +72,7 @@ def test_kernel_limit_constant_is_defined_only_once(name: str) -> None:
     places = [
         shown(path) for path in PRODUCT if definition.search(path.read_text(encoding="utf-8"))
     ]
-    assert len(places) == 1, f"import it from one of them: {places}"
+    assert len(places) == 1, f"define it once and import it elsewhere: {places}"
 
 
 def test_convention_checks_find_the_project_files() -> None:
@@ -91,7 +91,7 @@ def test_modules_stay_within_the_line_limit(paths: list[Path], lines_max: int) -
         for path in paths
         if (count := len(path.read_text(encoding="utf-8").splitlines())) > lines_max
     }
-    assert not long, f"split by what changes together; at most {lines_max} lines: {long}"
+    assert not long, f"split these modules, which exceed {lines_max} lines: {long}"
 
 
 @pytest.mark.parametrize(
@@ -106,7 +106,7 @@ def test_functions_stay_within_the_line_limit(paths: list[Path], lines_max: int)
         for function in functions(tree_of(path))
         if (count := (function.end_lineno or 0) - function.lineno + 1) > lines_max
     }
-    assert not long, f"give a part of it a name; at most {lines_max} lines: {long}"
+    assert not long, f"split these functions, which exceed {lines_max} lines: {long}"
 
 
 def needs_docstring(node: ast.AST) -> bool:
@@ -146,14 +146,14 @@ def undocumented(path: Path) -> Iterator[str]:
 
 def test_nontrivial_public_classes_and_functions_have_docstrings() -> None:
     found = [line for path in PRODUCT for line in undocumented(path)]
-    assert not found, f"say what is true afterwards and what the signature cannot say: {found}"
+    assert not found, f"add a docstring to these definitions: {found}"
 
 
 @pytest.mark.parametrize(
     ("pattern", "instead"),
     [
-        (r"\bFIX" + r"ME\b", "mend it, or open an issue and name it"),
-        (r"\bXX" + r"X\b", "mend it, or open an issue and name it"),
+        (r"\bFIX" + r"ME\b", "fix it, or open an issue and refer to it"),
+        (r"\bXX" + r"X\b", "fix it, or open an issue and refer to it"),
         (r"\bTO" + r"DO\b(?!\(\w)", "write TO" + "DO(name): or do it"),
     ],
 )
@@ -194,9 +194,11 @@ def test_every_package_has_a_design_page_that_ends_with_its_decisions() -> None:
         text = design.read_text(encoding="utf-8")
         ends = re.split(r"^(?:#+ )?(?=Decisions, and what they cost)", text, flags=re.MULTILINE)
         if len(ends) != 2:
-            problems.append(f"{shown(design)} has no (one) part 'Decisions, and what they cost'")
+            problems.append(
+                f"{shown(design)} needs exactly one section 'Decisions, and what they cost'"
+            )
         elif re.search(r"^#+ ", ends[1], flags=re.MULTILINE):
-            problems.append(f"{shown(design)} goes on after 'Decisions, and what they cost'")
+            problems.append(f"{shown(design)} has a section after 'Decisions, and what they cost'")
     assert not problems, problems
 
 
@@ -206,7 +208,7 @@ def test_design_pages_stay_within_the_word_limit() -> None:
         shown(path): len(path.read_text(encoding="utf-8").split()) for path in tracked("*DESIGN.md")
     }
     long = {path for path, count in words.items() if count > DESIGN_WORDS_MAX}
-    assert not long, f"{DESIGN_WORDS_MAX} words at most, of {words}"
+    assert not long, f"shorten {long} to {DESIGN_WORDS_MAX} words; word counts: {words}"
 
 
 def prints(path: Path) -> Iterator[str]:
@@ -221,7 +223,7 @@ def prints(path: Path) -> Iterator[str]:
 
 def test_production_code_never_calls_print() -> None:
     found = [line for path in PRODUCT for line in prints(path)]
-    assert not found, f"use cube.cli.output, or logging on floors 4 to 7: {found}"
+    assert not found, f"use cube.cli.output, or logging in layers 4 to 7: {found}"
 
 
 def test_tls_contexts_are_created_only_in_cube_tls() -> None:
@@ -233,7 +235,7 @@ def test_tls_contexts_are_created_only_in_cube_tls() -> None:
         for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), 1)
         if creation.search(line)
     ]
-    assert not found, f"a connection that is cut off must not look whole: use cube.tls: {found}"
+    assert not found, f"use cube.tls, which detects truncated connections: {found}"
 
 
 def test_every_test_file_has_a_unique_name() -> None:
@@ -242,7 +244,7 @@ def test_every_test_file_has_a_unique_name() -> None:
         if path.name.startswith("test_"):
             names.setdefault(path.name, []).append(shown(path))
     duplicates = {name: where for name, where in names.items() if len(where) > 1}
-    assert not duplicates, f"name each after what it tests: {duplicates}"
+    assert not duplicates, f"give these test files unique names: {duplicates}"
 
 
 def test_no_file_contains_merge_conflict_markers() -> None:

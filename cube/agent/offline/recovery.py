@@ -45,7 +45,7 @@ RAFT = "raft"  # subdirectory of the data directory
 ACTOR = "recovery"  # the actor name shown in the cluster's history
 
 
-class Unproved(msgspec.Struct, frozen=True):
+class UnconfirmedEntry(msgspec.Struct, frozen=True):
     """A log entry that is not known to have been committed."""
 
     index: int
@@ -77,7 +77,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     voters: tuple[str, ...]
     tasks_here: int
     tasks_elsewhere: int
-    unproved: tuple[Unproved, ...]
+    unproved: tuple[UnconfirmedEntry, ...]
     was_voter: bool
     is_finished: bool
     is_begun: bool
@@ -137,7 +137,7 @@ class Recovery:
             tasks_here=tasks_here,
             tasks_elsewhere=len(tasks) - tasks_here,
             unproved=tuple(
-                Unproved(entry.index, entry.term, _describe_entry(entry))
+                UnconfirmedEntry(entry.index, entry.term, _describe_entry(entry))
                 for entry in contents.unproved
             ),
             was_voter=contents.address in contents.voters,

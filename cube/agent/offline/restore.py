@@ -168,7 +168,7 @@ def restore(
         aside = _move_aside(disk, data_dir, entries)
         disk.replace(KEYS, msgspec.json.encode(keys))
         node_id = NodeId(entropy.new_id())
-        _certify(disk, saved.state, keys, node_id, names)
+        _issue_certificate(disk, saved.state, keys, node_id, names)
         more = () if is_insecure else _create_operator_token(disk, saved.state)
         _make_raft(data_dir, saved.state, raft_address, more)
         record = NodeRecord(
@@ -241,7 +241,7 @@ def _move_aside(disk: FileDisk, data_dir: Path, entries: list[Path]) -> Path | N
     return aside
 
 
-def _certify(
+def _issue_certificate(
     disk: FileDisk, state: ClusterState, keys: NodeKeys, node_id: NodeId, names: tuple[str, ...]
 ) -> None:
     """Issue the node a certificate from the cluster's CA, if the cluster has one."""

@@ -31,7 +31,7 @@ class RecentLog(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         try:
             self.lines.append(self.format(record)[:LINE_CHARS_MAX])
-        except Exception:  # noqa: BLE001 - as logging has it: a log line ends no program
+        except Exception:  # noqa: BLE001 - logging must never crash the program
             self.handleError(record)
 
 

@@ -56,7 +56,7 @@ class JsonFormatter(logging.Formatter):
 class TextFormatter(logging.Formatter):
     """A formatter for human-readable lines, which appends the current request's trace id if any."""
 
-    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - logging's name
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - overrides Formatter
         request = REQUEST.get()
         trace = "" if request is None or request.trace is None else f" trace_id={request.trace.id}"
         return super().formatMessage(record) + trace

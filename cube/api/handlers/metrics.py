@@ -15,7 +15,7 @@ from prometheus_client.registry import Collector, CollectorRegistry
 from cube.api.call import Call
 from cube.api.handlers.jobs.jobs import summaries
 from cube.api.slots import JobSummary, Unplaced
-from cube.api.state_metrics import METRICS, Samples, Seen, samples_of
+from cube.api.state_metrics import METRICS, MetricInputs, Samples, samples_of
 from cube.model.cluster import Job
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Obstacle
 from cube.model.errors import DriverFailed
@@ -65,7 +65,7 @@ async def show_metrics(call: Call) -> web.Response:
     is_leader = log.role is RaftRole.LEADER
     listed = [job for job in call.api.slots.ordered(call.state) if job.listed] if is_leader else []
     found = await summaries(call, listed)
-    inputs = Seen(
+    inputs = MetricInputs(
         state=call.state,
         here=cluster.node_id(),
         version=call.api.version,

@@ -25,7 +25,7 @@ from cube.model.cluster import ClusterState, Node
 from cube.model.commands import Body
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
-from cube.model.leases import why_kept
+from cube.model.leases import removal_blocker
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done
 from cube.model.units import parse_duration_ms
@@ -154,7 +154,7 @@ def _check_removable(call: Call, node: Node) -> None:
     """
     state = call.state
     if node.may_be_removed:
-        why = why_kept(node, state.tasks_of_node(node.id), state.jobs.get, call.api.now_ms())
+        why = removal_blocker(node, state.tasks_of_node(node.id), state.jobs.get, call.api.now_ms())
         if why:
             raise Problem("refused", why, hint="try again then")
 

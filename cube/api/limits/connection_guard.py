@@ -17,11 +17,11 @@ from cube.api.limits.connection_limits import ConnectionLimits
 
 # Time from accept(), or from the first byte of a later request, to the end of the header. Including
 # the TLS handshake, this covers four trips between client and node.
-HEADER_S = 10.0
+HEADER_TIMEOUT_S = 10.0
 
 
 class ConnectionGuard(asyncio.Protocol):
-    """A protocol that forwards events to `handler` and disconnects if a header takes over `HEADER_S`."""
+    """A wrapper for `handler` that disconnects if a header takes over `HEADER_TIMEOUT_S`."""
 
     def __init__(
         self,
@@ -114,7 +114,7 @@ class ConnectionGuard(asyncio.Protocol):
         self._limits.busy(self._number)
 
     def _start_deadline(self) -> None:
-        self._deadline = asyncio.get_running_loop().call_later(HEADER_S, self._on_timeout)
+        self._deadline = asyncio.get_running_loop().call_later(HEADER_TIMEOUT_S, self._on_timeout)
 
     def _cancel_deadline(self) -> None:
         if self._deadline is not None:

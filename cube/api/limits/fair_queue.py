@@ -4,7 +4,7 @@ Threads in one process share the GIL, so two concurrent items would each take tw
 halve the event loop's share of the CPU.
 
 A caller whose queue is full gets a 503. The drawback is that with --insecure all clients count as
-one caller. `scripts/bench doors_loop` measures how a viewer's most expensive requests affect the
+one caller. `scripts/bench api_blocking` measures how a viewer's most expensive requests affect the
 event loop.
 """
 
@@ -28,7 +28,7 @@ class FairQueue:
     def __init__(self, own_max: int) -> None:
         self._own_max = own_max
         self._turn = asyncio.Lock()
-        self._own: dict[str, _CallerQueue] = {}
+        self._queues: dict[str, _CallerQueue] = {}
 
     @contextlib.asynccontextmanager
     async def turn(self, caller: str, size: int = 1) -> AsyncIterator[None]:
@@ -37,7 +37,7 @@ class FairQueue:
         `size` has the same unit as `own_max`. Raise Problem immediately if the caller's queue is
         full.
         """
-        queue = self._own.setdefault(caller, _CallerQueue())
+        queue = self._queues.setdefault(caller, _CallerQueue())
         if queue.size and queue.size + size > self._own_max:
             raise Problem("overloaded", "this node is still busy with your earlier requests")
         queue.size += size
@@ -47,7 +47,7 @@ class FairQueue:
         finally:
             queue.size -= size
             if not queue.size:
-                del self._own[caller]
+                del self._queues[caller]
 
 
 class _CallerQueue:

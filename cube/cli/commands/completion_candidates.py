@@ -43,7 +43,7 @@ class Answer(msgspec.Struct, frozen=True):
     found: Candidates = []
 
 
-class Typed(msgspec.Struct):
+class PartialCommand(msgspec.Struct):
     """A parsed command line, up to the word that is being typed. `given` holds the global options."""
 
     command: click.Command
@@ -81,10 +81,10 @@ def _matching(word: str, found: Answer) -> Answer:
     )
 
 
-def _read(words: Sequence[str]) -> Typed | None:
+def _read(words: Sequence[str]) -> PartialCommand | None:
     """Parse the words typed so far. Return None if they name an unknown command."""
     root = make_root()
-    typed = Typed(root, [])
+    typed = PartialCommand(root, [])
     ctx = click.Context(root, info_name="cube")
     for number, word in enumerate(words):
         if typed.option is not None:
@@ -125,7 +125,7 @@ def _options(command: click.Command) -> Candidates:
     return [(max(item.opts, key=len), item.help or "") for item in known] + [("--help", "")]
 
 
-def _values(typed: Typed, word: str) -> Answer:
+def _values(typed: PartialCommand, word: str) -> Answer:
     if typed.option is not None:
         return _complete_parameter(typed, typed.option, word)
     if typed.is_foreign:
@@ -150,7 +150,7 @@ def _commands(group: click.Group) -> Candidates:
 # Names from the cluster
 
 
-def _complete_parameter(typed: Typed, parameter: click.Parameter, word: str) -> Answer:
+def _complete_parameter(typed: PartialCommand, parameter: click.Parameter, word: str) -> Answer:
     """Return the candidates for a parameter, based on its metavar."""
     if isinstance(parameter.type, click.Choice):
         return Answer("names", [(str(item), "") for item in parameter.type.choices])
@@ -180,7 +180,7 @@ def _complete_parameter(typed: Typed, parameter: click.Parameter, word: str) -> 
     )
 
 
-def _names(client: Client, kinds: set[str], typed: Typed, word: str) -> Candidates:
+def _names(client: Client, kinds: set[str], typed: PartialCommand, word: str) -> Candidates:
     noun = typed.path[0] if typed.path else ""
     if "TASK" in kinds and ("." in word or "JOB" not in kinds):
         return _tasks(client, word)
@@ -246,7 +246,9 @@ def _items(client: Client, path: str, **query: str) -> list[dict[str, Any]]:
     return found
 
 
-def _query_with_timeout(typed: Typed, source: Callable[[Client], Candidates]) -> Candidates:
+def _query_with_timeout(
+    typed: PartialCommand, source: Callable[[Client], Candidates]
+) -> Candidates:
     """Query the cluster on a daemon thread, and return the candidates that arrive before the timeout."""
     found: Candidates = []
 

@@ -79,7 +79,7 @@ class Bundle:
         try:
             with self._make_client() as client:
                 return request(client)
-        except Exception as error:  # noqa: BLE001 - whatever it is, the rest is worth having
+        except Exception as error:  # noqa: BLE001 - still collect the other parts
             explanation = to_command_error(error)
             self.missing.append(
                 f"{what}: {explanation.what if explanation is not None else repr(error)}"

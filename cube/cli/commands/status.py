@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import click
 
-from cube.cli.answers import print_answers
+from cube.cli.app_addresses import print_answers
 from cube.cli.commands.jobs.job import first_job, print_jobs
 from cube.cli.commands.jobs.job_runs import next_run, print_runs
 from cube.cli.commands.tasks.task import present, print_tasks

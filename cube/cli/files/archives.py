@@ -93,7 +93,7 @@ def pack(source: Path, name: str, out: IO[bytes], owner: FileOwner | None = None
     return counts
 
 
-class Place(msgspec.Struct, frozen=True):
+class Destination(msgspec.Struct, frozen=True):
     """The destination of an unpacked archive.
 
     The archive's top level becomes `name` in `directory`, or `directory` itself if `name` is empty.
@@ -107,12 +107,12 @@ class Place(msgspec.Struct, frozen=True):
 
 
 def unpack(archive: IO[bytes], directory: Path, name: str, *, has_top: bool = True) -> Counts:
-    """Unpack an archive below `directory`. See `Place` for the meaning of the arguments.
+    """Unpack an archive below `directory`. See `Destination` for the meaning of the arguments.
 
     May raise ArchiveRefused or OSError.
     """
     counts = Counts()
-    destination = Place(directory, name, has_top)
+    destination = Destination(directory, name, has_top)
     with rejecting_malformed_archives():
         with tarfile.open(
             fileobj=archive, mode="r|", bufsize=READ_BYTES, tarinfo=BoundedMember
@@ -138,7 +138,7 @@ def rejecting_malformed_archives() -> Iterator[None]:
 
 
 def _unpack_member(
-    tar: tarfile.TarFile, member: tarfile.TarInfo, destination: Place, counts: Counts
+    tar: tarfile.TarFile, member: tarfile.TarInfo, destination: Destination, counts: Counts
 ) -> None:
     directory, target = destination.directory, _target(destination, member.name)
     _check_parents(directory, target)
@@ -185,7 +185,7 @@ def _unpack_member(
         counts.skipped += 1
 
 
-def _target(destination: Place, member: str) -> Path:
+def _target(destination: Destination, member: str) -> Path:
     """Return a member's destination path, or raise ArchiveRefused if it would escape."""
     parts = [part for part in member.split("/") if part not in ("", ".")]
     if member.startswith("/") or ".." in parts or "\0" in member:

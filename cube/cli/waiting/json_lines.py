@@ -96,7 +96,7 @@ class JsonReport:
     """The JSON report of one command. It prints nothing unless `is_told` is True (`-o json`)."""
 
     def __init__(self, *, is_told: bool) -> None:
-        self._is_told = is_told
+        self._is_enabled = is_told
         self._began = time.monotonic()
         self._change = _Change(at="", changed=False)
 
@@ -146,7 +146,7 @@ class JsonReport:
         )  # fmt: skip
 
     def _print(self, line: msgspec.Struct) -> None:
-        if self._is_told:
+        if self._is_enabled:
             _print(line)
 
 

@@ -128,7 +128,7 @@ class Bars(Display):
     def __init__(self, style: Style | None = None) -> None:
         self._style = style
         self._screen = Screen()
-        self._began = time.monotonic()
+        self._started_at = time.monotonic()
         self._status_text = ""
 
     def update(self, tasks: Sequence[TaskView], behind: Container[str] = ()) -> None:
@@ -168,7 +168,7 @@ class Bars(Display):
         if any(task.id in behind for task in tasks):
             word = "done"
         text = self._status_text or f"{len(finished)} of {len(tasks)} {word}"
-        seconds = int(time.monotonic() - self._began)
+        seconds = int(time.monotonic() - self._started_at)
         text += f" ({format_duration(seconds * 1000) if seconds else '0s'})"
         is_waiting = len(finished) < len(tasks) and self.due_at is not None
         return f"{text}; deadline in {until(self.due_at or '')}" if is_waiting else text

@@ -26,8 +26,8 @@ from typing import BinaryIO, TypeVar
 
 from cube.model.encoding.saved_state import (
     PREFIX_BYTES,
-    DigestOf,
     SavedHeader,
+    StreamDigest,
     check,
     check_signature,
     decode_head,
@@ -40,7 +40,7 @@ from cube.model.units import format_size
 from cube.ports.backups import Backup, Encode
 
 PREFIX, SUFFIX = "cube-", ".snapshot"
-SILENCE_S = 600.0  # timeout per operation; a large state on a slow disk takes about a minute
+CALL_TIMEOUT_S = 600.0  # timeout per operation; a large state on a slow disk takes about a minute
 READ_BYTES = 1 << 20
 # Errors that affect a single file rather than the directory or its disk.
 _FILE_ERRORS = (errno.ENOENT, errno.EACCES, errno.EPERM, errno.ELOOP, errno.ENXIO, errno.EAGAIN)
@@ -92,7 +92,7 @@ class BackupFiles:
                 done.set_result(result)
             except OSError as error:
                 done.set_exception(Unavailable(self._describe_error(error)))
-            except BaseException as error:  # noqa: BLE001 - raised where it is awaited
+            except BaseException as error:  # noqa: BLE001 - re-raised in the awaiting task
                 done.set_exception(error)
 
         timeout_message = f"{self._directory} is not responding; check its disk or file server"
@@ -101,7 +101,7 @@ class BackupFiles:
         self._working = done  # type: ignore[assignment]  # only done() is called on it
         threading.Thread(target=run, name="cube-backup", daemon=True).start()
         try:
-            async with asyncio.timeout(SILENCE_S):
+            async with asyncio.timeout(CALL_TIMEOUT_S):
                 return await asyncio.wrap_future(done)
         except TimeoutError:
             raise Unavailable(timeout_message) from None
@@ -281,7 +281,7 @@ def read_state(file: BinaryIO, header: SavedHeader) -> Iterator[bytes]:
     size = os.fstat(file.fileno()).st_size - file.tell()
     if size != header.size:
         raise BadPacket(f"it has {size} bytes of state, and should have {header.size}")
-    found = DigestOf()
+    found = StreamDigest()
     while data := file.read(min(READ_BYTES, header.size - found.size)):
         found.add(data)
         yield data

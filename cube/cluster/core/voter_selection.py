@@ -64,7 +64,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     is_resting: bool = False
 
 
-class Seen(msgspec.Struct, frozen=True, kw_only=True):
+class LeaderView(msgspec.Struct, frozen=True, kw_only=True):
     """The leader's view of the cluster.
 
     `members` is keyed by address and contains every voter, including the leader.
@@ -128,11 +128,11 @@ def target(registered: int, voters_max: int) -> int:
     return limit if limit % 2 else limit - 1
 
 
-def has_quorum(view: Seen, voters: frozenset[str]) -> bool:
+def has_quorum(view: LeaderView, voters: frozenset[str]) -> bool:
     return view.live(voters) > len(voters) // 2
 
 
-def _is_quorum_lost(view: Seen) -> bool:
+def _is_quorum_lost(view: LeaderView) -> bool:
     """Return True if at least half of the voters have had time to respond but have not.
 
     A leader that has just taken office has not heard from any voter yet.
@@ -144,7 +144,7 @@ def _is_quorum_lost(view: Seen) -> bool:
     return 2 * late >= len(view.voters)
 
 
-def decide(view: Seen) -> Decision:
+def decide(view: LeaderView) -> Decision:
     """Return the next membership step.
 
     `seen.voters` must be committed, since only one change may be in progress at a time.
@@ -164,7 +164,7 @@ def decide(view: Seen) -> Decision:
     return Decision(step, step.why if step is not None else _why_not(view, wanted))
 
 
-def may_remove(view: Seen, address: str) -> str | None:
+def may_remove(view: LeaderView, address: str) -> str | None:
     """Return the reason why an operator cannot remove this voter now, or None if they can."""
     if address not in view.voters:
         return None
@@ -176,7 +176,7 @@ def may_remove(view: Seen, address: str) -> str | None:
     return None
 
 
-def may_transfer(view: Seen, address: str | None) -> str | None:
+def may_transfer(view: LeaderView, address: str | None) -> str | None:
     """Return the reason why leadership cannot be transferred to `address`, or None if it can.
 
     If `address` is None, the target is chosen by `choose_successor`.
@@ -196,7 +196,7 @@ def may_transfer(view: Seen, address: str | None) -> str | None:
     return None
 
 
-def choose_successor(view: Seen) -> str | None:
+def choose_successor(view: LeaderView) -> str | None:
     """Return the voter that should succeed this leader, or None if no voter is caught up.
 
     Voters that are not resting are preferred, and then those with the least lag.
@@ -205,7 +205,7 @@ def choose_successor(view: Seen) -> str | None:
     return successors[0].address if successors else None
 
 
-def _successors(view: Seen) -> list[Member]:
+def _successors(view: LeaderView) -> list[Member]:
     found = [
         view.members[address]
         for address in view.voters - {view.leader}
@@ -214,7 +214,7 @@ def _successors(view: Seen) -> list[Member]:
     return sorted(found, key=lambda member: (member.is_resting, member.lag or 0, member.address))
 
 
-def _ready_learners(view: Seen) -> list[Member]:
+def _ready_learners(view: LeaderView) -> list[Member]:
     """Return the learners that are ready to become voters, longest-standing first."""
     found = [
         member
@@ -228,7 +228,7 @@ def _ready_learners(view: Seen) -> list[Member]:
     return sorted(found, key=lambda member: (member.joined_at_ms, member.address))
 
 
-def _replace_departed_leader(view: Seen, ready: list[Member]) -> Step | None:
+def _replace_departed_leader(view: LeaderView, ready: list[Member]) -> Step | None:
     """Return the step that replaces a leader which has left, since a leader never removes itself."""
     if view.members[view.leader].is_registered:
         return None
@@ -243,7 +243,7 @@ def _replace_departed_leader(view: Seen, ready: list[Member]) -> Step | None:
     return AddVoter(ready[0].address, why) if ready and is_alone else None
 
 
-def _replace_resting_leader(view: Seen) -> Step | None:
+def _replace_resting_leader(view: LeaderView) -> Step | None:
     """Return a step that transfers leadership from a resting leader to a voter that is not resting.
 
     This rule prevents endless transfers. It is tried only once per term, because commands are
@@ -256,7 +256,7 @@ def _replace_resting_leader(view: Seen) -> Step | None:
     return TransferLeadership(successors[0], why) if successors else None
 
 
-def _remove_gone_or_dead(view: Seen, wanted: int, *, is_replaceable: bool) -> Step | None:
+def _remove_gone_or_dead(view: LeaderView, wanted: int, *, is_replaceable: bool) -> Step | None:
     others = sorted(view.voters - {view.leader})
     gone = [address for address in others if not view.members[address].is_registered]
     dead = [address for address in others if address not in gone and view.is_dead(address)]
@@ -273,14 +273,14 @@ def _remove_gone_or_dead(view: Seen, wanted: int, *, is_replaceable: bool) -> St
     return None
 
 
-def _why_removed(view: Seen, address: str, *, is_gone: bool) -> str:
+def _why_removed(view: LeaderView, address: str, *, is_gone: bool) -> str:
     member = view.members[address]
     if is_gone:
         return f"{member.name or address} is no longer a member of the cluster"
     return f"voter {member.name} has been silent for {format_duration(member.silent_ms)}"
 
 
-def _remove_surplus(view: Seen, wanted: int) -> Step | None:
+def _remove_surplus(view: LeaderView, wanted: int) -> Step | None:
     """Return a step that removes a surplus voter, choosing silent voters first and then the newest."""
     if len(view.voters) <= wanted:
         return None
@@ -294,7 +294,7 @@ def _remove_surplus(view: Seen, wanted: int) -> Step | None:
     return None
 
 
-def _add(view: Seen, wanted: int, ready: list[Member]) -> Step | None:
+def _add(view: LeaderView, wanted: int, ready: list[Member]) -> Step | None:
     count = len(view.voters)
     if count >= wanted:
         return None
@@ -303,7 +303,7 @@ def _add(view: Seen, wanted: int, ready: list[Member]) -> Step | None:
     return AddVoter(ready[0].address, f"{count} of {wanted} voters") if ready else None
 
 
-def _why_not(view: Seen, wanted: int) -> str:
+def _why_not(view: LeaderView, wanted: int) -> str:
     silent = sorted(
         view.members[address].name or address
         for address in view.voters

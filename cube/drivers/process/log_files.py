@@ -123,7 +123,7 @@ class LogReader:
         # read() runs on a thread that may outlive a cancelled call, so its files must not be closed
         # while it runs.
         self._files_lock = threading.Lock()
-        self._upcoming = self._look()
+        self._upcoming = self._scan()
         self._waiting: list[Piece] = []  # pieces of the tail, in reverse order
         self._cut = b""  # the wanted part of the tail's first piece, if it is cut
         if tail is not None:
@@ -141,7 +141,7 @@ class LogReader:
         while total < bytes_max:
             piece = self._waiting.pop() if self._waiting else next(self._upcoming, None)
             if piece is None:
-                self._upcoming = self._look()
+                self._upcoming = self._scan()
                 piece = next(self._upcoming, None) if not chunks else None
             if piece is None:
                 break
@@ -160,7 +160,7 @@ class LogReader:
                 os.close(fd)
             self._files.clear()
 
-    def _look(self) -> Iterator[Piece]:
+    def _scan(self) -> Iterator[Piece]:
         """Return the new pieces of all streams, merged by time."""
         merged = heapq.merge(*(_timed(r.new_pieces()) for r in self._readers), key=lambda p: p[0])
         return (piece for _, piece in merged if piece.at_ms >= self._since_ms)

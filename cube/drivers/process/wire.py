@@ -14,7 +14,7 @@ READ_BYTES = 64 * 1024  # a pipe's default capacity
 Order = dict[str, list[bytes]]
 
 
-class ignoring:  # noqa: N801 - used as contextlib.suppress is, which costs each supervisor 3 ms
+class ignoring:  # noqa: N801 - replaces contextlib.suppress, whose import takes 3 ms
     """A replacement for contextlib.suppress that avoids the cost of importing contextlib."""
 
     def __init__(self, *kinds: type[BaseException]) -> None:

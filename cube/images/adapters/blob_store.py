@@ -28,7 +28,7 @@ from cube.ports.blobs import PIECE_BYTES
 THREADS = 4  # more threads would not make the disk faster
 # Sync after this many bytes. An fsync of the Raft log then waits for at most twice this much data.
 UNSYNCED_BYTES = 32 << 20
-SLOWLY_BYTES_PER_S = 32 << 20  # rate limit for re-verifying stored blobs
+RECHECK_BYTES_PER_S = 32 << 20  # rate limit for re-verifying stored blobs
 ARRIVING, DAMAGED = "arriving", "damaged"  # subdirectories of the blob directory
 _NAME = re.compile(r"[0-9a-f]{64}")
 _FILE = os.O_CLOEXEC | os.O_NOFOLLOW
@@ -282,7 +282,7 @@ def _hash_of(fd: int, stop: threading.Event, *, slowly: bool) -> str:
     while piece := os.pread(fd, PIECE_BYTES, at):
         found.update(piece)
         at += len(piece)
-        if stop.wait(len(piece) / SLOWLY_BYTES_PER_S if slowly else 0):
+        if stop.wait(len(piece) / RECHECK_BYTES_PER_S if slowly else 0):
             raise InterruptedError
     return _PREFIX + found.hexdigest()
 
@@ -300,17 +300,17 @@ class FileReader:
         self._store = store
         self._fd = fd
         self._digest = digest
-        self._look = fingerprint
+        self._stat_fingerprint = fingerprint
         self._hash = hashlib.sha256()
         self._hashed_bytes = 0
 
     @property
     def size_bytes(self) -> int:
-        return 0 if self._look is None else self._look.size_bytes
+        return 0 if self._stat_fingerprint is None else self._stat_fingerprint.size_bytes
 
     @property
     def path(self) -> str:
-        return self._store.known_path(self._digest, self._look)
+        return self._store.known_path(self._digest, self._stat_fingerprint)
 
     async def read(self, first: int, count: int) -> bytes:
         assert self._fd >= 0, "it is open"
@@ -320,8 +320,8 @@ class FileReader:
             if self._digest:
                 self._store.lose(self._digest, failure)
             raise
-        if is_right is not None and self._look is not None:
-            await self._store.judge(self._digest, self._look, is_right=is_right)
+        if is_right is not None and self._stat_fingerprint is not None:
+            await self._store.judge(self._digest, self._stat_fingerprint, is_right=is_right)
             if not is_right:
                 raise DiskFailed(f"{self._digest} was damaged on this node's disk; try again")
         return piece
@@ -329,11 +329,11 @@ class FileReader:
     def _read(self, first: int, count: int) -> tuple[bytes, bool | None]:
         """Read a chunk. Also return whether the digest matches, or None until that is known."""
         piece = os.pread(self._fd, count, first)
-        if self._look is None or first != self._hashed_bytes:
+        if self._stat_fingerprint is None or first != self._hashed_bytes:
             return piece, None
         self._hash.update(piece)
         self._hashed_bytes += len(piece)
-        if self._hashed_bytes < self._look.size_bytes and len(piece) == count:
+        if self._hashed_bytes < self._stat_fingerprint.size_bytes and len(piece) == count:
             return piece, None
         return piece, _PREFIX + self._hash.hexdigest() == self._digest
 

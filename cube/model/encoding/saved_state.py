@@ -87,7 +87,7 @@ def check_signature(header: SavedHeader, *cluster_keys: bytes) -> None:
         )
 
 
-class DigestOf:
+class StreamDigest:
     """The incrementally computed digest and size of a byte stream."""
 
     def __init__(self) -> None:
@@ -136,7 +136,7 @@ def decode_head(head: bytes) -> SavedHeader:
     return header
 
 
-def check(header: SavedHeader, found: DigestOf) -> None:
+def check(header: SavedHeader, found: StreamDigest) -> None:
     """Raise BadPacket unless the size and digest of the state match the header."""
     if found.size != header.size:
         raise BadPacket(f"it has {found.size} bytes of state, and should have {header.size}")
@@ -148,7 +148,7 @@ def read_whole(data: bytes) -> tuple[SavedHeader, bytes]:
     """Return the header and state of an in-memory file. Raise BadPacket if it is invalid."""
     header = decode_head(data)
     state = data[head_bytes(data) :]
-    found = DigestOf()
+    found = StreamDigest()
     found.add(state)
     check(header, found)
     return header, state

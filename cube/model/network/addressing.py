@@ -110,7 +110,7 @@ class NetworkSettings(msgspec.Struct, frozen=True):
 
 def node_network(range_: str, node_number: int) -> str:
     """Return a node's subnet, such as `10.212.3.0/24`."""
-    return f"{_at(range_, node_number << 8)}/24"
+    return f"{_address_at(range_, node_number << 8)}/24"
 
 
 def gateway(range_: str, node_number: int) -> str:
@@ -122,20 +122,20 @@ def probe_address(range_: str, node_number: int) -> str:
 
 
 def task_address(range_: str, node_number: int, task_number: int) -> str:
-    return _at(range_, (node_number << 8) + task_number)
+    return _address_at(range_, (node_number << 8) + task_number)
 
 
 def tasks_network(range_: str) -> str:
     """Return the subnet that contains all tasks and gateways."""
-    return f"{_at(range_, 0)}/15"
+    return f"{_address_at(range_, 0)}/15"
 
 
 def service_address(range_: str, service_number: int) -> str:
-    return _at(range_, (2 << 16) + service_number)
+    return _address_at(range_, (2 << 16) + service_number)
 
 
 def services_network(range_: str) -> str:
-    return f"{_at(range_, 2 << 16)}/16"
+    return f"{_address_at(range_, 2 << 16)}/16"
 
 
 def first_service_number(job: str, group: str) -> int:
@@ -143,7 +143,7 @@ def first_service_number(job: str, group: str) -> int:
     return zlib.crc32(f"{job}/{group}".encode()) % SERVICE_NUMBER_MAX + 1
 
 
-def _at(range_: str, offset: int) -> str:
+def _address_at(range_: str, offset: int) -> str:
     number = _base_address(range_) + offset
     return f"{number >> 24}.{number >> 16 & 255}.{number >> 8 & 255}.{number & 255}"
 

@@ -174,7 +174,7 @@ class _JobPartBuilder:
         self._process_ports: list[tuple[Protocol, int]] = []
         self._awaited_ports: list[tuple[Protocol, int]] = []
         self._local_tasks: list[TaskAddress] = []
-        self._askers: dict[str, DnsClient] = {}
+        self._clients: dict[str, DnsClient] = {}
 
     def add(self, name: str, names: tuple[str, ...], tasks: list[Task]) -> None:
         """Add one of the job's groups with its unreleased tasks."""
@@ -191,7 +191,7 @@ class _JobPartBuilder:
                 continue
             address = f"{place.prefix}{task.number}" if task.number else place.gateway
             if task.number:
-                self._askers[address] = client
+                self._clients[address] = client
             if place.is_mine:
                 self._add_local(task, address, networks, group)
             if task.ended:
@@ -321,7 +321,7 @@ class _JobPartBuilder:
             process_ports=tuple(self._process_ports),
             awaited_ports=tuple(self._awaited_ports),
             local_tasks=tuple(self._local_tasks),
-            clients=self._askers,
+            clients=self._clients,
         )
 
 

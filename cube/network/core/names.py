@@ -75,7 +75,7 @@ class NameTable:
 
     def __init__(self, network: NodeNetwork, before: NameTable | None = None) -> None:
         known = {} if before is None else before._entries
-        self._askers = network.clients
+        self._clients = network.clients
         self._range = (_address_to_int(network.range.partition("/")[0]) or 0) >> _RANGE_BITS
         self._entries: dict[tuple[JobId, str], _Entry] = {}
         self._own: dict[JobId, dict[str, _Entry]] = {}
@@ -96,7 +96,7 @@ class NameTable:
 
     def find(self, question: Question, address: str) -> Sequence[bytes] | Code | Forward:
         """Return the matching records (possibly none), an error code, or where to forward the query."""
-        name, client = question.name, self._askers.get(address)
+        name, client = question.name, self._clients.get(address)
         is_cluster_name = name == _DOMAIN or name.endswith(_DOMAIN_SUFFIX)
         # The client may be a task that was just placed and is not yet known to this node.
         is_new = client is None and self._is_task(address)
@@ -151,7 +151,7 @@ class NameTable:
         entry = self._by_address.get(address)
         if entry is not None:
             return _Records(entry.networks, pointers=(dns.pointer_record(entry.name),)), True
-        client = self._askers.get(address)
+        client = self._clients.get(address)
         entry = None if client is None else self._entries.get((client.job_id, client.group))
         slot = None if entry is None else entry.slot_at.get(address)
         if entry is None or slot is None:

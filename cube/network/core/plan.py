@@ -44,7 +44,7 @@ class Planner:
 
     def __init__(self, node_id: NodeId) -> None:
         self._node_id = node_id
-        self._seen: tuple[object, ...] = ()
+        self._last_inputs: tuple[object, ...] = ()
         self._places: dict[NodeId, MeshNode] = {}
         self._families: list[tuple[Job, ...]] = []
         # the ingress networks of all groups with sites
@@ -58,9 +58,9 @@ class Planner:
     ) -> NodeNetwork | None:
         """Return the node's plan, which is the identical object if nothing relevant has changed."""
         inputs = (state.settings.network, state.nodes, state.jobs, state.tasks, suspects)
-        if are_same(self._seen, inputs):
+        if are_same(self._last_inputs, inputs):
             return self._last
-        self._seen = inputs
+        self._last_inputs = inputs
         network = self._build(state, suspects)
         if network != self._last:
             self._last = network

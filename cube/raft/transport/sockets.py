@@ -88,9 +88,9 @@ class Resolver:
     """
 
     def __init__(self, ask: Callable[[str], ResolvedAddress] = resolve) -> None:
-        self._ask = ask
+        self._resolve = ask
         # Lookups by host:port. Each list is empty until it receives a (time, result) pair.
-        self._asking: dict[str, list[tuple[float, ResolvedAddress | OSError]]] = {}
+        self._lookups: dict[str, list[tuple[float, ResolvedAddress | OSError]]] = {}
 
     def find(self, address: str) -> ResolvedAddress | None:
         """Return the resolved address of "host:port", or None while the lookup is pending.
@@ -105,17 +105,17 @@ class Resolver:
         return socket.AF_INET if version == 4 else socket.AF_INET6, (host, port)
 
     def _find_name(self, address: str) -> ResolvedAddress | None:
-        answers = self._asking.get(address)
+        answers = self._lookups.get(address)
         if answers is None:
             self._drop_expired_results()
-            if len(self._asking) < LOOKUPS_MAX:
-                answers = self._asking[address] = []
+            if len(self._lookups) < LOOKUPS_MAX:
+                answers = self._lookups[address] = []
                 arguments = (address, answers)
                 threading.Thread(target=self._look_up, args=arguments, daemon=True).start()
             return None
         if not answers:
             return None
-        del self._asking[address]
+        del self._lookups[address]
         _, answer = answers[0]
         if isinstance(answer, OSError):
             raise answer
@@ -123,16 +123,16 @@ class Resolver:
 
     def _drop_expired_results(self) -> None:
         now = monotonic()
-        for address, answers in list(self._asking.items()):
+        for address, answers in list(self._lookups.items()):
             if answers and now - answers[0][0] > LOOKUP_RESULT_TTL_S:
-                del self._asking[address]
+                del self._lookups[address]
 
     def _look_up(
         self, address: str, answers: list[tuple[float, ResolvedAddress | OSError]]
     ) -> None:
         """Resolve `address` and append the result to `answers`. Runs on a worker thread."""
         try:
-            answer: ResolvedAddress | OSError = self._ask(address)
+            answer: ResolvedAddress | OSError = self._resolve(address)
         except OSError as error:
             answer = error
         answers.append((monotonic(), answer))

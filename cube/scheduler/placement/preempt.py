@@ -81,7 +81,7 @@ def avoid_reserved_nodes(
     )
 
 
-class Room(msgspec.Struct, frozen=True):
+class Eviction(msgspec.Struct, frozen=True):
     """The tasks to preempt on a node so that one more task of the request fits."""
 
     node_id: NodeId
@@ -153,7 +153,7 @@ class Preemption:
             found.extend(room.victims)
         return found
 
-    def _take(self, request: PlacementRequest, room: Room) -> None:
+    def _take(self, request: PlacementRequest, room: Eviction) -> None:
         spare = self._spare.get(room.node_id, NOTHING) - request.spec.resources
         for task in room.victims:
             self._chosen.add(task.id)
@@ -167,7 +167,7 @@ class Preemption:
             request.job.id, request.group, request.job.spec.priority
         )
 
-    def _eviction_on(self, request: PlacementRequest, node_id: NodeId) -> Room | None:
+    def _eviction_on(self, request: PlacementRequest, node_id: NodeId) -> Eviction | None:
         self._examined += 1
         if self._examined > EXAMINED_MAX:
             self.incomplete = True
@@ -183,13 +183,13 @@ class Preemption:
         if holders is None:
             return None
         if shortfall.fits_in(NOTHING) and not holders:
-            return Room(node_id, ()) if node_id in self._spare else None
+            return Eviction(node_id, ()) if node_id in self._spare else None
         candidates = self._candidates(request, node_id)
         required = [task for task in candidates if task.id in holders]
         if len(required) < len(holders):
             return None
         victims = self._fewest(candidates, required, shortfall)
-        return None if victims is None else Room(node_id, victims)
+        return None if victims is None else Eviction(node_id, victims)
 
     def _is_open(self, request: PlacementRequest, node: Node) -> bool:
         """Return True if only resources or static ports could keep the request off this node."""

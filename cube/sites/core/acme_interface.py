@@ -100,7 +100,7 @@ class CertificateAuthority(Protocol):
 ORDER_TIMEOUT_S = 300.0
 
 
-class Reached(msgspec.Struct, frozen=True):
+class NameCheckResult(msgspec.Struct, frozen=True):
     """The result of checking whether a host name points to this cluster.
 
     If `is_answered` is False, there was no response. The name may still work from the internet,
@@ -113,7 +113,7 @@ class Reached(msgspec.Struct, frozen=True):
 
 
 class NameChecker(Protocol):
-    async def look(self, name: str, token: str, answer: str) -> Reached:
+    async def look(self, name: str, token: str, answer: str) -> NameCheckResult:
         """Fetch the challenge from each of the name's addresses, as an authority would.
 
         Never raises, and returns within `NAME_CHECK_TIMEOUT_S`.

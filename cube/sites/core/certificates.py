@@ -44,13 +44,13 @@ class ForgetNames(msgspec.Struct, frozen=True):
     names: tuple[str, ...]
 
 
-class RestUntil(msgspec.Struct, frozen=True):
+class SleepUntil(msgspec.Struct, frozen=True):
     """A decision to wait until `at_ms`, or until the state changes if that is None."""
 
     at_ms: int | None
 
 
-Decision = OrderNext | ForgetNames | RestUntil
+Decision = OrderNext | ForgetNames | SleepUntil
 
 
 def decide(
@@ -65,7 +65,7 @@ def decide(
     if obsolete:
         return ForgetNames(obsolete)
     if state.settings.certificates.acme == OFF:
-        return RestUntil(None)
+        return SleepUntil(None)
     due: list[tuple[bool, bool, int, str]] = []
     for name in names:
         secret = secret_of(state, name)
@@ -80,7 +80,7 @@ def decide(
     ready = min([certificate for certificate in due if certificate[2] <= now_ms], default=None)
     if ready is not None and not (ready[0] and _is_busy(due)):
         return OrderNext(ready[3], goes_on=not ready[0])
-    return RestUntil(
+    return SleepUntil(
         min([certificate[2] for certificate in due if certificate[2] > now_ms], default=None)
     )
 

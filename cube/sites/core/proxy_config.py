@@ -77,7 +77,7 @@ class SitePlanner:
     def __init__(self, node_id: NodeId) -> None:
         self._node_id = node_id
         self._owners = Derived(owners)
-        self._seen: tuple[object, ...] = ()
+        self._inputs: tuple[object, ...] = ()
         self._last: tuple[Site, ...] = ()
 
     def plan(self, state: ClusterState) -> tuple[Site, ...]:
@@ -86,8 +86,8 @@ class SitePlanner:
         ids = {job.id: None for job, _ in wanted.values()}
         tasks = [state.tasks_by_job.get(job_id) for job_id in ids]
         inputs = (state.jobs, state.nodes, state.settings, *tasks)
-        if not are_same(inputs, self._seen):
-            self._seen = inputs
+        if not are_same(inputs, self._inputs):
+            self._inputs = inputs
             found = tuple(_sites(state, state.nodes.get(self._node_id), wanted))
             self._last = self._last if found == self._last else found
         return self._last

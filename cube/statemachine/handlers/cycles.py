@@ -15,7 +15,7 @@ from cube.statemachine.draft import Draft
 PATH_SHOWN_MAX = 12  # maximum number of groups shown for a cycle
 # Limit on the direct and indirect dependency edges of a job's groups. It takes the Raft thread
 # about 30 ms.
-WAITS_MAX = 50_000
+DEPENDENCIES_MAX = 50_000
 
 _GroupRef = tuple[str, str]  # job, group
 
@@ -33,7 +33,8 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
         if walk.is_too_long:
             return Rejected(
                 RejectReason.LIMIT,
-                f"the groups of {spec.name} would wait for more than {WAITS_MAX} others through depends_on",
+                f"the groups of {spec.name} would wait for more than {DEPENDENCIES_MAX} others "
+                "through depends_on",
             )
         if cycle:
             shown = [f"{job}/{name}" for job, name in cycle]
@@ -60,7 +61,7 @@ class _Walk:
     def __init__(self, draft: Draft, spec: JobSpec) -> None:
         self._draft = draft
         self._spec = spec
-        self._remaining = WAITS_MAX if draft.specs_bytes_max else None
+        self._remaining = DEPENDENCIES_MAX if draft.specs_bytes_max else None
         self.is_too_long = False
 
     def find_cycle(self, start: _GroupRef, done: set[_GroupRef]) -> list[_GroupRef]:

@@ -58,7 +58,7 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
             created_at_ms=draft.now_ms,
         )
         job = network.with_addresses(draft, job, body.spec)
-        draft.put_job(deployments.begin(draft, runs.follow(draft, None, job)), "submitted")
+        draft.put_job(deployments.begin(draft, runs.sync_schedule(draft, None, job)), "submitted")
         follow_spec(draft, job)
         return JobAccepted(job.id, job.name, 1, changed=True, created=True)
     wanted = msgspec.structs.replace(
@@ -104,7 +104,7 @@ def _new_version(
     else:
         wanted = msgspec.structs.replace(wanted, actor=draft.actor, reason="")
         job = deployments.add_version(draft, job, wanted, may_restore_groups=may_restore_groups)
-    draft.put_job(runs.follow(draft, before, job), kind)
+    draft.put_job(runs.sync_schedule(draft, before, job), kind)
     follow_spec(draft, job)
     return JobAccepted(job.id, job.name, job.version, changed=True, created=False)
 
@@ -246,7 +246,7 @@ def start(draft: Draft, body: c.StartJob) -> Outcome:
         started = deployments.add_version(draft, job, wanted)
     else:
         started = deployments.reopen(draft, msgspec.structs.replace(job, stopped=False))
-    draft.put_job(runs.follow(draft, job, started), "started")
+    draft.put_job(runs.sync_schedule(draft, job, started), "started")
     return Done()
 
 

@@ -9,7 +9,7 @@ from cube.model.cluster import Node, NodeFacts
 from cube.model.ids import NodeId
 from cube.model.job import JobType
 from cube.model.launch import STATE_FACT
-from cube.model.leases import why_kept
+from cube.model.leases import removal_blocker
 from cube.model.levels import CAREFUL_REMOVAL
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.outcome import Done, NodeRegistered, Outcome, Rejected, RejectReason
@@ -195,7 +195,7 @@ def configure_node(draft: Draft, body: c.SetEligibility | c.SetDrain | c.SetLabe
     return Done(changed=not is_unchanged)
 
 
-def _is_result(draft: Draft, task: Task) -> bool:
+def _is_completed_work(draft: Draft, task: Task) -> bool:
     """Return True if the task is completed work that would run again without its record."""
     job = draft.job(task.job_id)
     if task.state is not TaskState.COMPLETED or job is None or job.deleted:
@@ -215,11 +215,11 @@ def remove(draft: Draft, body: c.RemoveNode) -> Outcome:
             f"node {node.name} is {node.standing}; only a node that is down can be removed",
         )
     tasks, is_careful = draft.tasks_of_node(node.id), draft.level >= CAREFUL_REMOVAL
-    why = "" if body.compromised else why_kept(node, tasks, draft.job, draft.now_ms)
+    why = "" if body.compromised else removal_blocker(node, tasks, draft.job, draft.now_ms)
     if is_careful and why:
         return Rejected(RejectReason.REFUSED, why)
     for task in tasks:
-        if is_careful and _is_result(draft, task):
+        if is_careful and _is_completed_work(draft, task):
             draft.put_task(msgspec.structs.replace(task, released=True), "released")
         else:
             draft.drop_task(task)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from cube.model import commands as c
-from cube.model.cluster import Job
+from cube.model.cluster import Job, Node, in_mesh, port_key
 from cube.model.ids import NodeId, TaskId, TaskIds
 from cube.model.job import GroupSpec
 from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
@@ -18,11 +18,11 @@ from cube.model.outcome import (
     RejectReason,
 )
 from cube.model.reasons import StopReason
+from cube.model.resources import Resources
 from cube.model.task import HistoryEntry, Task, TaskPort
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import deployments, runs
 from cube.statemachine.handlers.network import task_number
-from cube.statemachine.handlers.placement import node_refusal, ports_for
 from cube.statemachine.handlers.tasks import want
 from cube.statemachine.handlers.volumes import assign_to_node, is_on_other_node, sticky
 
@@ -216,7 +216,7 @@ class _GroupPlacer:
         if node is None:
             return "not_found"
         reserved = draft.reserved(node_id)
-        refusal = node_refusal(node, reserved, group.resources)
+        refusal = _node_refusal(node, reserved, group.resources)
         if refusal is not None:
             return refusal
         records = sticky(job, placement.group, group, slot) if self._is_sticky else ()
@@ -225,7 +225,7 @@ class _GroupPlacer:
         ports: tuple[TaskPort, ...] | None = ()
         if group.ports or placement.ports:
             hosts = placement.ports[position] if placement.ports else ()
-            ports = ports_for(draft, node, group, hosts)
+            ports = _ports_for(draft, node, group, hosts)
         if ports is None:
             return "port"
         id_ = self._ids.at(ordinal)
@@ -268,3 +268,58 @@ def _reschedules(before: list[Task], counts_on: bool) -> int:
         return newest.reschedules
     has_failed = newest.state is TaskState.FAILED and newest.reason != PARTITIONED
     return newest.reschedules + 1 if has_failed else 0
+
+
+def _node_refusal(node: Node, used: Resources, need: Resources) -> str | None:
+    """Return why the node cannot take a task that needs these resources, or None if it can.
+
+    The codes come from cube.model.diagnostics.explain.Reason. Modelled on evaluateNodePlan in
+    nomad/plan_apply.go.
+    """
+    if not node.accepts_tasks:
+        return "not_ready"
+    # Resources.fits_in is inlined to avoid creating an object, because this runs for every task.
+    capacity = node.facts.capacity
+    if (
+        (need.cpu_milli and used.cpu_milli + need.cpu_milli > capacity.cpu_milli)
+        or (need.memory_bytes and used.memory_bytes + need.memory_bytes > capacity.memory_bytes)
+        or (need.disk_bytes and used.disk_bytes + need.disk_bytes > capacity.disk_bytes)
+    ):
+        return "capacity"
+    return None
+
+
+def _ports_for(
+    draft: Draft, node: Node, group: GroupSpec, hosts: tuple[int, ...]
+) -> tuple[TaskPort, ...] | None:
+    """Return the task's ports for the given host ports, or None if any is unavailable.
+
+    `hosts` is ordered by port name. A host port is unavailable if it is taken, differs from the
+    requested static port, is outside the node's range or is published by a job. On a node outside
+    the mesh, the task may take its group's published port itself.
+    """
+    if len(hosts) != len(group.ports):
+        return None
+    if not hosts:
+        return ()
+    publishes = not in_mesh(draft.settings, node)
+    ports: list[TaskPort] = []
+    used: set[int] = set()
+    for name, host in zip(sorted(group.ports), hosts, strict=True):
+        port_spec = group.ports[name]
+        if port_spec.host != 0 and host != port_spec.host:
+            return None
+        is_published = publishes and host == port_spec.publish
+        is_in_range = node.facts.port_first <= host <= node.facts.port_last
+        if port_spec.host == 0 and not (is_published or is_in_range):
+            return None
+        key = port_key(host, port_spec.protocol)
+        if port_spec.host == 0 and not is_published and draft.publisher(key) is not None:
+            return None
+        if key in used or draft.port_holder(node.facts.advertise, key) is not None:
+            return None
+        used.add(key)
+        ports.append(
+            TaskPort(name, host, port_spec.target or host, port_spec.protocol, port_spec.address)
+        )
+    return tuple(ports)

@@ -35,7 +35,7 @@ from cube.statemachine.handlers import apps, stored
 from cube.statemachine.handlers.tasks import want
 
 
-def follow(draft: Draft, before: Job | None, job: Job) -> Job:
+def sync_schedule(draft: Draft, before: Job | None, job: Job) -> Job:
     """Return `job` with its schedule counting from now if it is new, changed or was stopped.
 
     `before` is the job being replaced. Due times that have already passed get no run.

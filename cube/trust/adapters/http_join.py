@@ -17,7 +17,7 @@ from cube.trust.adapters.envelope import open_envelope
 from cube.trust.adapters.tls import ca_only_context, unverified_context
 
 CALL_TIMEOUT_S = 5.0
-ANSWER_BYTES_MAX = 64 << 10  # a grant is a few kilobytes
+RESPONSE_BYTES_MAX = 64 << 10  # a grant is a few kilobytes
 
 CA_PATH = "/v1/internal/ca"  # GET returns the CA certificate as PEM, without authentication
 BOOTSTRAP_PATH = "/v1/internal/bootstrap"  # GET with a nonce returns a sealed BootstrapView
@@ -96,7 +96,7 @@ class HttpJoin:
                     allow_redirects=False,
                 ) as response,
             ):
-                return response.status, await read_body(response, ANSWER_BYTES_MAX)
+                return response.status, await read_body(response, RESPONSE_BYTES_MAX)
         except TimeoutError as error:
             raise Unavailable(f"no response from {address} within {CALL_TIMEOUT_S}s") from error
         except (aiohttp.ClientError, ssl.SSLError, OSError, ValueError) as error:

@@ -44,7 +44,7 @@ NAMES_MAX = 8  # maximum number of names and addresses per host
 RETRY_S = 0.5  # initial retry delay; doubles up to RETRY_MAX_S
 RETRY_MAX_S = 5.0
 # Check often: if the clock is set back, the node is unreachable until its certificate is renewed.
-RENEW_LOOK_S = 10.0
+RENEW_CHECK_INTERVAL_S = 10.0
 RENEW_RETRY_S = 60.0  # delay after a failed renewal; renewal starts 45 days before expiry
 _NODE_ID = re.compile(r"[A-Za-z0-9-]{1,50}")  # the id must fit into a gossip packet's header
 
@@ -215,7 +215,7 @@ class Enrolment:
         pause_s = RETRY_S
         while True:
             for address in addresses:
-                answer = await self._ask(address, token, node_id, tuple(names))
+                answer = await self._try_address(address, token, node_id, tuple(names))
                 if isinstance(answer, EnrolRefusal) and answer.is_final:
                     return answer
                 if answer is None:
@@ -224,7 +224,7 @@ class Enrolment:
             await asyncio.sleep(pause_s)
             pause_s = min(pause_s * 2, RETRY_MAX_S)
 
-    async def _ask(
+    async def _try_address(
         self, address: str, token: JoinToken | None, node_id: NodeId, names: tuple[str, ...]
     ) -> EnrolRefusal | None:
         """Try to enrol through one address. Return None once all files are saved, or a rejection."""
@@ -296,10 +296,10 @@ class Renewal:
     async def run(self) -> None:
         """Check and renew the certificate until cancelled."""
         while True:
-            sleep_s = await self._look()
+            sleep_s = await self._check()
             await asyncio.sleep(sleep_s)
 
-    async def _look(self) -> float:
+    async def _check(self) -> float:
         """Renew the certificate if it is due, and return the seconds until the next check."""
         now_ms, retry_s = self._clock.now_ms(), RENEW_RETRY_S
         try:
@@ -310,9 +310,9 @@ class Renewal:
             if now_ms >= certificate.not_after_ms:
                 # The node is cut off, so retry soon: the keys needed for signing may still be
                 # loading.
-                retry_s = RENEW_LOOK_S
+                retry_s = RENEW_CHECK_INTERVAL_S
             if not is_due and self._fits():
-                return min(RENEW_LOOK_S, (certificate.renew_at_ms() - now_ms) / 1000 + 1)
+                return min(RENEW_CHECK_INTERVAL_S, (certificate.renew_at_ms() - now_ms) / 1000 + 1)
             self._renew()
         except (Unavailable, OutcomeUnknown, BadPacket) as error:
             _log.warning("certificate_not_renewed cause=%s", error)

@@ -63,7 +63,7 @@ class Joiner:
         `look` fetches the bootstrap view of a node in the join list, and defaults to using
         `remote`.
         """
-        self._look = look or remote.bootstrap
+        self._fetch_view = look or remote.bootstrap
         self._records = records
         self._remote = remote
         self._request = request
@@ -125,7 +125,7 @@ class Joiner:
 
     async def _view(self, address: str) -> BootstrapView | None:
         try:
-            return await self._look(address)
+            return await self._fetch_view(address)
         except (Unavailable, OutcomeUnknown, Redirected):
             return None
 
@@ -139,7 +139,7 @@ class Joiner:
             self._report_obstacle("joining: the join list contains no other node")
         while True:
             for address in addresses:
-                granted = await self._ask(address)
+                granted = await self._request_join(address)
                 if granted is not None:
                     leader, grant = granted
                     _log.info("join_granted cluster=%s by=%s", grant.cluster_id, leader)
@@ -156,7 +156,7 @@ class Joiner:
             await asyncio.sleep(pause_s)
             pause_s = min(pause_s * 2, RETRY_MAX_S)
 
-    async def _ask(self, address: str) -> tuple[str, JoinGrant] | None:
+    async def _request_join(self, address: str) -> tuple[str, JoinGrant] | None:
         """Send a join request, following redirects. Return the leader and its grant, or None."""
         for _ in range(REDIRECTS_MAX):
             try:

@@ -16,7 +16,7 @@ from cube.ports.cluster import Proposed
 
 RETRY_S = 0.5  # initial delay after a failed registration; doubles up to RETRY_MAX_S
 RETRY_MAX_S = 5.0
-LOOK_S = 60.0  # can be long, because the feature level rises at most once per release
+POLL_INTERVAL_S = 60.0  # can be long, because the feature level rises at most once per release
 
 _log = logging.getLogger(__name__)
 
@@ -58,7 +58,7 @@ class Registration:
         self.changed.set()
         await self._may_start.wait()
         while True:
-            await within(LOOK_S, self.changed.wait())
+            await within(POLL_INTERVAL_S, self.changed.wait())
             self.changed.clear()
             facts = self._level(), self._facts()
             if facts == registered:

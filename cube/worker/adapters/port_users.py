@@ -12,7 +12,7 @@ from cube.drivers.process.host import read_text
 from cube.model.job import Protocol
 
 # open files to scan (about 0.2 s); on a host with more, the program is not named
-LOOKS_MAX = 100_000
+SCANNED_FILES_MAX = 100_000
 NAME_CHARS_MAX = 100
 _TASK = "CUBE_TASK_NAME="
 _TIME_WAIT = "06"  # TIME_WAIT: the connection no longer belongs to any process
@@ -88,7 +88,7 @@ def _pid_of(sockets: set[str]) -> int:
         with contextlib.suppress(OSError), os.scandir(f"/proc/{pid}/fd") as files:
             for file in files:
                 scanned += 1
-                if scanned > LOOKS_MAX:
+                if scanned > SCANNED_FILES_MAX:
                     return 0
                 with contextlib.suppress(OSError):
                     if os.readlink(file.path) in sockets:

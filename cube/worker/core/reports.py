@@ -52,7 +52,7 @@ class ReportQueue:
         if self._token or not self._dirty:
             return None
         if self._due_ms is None or self._only_crash_loops:
-            due = self._look(locals_, now_ms)
+            due = self._due_reports(locals_, now_ms)
             if not due:
                 self._due_ms, self._only_crash_loops = None, False
                 return None
@@ -60,7 +60,7 @@ class ReportQueue:
         if self._due_ms is not None and now_ms < self._due_ms:
             return None
         self._due_ms, self._only_crash_loops = None, False
-        reports = self._look(locals_, now_ms)
+        reports = self._due_reports(locals_, now_ms)
         if not reports:
             return None
         self._token = new_token()
@@ -78,7 +78,7 @@ class ReportQueue:
         self._due_ms = due_ms if self._due_ms is None else min(self._due_ms, due_ms)
         self._only_crash_loops = loops
 
-    def _look(self, locals_: dict[TaskId, LocalTask], now_ms: int) -> list[TaskReport]:
+    def _due_reports(self, locals_: dict[TaskId, LocalTask], now_ms: int) -> list[TaskReport]:
         """Return up to REPORTS_MAX due reports, and unmark the tasks that have nothing to report."""
         reports: list[TaskReport] = []
         for task_id in list(self._dirty):

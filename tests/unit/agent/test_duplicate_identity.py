@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cube.agent.duplicate_identity import exit_on_duplicate_identity
+from cube.agent.removal import exit_on_duplicate_identity
 from cube.agent.runtime.fatal_errors import EXIT_REMOVED, Ended
 from cube.cluster.state_feed import StateFeed
 from cube.model import commands as c

@@ -8,12 +8,12 @@ from cube.api.security.auth import Role
 from cube.api.slots import SlotsOfJobs
 from cube.model import commands as c
 from cube.model.lifecycle import NodeStatus
-from tests.security.rights import RIGHTS
+from tests.security.route_roles import RIGHTS
 from tests.support.builders import TERM, World, job_spec
 
 
 def test_every_route_is_listed_with_its_role_in_the_rights_table() -> None:
-    """Add each new route to tests/security/rights.py after deciding which role may use it."""
+    """Add each new route to tests/security/route_roles.py after deciding which role may use it."""
     table = [f"{route.method} {route.path}" for route in ROUTES]
     assert len(table) == len(set(table))
     assert {f"{route.method} {route.path}": str(route.role) for route in ROUTES} == RIGHTS

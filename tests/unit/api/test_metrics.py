@@ -11,7 +11,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from cube.api.handlers.metrics import EXPLAINED_MAX, PENDING_REASONS
-from cube.api.measures import Election, Measures
+from cube.api.recorded_metrics import Election, Measures
 from cube.api.state_metrics import METRICS
 from cube.model import commands as c
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, NodeExplanation, Reason

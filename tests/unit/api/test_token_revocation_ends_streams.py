@@ -21,7 +21,7 @@ from tests.support.waiting import until
 from tests.unit.api.passing import create_token, forwarding_access
 from tests.unit.api.test_api_auth import IDS, SECRET, bearer
 
-PATIENCE_S = 10
+TIMEOUT_S = 10
 End = Callable[[Served], None]
 
 
@@ -55,7 +55,7 @@ async def guarded(node: str = "n1", world: Machine | None = None) -> AsyncIterat
 async def rest_of(response: ClientResponse) -> tuple[bytes, bool]:
     """Return the rest of the body, and whether the response ended cleanly."""
     body = b""
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         try:
             async for piece in response.content.iter_any():
                 body += piece
@@ -140,7 +140,7 @@ async def test_blocking_query_returns_401_when_token_is_removed() -> None:
         await until(lambda: bool(api.shared.lasting))
         remove(api)
         api.world.submit(job_spec("secret-job"))
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             assert await query == 401
 
 

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from cube.cli.commands.nodes import drain
-from cube.cli.commands.nodes.drain import DrainWatch, Left
+from cube.cli.commands.nodes.drain import DrainOutcome, DrainWatch
 from cube.model import commands as c
 from cube.model.lifecycle import NodeStatus
 from cube.model.views.jobs import DeploymentGroupView, DeploymentView, GroupCounts, JobView
@@ -18,7 +18,7 @@ from tests.fakes.client import FakeClient
 from tests.fakes.served import served
 from tests.support.builders import World, job_spec
 from tests.support.command_line import cube
-from tests.unit.cli.test_cli_shown import TASK
+from tests.unit.cli.test_cli_progress_output import TASK
 
 ROOT = Path(__file__).resolve().parents[3]
 JOB = JobView(
@@ -47,19 +47,19 @@ def cluster(*polls: list[TaskView], **answers: Any) -> FakeClient:
 @pytest.mark.parametrize(
     ("then", "left"),
     [
-        ([[task_on("b")]], Left(("j.g.0",), (), ())),
-        ([[task_on("a", state="completed", desired="stop")]], Left((), (), ("j.g.0",))),
-        ([[task_on(None, state="pending")]], Left((), ("j.g.0",), ())),
+        ([[task_on("b")]], DrainOutcome(("j.g.0",), (), ())),
+        ([[task_on("a", state="completed", desired="stop")]], DrainOutcome((), (), ("j.g.0",))),
+        ([[task_on(None, state="pending")]], DrainOutcome((), ("j.g.0",), ())),
         ([[task_on(None, state="pending")], [task_on(None, state="pending")], [task_on("b")]],
-         Left(("j.g.0",), (), ())),
+         DrainOutcome(("j.g.0",), (), ())),
     ],
     ids=["moved", "over", "no place", "placed a moment later"],
 )  # fmt: skip
 def test_drained_task_counts_as_moved_only_once_another_node_has_it(
-    then: list[list[TaskView]], left: Left, monkeypatch: pytest.MonkeyPatch
+    then: list[list[TaskView]], left: DrainOutcome, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(drain, "POLL_S", 0)
-    monkeypatch.setattr(drain, "PLACE_AFTER_S", 0.2)
+    monkeypatch.setattr(drain, "PLACEMENT_WAIT_S", 0.2)
     watch = DrainWatch(cluster([task_on("a")], *then), "a", "n1", None)
     assert watch.until_empty() == left
 
@@ -82,7 +82,7 @@ def test_drain_reports_tasks_held_by_a_rollout_instead_of_waiting(
     )  # fmt: skip
     polls = [here, canary, task_on("a", 1)], [here, canary, task_on("b", 1)]
     watch = DrainWatch(cluster(*polls, deployment=deployment), "a", "n1", None)
-    assert watch.until_empty() == Left(("j.g.1",), (), ())
+    assert watch.until_empty() == DrainOutcome(("j.g.1",), (), ())
     assert (watch.staying, watch.held) == (("j.g.0",), {"j": rollout})
 
 

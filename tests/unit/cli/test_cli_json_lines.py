@@ -18,7 +18,7 @@ from cube.model.views.tasks import TaskView
 from tests.fakes.served import served
 from tests.support.builders import job_spec
 from tests.support.command_line import cube
-from tests.unit.cli.test_cli_shown import task
+from tests.unit.cli.test_cli_progress_output import task
 
 ROOT = Path(__file__).resolve().parents[3]
 FIELDS = {name: set(shape.__struct_fields__) | {"event"} for name, shape in (

@@ -48,7 +48,7 @@ def test_argument_that_is_not_valid_unicode_is_reported_as_an_error(
 
 @pytest.mark.parametrize("scheme", ["http://", "https://", ""])
 def test_login_accepts_an_ipv6_address(scheme: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cube.client.introduction._ask_ca", lambda address: "CA")
+    monkeypatch.setattr("cube.client.introduction._fetch_ca", lambda address: "CA")
     found = introduce(parse_address(f"{scheme}[::1]:7701"))
     assert found.address == f"{scheme or 'https://'}[::1]:7701"
 

@@ -275,7 +275,7 @@ def test_forced_restore_moves_existing_data_aside(tmp_path: Path) -> None:
     assert set(restored_state(directory)[1].job_names) == {"shop"}
 
 
-@pytest.mark.parametrize("name", ["_certify", "_make_raft", "make_member"])
+@pytest.mark.parametrize("name", ["_issue_certificate", "_make_raft", "make_member"])
 def test_interrupted_restore_blocks_agent_start_and_can_be_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import msgspec
 import pytest
 
-from cube.cli.answers import print_answers
+from cube.cli.app_addresses import print_answers
 from cube.cli.commands.service import read_name, service_ls, service_resolve
 from cube.cli.context import Settings
 from cube.cli.exits import CommandError

@@ -41,7 +41,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def listening(monkeypatch: pytest.MonkeyPatch, *owners: int) -> None:
-    monkeypatch.setattr(run_directory, "_owners", lambda _ports: set(owners))
+    monkeypatch.setattr(run_directory, "_listener_uids", lambda _ports: set(owners))
 
 
 def test_command_runs_in_current_directory_on_the_users_own_cluster(
@@ -88,5 +88,5 @@ def test_container_job_does_not_inherit_the_current_directory() -> None:
 
 def test_owner_of_a_listening_port_is_detected() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
-        assert run_directory._owners({server.getsockname()[1]}) == {os.geteuid()}
-    assert run_directory._owners(set()) == set()
+        assert run_directory._listener_uids({server.getsockname()[1]}) == {os.geteuid()}
+    assert run_directory._listener_uids(set()) == set()

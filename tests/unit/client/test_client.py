@@ -159,7 +159,7 @@ async def test_write_on_dropped_connection_is_retried_with_same_idempotency_key(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     # shorten the TLS probe, which this server never answers
-    monkeypatch.setattr("cube.client.causes.LOOK_S", 0.1)
+    monkeypatch.setattr("cube.client.causes.PROBE_TIMEOUT_S", 0.1)
     async with served() as api:
         keys: list[str] = []
 
@@ -210,8 +210,8 @@ async def test_client_never_reads_state_older_than_its_last_write() -> None:
 
 async def test_waiting_command_survives_a_leader_election(monkeypatch: pytest.MonkeyPatch) -> None:
     """The remaining agent lacks entries that the lost leader had acknowledged."""
-    monkeypatch.setattr(retries, "AGAIN_S", 0.01)
-    monkeypatch.setattr(retries, "TOLD_AFTER_S", 0)
+    monkeypatch.setattr(retries, "RETRY_DELAY_S", 0.01)
+    monkeypatch.setattr(retries, "REPORT_AFTER_S", 0)
     async with served() as api, clients(api) as client:
         client._transport.index = api.world.state.index + 1
         for limit_s in (None, 0.1):

@@ -15,8 +15,8 @@ NOW = datetime.datetime(2026, 12, 23, 12, tzinfo=datetime.UTC)
 def test_client_adopts_cluster_time_from_responses_unless_offset_is_tiny(
     off_s: int, heard_s: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(clustertime, "_own", lambda: NOW)
-    monkeypatch.setattr(clustertime, "_off", [datetime.timedelta()])
+    monkeypatch.setattr(clustertime, "_local_now", lambda: NOW)
+    monkeypatch.setattr(clustertime, "_offset", [datetime.timedelta()])
     clustertime.update_clock_offset(str(round((NOW.timestamp() + off_s) * 1000)))
     for nonsense in ("", "-5", "soon", "9" * 40, "²"):
         clustertime.update_clock_offset(nonsense)

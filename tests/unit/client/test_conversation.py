@@ -25,7 +25,7 @@ from cube.cli.exits import print_error
 from cube.cli.root import run
 from cube.client import BadAnswer, StreamBroken
 from cube.client.client import Client
-from cube.client.conversation import UNSENT_BYTES_MAX, Ended, ExecSession
+from cube.client.conversation import UNSENT_BYTES_MAX, ExecResult, ExecSession
 from cube.model.sessions import MESSAGE_BYTES_MAX
 from tests.fakes.served import Served, served
 from tests.support.builders import job_spec
@@ -194,7 +194,7 @@ class _Head:
         self.sock.close()
 
 
-def heard(wire: bytes, piece_bytes: int, tmp_path: Path) -> tuple[bytes, bytes, Ended]:
+def heard(wire: bytes, piece_bytes: int, tmp_path: Path) -> tuple[bytes, bytes, ExecResult]:
     """Feed `wire` to a client in pieces and return its stdout, stderr and exit status."""
     client_socket, server_socket = socket.socketpair()
     head: Any = _Head(client_socket)
@@ -234,7 +234,7 @@ def test_websocket_messages_are_parsed_regardless_of_fragmentation(
     wire += plain(BINARY, b"\x02a", final=False) + plain(PING, b"p") + plain(0, b"bc")
     wire += plain(BINARY, b"") + plain(BINARY, b"\x09of no output") + plain(PONG, b"")
     wire += plain(TEXT, END[:9], final=False) + plain(0, END[9:])
-    assert heard(wire, piece_bytes, tmp_path) == (b"".join(pieces), b"abc", Ended(7, ""))
+    assert heard(wire, piece_bytes, tmp_path) == (b"".join(pieces), b"abc", ExecResult(7, ""))
 
 
 HALF = b"x" * (MESSAGE_BYTES_MAX // 2 + 1)
@@ -305,8 +305,8 @@ def test_exec_exit_message_from_agent_is_sanitized(
     code: int | None, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     class Talk:
-        def run(self, *_: object) -> Ended:
-            return Ended(code, "\x1b[2Jgone\x07" + "x" * 10_000)
+        def run(self, *_: object) -> ExecResult:
+            return ExecResult(code, "\x1b[2Jgone\x07" + "x" * 10_000)
 
         def close(self) -> None: ...
 

@@ -34,7 +34,7 @@ async def running_notes(
     monkeypatch: pytest.MonkeyPatch, clock: FakeClock
 ) -> AsyncIterator[tuple[AuditNotes, FakeCluster]]:
     monkeypatch.setattr(audit_notes, "TOGETHER_S", 0.0)
-    monkeypatch.setattr(audit_notes, "LOOK_S", 0.01)
+    monkeypatch.setattr(audit_notes, "FLUSH_INTERVAL_S", 0.01)
     cluster, ids = FakeCluster(World()), iter(range(1_000_000))
     notes = AuditNotes(NodeId("n"), clock, lambda: str(next(ids)))
     running = asyncio.create_task(notes.run(cluster.propose))

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from cube.cluster.core.following import rank
-from cube.cluster.log_follower import HOLD_MS, LEADERLESS_MS, LogFollower
+from cube.cluster.log_follower import LEADERLESS_MS, LONG_POLL_MS, LogFollower
 from cube.model import commands as c
 from cube.model.errors import Unavailable
 from cube.model.ids import ClusterId, NodeId
@@ -100,8 +100,8 @@ def test_learner_starts_at_its_seed_and_moves_to_a_non_leader_voter() -> None:
         assert world.follower.source == world.ranked()[0]
         quiet = len(world.asked)
         await asyncio.sleep(20)
-        # An idle learner sends about one request every HOLD_MS.
-        assert 15 <= len(world.asked) - quiet <= 20_000 / HOLD_MS * 1.1
+        # An idle learner sends about one request every LONG_POLL_MS.
+        assert 15 <= len(world.asked) - quiet <= 20_000 / LONG_POLL_MS * 1.1
         assert {request.node_id for request in world.requests} == {ME}
         assert not world.requests[-1].was_member  # the node has not registered yet
 

@@ -347,7 +347,7 @@ async def test_tracker_returns_all_events_between_two_polls() -> None:
 async def test_tracker_reports_a_gap_when_events_were_missed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(state_feed, "TRAIL_STEPS_MAX", 2)
+    monkeypatch.setattr(state_feed, "TRACKED_STEPS_MAX", 2)
     feed, writer = opened()
     other, other_writer = opened()
     for name in "abcd":

@@ -11,9 +11,9 @@ from cube.cluster.core.voter_selection import (
     LIVE_MS,
     AddVoter,
     Decision,
+    LeaderView,
     Member,
     RemoveVoter,
-    Seen,
     TransferLeadership,
     choose_successor,
     decide,
@@ -24,7 +24,7 @@ from cube.cluster.core.voter_selection import (
 GRACE_MS = 10_000
 
 
-def make_view(voters: str, learners: str = "", **changes: object) -> Seen:
+def make_view(voters: str, learners: str = "", **changes: object) -> LeaderView:
     """Return a cluster view with one node per letter and the first voter as leader.
 
     Upper-case letters are live nodes, and lower-case letters are dead nodes.
@@ -39,7 +39,7 @@ def make_view(voters: str, learners: str = "", **changes: object) -> Seen:
             silent_ms=0 if is_live else GRACE_MS,
             lag=0 if is_live else None,
         )
-    view = Seen(
+    view = LeaderView(
         leader=voters[0],
         voters=frozenset(voters.upper()),
         members=members,
@@ -48,18 +48,18 @@ def make_view(voters: str, learners: str = "", **changes: object) -> Seen:
     return msgspec.structs.replace(view, **changes)
 
 
-def with_member(view: Seen, address: str, **changes: object) -> Seen:
+def with_member(view: LeaderView, address: str, **changes: object) -> LeaderView:
     member = msgspec.structs.replace(view.members[address], **changes)
     return msgspec.structs.replace(view, members={**view.members, address: member})
 
 
-def added(view: Seen) -> str | None:
+def added(view: LeaderView) -> str | None:
     step = decide(view).step
     assert step is None or isinstance(step, AddVoter), step
     return step.address if step is not None else None
 
 
-def removed(view: Seen) -> str | None:
+def removed(view: LeaderView) -> str | None:
     step = decide(view).step
     assert step is None or isinstance(step, RemoveVoter), step
     return step.address if step is not None else None
@@ -147,7 +147,7 @@ def test_removed_leader_waits_for_a_voter_to_catch_up() -> None:
     assert decide(with_member(with_member(view, "B", **behind), "C", **behind)).step is None
 
 
-def handed_to(view: Seen) -> str | None:
+def handed_to(view: LeaderView) -> str | None:
     step = decide(view).step
     assert step is None or isinstance(step, TransferLeadership), step
     return step.address if step is not None else None

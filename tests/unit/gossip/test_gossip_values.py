@@ -26,7 +26,7 @@ from cube.gossip.packets import (
     decode,
     encode,
 )
-from cube.gossip.randomness import Dice
+from cube.gossip.randomness import RandomSource
 from cube.gossip.rumours import RumourQueue
 from cube.gossip.settings import GossipSettings
 from cube.gossip.suspicion import Suspicion
@@ -169,7 +169,7 @@ def test_all_gossip_settings_errors_are_reported_together() -> None:
 
 
 def test_stdlib_random_can_serve_as_gossip_randomness_source() -> None:
-    rng: Dice = random.Random(1)
+    rng: RandomSource = random.Random(1)
     assert 0 <= rng.random() < 1
 
 

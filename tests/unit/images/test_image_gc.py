@@ -239,7 +239,7 @@ async def test_image_records_are_saved_immediately_after_a_pull() -> None:
     running = asyncio.create_task(rig.images.run())
     await rig.pull("r.test/a:1")
     async with asyncio.timeout(30):
-        while FILE not in rig.disk.files:  # noqa: ASYNC110 - of another thread
+        while FILE not in rig.disk.files:  # noqa: ASYNC110 - written by another thread
             await asyncio.sleep(0.01)
     running.cancel()
 

@@ -231,7 +231,7 @@ def test_dry_run_reports_which_limit_cut_the_simulation_short(
     monkeypatch.setattr(simulation, "STEPS_MAX", 4)
     assert "4 steps" in plan(cluster, web(9, command=("two",))).cut
     monkeypatch.undo()
-    monkeypatch.setattr(simulation, "LOOKS_MAX", 50)
+    monkeypatch.setattr(simulation, "TASKS_EXAMINED_MAX", 50)
     assert "takes too long" in plan(cluster, web(9, command=("two",))).cut
     monkeypatch.undo()
     monkeypatch.setattr(simulation, "TASKS_MAX", 5)

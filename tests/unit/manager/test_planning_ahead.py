@@ -165,7 +165,7 @@ def test_full_job_scan_continues_without_pause_when_nothing_needs_placing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A new leader must not need ten ticks to scan ten batches of three jobs."""
-    monkeypatch.setattr(agenda, "LOOKED_MAX", 3)
+    monkeypatch.setattr(agenda, "PLAN_COST_MAX", 3)
     plan, more = Scheduler.plan, list[bool]()
 
     def recording_plan(*given: Any, **named: Any) -> Plan:

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from cube.model.encoding.saved_state import (
     PREFIX_BYTES,
-    DigestOf,
     SavedHeader,
+    StreamDigest,
     check,
     decode_head,
     encode_head,
@@ -20,8 +20,8 @@ from cube.model.errors import BadPacket
 STATE = b"the state"
 
 
-def digest_of(data: bytes) -> DigestOf:
-    digest = DigestOf()
+def digest_of(data: bytes) -> StreamDigest:
+    digest = StreamDigest()
     digest.add(data)
     return digest
 

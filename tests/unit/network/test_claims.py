@@ -97,7 +97,7 @@ async def test_hanging_nft_is_reported_as_timeout_rather_than_missing_network(
     (tmp_path / "nft").chmod(0o755)
     monkeypatch.setattr(tools, "PATH", str(tmp_path))
     monkeypatch.setattr(tools, "TIMEOUT_S", 0.01)
-    monkeypatch.setattr(network, "_reason_against", lambda: "")
+    monkeypatch.setattr(network, "_unsupported_reason", lambda: "")
     host = network.LinuxNetwork(
         FileDisk(tmp_path), interface="cube", port=7703, address="10.0.0.1", owner=""
     )

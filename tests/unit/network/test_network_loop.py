@@ -11,7 +11,7 @@ from cube.model.ids import NodeId
 from cube.model.job import DriverName, PortSpec, Protocol
 from cube.model.network.addressing import NetworkSettings
 from cube.model.restarts import AnnounceRestart
-from cube.network.network_loop import STANDS_S
+from cube.network.network_loop import READY_TIMEOUT_S
 from tests.fakes.mesh_cluster import ON, container
 from tests.fakes.network import World, networked, switched
 from tests.support.builders import group, job
@@ -210,7 +210,7 @@ def test_task_waits_for_its_network_with_a_timeout() -> None:
         address = next(iter(world.loop.real.clients))
         await world.loop.wait_until_connected(address)
         with pytest.raises(DriverFailed) as caught:
-            async with asyncio.timeout(STANDS_S + 1):
+            async with asyncio.timeout(READY_TIMEOUT_S + 1):
                 await world.loop.wait_until_connected("10.212.1.99")
         assert (caught.value.code, caught.value.transient) == ("network_not_ready", True)
         waiting.cancel()

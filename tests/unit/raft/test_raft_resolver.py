@@ -69,7 +69,7 @@ async def test_uncollected_lookup_results_expire_and_free_their_slots(
     resolver = Resolver(server)
     for number in range(LOOKUPS_MAX):
         resolver.find(f"gone-{number}:7701")
-    await until(lambda: all(resolver._asking.values()))
+    await until(lambda: all(resolver._lookups.values()))
     assert resolver.find("node:7701") is None
     assert "node:7701" not in server.asked
     later = monotonic() + LOOKUP_RESULT_TTL_S + 1

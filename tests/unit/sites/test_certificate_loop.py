@@ -21,9 +21,9 @@ from cube.sites.certificate_loop import (
     CertificateOrderer,
     keep_certificates,
 )
-from cube.sites.core.acme_interface import Reached
+from cube.sites.core.acme_interface import NameCheckResult
 from cube.sites.core.certificate_status import site_view
-from cube.sites.core.certificates import OrderNext, RestUntil, decide
+from cube.sites.core.certificates import OrderNext, SleepUntil, decide
 from tests.fakes.authority import FakeAuthority
 from tests.fakes.clock import FakeClock
 from tests.support.builders import Machine, group, job
@@ -61,8 +61,8 @@ class Cluster(Machine):
         known = self.state.acme_challenges.get(token)
         return known.answer if known is not None and self.leads_here else None
 
-    async def look(self, name: str, token: str, answer: str) -> Reached:
-        return Reached(self.ask(name, token) == answer, f"{name} leads elsewhere")
+    async def look(self, name: str, token: str, answer: str) -> NameCheckResult:
+        return NameCheckResult(self.ask(name, token) == answer, f"{name} leads elsewhere")
 
     def means(self) -> CertificateDependencies:
         clock = FakeClock()
@@ -105,7 +105,7 @@ async def test_next_leader_finishes_certificate_order_after_crash_at_any_step(di
 async def test_name_pointing_elsewhere_is_reported_without_placing_an_order(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(certificate_loop, "PROBE_S", 0)
+    monkeypatch.setattr(certificate_loop, "PROBE_TIMEOUT_S", 0)
     cluster = Cluster()
     cluster.leads_here = False
     leader = cluster.leader()
@@ -128,7 +128,7 @@ async def test_name_pointing_elsewhere_is_reported_without_placing_an_order(
 async def test_order_is_reused_when_name_temporarily_points_elsewhere(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(certificate_loop, "ANSWERS_S", 0)
+    monkeypatch.setattr(certificate_loop, "CHALLENGE_TIMEOUT_S", 0)
     cluster = Cluster()
     leader, keep_order = cluster.leader(), certificate_loop._ClusterOrderStore.keep_order
 
@@ -161,7 +161,7 @@ async def test_ca_rejection_delays_retry_but_unreachable_ca_does_not() -> None:
         "cannot reach the authority",
     )
     cluster.authority.is_away = False
-    cluster.authority._ask = lambda _name, _token: None
+    cluster.authority._fetch_challenge = lambda _name, _token: None
     cluster.now_ms += 10_000
     await leader.step()
     certificate = cluster.state.certificates[SHOP]
@@ -218,7 +218,7 @@ async def test_compromised_certificate_is_served_until_replaced_and_then_revoked
     await leader.step()
     old, account = cluster.kept(f"cert/{SHOP}") or b"", cluster.kept("acme/account") or b""
     end_rotation(cluster, compromised=False)
-    assert isinstance(decide(cluster.state, [SHOP], cluster.now_ms, {}), RestUntil)
+    assert isinstance(decide(cluster.state, [SHOP], cluster.now_ms, {}), SleepUntil)
     end_rotation(cluster)
     assert isinstance(decide(cluster.state, [SHOP], cluster.now_ms, {}), OrderNext)
     cluster.authority.is_away = True
@@ -231,7 +231,7 @@ async def test_compromised_certificate_is_served_until_replaced_and_then_revoked
     assert cluster.kept("acme/account") not in (None, account)
     assert cluster.authority.revoked == {old.decode()}
     assert cluster.authority.deactivated == {account.decode()}
-    assert isinstance(decide(cluster.state, [SHOP], cluster.now_ms, {}), RestUntil)
+    assert isinstance(decide(cluster.state, [SHOP], cluster.now_ms, {}), SleepUntil)
 
 
 async def test_order_started_before_key_compromise_yields_no_certificate(

@@ -32,7 +32,7 @@ from cube.sites.core.certificates import (
     UNANSWERED_MS,
     ForgetNames,
     OrderNext,
-    RestUntil,
+    SleepUntil,
     decide,
 )
 from cube.sites.core.certified_names import certified_names
@@ -78,10 +78,10 @@ def valid(name: str, from_ms: int = NOW, days: int = 90) -> SiteCertificate:
     ("given_state", "looked", "wanted"),
     [
         (state(), {}, OrderNext(SHOP)),
-        (state(acme=OFF), {}, RestUntil(None)),
-        (state(users=(SHOP, WWW)), {}, RestUntil(None)),
+        (state(acme=OFF), {}, SleepUntil(None)),
+        (state(users=(SHOP, WWW)), {}, SleepUntil(None)),
         # Certificates are renewed after two thirds of their lifetime. Missing ones come first.
-        (state(valid(SHOP), valid(WWW), secrets=(SHOP, WWW)), {}, RestUntil(NOW + 60 * DAY)),
+        (state(valid(SHOP), valid(WWW), secrets=(SHOP, WWW)), {}, SleepUntil(NOW + 60 * DAY)),
         (state(valid(SHOP, NOW - 60 * DAY), secrets=(SHOP,)), {}, OrderNext(WWW)),
         (
             state(valid(SHOP, NOW - 60 * DAY), valid(WWW), secrets=(SHOP, WWW)),
@@ -99,19 +99,19 @@ def valid(name: str, from_ms: int = NOW, days: int = 90) -> SiteCertificate:
         (
             state(cert(SHOP, "failed", retry_at_ms=NOW + 5), valid(WWW), secrets=(WWW,)),
             {},
-            RestUntil(NOW + 5),
+            SleepUntil(NOW + 5),
         ),
         (state(cert(WWW, "ordering", since_ms=NOW)), {}, OrderNext(WWW, goes_on=True)),
         (
             state(cert(WWW, "ordering", since_ms=NOW)),
             {WWW: NOW},
-            RestUntil(NOW + CHECK_INTERVAL_MS_MIN),
+            SleepUntil(NOW + CHECK_INTERVAL_MS_MIN),
         ),
         # Names that point elsewhere are probed less and less often.
         (
             state(cert(SHOP, "waiting", since_ms=NOW - HOUR), cert(WWW, "waiting", since_ms=NOW)),
             {SHOP: NOW, WWW: NOW},
-            RestUntil(NOW + CHECK_INTERVAL_MS_MIN),
+            SleepUntil(NOW + CHECK_INTERVAL_MS_MIN),
         ),
         # An unused certificate is kept until it expires, in case its job comes back.
         (
@@ -235,7 +235,7 @@ class _World:
         match decision:
             case ForgetNames():
                 raise AssertionError("all names are wanted")
-            case RestUntil(at_ms=at_ms):
+            case SleepUntil(at_ms=at_ms):
                 assert at_ms is not None and at_ms > self.now_ms, "it would turn for ever"
                 self.now_ms = at_ms
             case OrderNext(name=name, goes_on=goes_on):

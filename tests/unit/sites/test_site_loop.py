@@ -67,8 +67,8 @@ async def running() -> AsyncIterator[World]:
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(site_loop, "LOOK_S", 0.02)
-    monkeypatch.setattr(site_loop, "TOGETHER_S", 0.001)
+    monkeypatch.setattr(site_loop, "POLL_INTERVAL_S", 0.02)
+    monkeypatch.setattr(site_loop, "DEBOUNCE_S", 0.001)
 
 
 async def test_proxy_is_configured_when_sites_change_and_when_it_restarts() -> None:

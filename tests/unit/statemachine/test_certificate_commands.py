@@ -19,7 +19,7 @@ from cube.model.network.certificates import (
 )
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.storage.stored_values import StoredKind, StoredRef
-from cube.sites.core.certificates import OrderNext, RestUntil, decide
+from cube.sites.core.certificates import OrderNext, SleepUntil, decide
 from cube.statemachine.snapshot import dump, load
 from tests.support.builders import Machine, group, job
 from tests.support.invariants import violations
@@ -172,4 +172,4 @@ def test_existing_certificate_is_kept_after_switching_back_from_failed_ca(stage:
     machine.do(c.AdvanceCertificate(1, failed_order))
     machine.do(c.ChangeSettings(certificates=CertificateSettings()))
     renewal_ms = machine.now_ms + 60 * day_ms
-    assert decide(machine.state, (NAME,), machine.now_ms, {}) == RestUntil(renewal_ms)
+    assert decide(machine.state, (NAME,), machine.now_ms, {}) == SleepUntil(renewal_ms)

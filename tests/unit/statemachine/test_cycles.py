@@ -100,7 +100,7 @@ def test_job_with_too_many_transitive_dependencies_is_rejected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The limit does not apply to log entries from earlier builds, which had no such limit."""
-    monkeypatch.setattr(cycles, "WAITS_MAX", 50)
+    monkeypatch.setattr(cycles, "DEPENDENCIES_MAX", 50)
     machine = Machine("a")
     for number in range(20):
         groups = {f"g{index}": f"j{number + 1}/g0 j{number + 1}/g1" for index in range(3)}

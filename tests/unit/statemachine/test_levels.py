@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from cube.cluster.state_feed import StateFeed
-from cube.manager.level_watch import LevelWatch
+from cube.manager.leader_loop import LevelWatch
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.encoding.codec import encode_command

@@ -20,7 +20,7 @@ DAY_S = 86_400
 @pytest.fixture
 def _looks_seldom(monkeypatch: pytest.MonkeyPatch) -> None:
     """Poll less often, because these tests simulate months."""
-    monkeypatch.setattr(certificates, "RENEW_LOOK_S", 600.0)
+    monkeypatch.setattr(certificates, "RENEW_CHECK_INTERVAL_S", 600.0)
 
 
 class Node:

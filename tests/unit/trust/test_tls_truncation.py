@@ -122,7 +122,7 @@ async def test_truncated_response_to_a_node_raises_unavailable(files: Path) -> N
 async def test_truncated_ca_download_raises_unavailable(
     files: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cube.trust.adapters.http_join.ANSWER_BYTES_MAX", len(BODY))
+    monkeypatch.setattr("cube.trust.adapters.http_join.RESPONSE_BYTES_MAX", len(BODY))
     tls = NodeTls(files, CLUSTER)
     async with (
         asyncio.timeout(TIMEOUT_S),

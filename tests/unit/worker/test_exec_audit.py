@@ -103,7 +103,7 @@ async def audited(
     monkeypatch: pytest.MonkeyPatch,
 ) -> AsyncIterator[tuple[FakeCluster, ExecAudit, FakeClock]]:
     monkeypatch.setattr(exec_audit, "RETRY_S", 0.0)
-    monkeypatch.setattr(exec_audit, "LOOK_S", 0.01)
+    monkeypatch.setattr(exec_audit, "FLUSH_INTERVAL_S", 0.01)
     cluster, clock, numbers = FakeCluster(World()), FakeClock(), iter(range(1_000))
     audit = ExecAudit(clock, lambda: f"id-{next(numbers)}")
     running = asyncio.create_task(audit.run(cluster.propose))

@@ -73,7 +73,7 @@ def test_node_without_mesh_uses_engine_networks_or_none() -> None:
 async def test_task_does_not_start_until_the_network_is_ready(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("cube.network.network_loop.STANDS_S", 0)
+    monkeypatch.setattr("cube.network.network_loop.READY_TIMEOUT_S", 0)
     world = World(networked("a"))
     networks = LaunchNetworks(ME, world.machine, world.loop, lambda number: f"cube{number}p")
     with pytest.raises(DriverFailed, match="is not ready"):

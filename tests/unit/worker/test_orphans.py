@@ -11,7 +11,7 @@ import pytest
 
 from cube.model.errors import DriverFailed
 from cube.model.ids import NodeId
-from cube.worker.orphans import LOOK_S, Orphans
+from cube.worker.orphans import POLL_INTERVAL_S, Orphans
 from tests.support.builders import Machine
 from tests.support.virtual_time import run_virtual
 
@@ -59,7 +59,7 @@ def test_orphans_are_stopped_after_each_node_removal_and_periodically(
         await remove(machine, OTHER)
         await remove(machine)
         assert host.asked == engine.asked == [{ONE}, {ONE, OTHER}]
-        await asyncio.sleep(2.5 * LOOK_S)
+        await asyncio.sleep(2.5 * POLL_INTERVAL_S)
         assert host.asked[2:] == engine.asked[2:] == [{ONE, OTHER}] * 2
         task.cancel()
         messages = [record.getMessage() for record in caplog.records]

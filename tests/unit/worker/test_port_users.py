@@ -78,7 +78,7 @@ def test_task_using_a_port_is_identified_by_its_sanitized_name() -> None:
 def test_port_user_falls_back_to_account_name_when_process_is_not_found(
     stranger: OtherProgram, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(port_users, "LOOKS_MAX", 0)
+    monkeypatch.setattr(port_users, "SCANNED_FILES_MAX", 0)
     assert user_of(HERE, stranger.tcp, Protocol.TCP).startswith("a program of ")
 
 

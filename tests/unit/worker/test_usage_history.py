@@ -12,7 +12,7 @@ from cube.model.launch import TaskStats
 from cube.model.lifecycle import TaskState
 from cube.model.task import Task
 from cube.worker import usage_history
-from cube.worker.usage_history import EVERY_MS, SAMPLES_PER_TASK, UsageHistory
+from cube.worker.usage_history import SAMPLE_INTERVAL_MS, SAMPLES_PER_TASK, UsageHistory
 from tests.support.builders import World, job_spec
 from tests.support.virtual_time import VirtualClock, run_virtual
 
@@ -75,11 +75,11 @@ def test_running_tasks_are_sampled_and_finished_tasks_are_forgotten() -> None:
             return [world.state.tasks[task.id] for task in (good, old, bad)]
 
         loop = asyncio.create_task(history.run(tasks))
-        await asyncio.sleep(3.5 * EVERY_MS / 1000)
+        await asyncio.sleep(3.5 * SAMPLE_INTERVAL_MS / 1000)
         assert len(history.of(good)) == 4 and history.of(old) and not history.of(bad)
         assert len(sampled) <= 12  # failures do not speed up sampling
         world.report(old, TaskState.FAILED, released=True)
-        await asyncio.sleep(2 * EVERY_MS / 1000)
+        await asyncio.sleep(2 * SAMPLE_INTERVAL_MS / 1000)
         assert history.of(good) and not history.of(old)
         loop.cancel()
 

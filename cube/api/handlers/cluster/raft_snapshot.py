@@ -13,7 +13,7 @@ from cube.api.call import Call
 from cube.api.errors import Problem
 from cube.api.streams import ClientGone, abort, write
 from cube.model.cluster import ClusterState
-from cube.model.encoding.saved_state import DigestOf, SavedHeader, encode_head
+from cube.model.encoding.saved_state import SavedHeader, StreamDigest, encode_head
 from cube.statemachine import snapshot
 
 SAVES_MAX = 2  # concurrent downloads per node; each keeps the whole encoded state in memory
@@ -48,7 +48,7 @@ def encoded(
     pause: Callable[[float], None] = time.sleep,
 ) -> tuple[SavedHeader, list[bytes]]:
     """Encode the state in chunks, and return them with a header that holds their size and digest."""
-    digest = DigestOf()
+    digest = StreamDigest()
     pieces: list[bytes] = []
     piece = bytearray()
     for data in snapshot.dump_slices(state):

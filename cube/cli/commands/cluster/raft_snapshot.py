@@ -19,8 +19,8 @@ from cube.cli.install.systemd import start_command
 from cube.cli.output import note, out, raw
 from cube.model.encoding.saved_state import (
     PREFIX_BYTES,
-    DigestOf,
     SavedHeader,
+    StreamDigest,
     check,
     check_signature,
     decode_head,
@@ -91,7 +91,7 @@ def _receive(pieces: Iterator[bytes], write: Callable[[bytes], object]) -> Saved
     """Pass all chunks to `write`, and return the header. Raise BadPacket if they do not match it."""
     head = b""
     header: SavedHeader | None = None
-    digest = DigestOf()
+    digest = StreamDigest()
     for piece in pieces:
         write(piece)
         if header is not None:

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 
 import click
 
-from cube.cli.answers import print_answers
+from cube.cli.app_addresses import print_answers
 from cube.cli.commands.jobs.job_runs import next_run
 from cube.cli.commands.jobs.run_directory import run_here
 from cube.cli.commands.jobs.run_submission import Submission, ask, submission_of, submit

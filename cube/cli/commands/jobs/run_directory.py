@@ -51,7 +51,7 @@ def _may_read(directory: str, ports: set[int]) -> bool:
     separate account.
     """
     uid = os.geteuid()
-    if uid != 0 and _owners(ports) == {uid}:
+    if uid != 0 and _listener_uids(ports) == {uid}:
         return True
     try:
         modes = [path.stat().st_mode for path in (Path(directory), *Path(directory).parents)]
@@ -60,7 +60,7 @@ def _may_read(directory: str, ports: set[int]) -> bool:
     return bool(modes[0] & stat.S_IROTH) and all(mode & stat.S_IXOTH for mode in modes)
 
 
-def _owners(ports: set[int]) -> set[int]:
+def _listener_uids(ports: set[int]) -> set[int]:
     """Return the uids of the users whose programs listen on the given local ports."""
     uids: set[int] = set()
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):

@@ -23,7 +23,7 @@ from cube.model.views.tasks import TaskView
 
 POLL_S = 0.2
 # A slot usually gets a new task within a second after its old task has stopped.
-PLACE_AFTER_S = 5.0
+PLACEMENT_WAIT_S = 5.0
 NAMED_MAX = 5
 # Extra wait after the drain deadline, since tasks still get their stop_timeout to exit.
 DEADLINE_GRACE_S = 300.0
@@ -58,7 +58,7 @@ def unplaced_message(names: Sequence[str]) -> str:
     )
 
 
-class Left(msgspec.Struct, frozen=True):
+class DrainOutcome(msgspec.Struct, frozen=True):
     """The names of the tasks that have left a drained node, by outcome.
 
     Tasks in `moved` have a replacement on another node, tasks in `placeless` are waiting for a
@@ -97,7 +97,7 @@ class DrainWatch:
         self._explained: set[str] = set()
         self._versions: dict[str, set[int]] = {}  # versions that are serving, by task name
 
-    def until_empty(self, known_unplaced: Sequence[str] = ()) -> Left:
+    def until_empty(self, known_unplaced: Sequence[str] = ()) -> DrainOutcome:
         """Wait until the node has only the tasks that stay until the deadline.
 
         `known_unplaced` names tasks that are known not to fit elsewhere, whose replacements are not
@@ -108,7 +108,7 @@ class DrainWatch:
         finally:
             self._shown.pause()
 
-    def _until_empty(self, known_unplaced: set[str]) -> Left:
+    def _until_empty(self, known_unplaced: set[str]) -> DrainOutcome:
         started_at = time.monotonic()
         emptied_at: float | None = None
         while True:
@@ -127,7 +127,7 @@ class DrainWatch:
                 emptied_at = emptied_at or at
                 left = self._outcome(successors)
                 waits = set(left.placeless) - known_unplaced
-                if not waits or time.monotonic() - emptied_at > PLACE_AFTER_S:
+                if not waits or time.monotonic() - emptied_at > PLACEMENT_WAIT_S:
                     return left
             elif at - started_at > EXPLAIN_AFTER_S:
                 self._explain(moving.values())
@@ -179,10 +179,10 @@ class DrainWatch:
                 self.held[job] = rollout_summary(found)
         return [name for name, task in in_two_versions.items() if task.job in self.held]
 
-    def _outcome(self, successors: Mapping[str, TaskView]) -> Left:
+    def _outcome(self, successors: Mapping[str, TaskView]) -> DrainOutcome:
         moved = {name for name, task in successors.items() if task.node_id is not None}
         over = set(self._leaving) - set(successors)
-        return Left(
+        return DrainOutcome(
             tuple(sorted(moved)), tuple(sorted(set(successors) - moved)), tuple(sorted(over))
         )
 

@@ -105,7 +105,7 @@ def suspected_firewall() -> Firewall:
     return Firewall.DOCKER_USER if re.search("-j (DROP|REJECT)", user_rules) else Firewall.NONE
 
 
-def accept_no_more(names: Names) -> None:
+def remove_accept_rules(names: Names) -> None:
     for program, chain in _chains():
         while attempt(program, "-w", "5", "-D", chain, *_accept_rule(names)).returncode == 0:
             pass

@@ -78,7 +78,7 @@ class LinuxNetwork:
         self._flush_task: asyncio.Task[None] | None = None
 
     async def look(self) -> Mesh:
-        return await asyncio.to_thread(self._look)
+        return await asyncio.to_thread(self._inspect_host)
 
     async def apply(self, wanted: NodeNetwork) -> None:
         self._removed_endpoints |= await asyncio.to_thread(self._apply, wanted)
@@ -112,8 +112,8 @@ class LinuxNetwork:
             self._watch.close()
             self._watch = None
 
-    def _look(self) -> Mesh:
-        unsupported = _reason_against()
+    def _inspect_host(self) -> Mesh:
+        unsupported = _unsupported_reason()
         if unsupported:
             return Mesh(kind=MeshKind.ENGINE, reason=unsupported)
         try:
@@ -158,7 +158,7 @@ class LinuxNetwork:
                 self._watch.is_disturbed = False
                 is_full_apply = True
             names = Names(self._interface, wanted.number)
-            record = self._made()
+            record = self._read_record()
             if record.number and (record.interface, record.number) != (
                 names.interface,
                 names.number,
@@ -222,7 +222,7 @@ class LinuxNetwork:
 
         The gateway is labelled with its owner immediately, in case the agent dies at this point.
         """
-        current = _seen(names)
+        current = _read_host_state(names)
         run("ip", "-batch", "-", text=links.make(wanted, names, current, self._port))
         if is_full_apply:
             run("ip", "link", "set", names.gateway, "alias", self._owner)
@@ -241,14 +241,14 @@ class LinuxNetwork:
     def _connect(self, wanted: NodeNetwork, names: Names, record: Made) -> None:
         # Configure the tunnel even if no peer has a key, so that removed peers are dropped.
         if wanted.transport is Transport.WIREGUARD and (
-            links.remote(wanted) or names.tunnel in _seen(names).links
+            links.remote(wanted) or names.tunnel in _read_host_state(names).links
         ):
             written = {} if self._is_tunnel_new else record.endpoints
             text = wg.configuration(wanted, self._key(), self._port, written)
             tunnel.configure(names.tunnel, text)
             record = msgspec.structs.replace(record, endpoints=wg.endpoints(wanted))
             self._disk.replace(RECORD_FILE, msgspec.json.encode(record))
-        run("ip", "-batch", "-", text=links.connect(wanted, names, _seen(names)))
+        run("ip", "-batch", "-", text=links.connect(wanted, names, _read_host_state(names)))
         run("bridge", "-batch", "-", text=links.forwarding(wanted, names))
         host.set_up(names)
         # Before Linux 5.14 the lowest address of a subnet, which the probe has, is a broadcast address.
@@ -257,7 +257,7 @@ class LinuxNetwork:
 
     def _take_down(self) -> None:
         with self._lock:
-            record = self._made()
+            record = self._read_record()
             self._applied = self._names = None
             if record.number:
                 self._remove(Names(record.interface, record.number))
@@ -276,14 +276,14 @@ class LinuxNetwork:
         The gateway is removed last, because its owner label lets the next agent finish after a
         crash.
         """
-        host.accept_no_more(names)
-        current = _seen(names)
+        host.remove_accept_rules(names)
+        current = _read_host_state(names)
         run("ip", "-batch", "-", text=links.remove(names, current))
         run("nft", "-f", "-", text=rules.drop(names.gateway))
         if names.gateway in current.links:
             run("ip", "link", "del", names.gateway)
 
-    def _made(self) -> Made:
+    def _read_record(self) -> Made:
         data = self._disk.read(RECORD_FILE)
         try:
             return msgspec.json.decode(data, type=Made) if data is not None else Made()
@@ -291,7 +291,7 @@ class LinuxNetwork:
             return Made()
 
 
-def _reason_against() -> str:
+def _unsupported_reason() -> str:
     """Return why this host cannot run a task network, or an empty string if it can."""
     if os.geteuid() != 0:
         return "the agent is not running as root"
@@ -304,7 +304,7 @@ def _was_downgraded(names: Names) -> bool:
     return rules.lacks_bindings(attempt("nft", "list", "table", "inet", names.gateway).stdout)
 
 
-def _seen(names: Names) -> links.HostState:
+def _read_host_state(names: Names) -> links.HostState:
     routes = attempt(*ip_output.ROUTES).stdout  # fails if no routing table exists yet
     return ip_output.parse_state(names, run(*ip_output.LINKS), routes, run(*ip_output.RULES))
 

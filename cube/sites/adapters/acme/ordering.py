@@ -74,9 +74,9 @@ def _handle_request(order: Request) -> ProcessMessage:
     except errors.ValidationError as error:
         return Refused(_why_invalid(error.failed_authzrs) or "the authority rejected the name")
     except errors.IssuanceError as error:
-        return _judged(error.error)
+        return _classify_error(error.error)
     except messages.Error as error:
-        return _judged(error)
+        return _classify_error(error)
     except errors.TimeoutError:
         return Disturbed(f"{order.directory} has not finished it yet")
     except requests.exceptions.SSLError:
@@ -175,7 +175,7 @@ class _Ordering:
             csr = crypto_util.make_csr(key_pem.encode(), [self._order.name])
             found = self._acme.new_order(csr)
             _send_and_wait(KeepOrder(found.uri, key_pem))
-        deadline = datetime.datetime.now() + datetime.timedelta(seconds=ISSUANCE_TIMEOUT_S)  # noqa: DTZ005 - as acme
+        deadline = datetime.datetime.now() + datetime.timedelta(seconds=ISSUANCE_TIMEOUT_S)  # noqa: DTZ005 - acme needs naive time
         if found.body.status != messages.STATUS_VALID:
             self._answer_challenges(found)
             found = self._acme.poll_authorizations(found, deadline)
@@ -209,7 +209,7 @@ class _Ordering:
         if not order.order_url or not order.certificate_key:
             return None
         try:
-            body = messages.Order.from_json(self._ask(order.order_url).json())
+            body = messages.Order.from_json(self._post_as_get(order.order_url).json())
         except messages.Error as error:
             if error.code in _TRANSIENT_CODES:
                 raise
@@ -220,7 +220,7 @@ class _Ordering:
             return None
         authorizations = [
             messages.AuthorizationResource(
-                body=messages.Authorization.from_json(self._ask(url).json()), uri=url
+                body=messages.Authorization.from_json(self._post_as_get(url).json()), uri=url
             )
             for url in body.authorizations
         ]
@@ -233,7 +233,7 @@ class _Ordering:
             body=body, uri=order.order_url, authorizations=authorizations, csr_pem=csr
         )
 
-    def _ask(self, url: str) -> requests.Response:
+    def _post_as_get(self, url: str) -> requests.Response:
         nonce_url = self._acme.directory["newNonce"]
         return self._net.post(url, None, new_nonce_url=nonce_url)
 
@@ -288,7 +288,7 @@ def _details(asked: list[messages.AuthorizationResource]) -> Iterator[str]:
                 yield _text(challenge.error)
 
 
-def _judged(error: messages.Error) -> ProcessMessage:
+def _classify_error(error: messages.Error) -> ProcessMessage:
     if error.code in _TRANSIENT_CODES:
         return Disturbed(_text(error))
     return Refused(_text(error), _pause_ms(error.detail or ""))

@@ -11,7 +11,7 @@ import socket
 import aiohttp
 from aiohttp.abc import AbstractResolver, ResolveResult
 
-from cube.sites.core.acme_interface import NAME_CHECK_TIMEOUT_S, Reached
+from cube.sites.core.acme_interface import NAME_CHECK_TIMEOUT_S, NameCheckResult
 
 PORT = 80  # the only port that authorities use for validation
 PATH = "/.well-known/acme-challenge/"
@@ -27,21 +27,23 @@ class HttpNameChecker:
     def __init__(self, port: int = PORT) -> None:
         self._port = port
 
-    async def look(self, name: str, token: str, answer: str) -> Reached:
+    async def look(self, name: str, token: str, answer: str) -> NameCheckResult:
         try:
             async with asyncio.timeout(NAME_CHECK_TIMEOUT_S - _TIMEOUT_S):
                 addresses = await _addresses(name, self._port)
         except TimeoutError:
-            return Reached(False, f"no DNS server responded for {name}")
+            return NameCheckResult(False, f"no DNS server responded for {name}")
         except (OSError, UnicodeError):
-            return Reached(False, f"{name} has no address; point its DNS record to a node")
-        checks = [self._ask(name, address, token, answer) for address in addresses]
+            return NameCheckResult(False, f"{name} has no address; point its DNS record to a node")
+        checks = [self._check_address(name, address, token, answer) for address in addresses]
         found = await asyncio.gather(*checks)
         failures = [result for result in found if not result.leads_here]
         # A wrong response is more informative than no response, so prefer it.
         return next((result for result in failures if result.is_answered), (*failures, found[0])[0])
 
-    async def _ask(self, name: str, address: str, token: str, answer: str) -> Reached:
+    async def _check_address(
+        self, name: str, address: str, token: str, answer: str
+    ) -> NameCheckResult:
         label = name if name == address else f"{name} ({address})"
         connector = aiohttp.TCPConnector(
             resolver=_PinnedResolver(name, address), ssl=False, limit=1
@@ -55,14 +57,14 @@ class HttpNameChecker:
             ):
                 text = await response.content.read(ANSWER_BYTES_MAX)
         except TimeoutError:
-            return Reached(False, f"{label} does not respond on port {self._port}", False)
+            return NameCheckResult(False, f"{label} does not respond on port {self._port}", False)
         except aiohttp.TooManyRedirects:
-            return Reached(False, f"{label} redirects in a loop")
+            return NameCheckResult(False, f"{label} redirects in a loop")
         except (aiohttp.ClientError, OSError, ValueError):
-            return Reached(False, f"{label} does not respond on port {self._port}", False)
+            return NameCheckResult(False, f"{label} does not respond on port {self._port}", False)
         if response.status == 200 and text.strip() == answer.encode():
-            return Reached(True)
-        return Reached(False, f"{label} does not lead to a node of this cluster")
+            return NameCheckResult(True)
+        return NameCheckResult(False, f"{label} does not lead to a node of this cluster")
 
 
 async def _addresses(name: str, port: int) -> list[str]:

@@ -25,7 +25,7 @@ class Killed(Exception):
 def test_network_removal_deletes_the_owner_labelled_gateway_last(
     commands: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The next agent of an emptied data directory finds the gateway, and removes the rest by it."""
+    """An agent with an emptied data directory needs the gateway to find the other leftovers."""
     remaining = [NAMES.inbound, NAMES.tunnel, "rules", NAMES.gateway]
     done = 0
 
@@ -42,10 +42,10 @@ def test_network_removal_deletes_the_owner_labelled_gateway_last(
         return ""
 
     monkeypatch.setattr(network, "run", run)
-    monkeypatch.setattr("cube.network.adapters.linux.host.accept_no_more", lambda _: None)
+    monkeypatch.setattr("cube.network.adapters.linux.host.remove_accept_rules", lambda _: None)
     monkeypatch.setattr(
         network,
-        "_seen",
+        "_read_host_state",
         lambda _: HostState(links=dict.fromkeys(remaining[:-2] + remaining[-1:], "")),
     )
     remover = network.LinuxNetwork.__new__(network.LinuxNetwork)
@@ -61,7 +61,7 @@ def test_network_removal_deletes_the_owner_labelled_gateway_last(
 def test_network_setup_labels_the_owner_before_installing_nft_rules(
     commands: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Rules would send the next agent's tasks to addresses that nobody has."""
+    """Rules left without an owner would route the next agent's tasks to unused addresses."""
     done: list[str] = []
 
     def run(*argv: str, text: str = "") -> str:
@@ -71,7 +71,7 @@ def test_network_setup_labels_the_owner_before_installing_nft_rules(
         return ""
 
     monkeypatch.setattr(network, "run", run)
-    monkeypatch.setattr(network, "_seen", lambda _: HostState())
+    monkeypatch.setattr(network, "_read_host_state", lambda _: HostState())
     monkeypatch.setattr("cube.network.adapters.linux.host.accept", lambda _: None)
     monkeypatch.setattr("cube.network.adapters.linux.host.set_up", lambda _: None)
     maker = network.LinuxNetwork(

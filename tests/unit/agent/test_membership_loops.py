@@ -33,7 +33,7 @@ from cube.ports.cluster import (
     Proposed,
 )
 from cube.ports.remote import Redirected
-from cube.trust.joining.registration import LOOK_S, RETRY_MAX_S, Registration
+from cube.trust.joining.registration import POLL_INTERVAL_S, RETRY_MAX_S, Registration
 from cube.worker.lease_keeper import LeaseKeeper
 from tests.fakes.remote import FakeRemote
 from tests.support.builders import facts
@@ -101,10 +101,10 @@ def test_node_registers_again_when_the_feature_level_rises() -> None:
     propose, level = FakePropose(), [1]
 
     async def test(_registration: Registration, _now: list[NodeFacts]) -> None:
-        await asyncio.sleep(5 * LOOK_S)
+        await asyncio.sleep(5 * POLL_INTERVAL_S)
         assert len(propose.told) == 1
         level[0] = 2
-        await asyncio.sleep(5 * LOOK_S)
+        await asyncio.sleep(5 * POLL_INTERVAL_S)
         assert len(propose.told) == 2
 
     registering(propose, test, lambda: level[0])

@@ -19,8 +19,8 @@ from tests.support.builders import GIB, Machine, facts, group, job
 
 def limit_scanned_tasks(monkeypatch: pytest.MonkeyPatch, tasks: int) -> None:
     """Limit each plan to scanning `tasks` tasks, regardless of the number of jobs."""
-    monkeypatch.setattr(agenda, "LOOKED_MAX", tasks)
-    monkeypatch.setattr(agenda, "JOB_LOOKS", 0)
+    monkeypatch.setattr(agenda, "PLAN_COST_MAX", tasks)
+    monkeypatch.setattr(agenda, "JOB_COST", 0)
 
 
 def machine_with_rollouts(jobs: int, count: int) -> Machine:
@@ -88,7 +88,7 @@ def test_evaluating_a_new_constraint_counts_against_the_plan_budget(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """When two jobs have the same constraint, only the first one uses up the plan's budget."""
-    monkeypatch.setattr(agenda, "COMPARE_LOOKS", agenda.LOOKED_MAX)
+    monkeypatch.setattr(agenda, "COMPARE_COST", agenda.PLAN_COST_MAX)
     machine = Machine("a")
     for number, name in enumerate(["a", "a", "b", "b"]):
         constraint = Constraint("node.name", Operator.NE, f"not-{name}")

@@ -26,7 +26,7 @@ from tests.e2e.harness import WAIT_S
 from tests.fakes.served import served
 from tests.support.builders import job_spec
 from tests.support.terminal import Terminal
-from tests.unit.cli.test_cli_shown import task
+from tests.unit.cli.test_cli_progress_output import task
 
 ROOT = Path(__file__).resolve().parents[3]
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from cube.api.handlers.cluster.raft_snapshot import SAVES_MAX
 from cube.model.encoding.saved_state import (
     PREFIX_BYTES,
-    DigestOf,
     SavedHeader,
+    StreamDigest,
     check,
     decode_head,
     head_bytes,
@@ -32,7 +32,7 @@ async def test_snapshot_download_contains_the_full_state_and_its_digest() -> Non
     world.running(job_spec("shop", web={"count": 40}))
     async with served(world) as api:
         header, data = await saved(api)
-        found = DigestOf()
+        found = StreamDigest()
         found.add(data)
         check(header, found)
         state = api.world.state

@@ -17,7 +17,7 @@ from cube.model.ids import ClusterId
 from cube.trust.adapters.authority import make_ca, make_key
 from tests.e2e.harness import ROOT, Node, wait_for
 from tests.security.rig import FILES_MAX, REQUEST_TIMEOUT_S, Target, open_connection
-from tests.security.rights import RIGHTS
+from tests.security.route_roles import RIGHTS
 from tests.security.table import attack
 from tests.support.ports import free_port
 
@@ -30,7 +30,7 @@ BODY_BYTES = 1 << 20
 GROWTH_MIB_MAX = 300
 
 
-@attack("all identities, on every node", "use a route that is for others")
+@attack("all identities, on every node", "use a route that requires another role")
 def every_route_under_every_identity(target: Target) -> str:
     """Call every route as every identity and check that access matches the role.
 
@@ -52,7 +52,7 @@ def every_route_under_every_identity(target: Target) -> str:
                     if is_allowed(identity, RIGHTS[name]) == (status in (401, 403)):
                         wrong.append(f"{identity or 'nobody'} at {node.name}: {name}: {status}")
     assert not wrong, "\n".join(wrong)
-    return f"{tried} requests, each answered as its role says"
+    return f"{tried} requests, each allowed or rejected according to its role"
 
 
 def is_allowed(identity: str, role: str) -> bool:
@@ -73,7 +73,7 @@ def _status(
     return response.status
 
 
-@attack("anybody", "pass as a node with a certificate of another CA")
+@attack("an unauthenticated client", "impersonate a node with a certificate from another CA")
 def certificate_from_another_ca(target: Target) -> str:
     key = make_key()
     certificate = make_ca(ClusterId("another"), key, int(1_000 * os.stat("/proc/self").st_mtime))
@@ -97,7 +97,7 @@ def certificate_from_another_ca(target: Target) -> str:
     return f"refused by {refused} of {len(target.nodes)} nodes"
 
 
-@attack("anybody", "use up a node's open files with connections that say half a header")
+@attack("an unauthenticated client", "exhaust a node's file descriptors with incomplete headers")
 def silent_connections(target: Target) -> str:
     node = target.nodes[0]
     before_mib = target.memory_mib(node)
@@ -133,7 +133,7 @@ def _is_answered(target: Target, node: Node) -> bool:
         return False
 
 
-@attack("anybody", "fill a node's memory with bodies for `enrol` that lack their end")
+@attack("an unauthenticated client", "exhaust a node's memory with incomplete `enrol` bodies")
 def unfinished_bodies(target: Target) -> str:
     node = target.nodes[0]
     before_mib, peak_mib = target.memory_mib(node), 0
@@ -154,7 +154,7 @@ def unfinished_bodies(target: Target) -> str:
     return f"{BODIES} bodies of 1 MiB: memory {before_mib} → {peak_mib} MiB at most"
 
 
-@attack("anybody", "end a node with nonsense at its HTTP, Raft and gossip ports")
+@attack("an unauthenticated client", "crash a node with garbage on its HTTP, Raft and gossip ports")
 def garbage_on_all_ports(target: Target) -> str:
     node, sent_count = target.nodes[1], 0
     words = (
@@ -179,7 +179,7 @@ def garbage_on_all_ports(target: Target) -> str:
     return f"{sent_count} connections and 2,000 packets: the node stayed ready"
 
 
-@attack("any account of the host", "read the join token in the list of processes")
+@attack("any account on the host", "read the join token from the process list")
 def tokens_in_process_list(target: Target) -> str:
     checked = 0
     # Check only this cluster's tokens, because other tests put theirs on command lines on purpose.
@@ -193,7 +193,7 @@ def tokens_in_process_list(target: Target) -> str:
                 assert token.encode() not in cmdline, cmdline.replace(b"\0", b" ")[:200]
     for node in target.nodes:
         assert "CUBE-1-" not in node.log.read_text().partition("is ready")[0]
-    return f"{checked} processes, {len(target.nodes)} agents among them: none shows one"
+    return f"{checked} processes, {len(target.nodes)} of them agents: none shows a token"
 
 
 class Impostor:
@@ -218,7 +218,7 @@ class Impostor:
         self._listening.close()
 
 
-@attack("any account of the user's host", "get a token by listening in an agent's place")
+@attack("any account on the user's host", "steal a token by listening on an agent's port")
 def impostor_on_loopback(target: Target) -> str:
     data_dir, ca = target.nodes[0].directory, str(target.nodes[0].directory / "ca.crt")
     nothing = str(target.directory / "nothing")
@@ -240,10 +240,10 @@ def impostor_on_loopback(target: Target) -> str:
                 assert token.encode() not in impostor.heard, words
                 assert b"the-secret" not in impostor.heard, words
                 assert b"HTTP/1.1" not in impostor.heard, impostor.heard[:200]
-    return f"{tried} commands: it heard the beginning of TLS, and no word in clear"
+    return f"{tried} commands: it received only TLS handshakes and no plaintext"
 
 
-@attack("anybody", "speak an older TLS, or none")
+@attack("an unauthenticated client", "connect with an older TLS version or without TLS")
 def older_tls(target: Target) -> str:
     node = target.nodes[0]
     old = target.tls()

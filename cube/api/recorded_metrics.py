@@ -54,23 +54,23 @@ class _TaskMetrics:
     def __init__(self, registry: CollectorRegistry) -> None:
         self.start_seconds = Histogram(
             "cube_task_start_seconds",
-            "How long tasks of this node took to start, by driver. prepare: pulling the image and making "
-            "directories; start: from then until it ran.",
+            "Start time of tasks on this node. The prepare step pulls the image and creates "
+            "directories; the start step lasts until the task runs.",
             ("driver", "step"),
             registry=registry,
             buckets=SLOW_BUCKETS,
         )
         self.engine_seconds = Histogram(
             "cube_docker_request_seconds",
-            "How long this node's Docker Engine took to respond; stop includes the task's own time.",
+            "Response time of this node's Docker Engine; stop includes the task's shutdown time.",
             ("operation",),
             registry=registry,
             buckets=ENGINE_BUCKETS,
         )
         self.restarts = Counter(
             "cube_task_restarts_total",
-            "Restarts in place of tasks on this node. The reason is failed, out_of_memory, unhealthy, "
-            "interrupted (the host, its engine or a neighbour ended it) or requested.",
+            "In-place restarts of tasks on this node. The reason is failed, out_of_memory, unhealthy, "
+            "interrupted (by the host, its engine or another task) or requested.",
             ("job", "reason"),
             registry=registry,
         )
@@ -88,19 +88,19 @@ class _ClusterMetrics:
     def __init__(self, registry: CollectorRegistry) -> None:
         self.commit_seconds = Histogram(
             "cube_raft_commit_seconds",
-            "From a write on this node until it was committed and applied here.",
+            "Time from a write on this node until it was committed and applied locally.",
             registry=registry,
             buckets=FAST_BUCKETS,
         )
         self.plan_seconds = Histogram(
             "cube_scheduler_plan_seconds",
-            "How long this node, as the leader, took for each plan that had something to do.",
+            "Time that this node, as the leader, took to compute each non-empty plan.",
             registry=registry,
             buckets=FAST_BUCKETS,
         )
         self.elections = Counter(
             "cube_raft_leader_changes_total",
-            "Elections of a leader that this node has seen.",
+            "Leader elections that this node has seen.",
             registry=registry,
         )
         self.elected_at = Gauge(
@@ -110,12 +110,12 @@ class _ClusterMetrics:
         )
         self.node_until = Gauge(
             "cube_node_certificate_expiry_timestamp_seconds",
-            "When this node's certificate expires; 0 if it has none. Renewed halfway.",
+            "When this node's certificate expires; 0 if it has none. It is renewed at half its lifetime.",
             registry=registry,
         )
         self.ca_until = Gauge(
             "cube_ca_certificate_expiry_timestamp_seconds",
-            "When the cluster's CA expires, as this node knows it; 0 if there is none.",
+            "When this node's copy of the CA certificate expires; 0 if there is none.",
             registry=registry,
         )
 
@@ -128,13 +128,13 @@ class Measures:
         ProcessCollector(registry=registry)
         self._requests = Counter(
             "cube_http_requests_total",
-            "HTTP requests that this node has answered. The route is that of the API, never a path.",
+            "HTTP requests that this node has answered. The route label is a pattern, not a path.",
             ("method", "route", "code"),
             registry=registry,
         )
         self._request_seconds = Histogram(
             "cube_http_request_seconds",
-            "How long answers took, without streams and requests that wait for a change.",
+            "HTTP response time, excluding streams and long polls.",
             ("kind",),
             registry=registry,
             buckets=FAST_BUCKETS,

@@ -129,7 +129,7 @@ async def measure(options: argparse.Namespace) -> dict[str, Any]:
 
 
 def main(args: list[str]) -> dict[str, Any]:
-    parser = argparse.ArgumentParser(prog="bench doors_loop")
+    parser = argparse.ArgumentParser(prog="bench api_blocking")
     parser.add_argument("--nodes", type=int, default=300)
     parser.add_argument("--tasks", type=int, default=10_000)
     parser.add_argument("--runs", type=int, default=3)
