@@ -125,7 +125,8 @@ _JOBS = (
     _route("GET", "/v1/jobs/{job}/tags", _VIEWER, _READ, tags.show_tags),
     _route(
         "GET", "/v1/jobs/{job}/logs", _VIEWER, _STREAM, job_logs.show_job_logs, "stream", "tail",
-        "since", "follow", "group", "version", lane=Lane.LOGS, media=_LINES,
+        "task_tail", "since", "follow", "until_done", "group", "slot", "version", "current_at",
+        lane=Lane.LOGS, media=_LINES,
     ),
 )  # fmt: skip
 

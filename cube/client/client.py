@@ -16,6 +16,7 @@ import msgspec
 
 from cube.client.base import JSON, TOML, BaseClient, given
 from cube.client.errors import ApiProblem
+from cube.client.logs import read_log_lines
 from cube.client.streams import StreamedEvent, read_events, read_output
 from cube.client.transport import Request, random_key
 from cube.model.views.access import (
@@ -45,7 +46,7 @@ from cube.model.views.node_gc import GcDoneView, GcPlanView
 from cube.model.views.nodes import NodeChanged, NodeStatsView, NodeView
 from cube.model.views.services import ServiceView
 from cube.model.views.stored import SecretCompared, StoredChanged, StoredRemoved, StoredView
-from cube.model.views.tasks import TaskChanged, TaskSignalled, TaskView
+from cube.model.views.tasks import LogLine, TaskChanged, TaskSignalled, TaskView
 from cube.model.views.volumes import NodeVolumes, VolumeRecovered, VolumeRemoved, VolumeView
 from cube.model.views.why import WhyView
 
@@ -368,6 +369,17 @@ class Client(BaseClient):
             timestamps="1" if timestamps else "",
         )
         return read_output(self._transport, Request("GET", _task(task, "/logs"), query), follow)
+
+    def task_log_lines(self, task: str, *, follow: bool, **filters: str) -> Iterator[list[LogLine]]:
+        """Stream a task's output in batches of lines. `filters` are query parameters."""
+        query = given(format="json", follow="1" if follow else "", **filters)
+        return read_log_lines(self._transport, Request("GET", _task(task, "/logs"), query), follow)
+
+    def job_log_lines(self, job: str, *, follow: bool, **filters: str) -> Iterator[list[LogLine]]:
+        """Stream the merged output of a job's tasks. `filters` are query parameters."""
+        flag = "1" if follow else ""
+        query = given(follow=flag, until_done=flag, **filters)
+        return read_log_lines(self._transport, Request("GET", _job(job, "/logs"), query), follow)
 
     def exec(self, task: str, order: ExecOrder) -> ExecSession:
         """Start a command in a task and return its session, which the caller must close."""

@@ -22,15 +22,18 @@ from cube.api.errors import Problem, did_you_mean
 from cube.api.limits.shares import Lane
 from cube.api.logs.lines import CUBE, LINE_BYTES_MAX, Newest, encode
 from cube.api.logs.merge import LINES_PER_CHUNK, MergedLines
+from cube.api.logs.selection import Selection
 from cube.api.logs.task_logs import (
     HEARTBEAT,
     NDJSON,
+    TAIL_MAX,
     Batch,
     LogQuery,
     new_response,
     read_lines,
     read_query,
     read_remote,
+    read_since_ms,
 )
 from cube.api.lookup import find_job, shown
 from cube.api.render import rfc3339
@@ -38,7 +41,7 @@ from cube.api.security.auth import FORWARDED, share_of
 from cube.api.streams import relay
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.errors import Unavailable
-from cube.model.ids import JobId, NodeId
+from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.lifecycle import NodeStatus
 from cube.model.task import Task
 from cube.model.task_ids import JobTaskIds
@@ -46,7 +49,7 @@ from cube.model.views.answers import ProblemView
 from cube.model.views.tasks import LogLine
 
 TASKS_MAX = 50  # tasks read concurrently on one node; each holds a thread or open files
-LINES_MAX = 10_000  # limit on past lines; /v1/tasks/{task}/logs serves a task's full output
+LINES_MAX = 10_000  # limit on a numeric `tail`, whose lines are held in memory
 TAIL_DEFAULT = 100
 JSON_LINE_BYTES_MAX = 8 * LINE_BYTES_MAX  # a control character takes six bytes in JSON
 PATIENCE_S = 2.0  # how long a follower waits for a slow engine's past output
@@ -63,17 +66,15 @@ _PROBLEM = msgspec.json.Decoder(ProblemView)
 class Wanted(msgspec.Struct, frozen=True):
     """The selection of a job's output that a request asks for.
 
-    `is_all` requests as many past lines as fit in memory. An empty `group` or a `version` of 0
-    matches any task.
+    `log.tail` limits the past lines of each task, and `total` those of all tasks together. A
+    `current_at_ms` of 0 includes outdated tasks.
     """
 
     log: LogQuery
-    is_all: bool
-    group: str
-    version: int
-
-    def takes(self, task: Task) -> bool:
-        return self.group in ("", task.group) and self.version in (0, task.version)
+    total: int | None
+    tasks: Selection
+    current_at_ms: int
+    until_done: bool
 
 
 async def show_job_logs(call: Call) -> web.StreamResponse:
@@ -81,24 +82,39 @@ async def show_job_logs(call: Call) -> web.StreamResponse:
     job = find_job(call.state, call.path("job"))
     wanted = _read_wanted(call, job)
     output = _Output(call, job, wanted).pieces()
-    return await relay(
-        call, new_response(NDJSON), output, follow=wanted.log.follow, heartbeat=HEARTBEAT
-    )
+    heartbeat = HEARTBEAT if wanted.log.follow else b""
+    # Failures become notices in the stream, so the response need not wait for its first line.
+    return await relay(call, new_response(NDJSON), output, follow=True, heartbeat=heartbeat)
 
 
 def _read_wanted(call: Call, job: Job) -> Wanted:
     """Parse the query of a job log request. Raise Problem if it is invalid."""
     parameters, log = call.query, read_query(call, LINES_MAX)
-    is_all = log.tail is None and bool(parameters.get("tail") or parameters.get("since"))
-    if log.tail is None:
-        log = msgspec.structs.replace(log, tail=LINES_MAX if is_all else TAIL_DEFAULT)
+    total = log.tail
+    if not any(parameters.get(name) for name in ("tail", "task_tail", "since")):
+        total = TAIL_DEFAULT
+    tail = total
+    if parameters.get("task_tail"):
+        tail = query.integer(parameters, "task_tail", 0, 0, TAIL_MAX)
+    return Wanted(
+        msgspec.structs.replace(log, tail=tail, marks_past=True),
+        total,
+        _read_selection(call, job),
+        read_since_ms(parameters.get("current_at", ""), call.api.host_clock.now_ms(), "current_at"),
+        query.flag(parameters, "until_done"),
+    )
+
+
+def _read_selection(call: Call, job: Job) -> Selection:
+    parameters = call.query
     group = parameters.get("group", "")
     groups = {*job.spec.groups, *(task.group for task in call.state.tasks_under(job))}
     if group and group not in groups:
         hint = did_you_mean(group, groups) or f"groups: {', '.join(sorted(groups))}"
         raise Problem("not_found", f"job {job.name} has no group {shown(group)}", hint=hint)
+    slot = query.integer(parameters, "slot", 0, 0) if parameters.get("slot") else None
     version = query.integer(parameters, "version", 0, 1) if parameters.get("version") else 0
-    return Wanted(log, is_all, group, version)
+    return Selection(group, slot, version)
 
 
 class _Output:
@@ -113,6 +129,13 @@ class _Output:
         # local tasks and other nodes that are being read or have been read
         self._known: set[str] = set()
         self._has_warned = False  # whether the client was warned that some tasks are omitted
+        self._outdated: set[TaskId] = set()
+        if wanted.current_at_ms:
+            tasks = call.state.tasks_under(job)
+            self._outdated = wanted.tasks.outdated(tasks, wanted.current_at_ms)
+
+    def _takes(self, task: Task) -> bool:
+        return self._wanted.tasks.takes(task) and task.id not in self._outdated
 
     def _notice(self, node: str, text: str) -> LogLine:
         return LogLine(rfc3339(self._call.api.host_clock.now_ms()), "", "", node, CUBE, text)
@@ -121,10 +144,11 @@ class _Output:
         sources, log = self._sources, self._wanted.log
         try:
             self._look(log, is_first=True)
-            past = await self._past()
-            for start in range(0, len(past), LINES_PER_CHUNK):
-                yield encode(past[start : start + LINES_PER_CHUNK])
-            past.clear()
+            async with contextlib.aclosing(self._past()) as past:
+                async for batch in past:
+                    for start in range(0, len(batch), LINES_PER_CHUNK):
+                        yield encode(batch[start : start + LINES_PER_CHUNK])
+                    batch.clear()
             if log.follow:
                 yield HEARTBEAT
                 sources.run("", self._watch_for_new_tasks())
@@ -134,31 +158,44 @@ class _Output:
         finally:
             await sources.close()
 
-    async def _past(self) -> list[LogLine]:
-        newest = Newest(self._wanted.log.tail or 0)
+    async def _past(self) -> AsyncGenerator[list[LogLine], None]:
         timeout_s = PATIENCE_S if self._wanted.log.follow else HISTORY_TIMEOUT_S
-        await self._sources.read_past(
-            newest, timeout_s * (1 if self._is_for_node else REMOTE_TIMEOUT_FACTOR)
-        )
-        lines = newest.in_order()
-        if self._wanted.is_all and newest.left_out:
-            text = f"older lines are left out: only the last {len(lines)} could be put in order"
-            note = self._notice(self._cluster.state().name_of_node(self._here), text)
-            lines.insert(0, msgspec.structs.replace(note, at=lines[0].at))
-        return lines
+        timeout_s *= 1 if self._is_for_node else REMOTE_TIMEOUT_FACTOR
+        newest = None if self._wanted.total is None else Newest(self._wanted.total)
+        async with contextlib.aclosing(self._sources.past(timeout_s)) as batches:
+            async for lines in batches:
+                if newest is None:
+                    yield lines
+                else:
+                    newest.add(lines)
+        if newest is not None:
+            yield newest.in_order()
 
     async def _watch_for_new_tasks(self) -> None:
-        """Watch for new tasks and read them from the beginning, until the job is removed."""
-        log_query = msgspec.structs.replace(self._wanted.log, tail=None, since_ms=0)
+        """Read new tasks from the beginning, until the job is removed or the selection is done."""
+        log_query = msgspec.structs.replace(
+            self._wanted.log, tail=None, since_ms=0, marks_past=False
+        )
         previous: object = None
         while not self._is_over():
             # Rescan only when the set of tasks or nodes changes. A scan takes milliseconds, and
             # task states change constantly.
             state = self._cluster.state()
             current = self._ids(state), state.nodes
-            if current != previous or self._wanted.version:  # a task's version can change in place
+            # A task's version can change in place.
+            if current != previous or self._wanted.tasks.version:
                 previous = current if self._look(log_query) else None
+            if self._wanted.until_done and previous is not None and self._is_done(state):
+                self._sources.stop_retrying()
+                return
             await asyncio.sleep(self._call.api.settings.stream_poll_ms / 1000)
+
+    def _is_done(self, state: ClusterState) -> bool:
+        """Return True if the selected tasks have ended and no others will follow."""
+        job, selection = state.jobs[self._job.id], self._wanted.tasks
+        if selection.expects_tasks(job, self._call.api.slots.summary(state, job).status):
+            return False
+        return all(task.ended for task in state.tasks_under(job) if selection.takes(task))
 
     def _ids(self, state: ClusterState) -> dict[JobId, JobTaskIds]:
         """Return the task ids of the job and of its runs, by job id."""
@@ -181,7 +218,7 @@ class _Output:
         tasks = [
             task
             for task in state.tasks_of_node(self._here)
-            if task.job_id in ids and self._wanted.takes(task)
+            if task.job_id in ids and self._takes(task)
         ]
         tasks.sort(key=lambda task: (task.ended, -task.created_at_ms))
         current = {*nodes, *(task.id for task in tasks)}
@@ -213,7 +250,7 @@ class _Output:
     def _other_nodes(self, state: ClusterState, jobs: Iterable[JobTaskIds]) -> set[NodeId]:
         """Return the other nodes that have tasks matching the request."""
         tasks = (state.tasks[task_id] for ids in jobs for task_id in ids)
-        return {task.node_id for task in tasks if self._wanted.takes(task)} - {self._here}
+        return {task.node_id for task in tasks if self._takes(task)} - {self._here}
 
     async def _read_node(self, node_id: NodeId, log_query: LogQuery) -> AsyncGenerator[Batch, None]:
         """Yield the output of the job's tasks on another node.
@@ -245,17 +282,26 @@ class _Output:
                     yield lines
 
     def _parameters(self, log_query: LogQuery) -> dict[str, str]:
+        wanted = self._wanted
         found = {
             "stream": ",".join(log_query.streams),
-            "tail": "all" if log_query.tail is None or self._wanted.is_all else str(log_query.tail),
+            "tail": "all" if log_query.tail is None or wanted.total is None else str(wanted.total),
             "follow": str(int(log_query.follow)),
         }
+        if log_query.tail not in (None, wanted.total):
+            found["task_tail"] = str(log_query.tail)
         if log_query.since_ms:
             found["since"] = f"{log_query.since_ms / 1000:.3f}"
-        if self._wanted.group:
-            found["group"] = self._wanted.group
-        if self._wanted.version:
-            found["version"] = str(self._wanted.version)
+        if wanted.current_at_ms:
+            found["current_at"] = f"{wanted.current_at_ms / 1000:.3f}"
+        if wanted.until_done:
+            found["until_done"] = "1"
+        if wanted.tasks.group:
+            found["group"] = wanted.tasks.group
+        if wanted.tasks.slot is not None:
+            found["slot"] = str(wanted.tasks.slot)
+        if wanted.tasks.version:
+            found["version"] = str(wanted.tasks.version)
         return found
 
 
@@ -286,10 +332,10 @@ async def _raise_remote_error(node: Node, upstream: aiohttp.ClientResponse) -> N
         problem = _PROBLEM.decode(answer.body)
     except msgspec.MsgspecError:
         raise Unavailable(f"the node answered with HTTP status {upstream.status}") from None
-    if problem.code == "no_route":
+    if problem.code in ("no_route", "unknown_parameter"):
         raise Unavailable(
             f"the node runs Cube {node.facts.version}, which cannot send the output of a job; "
-            "`cube logs` reads it task by task"
+            "upgrade it, or read one task with `cube logs TASK | cat`"
         )
     if problem.code != "not_found":
         raise Unavailable(problem.detail)

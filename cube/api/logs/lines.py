@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-import heapq
-from collections.abc import Sequence
+import bisect
+import itertools
+import operator
+from collections import deque
+from collections.abc import Iterable, Sequence
 
 import msgspec
 
@@ -13,10 +16,11 @@ from cube.model.units import format_size
 from cube.model.views.tasks import LogLine
 
 CUBE = "cube"  # the stream name for Cube's own notices about the output
-LINE_BYTES_MAX = 64 * 1024  # longer lines are split, as `cube logs` does
-HELD_BYTES_MAX = 2 << 20  # memory for sorting past lines; about 10,000 typical lines
+LINE_BYTES_MAX = 64 * 1024  # longer lines are split
+HELD_BYTES_MAX = 2 << 20  # memory for the newest past lines; about 10,000 typical lines
 LINE_COST_BYTES = 200  # memory overhead of a line in addition to its text
 _ENCODER = msgspec.json.Encoder()
+_KEY = operator.itemgetter(0)
 
 
 def encode(lines: Sequence[LogLine]) -> bytes:
@@ -64,40 +68,69 @@ class Lines:
         return [self._line(at, stream, rest)] if rest else []
 
     def _line(self, at: str | None, stream: str, data: bytes) -> LogLine:
-        text = data.decode(errors="replace")
-        return LogLine(at, self._task, self._task_id, self._node, stream, text)
+        try:
+            text, raw = data.decode(), b""
+        except UnicodeDecodeError:
+            text, raw = data.decode(errors="replace"), data
+        return LogLine(at, self._task, self._task_id, self._node, stream, text, raw)
+
+
+class TimeOrder:
+    """A merge of several sources by time, which keeps the order of each source's own lines."""
+
+    def __init__(self) -> None:
+        self._waiting: dict[str, list[tuple[str, LogLine]]] = {}  # lines with their sort keys
+        self._latest: dict[str, str] = {}
+
+    def add(self, source: str, lines: Sequence[LogLine]) -> None:
+        if not lines:
+            return
+        times = (line.at or "" for line in lines)
+        _, *keys = itertools.accumulate(times, max, initial=self._latest.get(source, ""))
+        self._latest[source] = keys[-1]
+        self._waiting.setdefault(source, []).extend(zip(keys, lines, strict=True))
+
+    def holds(self, source: str) -> bool:
+        return source in self._waiting
+
+    def take(self, unfinished: Iterable[str]) -> list[LogLine]:
+        """Remove and return the lines that no future line of an unfinished source can precede."""
+        limit = min((self._latest.get(source, "") for source in unfinished), default=None)
+        found: list[tuple[str, LogLine]] = []
+        for source, lines in list(self._waiting.items()):
+            count = len(lines) if limit is None else bisect.bisect(lines, limit, key=_KEY)
+            found += lines[:count]
+            del lines[:count]
+            if not lines:
+                del self._waiting[source]
+        return [line for _, line in sorted(found, key=_KEY)]
 
 
 class Newest:
-    """A bounded buffer that keeps the newest lines from several ordered sources.
+    """A bounded buffer that keeps the last lines of an ordered stream.
 
     Notices about nodes are not task output, so they come last and do not count towards the limit.
     """
 
     def __init__(self, count: int) -> None:
         self._count = count
-        # a heap, ordered by time and then by arrival
-        self._lines: list[tuple[str, int, LogLine]] = []
-        # latest time by source, to keep each source's lines in order
-        self._latest: dict[str, str] = {}
+        self._lines: deque[LogLine] = deque()
         self._node_notices: list[LogLine] = []
-        self._bytes = self._number = 0
-        self.left_out = 0
+        self._bytes = 0
 
-    def add(self, source: str, lines: Sequence[LogLine]) -> None:
-        latest = self._latest.get(source, "")
+    def add(self, lines: Sequence[LogLine]) -> None:
         for line in lines:
             if not line.task:
                 self._node_notices.append(line)
                 continue
-            latest = max(latest, line.at or "")
-            self._number += 1
-            self._bytes += len(line.text) + LINE_COST_BYTES
-            heapq.heappush(self._lines, (latest, self._number, line))
+            self._bytes += _cost(line)
+            self._lines.append(line)
             while len(self._lines) > self._count or self._bytes > HELD_BYTES_MAX:
-                self._bytes -= len(heapq.heappop(self._lines)[2].text) + LINE_COST_BYTES
-                self.left_out += 1
-        self._latest[source] = latest
+                self._bytes -= _cost(self._lines.popleft())
 
     def in_order(self) -> list[LogLine]:
-        return [line for _, _, line in sorted(self._lines)] + self._node_notices
+        return [*self._lines, *self._node_notices]
+
+
+def _cost(line: LogLine) -> int:
+    return len(line.text) + len(line.raw) + LINE_COST_BYTES

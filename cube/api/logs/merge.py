@@ -15,7 +15,7 @@ import aiohttp
 import msgspec
 
 from cube.api.errors import Problem
-from cube.api.logs.lines import Newest
+from cube.api.logs.lines import TimeOrder
 from cube.api.logs.task_logs import Batch, LogQuery, read_since_ms
 from cube.model.errors import CubeError
 from cube.model.views.tasks import LogLine
@@ -25,6 +25,8 @@ LINES_PER_CHUNK = 500  # lines per chunk of the response
 RETRY_S, RETRY_S_MAX = 1.0, 15.0
 
 Source = Callable[[LogQuery], AsyncGenerator[Batch, None]]
+# a source's name, its lines and, for past lines, the event that lets the source continue
+_Entry = tuple[str, Batch, asyncio.Event | None]
 
 
 class MergedLines:
@@ -36,10 +38,13 @@ class MergedLines:
 
     def __init__(self, tell: Callable[[str, str], LogLine]) -> None:
         self._make_notice = tell
-        self._queue: asyncio.Queue[tuple[str, Batch]] = asyncio.Queue(BATCHES_WAITING_MAX)
+        self._queue: asyncio.Queue[_Entry] = asyncio.Queue(BATCHES_WAITING_MAX)
         self._reading: dict[str, asyncio.Task[None]] = {}
         # node name of each source whose past lines are still outstanding
         self._behind: dict[str, str] = {}
+        # sources that are paused until their batch of past lines has been merged
+        self._paused: dict[str, asyncio.Event] = {}
+        self._retries = True
         self._is_live = asyncio.Event()  # set once the past lines have been sent
         self._notices: list[LogLine] = []  # notices that have not been delivered yet
         # the reported (node, message) of each failing source
@@ -47,7 +52,8 @@ class MergedLines:
         self._bug: BaseException | None = None
 
     def add(self, name: str, node: str, source: Source, ask: LogQuery) -> None:
-        self._behind[name] = node
+        if not self._is_live.is_set():
+            self._behind[name] = node
         self.run(name, self._read(name, node, source, ask))
 
     def run(self, name: str, work: Coroutine[object, object, None]) -> None:
@@ -71,26 +77,48 @@ class MergedLines:
     def _wake(self) -> None:
         # if the queue is full, the consumer is not waiting
         with contextlib.suppress(asyncio.QueueFull):
-            self._queue.put_nowait(("", []))
+            self._queue.put_nowait(("", [], None))
 
-    async def read_past(self, newest: Newest, timeout_s: float) -> None:
-        """Collect the past lines of all sources into `newest`. Lines of a slow source arrive later."""
+    async def past(self, timeout_s: float) -> AsyncGenerator[list[LogLine], None]:
+        """Yield the past lines of all sources in time order, holding one batch of each source.
+
+        A source that is silent for `timeout_s` is reported, and its lines arrive later.
+        """
+        order = TimeOrder()
+        while self._behind:
+            await self._refill(order, timeout_s)
+            if lines := order.take(self._behind):
+                yield lines
+
+    async def _refill(self, order: TimeOrder, timeout_s: float) -> None:
+        """Wait until each source has either lines in `order` or no more past lines."""
+        for name in [name for name in self._paused if not order.holds(name)]:
+            self._paused.pop(name).set()
+        awaited = {name for name in self._behind if not order.holds(name)}
         try:
             async with asyncio.timeout(timeout_s):
-                while self._behind:
-                    name, lines = await self._take()
+                while awaited:
+                    name, lines, merged = await self._take()
+                    awaited.discard(name)
                     if lines is None:
                         self._behind.pop(name, None)
-                    else:
-                        newest.add(name, lines)
+                    elif merged is not None:
+                        order.add(name, lines)
+                        self._paused[name] = merged
         except TimeoutError:
-            for name, node in self._behind.items():
+            for name in awaited:
                 text = f"no response within {timeout_s:g}s; older lines may come later"
-                self._report_failure(name, node, text)
+                self._report_failure(name, self._behind.pop(name), text)
 
     def go_on(self) -> None:
         """Let the sources continue with live output, now that the past lines have been sent."""
         self._is_live.set()
+        while self._paused:
+            self._paused.popitem()[1].set()
+
+    def stop_retrying(self) -> None:
+        """Give up each source at its next failure, so that the stream can end."""
+        self._retries = False
 
     async def next(self) -> list[LogLine] | None:
         """Return the next available lines, or None once all sources have finished."""
@@ -98,14 +126,16 @@ class MergedLines:
         while len(found) < LINES_PER_CHUNK:
             if self._queue.empty() and (found or self._notices or not self._reading):
                 break
-            _, lines = await self._take()
+            _, lines, merged = await self._take()
+            if merged is not None:
+                merged.set()
             found += lines or ()
         self._raise_bug()
         found += self._notices
         self._notices.clear()
         return found or None
 
-    async def _take(self) -> tuple[str, Batch]:
+    async def _take(self) -> _Entry:
         taken = await self._queue.get()
         self._raise_bug()
         return taken
@@ -137,7 +167,7 @@ class MergedLines:
                         await self._put(name, lines and position.fresh(lines))
                 is_over = True
             except (CubeError, Problem, aiohttp.ClientError) as error:
-                is_over = not log_query.follow
+                is_over = not (log_query.follow and self._retries)
                 if is_over or not is_healthy:
                     self._report_failure(name, node, str(error) or type(error).__name__)
                 is_healthy = False
@@ -151,9 +181,9 @@ class MergedLines:
                     )
 
     async def _put(self, name: str, lines: Batch) -> None:
-        await self._queue.put((name, lines))
-        if lines is None:
-            await self._is_live.wait()
+        merged = None if lines is None or self._is_live.is_set() else asyncio.Event()
+        await self._queue.put((name, lines, merged))
+        await (merged or self._is_live).wait()
 
     def _report_failure(self, name: str, node: str, text: str) -> None:
         """Report a source's failure once until it recovers, and only once for all tasks of an engine."""

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import datetime
 import re
+from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 
 import aiohttp
@@ -42,6 +43,7 @@ class LogQuery(msgspec.Struct, frozen=True):
     since_ms: int
     follow: bool
     timestamps: bool = False
+    marks_past: bool = False  # mark the end of past output even if there is no `tail`
 
 
 Batch = list[LogLine] | None  # None marks the end of past output
@@ -57,10 +59,8 @@ async def show_logs(call: Call) -> web.StreamResponse:
     if task is None:
         row = find_task(call.state, call.api.slots, call.path("task"))
         assert isinstance(row, Unplaced)
-        raise Problem(
-            "refused", f"{row.name} has no node yet, so there is no output",
-            hint=f"cube why {row.job.name}",
-        )  # fmt: skip
+        what = f"{row.name} has no node yet, so there is no output"
+        raise Problem("refused", what, hint=f"cube why {row.job.name}")
     response = new_response(NDJSON if is_json else TEXT)
     node = forwarding.other_node(call, task)
     if node is not None:
@@ -95,8 +95,8 @@ def read_query(call: Call, tail_max: int = TAIL_MAX) -> LogQuery:
     )
 
 
-def read_since_ms(text: str, now_ms: int) -> int:
-    """Parse `since` as an age (`10m`), Unix seconds or RFC 3339. Return 0 if it is empty."""
+def read_since_ms(text: str, now_ms: int, name: str = "since") -> int:
+    """Parse a time as an age (`10m`), Unix seconds or RFC 3339. Return 0 if it is empty."""
     if not text:
         return 0
     if _SECONDS.fullmatch(text):
@@ -110,7 +110,7 @@ def read_since_ms(text: str, now_ms: int) -> int:
     except (ValueError, OverflowError) as error:
         raise Problem(
             "bad_parameter",
-            f"since: {error}",
+            f"{name}: {error}",
             hint="write 10m, 2026-01-31T12:00:00Z or Unix seconds",
         ) from None
 
@@ -157,23 +157,60 @@ async def _chunks(
     latest_ms = call.api.host_clock.now_ms() if wanted.tail == 0 else wanted.since_ms
     while True:
         last_progress = _progress_of(call, task)
-        chunks = call.api.cluster.local_tasks.logs(
-            task, streams=wanted.streams, tail=wanted.tail, since_ms=wanted.since_ms,
-            follow=wanted.follow,
-        )  # fmt: skip
-        try:
+        is_split = wanted.marks_past and wanted.follow and wanted.tail is None
+        read = _past_then_live if is_split else _from_driver
+        async with contextlib.aclosing(read(call, task, wanted)) as chunks:
             async for chunk in chunks:
                 latest_ms = max(latest_ms, chunk.at_ms + 1)
                 yield chunk
-        finally:
-            close = getattr(chunks, "aclose", None)
-            if close is not None:
-                await close()
         yield None
         if not wanted.follow or last_progress is None:
             return
         await _wait_for_more_output(call, task, last_progress)
-        wanted = msgspec.structs.replace(wanted, tail=None, since_ms=latest_ms)
+        wanted = msgspec.structs.replace(wanted, tail=None, since_ms=latest_ms, marks_past=False)
+
+
+async def _from_driver(call: Call, task: Task, wanted: LogQuery) -> AsyncGenerator[LogChunk, None]:
+    chunks = call.api.cluster.local_tasks.logs(
+        task,
+        streams=wanted.streams,
+        tail=wanted.tail,
+        since_ms=wanted.since_ms,
+        follow=wanted.follow,
+    )
+    try:
+        async for chunk in chunks:
+            yield chunk
+    finally:
+        close = getattr(chunks, "aclose", None)
+        if close is not None:
+            await close()
+
+
+async def _past_then_live(
+    call: Call, task: Task, wanted: LogQuery
+) -> AsyncGenerator[LogChunk, None]:
+    """Yield all past output, END_OF_PAST and then new output.
+
+    Drivers mark the end of past output only after a tail, and they limit the size of a tail.
+    """
+    latest_ms = wanted.since_ms
+    sent: Counter[str] = Counter()  # bytes of each stream at `latest_ms`, which are read twice
+    past = msgspec.structs.replace(wanted, follow=False)
+    async with contextlib.aclosing(_from_driver(call, task, past)) as chunks:
+        async for chunk in chunks:
+            if chunk.at_ms > latest_ms:
+                latest_ms, sent = chunk.at_ms, Counter()
+            if chunk.at_ms == latest_ms:
+                sent[chunk.stream] += len(chunk.data)
+            yield chunk
+    yield END_OF_PAST
+    live = msgspec.structs.replace(wanted, since_ms=latest_ms)
+    async with contextlib.aclosing(_from_driver(call, task, live)) as chunks:
+        async for chunk in chunks:
+            skipped = min(sent[chunk.stream], len(chunk.data)) if chunk.at_ms == latest_ms else 0
+            sent[chunk.stream] -= skipped
+            yield msgspec.structs.replace(chunk, data=chunk.data[skipped:]) if skipped else chunk
 
 
 TaskProgress = tuple[int, TaskState]

@@ -65,6 +65,10 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
     "cursor": ("`next` of the page before.", _TEXT),
     # Route-specific parameters
     "checks": ("0: without the answers of its health checks.", {**_FLAG, "default": 1}),
+    "current_at": (
+        "Skip tasks that were already replaced or completed at this time (written like `since`).",
+        _example("0s"),
+    ),
     "edit": ("1: a change of the newest version, which keeps its origin and its other images.", _FLAG),
     "except": ("Do not update this job, though it uses the value.", _TEXT),
     "follow": ("1: stay connected for new output.", _FLAG),
@@ -87,6 +91,7 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
     "retired": ("1: instead, the volumes of removed jobs, and those that no version mounts.", _FLAG),
     "logs.since": ("Only output since then: an age, a time (RFC 3339) or Unix seconds.", _example("10m")),
     "events.since": ("Begin after this event (id or index), or with those of this age.", _example("10m")),
+    "slot": ("Only tasks in this slot.", _INDEX),
     "state": ("Only tasks in one of these states.", enum_list_schema(TaskState)),
     "status": ("Only jobs with one of these statuses.", enum_list_schema(JobStatus)),
     "stored": ("Plan as if these secrets and configs had new values: `secret/NAME,config/NAME`.", _TEXT),
@@ -94,9 +99,11 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
     "logs.tail": ("Only the last lines: a number or `all`.", _LINES),
     "events.tail": ("Begin with the last events, so many.", _INDEX),
     "logs.version": ("Only of tasks of this version; 0: of all.", {**_INDEX, "default": 0}),
+    "task_tail": ("Only the last lines of each task.", {**_INDEX, "maximum": TAIL_MAX}),
     "timestamps": ("1: begin each line with its time.", _FLAG),
     "topic": ("Only events of these topics.", enum_list_schema(TOPICS)),
     "type": ("Only jobs of these types.", enum_list_schema(JobType)),
+    "until_done": ("1: stop following once the tasks have ended and no others will start.", _FLAG),
     "version": ("An older version; 0: the newest.", {**_INDEX, "default": 0}),
 }  # fmt: skip
 

@@ -132,12 +132,12 @@ class TaskStatsView(msgspec.Struct, frozen=True, kw_only=True):
     earlier: tuple[PastStatsView, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
-class LogLine(msgspec.Struct, frozen=True):
+class LogLine(msgspec.Struct, frozen=True, omit_defaults=True):
     """One line of output, without its line ending.
 
     `at` is an RFC 3339 time, or null if the driver does not record times. `stream` is stdout,
     stderr, or `cube` for Cube's own notices about the output. A notice without a task concerns the
-    node.
+    node. `raw` holds the line's exact bytes in base64, and is present only if they are not UTF-8.
     """
 
     at: str | None
@@ -146,3 +146,4 @@ class LogLine(msgspec.Struct, frozen=True):
     node: str
     stream: str
     text: str
+    raw: bytes = b""

@@ -95,7 +95,7 @@ STORY: list[Any] = [
     ("GET", "/v1/jobs?prefix=sh"), ("GET", "/v1/jobs/shop"), ("GET", "/v1/jobs/shop/versions"),
     ("GET", "/v1/jobs/shop/tags"), ("GET", "/v1/tasks?job=shop&limit=1"), ("GET", "/v1/tasks/shop.web.0"),
     ("GET", "/v1/tasks/shop.web.0/stats"), ("GET", "/v1/tasks/shop.web.0/logs?tail=10"),
-    ("GET", "/v1/jobs/shop/logs?tail=1"),
+    ("GET", "/v1/jobs/shop/logs?group=web&slot=1&task_tail=1"),
     ("POST", "/v1/tasks/shop.web.0/signal", {"signal": "SIGHUP"}), ("GET", "/v1/nodes/n1/stats"),
     ("GET", "/v1/services"), ("GET", "/v1/services/shop.web.http"),
     ("GET", "/v1/secrets"), ("GET", "/v1/secrets/db-password"), ("GET", "/v1/configs"),

@@ -14,7 +14,6 @@ from aiohttp.test_utils import TestServer
 
 from cube.api.limits.shares import Lane
 from cube.api.logs import job_logs, merge
-from cube.api.logs.lines import Newest
 from cube.api.logs.merge import MergedLines
 from cube.api.logs.task_logs import Batch, LogQuery
 from cube.model import commands as c
@@ -134,8 +133,94 @@ async def test_job_logs_can_be_filtered_by_group_stream_and_version() -> None:
         problem = await api.problem("GET", f"{PATH}?group=bd", 404)
         assert "no group bd" in str(problem["detail"]) and "db" in str(problem["hint"])
         await api.problem("GET", "/v1/jobs/none/logs", 404)
-        for wrong in ("tail=10001", "version=0", "stream=cube", "timestamps=1"):
+        for wrong in (
+            "tail=10001",
+            "version=0",
+            "stream=cube",
+            "timestamps=1",
+            "slot=-1",
+            "task_tail=x",
+        ):
             await api.problem("GET", f"{PATH}?{wrong}", 400)
+
+
+async def test_slot_and_task_tail_are_passed_to_other_nodes() -> None:
+    async with two_nodes() as (first, second):
+        tasks = await spread_tasks(first, second)
+        for slot, task in enumerate(tasks):
+            lines = await fetch_logs(first, f"?slot={slot}&task_tail=20000")
+            assert [line.task_id for line in lines] == [task.id] * 3
+        assert [asked[2] for asked in second.local_tasks.asked] == [20_000]
+
+
+@pytest.mark.parametrize("follow", [0, 1])
+async def test_whole_history_is_streamed_in_order_beyond_the_tail_limit(follow: int) -> None:
+    async with two_nodes() as (first, second):
+        tasks = await spread_tasks(first, second)
+        for number, task in enumerate(tasks):
+            (second if number == 2 else first).local_tasks.said_by[task.id] = [
+                chunk(at, f"{at}\n" * 100) for at in range(number, 120, 3)
+            ]
+        want = [str(at) for at in range(120) for _ in range(100)]
+        assert len(want) > job_logs.LINES_MAX
+        async with following(first, f"?tail=all&follow={follow}") as stream:
+            assert await stream.texts(len(want)) == want
+            if follow:
+                await until(lambda: second.local_tasks.followers == 1)
+                second.local_tasks.say(chunk(119, "new\n"))
+            assert await stream.texts(1) == ["new"] * follow
+
+
+async def test_history_merge_holds_one_batch_of_each_source() -> None:
+    read = taken = 0
+
+    async def source(_: LogQuery) -> AsyncGenerator[Batch, None]:
+        nonlocal read
+        for number in range(100):
+            read += 1
+            yield [LogLine(f"{number:03}", "t", "t", "n1", "stdout", "x")]
+
+    sources = MergedLines(lambda node, text: LogLine(None, "", "", node, "cube", text))
+    for name in "abc":
+        sources.add(name, "n1", source, LogQuery(("stdout",), None, 0, follow=False))
+    async for lines in sources.past(10):
+        assert read - taken <= 3
+        taken += len(lines)
+    assert taken == 300
+    await sources.close()
+
+
+async def test_current_at_skips_replaced_tasks_and_their_nodes() -> None:
+    async with served() as api:
+        [old] = api.world.running(job_spec(), "n2")
+        api.world.report(old, TaskState.FAILED, released=True)
+        [new] = api.world.assign("shop", "web", [0])
+        api.local_tasks.chunks = [chunk(1, "x\n")]
+        lines = await fetch_logs(api, "?current_at=2100-01-01T00:00:00Z")
+        assert [line.task_id for line in lines] == [new.id]
+        earlier = await fetch_logs(api, "?current_at=2000-01-01T00:00:00Z")
+        assert {line.node for line in earlier} == {"n1", "n2"}
+
+
+async def test_until_done_ends_stream_of_stopped_job_after_remote_history() -> None:
+    async with two_nodes() as (first, second):
+        [task] = first.world.running(job_spec(), "n2")
+        second.local_tasks.chunks = [chunk(1, "last words\n")]
+        first.world.do(c.StopJob("shop"))
+        first.world.report(task, TaskState.COMPLETED, released=True)
+        second.local_tasks.say(None)
+        lines = await fetch_logs(first, "?follow=1&until_done=1")
+        assert [line.text for line in lines] == ["last words"]
+
+
+async def test_until_done_ends_stream_although_a_node_is_down() -> None:
+    async with served() as api:
+        [task] = api.world.running(job_spec(), "n2")
+        api.world.do(c.StopJob("shop"))
+        api.world.report(task, TaskState.COMPLETED, released=True)
+        api.world.do(c.SetNodeStatus(TERM, task.node_id, NodeStatus.DOWN))
+        [line] = await fetch_logs(api, "?follow=1&until_done=1")
+        assert "is down" in line.text
 
 
 async def test_following_logs_yields_history_heartbeats_and_new_lines() -> None:
@@ -278,7 +363,7 @@ async def test_slow_reader_applies_backpressure_to_log_sources() -> None:
     sources = MergedLines(lambda node, text: LogLine(None, "", "", node, "cube", text))
     for name in "abc":
         sources.add(name, "n1", source, LogQuery(("stdout",), 10, 0, follow=True))
-    await sources.read_past(Newest(10), 10)
+    assert [lines async for lines in sources.past(10)] == []
     assert read == 0  # sources resume only after the history has been sent
     sources.go_on()
     taken = 0

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cube.api.logs import lines as log_lines
-from cube.api.logs.lines import LINE_BYTES_MAX, Lines, Newest
+from cube.api.logs.lines import LINE_BYTES_MAX, Lines, Newest, TimeOrder
 from cube.api.logs.merge import Place
 from cube.model.launch import LogChunk
 from cube.model.views.tasks import LogLine
@@ -74,15 +74,18 @@ def line(at: int, text: str, task: str = "t") -> LogLine:
     st.lists(st.tuples(st.sampled_from("abc"), st.integers(0, 9)), max_size=40), st.integers(0, 50)
 )
 def test_newest_log_lines_are_kept_in_time_order(said: list[tuple[str, int]], count: int) -> None:
-    newest, latest = Newest(count), dict.fromkeys("abc", 0)
-    all_ = []
+    newest, order, latest = Newest(count), TimeOrder(), dict.fromkeys("abc", 0)
+    merged: list[LogLine] = []
     for number, (source, step) in enumerate(said):  # each source's lines are in time order
         latest[source] += step
-        all_.append((latest[source], number, line(latest[source], str(number))))
-        newest.add(source, [all_[-1][2]])
-    want = [one for _, _, one in sorted(all_)]
-    assert newest.in_order() == want[max(0, len(want) - count) :]
-    assert newest.left_out == max(0, len(want) - count)
+        order.add(source, [line(latest[source], f"{number:02}", source)])
+        merged += order.take({name for name, _ in said[number + 1 :]})
+    assert [one.at for one in merged] == sorted(one.at or "" for one in merged)
+    for source in "abc":
+        own = [int(one.text) for one in merged if one.task == source]
+        assert own == [number for number, (name, _) in enumerate(said) if name == source]
+    newest.add(merged)
+    assert newest.in_order() == merged[max(0, len(merged) - count) :]
 
 
 def test_log_buffer_drops_oldest_lines_at_byte_limit_but_keeps_node_notices(
@@ -90,7 +93,7 @@ def test_log_buffer_drops_oldest_lines_at_byte_limit_but_keeps_node_notices(
 ) -> None:
     monkeypatch.setattr(log_lines, "HELD_BYTES_MAX", 3 * (log_lines.LINE_COST_BYTES + 100))
     newest, of_node = Newest(1_000), line(0, "the node is down", task="")
-    newest.add("a", [of_node, *(line(at, "x" * 100) for at in range(9))])
+    newest.add([of_node, *(line(at, "x" * 100) for at in range(9))])
     assert newest.in_order() == [*(line(at, "x" * 100) for at in (6, 7, 8)), of_node]
 
 

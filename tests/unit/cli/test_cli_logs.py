@@ -8,17 +8,22 @@ import os
 import pty
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
+import msgspec
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
-from cube.cli.commands.tasks.logs_merge import WAITING_LINES_MAX, Line, Merge
+from cube.cli.commands.tasks.logs import _print
+from cube.cli.exits import CommandError
+from cube.client.errors import ApiProblem
 from cube.model import commands as c
 from cube.model.launch import LogChunk
 from cube.model.lifecycle import TaskState
 from cube.model.security.trust import TokenRole
+from cube.model.views.answers import ProblemView
+from cube.model.views.tasks import LogLine
 from tests.fakes.served import Served, served
 from tests.support import command_line
 from tests.support.builders import START_MS, job_spec
@@ -28,84 +33,6 @@ from tests.unit.api.test_api_auth import IDS, bearer
 
 ROOT = Path(__file__).resolve().parents[3]
 TIMEOUT_S = 30
-
-
-def line(at: int, text: str = "") -> Line:
-    return Line(f"{at:06}", text.encode())
-
-
-def drain(merge: Merge, now_ms: int) -> list[tuple[str, Line]]:
-    found = []
-    while merge.wait_ms(now_ms) == 0:
-        found.append(merge.pop())
-    return found
-
-
-def test_log_merge_briefly_holds_a_line_in_case_an_earlier_one_arrives() -> None:
-    merge = Merge(patience_ms=300)
-    merge.open("a")
-    merge.open("b")
-    merge.push("a", line(2), 1_000)
-    assert merge.wait_ms(1_000) == 300
-    merge.push("b", line(1), 1_100)
-    assert [(s, one.at) for s, one in drain(merge, 1_100)] == [("b", "000001")]
-    # Source b is silent again, and the line from source a has waited since 1,000 ms.
-    assert merge.wait_ms(1_250) == 50
-    assert [s for s, _ in drain(merge, 1_300)] == ["a"]
-    assert merge.wait_ms(1_300) is None and not merge.is_over
-    merge.close("a")
-    merge.close("b")
-    assert merge.is_over
-
-
-def test_log_merge_without_follow_waits_indefinitely_for_late_sources() -> None:
-    merge = Merge(patience_ms=None)
-    merge.open("a")
-    merge.open("b")
-    merge.push("a", line(2), 0)
-    assert merge.wait_ms(1 << 60) is None
-    merge.close("b")
-    assert [s for s, _ in drain(merge, 0)] == ["a"]
-
-
-@settings(deadline=None)
-@given(
-    st.lists(st.lists(st.integers(0, 50), max_size=20), min_size=1, max_size=4),
-    st.randoms(use_true_random=False),
-)
-def test_log_merge_emits_each_line_once_in_time_order(
-    sources: list[list[int]], dice: object
-) -> None:
-    ordered = {str(n): sorted(times) for n, times in enumerate(sources)}
-    merge = Merge(patience_ms=None)
-    waiting = {name: [line(at, f"{name}.{i}") for i, at in enumerate(times)]
-               for name, times in ordered.items()}  # fmt: skip
-    for name in waiting:
-        merge.open(name)
-    found = []
-    while waiting:
-        name = dice.choice(sorted(waiting))  # type: ignore[attr-defined]
-        if waiting[name]:
-            merge.push(name, waiting[name].pop(0), 0)
-        else:
-            merge.close(name)
-            del waiting[name]
-        found += drain(merge, 0)
-    assert merge.is_over
-    assert [one.at for _, one in found] == sorted(f"{at:06}" for ts in sources for at in ts)
-    for name in ordered:
-        own = [one.text.decode() for source, one in found if source == name]
-        assert own == [f"{name}.{i}" for i in range(len(ordered[name]))]
-
-
-def test_log_merge_marks_source_as_full_when_its_lines_pile_up() -> None:
-    merge = Merge(patience_ms=None)
-    merge.open("a")
-    merge.open("b")
-    for number in range(WAITING_LINES_MAX):
-        assert not merge.is_full("a")
-        merge.push("a", line(number), 0)
-    assert merge.is_full("a") and not merge.is_full("b")
 
 
 def cube(api: Served, *arguments: str) -> list[str]:
@@ -148,6 +75,34 @@ async def test_logs_of_a_version_include_finished_tasks() -> None:
         assert len((await logs(api, "shop.web.0", "--version", "v2")).splitlines()) == 1
         assert "no tasks of shop v7 are kept" in await logs(api, "shop", "--version", "7", code=4)
         assert "'x' is not a version" in await logs(api, "shop", "--version", "x", code=2)
+
+
+async def test_logs_show_replaced_tasks_only_by_id_and_apply_tail_to_each_task() -> None:
+    async with served() as api:
+        old, other = api.world.running(job_spec(web={"count": 2}))
+        api.world.report(old, TaskState.FAILED, released=True)
+        [new] = api.world.assign("shop", "web", [0])
+        api.local_tasks.chunks = [LogChunk("stdout", b"a\n", START_MS)]
+        assert len((await logs(api, "shop", "-n", "1")).splitlines()) == 2
+        assert {(ask[0], ask[2]) for ask in api.local_tasks.asked} == {(new.id, 1), (other.id, 1)}
+        assert json.loads(await logs(api, old.id, "-o", "json"))["id"] == old.id
+
+
+async def test_logs_fail_when_a_node_cannot_be_read() -> None:
+    async with served() as api:
+        api.world.running(job_spec(), "n2")
+        assert "cube: n2: " in await logs(api, "shop", code=1)
+
+
+@pytest.mark.parametrize("code", ["no_route", "unknown_parameter"])
+def test_logs_explain_that_the_agent_is_too_old(code: str) -> None:
+    def refused() -> Iterator[list[LogLine]]:
+        yield []
+        fields = {"type": "", "title": "", "status": 404, "detail": "", "code": code}
+        raise ApiProblem(msgspec.convert(fields, ProblemView))
+
+    with pytest.raises(CommandError, match="the agent is too old"):
+        _print(refused(), Mock(), follow=False)
 
 
 async def test_following_logs_picks_up_new_tasks_and_ends_when_job_stops() -> None:
@@ -232,3 +187,13 @@ async def test_control_characters_are_sanitized_on_terminals_but_not_in_pipes() 
         assert await on_terminal(api, "shop.web.0", "--no-color") == sanitized + b"red\r\n"
         assert await on_terminal(api, "shop.web.0", "--raw") == raw_output.replace(b"\n", b"\r\n")
         assert b"\x1b]0;evil" in await on_terminal(api, "shop", "--raw")
+
+
+async def test_bytes_that_are_not_utf8_reach_a_pipe_unchanged() -> None:
+    async with served() as api:
+        api.world.running(job_spec())
+        api.local_tasks.chunks = [LogChunk("stdout", b"caf\xe9\n", START_MS)]
+        output = await asyncio.to_thread(
+            subprocess.check_output, cube(api, "shop"), timeout=TIMEOUT_S, cwd=ROOT
+        )
+        assert output == b"shop.web.0@n1 caf\xe9\n"

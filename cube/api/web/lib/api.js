@@ -156,7 +156,7 @@ export function followLogs(path, onLine) {
   let latest = "";
   return follow(async (signal, onAlive) => {
     const since = latest && encodeURIComponent(new Date(Date.parse(latest) + 1).toISOString());
-    for await (const line of linesOf(await ask(`${path}${path.includes("?") ? "&" : "?"}follow=1&${since ? `since=${since}` : "tail=300"}`, { signal }))) {
+    for await (const line of linesOf(await ask(`${path}${path.includes("?") ? "&" : "?"}follow=1&${since ? `since=${since}&tail=5000` : "tail=300"}`, { signal }))) {
       onAlive();
       if (!line) continue;
       const found = JSON.parse(line);

@@ -4,26 +4,22 @@ from __future__ import annotations
 
 import json
 import sys
-import time
+from collections.abc import Iterator
 
 import click
 import msgspec
 
-from cube.cli.commands.tasks.logs_merge import Line, Query, Sources
-from cube.cli.commands.tasks.task import present
 from cube.cli.context import Count, Settings, command
 from cube.cli.exits import FAILED, NOT_FOUND, CommandError, clean
-from cube.cli.job_state import ENDED, is_everywhere, version_number
+from cube.cli.job_state import version_number
 from cube.cli.names import find_group, job_of, names_group
 from cube.cli.output import PALETTE, Style, note
 from cube.client.client import Client
 from cube.client.errors import ApiProblem, ClientError
-from cube.model.views.tasks import TaskView
+from cube.client.logs import is_refusal
+from cube.model.views.tasks import LogLine, TaskView
 
-# Maximum number of tasks read at once. Each needs a local thread and a connection on two nodes.
-TASKS_MAX = 50
-POLL_INTERVAL_S = 1.0  # how often to check for new tasks when following
-FINAL_JOB_STATUSES = ("completed", "failed", "stopped")
+PREFIXES_MAX = 10_000  # tasks whose colour is remembered
 
 
 class Wanted(msgspec.Struct, frozen=True):
@@ -75,9 +71,18 @@ class Wanted(msgspec.Struct, frozen=True):
     "--raw", is_flag=True, help="On a terminal, print control characters too, not only colours."
 )
 def logs(
-    settings: Settings, name: str, follow: bool, tail: int, all_: bool, since: str,
-    timestamps: bool, stream: str | None, no_prefix: bool, raw: bool, version: str | None,
-) -> None:  # fmt: skip
+    settings: Settings,
+    name: str,
+    follow: bool,
+    tail: int,
+    all_: bool,
+    since: str,
+    timestamps: bool,
+    stream: str | None,
+    no_prefix: bool,
+    raw: bool,
+    version: str | None,
+) -> None:
     """Print the output of a task, or of all tasks of a job or group, merged by time."""
     client = settings.client
     selector = _parse_selector(client, name)
@@ -92,29 +97,27 @@ def logs(
         raise CommandError(
             NOT_FOUND, f"no output: no task of {name} has run yet", hint=f"cube why {selector.job}"
         )
-    streams = (stream,) if stream else ()
-    query = Query(streams, None if all_ else tail, since, follow)
     is_single_task = selector.task_id is not None or (selector.slot is not None and version is None)
     printer = _Printer(settings, timestamps, not (no_prefix or is_single_task), raw)
     if is_single_task and not follow and not printer.changes_lines:
-        _copy(client, tasks[0], query)  # No merging or formatting is needed, so copy at full speed.
+        # No merging or formatting is needed, so copy at full speed.
+        newest = max(reversed(tasks), key=lambda task: task.created_at or "")
+        streams = (stream,) if stream else ()
+        for piece in client.logs(
+            newest.id, streams=streams, tail=None if all_ else tail, since=since
+        ):
+            sys.stdout.buffer.write(piece)
+        sys.stdout.buffer.flush()
         return
-    if len(tasks) > TASKS_MAX:
-        note(f"cube: only {TASKS_MAX} of {len(tasks)} tasks are shown; name a group or a task")
-    sources = Sources(settings.another_client, query)
-    for task in tasks[:TASKS_MAX]:
-        sources.add(task)
-    poller = _NewTaskPoller(settings.another_client(), selector, sources)
-    for item in sources.lines(poller.is_over if follow else lambda: True):
-        if item is None:
-            sys.stdout.flush()
-        else:
-            printer.show(*item)
-        if follow:
-            poller.look()
-    sys.stdout.flush()
-    if sources.unread:  # the errors were already printed when they occurred
-        raise click.exceptions.Exit(FAILED)
+    filters = {"stream": stream or "", "since": since}
+    if selector.task_id is not None:
+        filters["tail"] = "all" if all_ else str(tail)
+        batches = client.task_log_lines(selector.task_id, follow=follow, **filters)
+    else:
+        filters |= {"tail": "all", "task_tail": "" if all_ else str(tail)}
+        filters |= _task_filters(selector, tasks)
+        batches = client.job_log_lines(selector.job, follow=follow, **filters)
+    _print(batches, printer, follow)
 
 
 def _parse_selector(client: Client, name: str) -> Wanted:
@@ -131,95 +134,49 @@ def _parse_selector(client: Client, name: str) -> Wanted:
 
 
 def _tasks_of(client: Client, selector: Wanted) -> list[TaskView]:
-    """Return the tasks whose output should be shown.
-
-    These are the tasks that run or should run. For a finished job, they are the last task of each
-    slot.
-    """
     if selector.task_id is not None:
         return [client.task(selector.task_id)]
-    tasks = [task for task in client.tasks(selector.job) if selector.takes(task)]
+    return [task for task in client.tasks(selector.job) if selector.takes(task)]
+
+
+def _task_filters(selector: Wanted, tasks: list[TaskView]) -> dict[str, str]:
+    """Return the query parameters that select the same tasks again after a reconnect."""
+    found = {"group": selector.group or ""}
+    if selector.slot is not None:
+        found["slot"] = str(selector.slot)
     if selector.version is not None:
-        return sorted(tasks, key=lambda task: (task.created_at or "", task.group, task.slot))
-    newest = {task.name: task for task in sorted(tasks, key=lambda task: task.created_at or "")}
-    shown = sorted(newest.values(), key=lambda task: (task.group, task.slot))
-    return shown if selector.slot is not None else present(tasks) or shown
+        return found | {"version": str(selector.version)}
+    # Use the time of the latest change, because the local clock may differ from the cluster's.
+    times = (at or "" for task in tasks for at in (task.created_at, task.finished_at))
+    return found | {"current_at": max(times, default="")}
 
 
-def _copy(client: Client, task: TaskView, query: Query) -> None:
-    pieces = client.logs(task.id, streams=query.streams, tail=query.tail, since=query.since)
-    for piece in pieces:
-        sys.stdout.buffer.write(piece)
-    sys.stdout.buffer.flush()
+def _print(batches: Iterator[list[LogLine]], printer: _Printer, follow: bool) -> None:
+    """Print the lines of tasks to stdout and notices about nodes to stderr.
 
-
-class _NewTaskPoller:
-    """A poller that finds replacement and additional tasks while logs are being followed."""
-
-    def __init__(self, client: Client, wanted: Wanted, sources: Sources) -> None:
-        self._client, self._selector, self._sources = client, wanted, sources
-        self._known = set(sources.tasks)
-        self._is_first = True
-        self._next = time.monotonic()
-        self._has_warned = False
-
-    def look(self) -> None:
-        if self._selector.task_id is not None or time.monotonic() < self._next:
-            return
-        self._next = time.monotonic() + POLL_INTERVAL_S
-        try:
-            tasks = [
-                task
-                for task in self._client.tasks(self._selector.job)
-                if self._selector.takes(task)
-            ]
-        except ClientError:
-            return  # No agent responds right now. The reader threads report that.
-        for task in tasks:
-            if task.id in self._known:
-                continue
-            self._known.add(task.id)
-            if self._is_first and task.state in ENDED:
-                continue  # Tasks that had already finished were handled by the initial listing.
-            self._join(task)
-        self._is_first = False
-
-    def _join(self, task: TaskView) -> None:
-        if len(self._sources.tasks) >= 4 * TASKS_MAX:
-            if not self._has_warned:
-                note("cube: too many tasks have come and gone: run the command again")
-            self._has_warned = True
-            return
-        self._sources.add(task, is_new=True)
-
-    def is_over(self) -> bool:
-        """Return True if the selected tasks can produce no more output."""
-        selector = self._selector
-        if selector.task_id is not None:
-            return True
-        self._next = 0.0
-        self.look()
-        try:
-            job = self._client.job(selector.job)
-            tasks = self._client.tasks(selector.job)
-        except ApiProblem as problem:
-            return problem.status == 404
-        except ClientError:
-            return False
-        if any(task.state not in ENDED for task in tasks if selector.takes(task)):
-            return False
-        if selector.version not in (None, job.version):
-            return True
-        group = None if selector.group is None else job.groups.get(selector.group)
-        is_gone = selector.group is not None and (
-            group is None
-            or (
-                selector.slot is not None
-                and selector.slot >= group.count
-                and not is_everywhere(job, selector.group)
-            )
-        )
-        return is_gone or job.status in FINAL_JOB_STATUSES
+    Exit with FAILED if output is missing. When following, the agent retries a failing node itself.
+    """
+    is_incomplete = False
+    try:
+        for lines in batches:
+            printer.show([line for line in lines if line.task])
+            for notice in (line for line in lines if not line.task):
+                note(clean(f"cube: {notice.node}: {notice.text}"))
+                is_incomplete = not follow
+    except ClientError as error:
+        if isinstance(error, ApiProblem) and error.code in ("no_route", "unknown_parameter"):
+            raise CommandError(
+                FAILED,
+                "the agent is too old for this version of cube logs",
+                "it cannot send output line by line",
+                "upgrade the agent, or read one task with `cube logs TASK | cat`",
+            ) from None
+        if is_refusal(error):
+            raise
+        note(f"cube: {clean(str(error))}")
+        is_incomplete = True
+    if is_incomplete:
+        raise click.exceptions.Exit(FAILED)
 
 
 class _Printer:
@@ -241,34 +198,38 @@ class _Printer:
     def changes_lines(self) -> bool:
         return self._sanitizes or self._json or self._timestamps or self._prefixed
 
-    def show(self, task: TaskView, line: Line) -> None:
-        write, data = sys.stdout.buffer.write, line.text
-        if self._json:
-            write(self._as_json(task, line).encode())
-            return
-        if self._sanitizes:
-            data = self._sanitize(data.decode(errors="replace")).encode()
-        start = self._prefix(task) + (f"{line.at or '-'} ".encode() if self._timestamps else b"")
-        write(start + data.replace(b"\n", b"\n" + start) + b"\n")
+    def show(self, lines: list[LogLine]) -> None:
+        write = sys.stdout.buffer.write
+        source, start = None, b""
+        for line in lines:
+            text = f"-- cube: {line.text} --" if line.stream == "cube" else line.text
+            if self._json:
+                write(self._as_json(line, text).encode())
+                continue
+            if source != (line.task_id, line.at):
+                source, start = (line.task_id, line.at), self._prefix(line)
+                start += f"{line.at or '-'} ".encode() if self._timestamps else b""
+            data = self._sanitize(text).encode() if self._sanitizes else line.raw or text.encode()
+            write(start + data + b"\n")
+        sys.stdout.buffer.flush()
 
-    def _as_json(self, task: TaskView, line: Line) -> str:
-        fields = {"task": task.name, "id": task.id, "node": task.node_name, "line": ""}
-        fields |= {"at": line.at} if self._timestamps else {}
-        head, _, tail = json.dumps(fields).partition('"line": ""')
-        lines = line.text.decode(errors="replace").split("\n")
-        return "".join([f'{head}"line": {json.dumps(text)}{tail}\n' for text in lines])
+    def _as_json(self, line: LogLine, text: str) -> str:
+        fields = {"task": line.task, "id": line.task_id, "node": line.node, "line": text}
+        fields |= {"at": line.at or ""} if self._timestamps else {}
+        return json.dumps(fields) + "\n"
 
     def _sanitize(self, text: str) -> str:
         if clean(text) == text:
             return text
         # Tasks with a terminal end their lines with CRLF.
-        lines = (line.removesuffix("\r") for line in text.split("\n"))
-        return "\n".join(map(self._style.output, lines))
+        return self._style.output(text.removesuffix("\r"))
 
-    def _prefix(self, task: TaskView) -> bytes:
+    def _prefix(self, line: LogLine) -> bytes:
         if not self._prefixed:
             return b""
-        label = f"{task.name}@{task.node_name}"
+        label = f"{line.task}@{line.node}"
         self._width = max(self._width, len(label))
-        color = self._colors.setdefault(task.id, PALETTE[len(self._colors) % len(PALETTE)])
+        if len(self._colors) > PREFIXES_MAX:
+            self._colors.clear()
+        color = self._colors.setdefault(line.task_id, PALETTE[len(self._colors) % len(PALETTE)])
         return (self._style.paint(label.ljust(self._width), color) + " ").encode()

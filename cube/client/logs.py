@@ -1,0 +1,92 @@
+"""An iterator over lines of task output that resumes after a lost connection."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+
+import msgspec
+
+from cube.client.errors import ApiProblem, BadAnswer, ClientError
+from cube.client.streams import LINE_BYTES_MAX, RECONNECT_DELAY_S, RECONNECTS_MAX, read_output
+from cube.client.transport import Request, Transport
+from cube.model.views.tasks import LogLine
+
+POSITIONS_MAX = 10_000  # tasks whose position is remembered
+_LINES = msgspec.json.Decoder(LogLine)
+
+
+class Positions:
+    """The position of each task in a stream: its latest time and the number of lines at that time.
+
+    Tasks on different nodes arrive independently, so a single position would lose lines.
+    """
+
+    def __init__(self) -> None:
+        self._latest: dict[str, tuple[str, int]] = {}
+        self._repeated: dict[str, tuple[str, int]] = {}  # the part that is still to be skipped
+
+    def resume(self) -> str:
+        """Return the time to resume from, or "" if it is unknown."""
+        self._repeated = dict(self._latest)
+        return min((at for at, _ in self._latest.values()), default="")
+
+    def is_new(self, line: LogLine) -> bool:
+        """Return True, and advance the position, unless the line was delivered before."""
+        task, at = line.task_id, line.at or ""
+        if not task:
+            return True
+        if task in self._repeated:
+            until, count = self._repeated[task]
+            if at < until or (at == until and count):
+                self._repeated[task] = until, count - (at == until)
+                return False
+            del self._repeated[task]
+        latest, count = self._latest.get(task, ("", 0))
+        if at >= latest:
+            self._latest[task] = at, count + 1 if at == latest else 1
+        if len(self._latest) > POSITIONS_MAX:
+            del self._latest[min(self._latest, key=self._latest.__getitem__)]
+        return True
+
+
+def read_log_lines(transport: Transport, request: Request, follow: bool) -> Iterator[list[LogLine]]:
+    """Yield batches of lines. When following, resume at any agent if the connection is lost.
+
+    May raise ApiProblem, NoAgent, StreamBroken or BadAnswer.
+    """
+    positions, failures, has_begun = Positions(), 0, False
+    while True:
+        try:
+            # A followed stream has heartbeats, so the idle timeout applies to it too.
+            for lines in _decode(read_output(transport, request, follow=False)):
+                failures, has_begun = 0, True
+                yield [line for line in lines if not follow or positions.is_new(line)]
+            return
+        except ClientError as error:
+            if isinstance(error, ApiProblem) and error.code == "not_found" and has_begun:
+                return  # the job or task was removed in the meantime
+            failures += 1
+            if not follow or failures >= RECONNECTS_MAX or is_refusal(error):
+                raise
+        time.sleep(RECONNECT_DELAY_S)
+        if since := positions.resume():
+            query = {k: v for k, v in request.query.items() if k not in ("tail", "task_tail")}
+            request = msgspec.structs.replace(request, query=query | {"since": since})
+
+
+def is_refusal(error: ClientError) -> bool:
+    """Return True if the request itself was rejected, so that repeating it cannot help."""
+    return isinstance(error, ApiProblem) and error.status in (400, 401, 403, 404)
+
+
+def _decode(pieces: Iterator[bytes]) -> Iterator[list[LogLine]]:
+    rest = b""
+    for piece in pieces:
+        complete, _, rest = (rest + piece).rpartition(b"\n")
+        if len(rest) > LINE_BYTES_MAX:
+            raise BadAnswer("the agent sent a line that is too long")
+        try:
+            yield _LINES.decode_lines(complete)
+        except msgspec.MsgspecError as error:
+            raise BadAnswer(f"the agent sent a line that cannot be read: {error}") from None
