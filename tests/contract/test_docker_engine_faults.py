@@ -201,7 +201,7 @@ class TestEngineFaults:
         self, engine: PrivateEngine, rig: DockerRig, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr("cube.drivers.docker.engine.engine.STREAM_WAIT_S", 0.1)
-        # The task prints only one line, so only closing can wake the threads that wait for more.
+        # The task prints only one line, so only closing can end the streams that wait for more.
         launch = shell(rig.launch(new_task_id()), f"{TRAP_SIGTERM}echo tick; {WAIT_FOREVER}")
         await run(rig, launch)
         followers = [

@@ -1,18 +1,15 @@
-"""Listen to the engine's container events on a thread, and reconnect when necessary."""
+"""Listen to the engine's container events, and reconnect when necessary."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 import logging
-import threading
 from collections.abc import Callable
 
-import requests
-
-from cube.drivers.docker.engine.channel import abort
-from cube.drivers.docker.engine.engine import CONNECT_S, Client, Engine, describe, is_timeout, soon
-from cube.drivers.docker.engine.failures import ENGINE_ERRORS
+from cube.drivers.docker.engine.connection import STREAM_ERRORS, open_stream
+from cube.drivers.docker.engine.engine import Client, Engine, describe, is_timeout
+from cube.drivers.docker.engine.failures import refusal
 from cube.drivers.docker.exit_causes import ExitTracker
 from cube.drivers.docker.labels import (
     LABEL_ATTEMPT,
@@ -21,6 +18,7 @@ from cube.drivers.docker.labels import (
     container_name,
     kept_name,
 )
+from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 
 log = logging.getLogger(__name__)
@@ -30,7 +28,6 @@ log = logging.getLogger(__name__)
 IDLE_TIMEOUT_S = 60.0
 BACKOFF_FIRST_S = 0.1
 BACKOFF_MAX_S = 5.0
-JOIN_S = 1.0
 # Delay between an OOM kill and the inspection of its container. A server that restarts its workers
 # may lose them many times a second.
 OOM_LOOK_S = 5.0
@@ -66,51 +63,52 @@ class EventStream:
         self._on_start = on_start
         self._ends = ends
         self._loop = asyncio.get_running_loop()
-        self._closing = threading.Event()
-        self._client: Client | None = None  # the stream's client; used only by the thread
-        self._response: requests.Response | None = None
-        # time of the last event, by the engine's clock; used only by the thread
-        self._last_event_ns = 0
-        self._oom: set[Identity] = set()  # attempts to inspect soon; used only on the loop
-        self._lock = threading.Lock()  # guards _response against a concurrent close()
-        self._thread = threading.Thread(target=self._listen, name="docker-events", daemon=True)
-        self._thread.start()
+        self._is_closed = False
+        self._last_event_ns = 0  # time of the last event, by the engine's clock
+        self._oom: set[Identity] = set()  # attempts to inspect soon
+        self._listener = asyncio.create_task(self._listen(), name="docker event listener")
+        self._listener.add_done_callback(report_if_crashed)
 
     async def close(self) -> None:
-        """Stop delivering events. If the engine hangs, the thread exits at its own timeout."""
-        self._closing.set()
-        with self._lock:
-            if self._response is not None:
-                abort(self._response)
-        await asyncio.to_thread(self._thread.join, JOIN_S)
+        """Stop delivering events."""
+        self._is_closed = True
+        self._listener.cancel()
+        await asyncio.wait({self._listener})
 
-    def _listen(self) -> None:
+    async def _listen(self) -> None:
+        """Read events until cancelled. Callbacks are scheduled, so that they cannot end this task."""
         backoff_s = BACKOFF_FIRST_S
-        while not self._closing.is_set():
+        while True:
+            client: Client | None = None
             try:
-                with self._open() as response:
-                    if self._hold(response):
-                        backoff_s = BACKOFF_FIRST_S
-                        soon(self._loop, self._on_connect)
-                        # unbuffered
-                        for line in response.iter_lines(chunk_size=None):  # type: ignore[call-overload]
-                            self._read(line)
+                client = await self._engine.connected_client()
+                async with open_stream(
+                    self._engine,
+                    "GET",
+                    "/events",
+                    query=self._query(),
+                    idle_timeout_s=IDLE_TIMEOUT_S,
+                ) as connection:
+                    if not connection.is_ok:
+                        raise refusal(connection.status, await connection.error_message())
+                    backoff_s = BACKOFF_FIRST_S
+                    self._loop.call_soon(self._on_connect)
+                    async for line in connection.lines():
+                        self._read(line)
                 reason = "the stream ended"
-            except ENGINE_ERRORS as error:
+            except DriverFailed as failure:
+                reason = failure.code
+            except STREAM_ERRORS as error:
                 reason = describe(error)
-            finally:
-                with self._lock:
-                    self._response = None
             log.debug("docker_events_broken reason=%r", reason)
             if not is_timeout(reason):
                 # A different or upgraded engine may answer next.
-                self._engine.lose(self._client)
-                soon(self._loop, self._ends.on_lost)
-                self._closing.wait(backoff_s)
+                self._engine.lose(client)
+                self._loop.call_soon(self._ends.on_lost)
+                await asyncio.sleep(backoff_s)
                 backoff_s = min(2 * backoff_s, BACKOFF_MAX_S)
 
-    def _open(self) -> requests.Response:
-        client = self._client = self._engine.client()
+    def _query(self) -> dict[str, str]:
         filters = {
             "type": ["container"],
             "event": ["die", "destroy", "oom", "kill", "start", "health_status"],
@@ -120,20 +118,7 @@ class EventStream:
         if self._last_event_ns:  # replay the events since the previous stream
             since_ns = self._last_event_ns + 1
             params["since"] = f"{since_ns // 10**9}.{since_ns % 10**9:09d}"
-        response = client.get(
-            f"{client.base_url}/v{client.api_version}/events",
-            params=params,
-            stream=True,
-            timeout=(CONNECT_S, IDLE_TIMEOUT_S),
-        )
-        response.raise_for_status()
-        return response
-
-    def _hold(self, response: requests.Response) -> bool:
-        """Store the response so that close() can abort it. Return False if already closing."""
-        with self._lock:
-            self._response = response
-            return not self._closing.is_set()
+        return params
 
     def _read(self, line: bytes) -> None:
         """Dispatch one event. Skip malformed lines, since the next rescan catches what they report."""
@@ -149,15 +134,15 @@ class EventStream:
             if line.strip():
                 log.debug("docker_event_unread line=%r", line[:200])
             return
-        if is_other or self._closing.is_set():
+        if is_other:
             return
         if not is_kept:
-            soon(self._loop, self._ends.on_event, task_id, attempt, event)
+            self._loop.call_soon(self._ends.on_event, task_id, attempt, event)
         if action == "start":
-            soon(self._loop, self._on_start, task_id, attempt, container_id, is_kept)
+            self._loop.call_soon(self._on_start, task_id, attempt, container_id, is_kept)
         elif action != "kill" and not is_kept:
             on_event = self._on_oom if action == "oom" else self._on_event
-            soon(self._loop, on_event, task_id, attempt)
+            self._loop.call_soon(on_event, task_id, attempt)
 
     def _on_oom(self, task_id: TaskId, attempt: int) -> None:
         if (task_id, attempt) not in self._oom:
@@ -166,13 +151,13 @@ class EventStream:
 
     def _after_oom(self, task_id: TaskId, attempt: int) -> None:
         self._oom.discard((task_id, attempt))
-        if not self._closing.is_set():
+        if not self._is_closed:
             self._on_event(task_id, attempt)
 
 
 def report_if_crashed(task: asyncio.Task[None]) -> None:
-    """Report an exception in the observer task, which should end only by cancellation."""
+    """Report an exception in a background task, which should end only by cancellation."""
     if not task.cancelled() and (error := task.exception()) is not None:
         task.get_loop().call_exception_handler(
-            {"message": "the docker observer stopped", "exception": error, "task": task}
+            {"message": f"the {task.get_name()} stopped", "exception": error, "task": task}
         )

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import json
 import logging
 import os
 import signal
@@ -23,10 +24,9 @@ import msgspec
 import psutil
 
 from cube.drivers.docker import containers
-from cube.drivers.docker.engine.channel import Channel, disable_read_timeout
-from cube.drivers.docker.engine.engine import CONNECT_S, Client, Engine, describe
-from cube.drivers.docker.engine.failures import ENGINE_ERRORS, engine_down, refused
-from cube.drivers.docker.engine.frames import read_entries
+from cube.drivers.docker.engine.connection import STREAM_ERRORS, open_stream
+from cube.drivers.docker.engine.engine import Client, Engine, describe
+from cube.drivers.docker.engine.failures import engine_down, refusal
 from cube.drivers.docker.labels import NodeLabels, Raw
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
@@ -71,48 +71,50 @@ async def execute(
         return Prepared(inspected["Id"], created["Id"])
 
     prepared = await engine.call(prepare)
-    channel: Channel[bytes] = Channel()
-    await engine.spawn("exec", lambda: _run_blocking(engine, prepared.exec_id, channel))
-    output = b""
     try:
-        async with asyncio.timeout(timeout_ms / 1000):
-            async for batch in channel.batches():
-                output = (output + b"".join(batch))[:OUTPUT_BYTES_MAX]
-            ended: Any = await engine.call(lambda client: client.exec_inspect(prepared.exec_id))
-            return ExecResult(ended["ExitCode"], output)
-    except TimeoutError:
-        await kill_exec(engine, prepared)
-        return ExecResult(None, output)
+        async with engine.stream_slot():
+            return await _run_with_deadline(engine, prepared, timeout_ms)
     finally:
-        channel.close()
         engine.commands.discard(prepared.exec_id)
 
 
-def _run_blocking(engine: Engine, exec_id: str, channel: Channel[bytes]) -> None:
-    """Start the exec, forward its output and finish the channel when it exits. Runs on a thread."""
-    failure: DriverFailed | None = None
+async def _run_with_deadline(engine: Engine, prepared: Prepared, timeout_ms: int) -> ExecResult:
+    output = bytearray()
+    # The request outlives the deadline, because kill_exec() waits for the exec to start.
+    running = asyncio.create_task(_run(engine, prepared.exec_id, output), name="docker exec")
     try:
-        client = engine.client()
-        # Avoid the SDK's exec_start(), whose raw socket loses data that arrives with the headers.
-        with client.post(
-            f"{client.base_url}/v{client.api_version}/exec/{exec_id}/start",
-            json={"Detach": False, "Tty": False},
-            stream=True,
-            timeout=(CONNECT_S, ANSWER_S),
-        ) as response:
-            channel.attach(response)
-            if not response.ok:
-                failure = refused(docker.errors.APIError(response.reason, response, response.text))
-            else:
-                disable_read_timeout(response)
-                for entries in read_entries(response, has_tty=False):
-                    data = b"".join(data for _, data in entries)
-                    if not channel.put(data, len(data)):
-                        break
-    except (*ENGINE_ERRORS, ValueError) as error:
-        if not channel.is_closed:
-            failure = engine_down(f"lost the command's output: {describe(error)}")
-    channel.finish(failure)
+        async with asyncio.timeout(timeout_ms / 1000):
+            await asyncio.shield(running)
+            ended: Any = await engine.call(lambda client: client.exec_inspect(prepared.exec_id))
+            return ExecResult(ended["ExitCode"], bytes(output))
+    except TimeoutError:
+        result = ExecResult(None, bytes(output))
+        await kill_exec(engine, prepared)
+        return result
+    finally:
+        running.cancel()
+        await asyncio.gather(running, return_exceptions=True)
+
+
+async def _run(engine: Engine, exec_id: str, output: bytearray) -> None:
+    """Start the exec and wait for it to exit, adding its first OUTPUT_BYTES_MAX bytes to `output`."""
+    try:
+        async with open_stream(
+            engine,
+            "POST",
+            f"/exec/{exec_id}/start",
+            headers={"Content-Type": "application/json"},
+            body=json.dumps({"Detach": False, "Tty": False}).encode(),
+            idle_timeout_s=ANSWER_S,
+        ) as connection:
+            if not connection.is_ok:
+                raise refusal(connection.status, await connection.error_message())
+            connection.idle_timeout_s = None  # the caller's deadline applies from here
+            async for entries in connection.entries(has_tty=False):
+                for _, data in entries:
+                    output += data[: OUTPUT_BYTES_MAX - len(output)]
+    except STREAM_ERRORS as error:
+        raise engine_down(f"lost the command's output: {describe(error)}") from None
 
 
 async def kill_exec(engine: Engine, prepared: Prepared) -> None:

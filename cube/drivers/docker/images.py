@@ -19,7 +19,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-import json
 import logging
 import re
 from collections.abc import Callable, Iterable
@@ -31,19 +30,18 @@ import docker.auth
 import docker.errors
 import docker.utils
 import msgspec
-import requests
 
 from cube.drivers.docker import image_store
-from cube.drivers.docker.engine.channel import Channel
-from cube.drivers.docker.engine.engine import CONNECT_S, Client, Engine
+from cube.drivers.docker.engine.connection import STREAM_ERRORS, Connection, open_stream
+from cube.drivers.docker.engine.engine import CONNECT_S, Client, Engine, describe
 from cube.drivers.docker.engine.failures import (
-    ENGINE_ERRORS,
     engine_down,
+    error_of,
     own_pull_failed,
     pull_failed,
 )
 from cube.drivers.docker.engine.settings import DockerSettings, OwnRegistry
-from cube.drivers.docker.logins import header_for
+from cube.drivers.docker.logins import header_for, look_up_header
 from cube.drivers.docker.request import check_paths
 from cube.model.errors import DriverFailed
 from cube.model.images.references import ImagePulled, canonical, digest_in, is_digest, pinned
@@ -271,7 +269,7 @@ class Images:
                 timeout=(CONNECT_S, TAG_LOOKUP_TIMEOUT_S),
             )
             if not response.ok:
-                failure = pull_failed(image, _error_of(response.content))
+                failure = pull_failed(image, error_of(response.content))
                 message = failure.message.removeprefix(f"cannot pull {image}: ")
                 raise DriverFailed(failure.code, message, transient=failure.transient)
             return str(response.json()["Descriptor"]["digest"])
@@ -395,22 +393,17 @@ class Images:
         """Pull the image. Return the requested digest, or the digest that the tag resolved to."""
         digest = pull.digest
         log.info("docker_pull image=%s digest=%s source=%s", pull.image, digest, pull.source)
-        channel: Channel[str] = Channel()
-        await self._engine.spawn("pull", partial(_pull_blocking, self._engine, pull, channel))
         timeout_s = self._settings.pull_timeout_ms / 1000
         try:
-            async with asyncio.timeout(timeout_s):
-                async for batch in channel.batches():
-                    digest = digest or batch[-1]
+            async with self._engine.stream_slot(), asyncio.timeout(timeout_s):
+                reported_digest = await _run_pull(self._engine, pull)
         except TimeoutError:
             raise DriverFailed(
                 "pull_timeout",
                 f"timed out after {timeout_s:g}s pulling {pull.image}",
                 transient=True,
             ) from None
-        finally:
-            channel.close()  # the engine aborts a pull when its client disconnects
-        return digest
+        return digest or reported_digest
 
 
 def _by_tag(launch: Launch, policy: str) -> Launch:
@@ -447,65 +440,40 @@ def _repository(name: str) -> tuple[str, str]:
     return registry, path.removeprefix("library/") if registry == docker.auth.INDEX_NAME else path
 
 
-def _pull_blocking(engine: Engine, pull: Pull, channel: Channel[str]) -> None:
-    """Pull the image on a thread, and put its digest into the channel.
+async def _run_pull(engine: Engine, pull: Pull) -> str:
+    """Pull the image, and return the digest that the engine reports, or "" if it reports none.
 
-    The channel is always finished, with a DriverFailed if the pull did not succeed.
+    Cancelling the call closes the connection, which makes the engine abort the pull. No login is
+    sent to this node's own registry, which any process on the host may read.
     """
-    # reported if a bug interrupts the pull
-    failure: DriverFailed | None = pull.failed("the connection was lost")
     try:
-        with _request(engine.client(), pull) as response:
-            channel.attach(response)
-            if not response.ok:
-                failure = pull.failed(_error_of(response.content))
-            else:
-                failure = _read_progress(response, pull, channel)
-    except DriverFailed as error:
-        failure = error
-    except ENGINE_ERRORS as error:
-        failure = engine_down(
-            f"lost the connection to the Docker Engine while pulling {pull.image}: {error}"
-        )
-    finally:
-        channel.finish(failure)
+        repository, tag = docker.utils.parse_repository_tag(pull.repository)
+        registry, _ = docker.auth.resolve_repository_name(repository)
+        async with open_stream(
+            engine,
+            "POST",
+            "/images/create",
+            query={"fromImage": repository, "tag": pull.digest or tag or "latest"},
+            headers={} if pull.source else await look_up_header(registry, pull.login),
+            idle_timeout_s=PULL_IDLE_TIMEOUT_S,
+        ) as connection:
+            if not connection.is_ok:
+                raise pull.failed(await connection.error_message())
+            return await _read_progress(connection, pull)
+    except STREAM_ERRORS as error:
+        raise engine_down(
+            f"lost the connection to the Docker Engine while pulling {pull.image}: {describe(error)}"
+        ) from None
 
 
-def _request(client: Client, pull: Pull) -> requests.Response:
-    """Send the pull request. The SDK's pull() is avoided because it has no timeout.
-
-    No login is sent to this node's own registry, which any process on the host may read.
-    """
-    repository, tag = docker.utils.parse_repository_tag(pull.repository)
-    registry, _ = docker.auth.resolve_repository_name(repository)
-    return client.post(
-        f"{client.base_url}/v{client.api_version}/images/create",
-        params={"fromImage": repository, "tag": pull.digest or tag or "latest"},
-        headers={} if pull.source else header_for(registry, pull.login),
-        stream=True,
-        timeout=(CONNECT_S, PULL_IDLE_TIMEOUT_S),
-    )
-
-
-def _read_progress(
-    response: requests.Response, pull: Pull, channel: Channel[str]
-) -> DriverFailed | None:
+async def _read_progress(connection: Connection, pull: Pull) -> str:
     """Read the pull's progress to the end, because an error may follow a successful status."""
-    for line in response.iter_lines(chunk_size=None):  # type: ignore[call-overload]  # unbuffered
+    digest = ""
+    async for line in connection.lines():
         if b'"error"' in line:
-            return pull.failed(_error_of(line))
+            raise pull.failed(error_of(line))
         if DIGEST_LINE in line:
-            digest = line.partition(DIGEST_LINE)[2].partition(b'"')[0].decode(errors="replace")
-            if is_digest(digest):
-                channel.put(digest, len(digest))
-    return None
-
-
-def _error_of(body: bytes) -> str:
-    try:
-        message = json.loads(body)
-    except ValueError:
-        return body.decode(errors="replace")
-    if isinstance(message, dict):
-        return str(message.get("error") or message.get("message") or message)
-    return str(message)
+            found = line.partition(DIGEST_LINE)[2].partition(b'"')[0].decode(errors="replace")
+            if is_digest(found):
+                digest = found
+    return digest

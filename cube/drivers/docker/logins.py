@@ -5,7 +5,10 @@ Credentials are never logged or included in error messages.
 
 from __future__ import annotations
 
+import asyncio
 import json
+import threading
+from concurrent.futures import Future
 
 import docker.auth
 import docker.errors
@@ -25,6 +28,8 @@ _HELPER_FAILED = (
     UserWarning,
 )
 LOGIN_FORMAT_HINT = "write USER:PASSWORD, or the content of a docker config.json with auths"
+HOST_LOOKUPS_MAX = 64  # concurrent lookups, including those whose credential helper hangs
+_host_lookups = threading.Semaphore(HOST_LOOKUPS_MAX)
 
 
 def header_for(registry: str, login: str) -> dict[str, str]:
@@ -39,6 +44,35 @@ def header_for(registry: str, login: str) -> dict[str, str]:
         return {}
     header: bytes = docker.auth.encode_header(credentials)
     return {"X-Registry-Auth": header.decode()}
+
+
+async def look_up_header(registry: str, login: str) -> dict[str, str]:
+    """Return header_for() without blocking the event loop.
+
+    A credential helper may hang forever. It therefore runs on a daemon thread, which neither
+    occupies a shared pool nor delays the agent's exit.
+    """
+    if login:
+        return header_for(registry, login)
+    if not _host_lookups.acquire(blocking=False):
+        raise DriverFailed(
+            "login_failed", "the host's docker credential helper is not responding", transient=True
+        )
+    header: Future[dict[str, str]] = Future()
+    header.set_running_or_notify_cancel()
+
+    def look_up() -> None:
+        try:
+            found = header_for(registry, "")
+        except Exception as error:  # noqa: BLE001  # raised in the caller
+            _host_lookups.release()
+            header.set_exception(error)
+        else:
+            _host_lookups.release()
+            header.set_result(found)
+
+    threading.Thread(target=look_up, name="docker-login", daemon=True).start()
+    return await asyncio.wrap_future(header)
 
 
 def _login_from_secret(login: str, registry: str) -> dict[str, str]:

@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
 from functools import partial
+from http import HTTPStatus
 
-import docker.errors
 import msgspec
-import requests
 
 from cube.drivers.docker import containers
-from cube.drivers.docker.engine.channel import Channel, disable_read_timeout
-from cube.drivers.docker.engine.engine import CONNECT_S, Engine, describe
-from cube.drivers.docker.engine.failures import ENGINE_ERRORS, engine_down, refused
-from cube.drivers.docker.engine.frames import read_entries
+from cube.drivers.docker.engine.connection import STREAM_ERRORS, open_stream
+from cube.drivers.docker.engine.engine import Engine, describe
+from cube.drivers.docker.engine.failures import engine_down, refusal
 from cube.drivers.docker.labels import Found, NodeLabels, time_ms, time_ns
 from cube.drivers.last_lines import last_lines
-from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.launch import END_OF_PAST, LogChunk
 
@@ -25,7 +23,6 @@ TAIL_BYTES_MAX = 8 << 20  # memory limit for finding the last lines; older lines
 READ_TIMEOUT_S = 30.0  # when not following, the engine has all output available
 STAMP_BYTES = 30  # "2006-01-02T15:04:05.000000000Z", then a space
 STAMP_MS_BYTES = 23  # prefix of the timestamp up to the millisecond
-CHUNK_COST_BYTES = 64  # overhead per chunk, so that many short lines also count
 
 
 class LogRequest(msgspec.Struct, frozen=True):
@@ -69,18 +66,20 @@ async def read_output(
             yield END_OF_PAST
     else:
         for earlier in found if not wanted.follow else found[:-1]:
-            async for batch in _read(engine, earlier, past):
-                for chunk in batch.chunks:
-                    yield chunk
+            async with aclosing(_read(engine, earlier, past)) as batches:
+                async for batch in batches:
+                    for chunk in batch.chunks:
+                        yield chunk
     if not wanted.follow:
         return
     # Follow from the last line sent, or from now if the tail is 0.
     live = LogRequest(wanted.streams, 0 if wanted.tail == 0 else None, since_ns, follow=True)
     container: Found | None = newest
     while container is not None:
-        async for batch in _read(engine, container, live):
-            for chunk in batch.chunks:
-                yield chunk
+        async with aclosing(_read(engine, container, live)) as batches:
+            async for batch in batches:
+                for chunk in batch.chunks:
+                    yield chunk
         ended = container.attempt
         later = await _containers_of(engine, marks, task_id)
         container = next((other for other in later if other.attempt > ended), None)
@@ -125,52 +124,31 @@ async def _last_lines(
     return last_lines(chunks, count), until.decode(errors="replace")
 
 
-async def _read(engine: Engine, one: Found, wanted: LogRequest) -> AsyncIterator[Batch]:
+async def _read(engine: Engine, one: Found, wanted: LogRequest) -> AsyncGenerator[Batch, None]:
+    """Yield a container's log in batches. A missing container has no output."""
     if not wanted.streams:
         return
-    channel: Channel[Batch] = Channel()
-    await engine.spawn("logs", lambda: _read_blocking(engine, one, wanted, channel))
     try:
-        async for batches in channel.batches():
-            for batch in batches:
-                yield batch
-    finally:
-        channel.close()
-
-
-def _read_blocking(engine: Engine, one: Found, wanted: LogRequest, channel: Channel[Batch]) -> None:
-    """Read a container's log into the channel, on a thread. A missing container has no output."""
-    failure: DriverFailed | None = None
-    try:
-        with _request(engine, one.id, wanted) as response:
-            channel.attach(response)
-            if response.status_code == requests.codes.not_found:
-                pass
-            elif not response.ok:
-                failure = refused(docker.errors.APIError(response.reason, response, response.text))
-            else:
-                if wanted.follow:
-                    disable_read_timeout(response)
-                for entries in read_entries(response, has_tty=one.has_tty):
-                    batch = batch_of(entries)
-                    size = sum(len(chunk.data) + CHUNK_COST_BYTES for chunk in batch.chunks)
-                    if entries and not channel.put(batch, size):
-                        break
-    except (*ENGINE_ERRORS, ValueError) as error:
-        if not channel.is_closed:
-            failure = engine_down(f"lost the output: {describe(error)}")
-    channel.finish(failure)
-
-
-def _request(engine: Engine, container_id: str, wanted: LogRequest) -> requests.Response:
-    """Request a container's log. The SDK's logs() is avoided because it drops stream names."""
-    client = engine.client()
-    return client.get(
-        f"{client.base_url}/v{client.api_version}/containers/{container_id}/logs",
-        params=_parameters(wanted),
-        stream=True,
-        timeout=(CONNECT_S, READ_TIMEOUT_S),
-    )
+        async with (
+            engine.stream_slot(is_log=True),
+            open_stream(
+                engine,
+                "GET",
+                f"/containers/{one.id}/logs",
+                query=_parameters(wanted),
+                idle_timeout_s=READ_TIMEOUT_S,
+            ) as connection,
+        ):
+            if connection.status == HTTPStatus.NOT_FOUND:
+                return
+            if not connection.is_ok:
+                raise refusal(connection.status, await connection.error_message())
+            if wanted.follow:
+                connection.idle_timeout_s = None  # a task may print nothing for days
+            async for entries in connection.entries(has_tty=one.has_tty):
+                yield batch_of(entries)
+    except STREAM_ERRORS as error:
+        raise engine_down(f"lost the output: {describe(error)}") from None
 
 
 def _parameters(wanted: LogRequest) -> dict[str, str | int]:

@@ -1,7 +1,7 @@
-"""Async connections to the engine, for bidirectional streams and large transfers.
+"""Async connections to the engine, for all streams: events, logs, pulls, execs and archives.
 
 The SDK blocks a thread and loses data that arrives together with the response headers. These
-connections run on the event loop, and a slow reader applies backpressure to the engine. All other
+connections run on the event loop, and a slow reader applies backpressure to the engine. Short
 requests use the SDK (engine.py).
 """
 
@@ -11,36 +11,61 @@ import asyncio
 import contextlib
 import json
 import ssl
+import time
 import urllib.parse
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from typing import Any
 
+import docker.utils
 import h11
 
 from cube.drivers.docker.engine.engine import CONNECT_S, Engine
-from cube.drivers.docker.engine.failures import engine_down, explain, shorten
+from cube.drivers.docker.engine.failures import (
+    ENGINE_ERRORS,
+    engine_down,
+    error_of,
+    explain,
+    shorten,
+)
+from cube.drivers.docker.engine.frames import Chunks, Frames, terminal_entries
+from cube.drivers.docker.engine.operations import OTHER
 from cube.drivers.docker.engine.tls import TlsStream
 from cube.model.errors import DriverFailed
 from cube.tls import client_context
 
 HEAD_BYTES_MAX = 64 * 1024  # limit on response headers and on a chunk's header line
 ERROR_BODY_BYTES_MAX = 64 * 1024  # limit on an error body; may be exceeded by one read
+LINE_BYTES_MAX = 1 << 20  # limit on an event, or on a line of a pull's progress
 READ_BYTES = 32 * 1024
-DEFAULT_SOCKET = "/var/run/docker.sock"
+BACKLOG_BYTES = 1024  # after a read of this size, more data is probably waiting, so do not pause
+BATCH_INTERVAL_S = 0.005  # pause between batches; waking for each line costs more than handling it
 SWITCHING_PROTOCOLS = 101  # HTTP Switching Protocols: the connection is now a raw stream
 CONNECTION_ERRORS = (OSError, ValueError, h11.RemoteProtocolError)
+STREAM_ERRORS = (*CONNECTION_ERRORS, *ENGINE_ERRORS)  # open_stream() also connects the SDK
 
 
 class Connection:
     """A connection for one request and its response. Methods raise the errors in `CONNECTION_ERRORS`."""
 
     def __init__(
-        self, reader: asyncio.StreamReader | TlsStream, writer: asyncio.StreamWriter | TlsStream
+        self,
+        reader: asyncio.StreamReader | TlsStream,
+        writer: asyncio.StreamWriter | TlsStream,
+        *,
+        host: str = "docker",
+        path_prefix: str = "",
     ) -> None:
+        self._host, self._path_prefix = host, path_prefix  # for a proxy in front of the engine
         self._reader, self._writer = reader, writer
         self._http = h11.Connection(h11.CLIENT, max_incomplete_event_size=HEAD_BYTES_MAX)
         self._early = b""  # data that arrived with the headers of a protocol switch
+        self._is_chunked = False
         self.status = 0  # HTTP status of the response
+        self.idle_timeout_s: float | None = None  # limit on each wait for data
+
+    @property
+    def is_ok(self) -> bool:
+        return 200 <= self.status < 300
 
     async def request(
         self, method: str, target: str, headers: dict[str, str], body: bytes = b""
@@ -53,7 +78,8 @@ class Connection:
         await self.read_head()
 
     async def begin(self, method: str, target: str, headers: dict[str, str]) -> None:
-        fields = [("Host", "docker"), *headers.items()]
+        fields = [("Host", self._host), *headers.items()]
+        target = self._path_prefix + target
         await self._send(h11.Request(method=method, target=target, headers=fields))
 
     async def send(self, data: bytes) -> None:
@@ -67,6 +93,7 @@ class Connection:
         response = await self._receive()
         assert isinstance(response, h11.Response | h11.InformationalResponse)
         self.status = response.status_code
+        self._is_chunked = (b"transfer-encoding", b"chunked") in response.headers
         if self.status == SWITCHING_PROTOCOLS:
             self._early = self._http.trailing_data[0]
 
@@ -75,17 +102,61 @@ class Connection:
         while isinstance(event := await self._receive(), h11.Data):
             yield bytes(event.data)
 
+    async def lines(self) -> AsyncIterator[bytes]:
+        """Yield the lines of the response body, without their line feeds."""
+        rest = b""
+        async for piece in self.body():
+            *lines, rest = (rest + piece).split(b"\n")
+            for line in lines:
+                yield line
+            if len(rest) > LINE_BYTES_MAX:
+                raise ValueError(f"a line is longer than {LINE_BYTES_MAX} bytes")
+        if rest:
+            yield rest
+
+    async def entries(self, *, has_tty: bool) -> AsyncIterator[list[tuple[str, bytes]]]:
+        """Yield batches of (stream, data) from a container's log or an exec's output.
+
+        Raise ValueError if the data is invalid or ends in the middle of a frame.
+        """
+        frames = Frames()
+        async for chunks in self._chunks():
+            if entries := terminal_entries(chunks) if has_tty else frames.feed(b"".join(chunks)):
+                yield entries
+        if frames.rest:
+            raise ValueError("cut off in a frame")
+
+    async def _chunks(self) -> AsyncIterator[list[bytes]]:
+        """Yield the body's HTTP chunks in batches, bypassing h11 for speed."""
+        if not self._is_chunked:
+            async for piece in self.body():
+                yield [piece]
+            return
+        parser = Chunks()
+        yield parser.feed(self._http.trailing_data[0])
+        while not parser.is_complete:
+            data = await self._read()
+            if not data:
+                raise ValueError("cut off between chunks")
+            yield parser.feed(data)
+            if len(data) < BACKLOG_BYTES and not parser.is_complete:
+                await asyncio.sleep(BATCH_INTERVAL_S)
+
+    async def _read(self) -> bytes:
+        async with asyncio.timeout(self.idle_timeout_s):
+            return await self._reader.read(READ_BYTES)
+
     async def _receive(self) -> object:
         while True:
             event = self._http.next_event()
             if event is not h11.NEED_DATA:
                 return event
-            self._http.receive_data(await self._reader.read(READ_BYTES))
+            self._http.receive_data(await self._read())
 
     async def read(self) -> bytes:
         """Read raw data after a protocol switch. Return b"" at EOF."""
         data, self._early = self._early, b""
-        return data or await self._reader.read(READ_BYTES)
+        return data or await self._read()
 
     async def write(self, data: bytes) -> None:
         """Write raw data after a protocol switch."""
@@ -100,17 +171,25 @@ class Connection:
         """Convert an error response to a DriverFailed exception."""
         with contextlib.suppress(*CONNECTION_ERRORS, TimeoutError):
             async with asyncio.timeout(CONNECT_S):
-                data = b""
-                async for piece in self.body():
-                    data += piece
-                    if len(data) > ERROR_BODY_BYTES_MAX:
-                        break
-                text = shorten(str(json.loads(data)["message"]))
+                text = shorten(str(json.loads(await self._error_body())["message"]))
                 code, transient, _ = explain(text) or ("engine_error", self.status >= 500, "")
                 return DriverFailed(code, f"Docker Engine: {text}", transient=transient)
         return DriverFailed(
             "engine_error", f"Docker Engine: HTTP status {self.status}", transient=True
         )
+
+    async def error_message(self) -> str:
+        """Return the message of an error response."""
+        async with asyncio.timeout(CONNECT_S):
+            return error_of(await self._error_body())
+
+    async def _error_body(self) -> bytes:
+        data = b""
+        async for piece in self.body():
+            data += piece
+            if len(data) > ERROR_BODY_BYTES_MAX:
+                break
+        return data
 
     async def close(self) -> None:
         self._writer.close()
@@ -118,41 +197,74 @@ class Connection:
             await self._writer.wait_closed()
 
 
+@contextlib.asynccontextmanager
+async def open_stream(
+    engine: Engine,
+    method: str,
+    path: str,
+    *,
+    idle_timeout_s: float,
+    query: Mapping[str, str | int] | None = None,
+    headers: dict[str, str] | None = None,
+    body: bytes = b"",
+) -> AsyncIterator[Connection]:
+    """Send a request, and yield its connection once the response headers have arrived.
+
+    `path` excludes the API version. Raise the errors in `STREAM_ERRORS`, or DriverFailed.
+    """
+    client = await engine.connected_client()
+    target = f"/v{client.api_version}{path}"
+    if query:
+        target += f"?{urllib.parse.urlencode(query)}"
+    started_s = time.monotonic()
+    connection = await _open(engine.where)
+    try:
+        connection.idle_timeout_s = idle_timeout_s
+        await connection.request(method, target, headers or {}, body)
+        engine.on_answer(OTHER, time.monotonic() - started_s)
+        yield connection
+    finally:
+        await connection.close()
+
+
 async def connect(engine: Engine) -> Connection:
     """Open a connection to the engine, or raise DriverFailed."""
     await engine.check()
-    where = engine.where
-    url = str(where.get("base_url") or f"unix://{DEFAULT_SOCKET}")
     try:
-        async with asyncio.timeout(CONNECT_S):
-            return await _open(url, where)
-    except (*CONNECTION_ERRORS, TimeoutError) as error:
-        raise engine_down(f"the Docker Engine at {url}: {str(error) or 'timed out'}") from None
+        return await _open(engine.where)
+    except CONNECTION_ERRORS as error:
+        reason = str(error) or "timed out"
+        raise engine_down(f"the Docker Engine at {engine.address}: {reason}") from None
 
 
-async def _open(url: str, where: dict[str, Any]) -> Connection:
+async def _open(where: dict[str, Any]) -> Connection:
+    """Connect to the address in `where`, which is interpreted as in the SDK."""
+    url = docker.utils.parse_host(where.get("base_url"), tls=bool(where.get("tls")))
     scheme, _, rest = url.partition("://")
-    if scheme in ("unix", "http+unix"):
-        path = "/" + urllib.parse.unquote(rest).lstrip("/")
-        return Connection(*await asyncio.open_unix_connection(path))
-    if scheme not in ("tcp", "http", "https"):
-        raise DriverFailed(
-            "not_supported", f"unsupported address of an engine: {scheme}://", transient=False
-        )
-    parts = urllib.parse.urlsplit(f"//{rest}")
-    tls = _context(where) if scheme == "https" or where.get("tls") else None
-    port = parts.port or (2375 if tls is None else 2376)
-    host = parts.hostname or "localhost"
+    async with asyncio.timeout(CONNECT_S):
+        if scheme == "http+unix":
+            path = "/" + urllib.parse.unquote(rest).lstrip("/")
+            return Connection(*await asyncio.open_unix_connection(path))
+        if scheme in ("http", "https"):
+            return await _open_tcp(url, _context(where) if scheme == "https" else None)
+    raise DriverFailed(
+        "not_supported", f"unsupported address of an engine: {scheme}://", transient=False
+    )
+
+
+async def _open_tcp(url: str, tls: ssl.SSLContext | None) -> Connection:
+    parts = urllib.parse.urlsplit(url)
+    host, port = parts.hostname or "localhost", parts.port
     reader, writer = await asyncio.open_connection(host, port)
     if tls is None:
-        return Connection(reader, writer)
+        return Connection(reader, writer, host=parts.netloc, path_prefix=parts.path)
     stream = TlsStream(reader, writer, tls, host)
     try:
         await stream.handshake()
     except BaseException:
         writer.close()
         raise
-    return Connection(stream, stream)
+    return Connection(stream, stream, host=parts.netloc, path_prefix=parts.path)
 
 
 def _context(where: dict[str, Any]) -> ssl.SSLContext:

@@ -8,10 +8,11 @@ each call first checks that the engine is back, using a cheap ping that all call
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import math
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
@@ -30,7 +31,7 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-STREAMS_MAX = 64  # concurrent execs and pulls, each on its own thread
+STREAMS_MAX = 64  # concurrent execs and pulls, each on its own connection
 LOGS_MAX = 256  # separate limit, so that following a large job's logs cannot block checks and pulls
 STREAM_WAIT_S = 10.0  # wait for a free stream slot
 CONNECT_S = 5.0  # a listening engine accepts connections immediately
@@ -51,7 +52,7 @@ class Engine:
     ) -> None:
         """Create the handle. `on_answer` receives each request's duration, on any thread."""
         self._settings = settings
-        self._on_answer = on_answer
+        self.on_answer = on_answer
         if settings.host is None:
             self.where = dict(docker.utils.kwargs_from_env())
         else:
@@ -94,7 +95,7 @@ class Engine:
             raise
         # Hold the slot until the thread is free, even if the caller gives up, so that a stuck
         # thread is never handed out.
-        future.add_done_callback(lambda _: soon(self._loop, self._slots.release))
+        future.add_done_callback(lambda _: _soon(self._loop, self._slots.release))
         timeout_s = (timeout_ms or self._settings.call_timeout_ms) / 1000
         try:
             # Slightly longer than the socket's timeout, which gives a more specific error.
@@ -134,15 +135,15 @@ class Engine:
             self._facts = await self.call(_read_facts)
         return self._facts
 
-    async def spawn(self, name: str, body: Callable[[], None]) -> None:
-        """Run `body`, which must not raise, on its own thread.
+    @contextlib.asynccontextmanager
+    async def stream_slot(self, *, is_log: bool = False) -> AsyncIterator[None]:
+        """Check the engine, and hold one of STREAMS_MAX slots, or one of LOGS_MAX for a log.
 
-        The number of threads is limited by STREAMS_MAX, or by LOGS_MAX for logs. Raise
-        DriverFailed("too_many_streams") if no slot becomes free in time.
+        Raise DriverFailed("too_many_streams") if no slot becomes free in time.
         """
         await self.check()
         slots, activity = self._stream_slots, f"running {STREAMS_MAX} commands and pulls"
-        if name == "logs":
+        if is_log:
             slots, activity = self._logs_slots, f"reading {LOGS_MAX} logs"
         try:
             async with asyncio.timeout(STREAM_WAIT_S):
@@ -151,14 +152,18 @@ class Engine:
             raise DriverFailed(
                 "too_many_streams", f"this node is already {activity}", transient=True
             ) from None
+        try:
+            yield
+        finally:
+            slots.release()
 
-        def run() -> None:
-            try:
-                body()
-            finally:
-                soon(self._loop, slots.release)
-
-        threading.Thread(target=run, name=f"docker-{name}", daemon=True).start()
+    async def connected_client(self) -> Client:
+        """Return client() without blocking the event loop. Connection errors are not translated."""
+        if self._is_closed:
+            raise engine_down("the driver is closed")
+        if (client := self._client) is not None:
+            return client
+        return await self._loop.run_in_executor(self._prober, self.client)
 
     def client(self) -> Client:
         """Return the SDK client, connecting if necessary. May be called from any thread.
@@ -170,7 +175,7 @@ class Engine:
                 ping_s = self._settings.ping_timeout_ms / 1000
                 client = connect(self.where, ping_s)
                 client.timeout = math.ceil(self._settings.call_timeout_ms / 1000)
-                client.hooks["response"].append(timed(self._on_answer))
+                client.hooks["response"].append(timed(self.on_answer))
                 self._client = client
             return self._client
 
@@ -179,8 +184,10 @@ class Engine:
 
         A different engine may answer next time.
         """
+        if client is None or self._client is not client:
+            return  # without the lock, which a connecting thread holds for seconds
         with self._client_lock:
-            if client is None or self._client is not client:
+            if self._client is not client:
                 return
             self._client = None
             self._facts = {}
@@ -256,7 +263,7 @@ class Engine:
 def describe(error: BaseException) -> str:
     """Return a readable reason for a connection error, which the libraries wrap in many layers."""
     text = str(error)
-    if "timed out" in text.lower():
+    if isinstance(error, TimeoutError) or "timed out" in text.lower():
         return "not responding (timed out)"
     for phrase, meaning in (
         ("FileNotFoundError", "socket not found; is Docker installed and running?"),
@@ -266,7 +273,7 @@ def describe(error: BaseException) -> str:
         ("Connection refused", "connection refused; the engine is not running"),
         ("ConnectionRefusedError", "connection refused; the engine is not running"),
     ):
-        if phrase in text:
+        if phrase in text or phrase == type(error).__name__:
             return meaning
     return shorten(text) or type(error).__name__
 
@@ -276,10 +283,10 @@ def is_timeout(reason: str) -> bool:
     return "timed out" in reason
 
 
-def soon(loop: asyncio.AbstractEventLoop, callback: Callable[..., object], *args: object) -> None:
+def _soon(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> None:
     """Schedule a callback on the loop from any thread. Do nothing if the loop is closed."""
     try:
-        loop.call_soon_threadsafe(callback, *args)
+        loop.call_soon_threadsafe(callback)
     except RuntimeError:
         log.debug("docker_thread_outlived_loop")
 

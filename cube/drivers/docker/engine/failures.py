@@ -5,6 +5,7 @@ The phrases were collected from engine 20.10. Later versions use similar wording
 
 from __future__ import annotations
 
+import json
 import re
 
 import docker.errors
@@ -100,10 +101,15 @@ def explain(text: str) -> tuple[str, bool, str] | None:
 
 def refused(error: docker.errors.APIError) -> DriverFailed:
     """Convert an engine error to DriverFailed. It is permanent unless known to be transient."""
-    text = shorten(str(error.explanation or error))
+    status = error.response.status_code if error.response is not None else SERVER_ERROR
+    return refusal(status, str(error.explanation or error))
+
+
+def refusal(status: int, text: str) -> DriverFailed:
+    """Convert the status and the message of an error response to DriverFailed."""
+    text = shorten(text) or f"HTTP status {status}"
     known = explain(text)
     if known is None:
-        status = error.response.status_code if error.response is not None else SERVER_ERROR
         is_transient = status in _BUSY or _TRANSIENT.search(text.lower()) is not None
         code = "engine_refused" if status >= SERVER_ERROR else "bad_option"
         code = "engine_error" if is_transient else code
@@ -151,6 +157,17 @@ def own_pull_failed(image: str, text: str) -> DriverFailed:
     if _IMAGE_INCOMPLETE.search(lowered):
         message = f"cannot pull {image} from this cluster: no node that responds has all of it"
     return DriverFailed("image_unavailable", message, transient=True)
+
+
+def error_of(body: bytes) -> str:
+    """Return the message in an error response's body, or in a line of a pull's progress."""
+    try:
+        message = json.loads(body)
+    except ValueError:
+        return body.decode(errors="replace")
+    if isinstance(message, dict):
+        return str(message.get("error") or message.get("message") or message)
+    return str(message)
 
 
 def shorten(text: str) -> str:

@@ -20,7 +20,7 @@ from urllib3.connection import HTTPSConnection
 
 from cube.tls import new_context
 
-CONNECTIONS_KEPT_MAX = 80  # enough for the pool's threads and all streams, so none is discarded
+CONNECTIONS_KEPT_MAX = 80  # enough for the pool's threads, so none is discarded
 ANY_VERSION = "1.24"  # the SDK's oldest; used only to query the engine's version
 
 
@@ -52,7 +52,7 @@ class _Adapter(UnixHTTPAdapter):
 
 
 class _TlsConnection(HTTPSConnection):
-    """An HTTPS connection that detects truncation, since exec output has no declared length."""
+    """An HTTPS connection that detects the truncation of a response without a declared length."""
 
     def connect(self) -> None:
         # Use a new context each time, because urllib3 modifies it while other threads connect.

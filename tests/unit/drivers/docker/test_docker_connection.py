@@ -13,8 +13,12 @@ from cube.drivers.docker.engine.connection import (
     CONNECTION_ERRORS,
     ERROR_BODY_BYTES_MAX,
     HEAD_BYTES_MAX,
+    LINE_BYTES_MAX,
+    READ_BYTES,
     Connection,
 )
+from cube.drivers.docker.engine.engine import describe, is_timeout
+from cube.drivers.docker.engine.frames import HEADER
 
 T = TypeVar("T")
 HEAD = b"HTTP/1.1 200 OK\r\n"
@@ -98,3 +102,42 @@ def test_engine_error_message_is_read_up_to_a_size_limit(answer: bytes, told: st
         return (await connection.problem()).message
 
     assert run_with_response(b"HTTP/1.1 500 Internal Server Error\r\n" + answer, problem) == told
+
+
+async def lines(connection: Connection) -> list[bytes]:
+    return [line async for line in connection.lines()]
+
+
+def test_lines_are_joined_across_chunks() -> None:
+    response = CHUNKED + b"3\r\na\nb\r\n3\r\nc\nd\r\n0\r\n\r\n"
+    assert run_with_response(response, lines) == [b"a", b"bc", b"d"]
+
+
+def test_oversized_line_raises() -> None:
+    with pytest.raises(ValueError, match="longer than"):
+        run_with_response(HEAD + b"\r\n" + b"x" * (LINE_BYTES_MAX + 1), lines)
+
+
+async def unfinished_response(data: bytes) -> tuple[Connection, asyncio.StreamReader]:
+    reader = asyncio.StreamReader()
+    reader.feed_data(data)
+    writer = SimpleNamespace(write=lambda _: None, drain=lambda: asyncio.sleep(0))
+    connection = Connection(reader, cast("Any", writer))
+    await connection.request("GET", "/", {})
+    return connection, reader
+
+
+async def test_silent_stream_raises_a_timeout_after_its_idle_limit() -> None:
+    connection, _ = await unfinished_response(CHUNKED)
+    connection.idle_timeout_s = 0
+    with pytest.raises(CONNECTION_ERRORS) as raised:
+        await lines(connection)
+    assert is_timeout(describe(raised.value))
+
+
+async def test_log_stream_does_not_read_ahead_of_its_consumer() -> None:
+    log = (b"9\r\n" + HEADER.pack(1, 1) + b"x\r\n") * READ_BYTES
+    connection, reader = await unfinished_response(CHUNKED + log)
+    reader.feed_eof()
+    assert await anext(connection.entries(has_tty=False))
+    assert len(await reader.read()) >= len(log) - READ_BYTES

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 import struct
 from types import SimpleNamespace
-from typing import cast
+from typing import Any, cast
+from unittest import mock
 
 import pytest
-import requests
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cube.drivers.docker.engine.frames import read_entries
+from cube.drivers.docker.engine import connection as connections
 from cube.drivers.docker.output import batch_of
 from cube.drivers.last_lines import last_lines
 from cube.model.launch import LogChunk
@@ -20,20 +21,22 @@ from cube.model.launch import LogChunk
 STREAMS = {"stdout": 1, "stderr": 2}
 
 
-class Pieces(io.BytesIO):
-    """A stream that returns at most `size` bytes per read, like a socket."""
+def read_entries(data: bytes, piece_bytes: int, *, has_tty: bool) -> list[list[tuple[str, bytes]]]:
+    """Return the batches in a chunked body, from a response that arrives `piece_bytes` at a time."""
+    response = io.BytesIO(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n" + data)
+    peer = SimpleNamespace(
+        read=lambda _: asyncio.sleep(0, response.read(piece_bytes)),
+        write=lambda _: None,
+        drain=lambda: asyncio.sleep(0),
+    )
 
-    def __init__(self, data: bytes, size: int) -> None:
-        super().__init__(data)
-        self._size = size
+    async def main() -> list[list[tuple[str, bytes]]]:
+        connection = connections.Connection(cast("Any", peer), cast("Any", peer))
+        await connection.request("GET", "/", {})
+        return [batch async for batch in connection.entries(has_tty=has_tty)]
 
-    def read1(self, size: int | None = -1, /) -> bytes:
-        return super().read1(min(self._size, size or -1))
-
-
-def fake_response(data: bytes, piece_bytes: int) -> requests.Response:
-    inner = SimpleNamespace(chunked=True, fp=Pieces(data, piece_bytes))
-    return cast("requests.Response", SimpleNamespace(raw=SimpleNamespace(_fp=inner)))
+    with mock.patch.object(connections, "BATCH_INTERVAL_S", 0):
+        return asyncio.run(main())
 
 
 def chunk(data: bytes) -> bytes:
@@ -49,11 +52,11 @@ def test_log_entries_are_decoded_however_the_stream_is_split(
 ) -> None:
     frames = [struct.pack(">BxxxL", STREAMS[name], len(data)) + data for name, data in entries]
     data = b"".join(map(chunk, frames))
-    found = read_entries(fake_response(data + chunk(b""), piece_bytes), has_tty=False)
+    found = read_entries(data + chunk(b""), piece_bytes, has_tty=False)
     assert [entry for batch in found for entry in batch] == entries
     for cut in (data, (data + chunk(b""))[:-4], data[:-3]):  # the engine died mid-response
         with pytest.raises(ValueError, match="cut off"):
-            list(read_entries(fake_response(cut, piece_bytes), has_tty=False))
+            read_entries(cut, piece_bytes, has_tty=False)
 
 
 @pytest.mark.parametrize(
@@ -61,12 +64,12 @@ def test_log_entries_are_decoded_however_the_stream_is_split(
 )
 def test_malformed_log_stream_raises_value_error(data: bytes) -> None:
     with pytest.raises(ValueError, match=r"not a|invalid literal"):
-        list(read_entries(fake_response(data, 9), has_tty=False))
+        read_entries(data, 9, has_tty=False)
 
 
 def test_tty_log_yields_one_entry_per_http_chunk() -> None:
     data = b"".join(map(chunk, (b"a\r\n", b"b%\rc%\r\n", b"open", b"")))
-    [found] = read_entries(fake_response(data, 999), has_tty=True)
+    [found] = read_entries(data, 999, has_tty=True)
     assert found == [("stdout", b"a\n"), ("stdout", b"b%\rc%\n"), ("stdout", b"open")]
 
 

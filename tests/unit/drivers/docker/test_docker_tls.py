@@ -16,8 +16,11 @@ import requests
 import urllib3
 from docker.tls import TLSConfig
 
+from cube.drivers.docker.engine import engine as engines
+from cube.drivers.docker.engine.connection import STREAM_ERRORS, open_stream
 from cube.drivers.docker.engine.failures import ENGINE_ERRORS
-from cube.drivers.docker.engine.frames import HEADER, read_entries
+from cube.drivers.docker.engine.frames import HEADER
+from cube.drivers.docker.engine.settings import DockerSettings
 from cube.drivers.docker.engine.tls import TlsStream
 from cube.drivers.docker.engine.transport import connect
 from cube.tls import client_context, new_context
@@ -174,11 +177,26 @@ def test_command_output_read_through_sdk_raises_if_tls_is_truncated(
     with contextlib.closing(Engine(certs, says_goodbye=is_whole)) as engine:
         client = client_of(engine, certs)
         with client.post(f"{client.base_url}/exec/x/start", stream=True) as response:
-            frames = read_entries(response, has_tty=False)
-            assert next(frames) == [("stdout", b"half")]
+            assert response.raw.read(HEADER.size + 4) == HEADER.pack(1, 4) + b"half"
             with contextlib.nullcontext() if is_whole else pytest.raises(ENGINE_ERRORS):
-                assert list(frames) == []
+                assert response.raw.read() == b""
         client.close()
+
+
+@pytest.mark.parametrize("is_whole", [True, False])
+async def test_command_output_stream_raises_if_tls_is_truncated(
+    certs: Path, is_whole: bool
+) -> None:
+    with contextlib.closing(Engine(certs, says_goodbye=is_whole)) as server:
+        settings = DockerSettings(host=f"tcp://127.0.0.1:{server.port}", ping_timeout_ms=60_000)
+        engine = engines.Engine(settings)
+        engine.where["tls"] = TLSConfig(ca_cert=f"{certs}/ca.pem", verify=True)
+        async with open_stream(engine, "POST", "/exec/x/start", idle_timeout_s=TIMEOUT_S) as stream:
+            batches = stream.entries(has_tty=False)
+            assert await anext(batches) == [("stdout", b"half")]
+            with contextlib.nullcontext() if is_whole else pytest.raises(STREAM_ERRORS):
+                assert [batch async for batch in batches] == []
+        await engine.close()
 
 
 def test_sdk_verifies_engine_certificate_unless_verification_is_disabled(certs: Path) -> None:
