@@ -17,6 +17,9 @@ from cube.drivers.docker.cgroups import count_oom_kills
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.engine.failures import ENGINE_ERRORS
 from cube.drivers.docker.labels import (
+    LABEL_ATTEMPT,
+    LABEL_BOOT,
+    LABEL_TASK,
     LABEL_TASK_NAME,
     REASON_CHARS_MAX,
     Found,
@@ -26,7 +29,6 @@ from cube.drivers.docker.labels import (
     gone,
     kept_name,
 )
-from cube.drivers.docker.renamed import restore_name
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.job import Protocol
@@ -129,9 +131,41 @@ def listing(client: Client, marks: NodeLabels, task_id: TaskId | None = None) ->
     The list includes containers that are kept only for their logs.
     """
     items = client.containers(all=True, filters={"label": marks.filters(task_id)})
-    named = [restore_name(client, marks, item) for item in items]
+    named = [_restore_name(client, marks, item) for item in items]
     found = [one for item in named if (one := marks.found(item)) is not None]
     return sorted(found, key=lambda one: (one.task_id, one.attempt))
+
+
+def _restore_name(client: Client, marks: NodeLabels, listed: Raw) -> Raw:
+    """Restore a renamed task container's name, and return its updated listing item.
+
+    Containers are found by name. A renamed container's task would otherwise appear to be gone, and
+    a second container would start alongside the first.
+    """
+    labels = listed.get("Labels") or {}
+    # a user who copies Cube's labels is unlikely to include this one
+    has_all_labels = LABEL_BOOT in labels
+    if not marks.are_on(labels) or not has_all_labels or marks.found(listed) is not None:
+        return listed
+    if listed["State"] != "running" or _is_copy(client, listed):
+        return listed
+    name = container_name(TaskId(labels[LABEL_TASK]), int(labels[LABEL_ATTEMPT]))
+    try:
+        client.rename(listed["Id"], name)
+    except docker.errors.APIError:  # the container has just exited, or the name is taken
+        return listed
+    log.warning("docker_renamed_back container=%s names=%s", name, listed.get("Names"))
+    return {**listed, "Names": [f"/{name}"]}
+
+
+def _is_copy(client: Client, listed: Raw) -> bool:
+    """Return True if the container only inherited its labels from a `docker commit` image."""
+    try:
+        image: Raw = client.inspect_image(listed["ImageID"])  # type: ignore[no-untyped-call]
+    except docker.errors.ImageNotFound:
+        return False
+    inherited, labels = (image.get("Config") or {}).get("Labels") or {}, listed["Labels"]
+    return all(inherited.get(key) == labels[key] for key in (LABEL_TASK, LABEL_ATTEMPT))
 
 
 def start(
