@@ -353,8 +353,11 @@ class DockerDriver:
     async def signal(self, task_id: TaskId, attempt: int, name: str) -> None:
         act = partial(
             containers.signal_running,
-            marks=self._marks, task_id=task_id, attempt=attempt, name=name,
-        )  # fmt: skip
+            marks=self._marks,
+            task_id=task_id,
+            attempt=attempt,
+            name=name,
+        )
         with self._ends.asked(task_id, attempt):
             await self._engine.call(act)
 

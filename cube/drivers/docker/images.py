@@ -149,8 +149,10 @@ class Images:
             else:
                 log.warning(
                     "docker_digest_gone image=%s digest=%s instead=%s",
-                    launch.image, launch.image_digest, digest,
-                )  # fmt: skip
+                    launch.image,
+                    launch.image_digest,
+                    digest,
+                )
                 return digest
         raise failure
 

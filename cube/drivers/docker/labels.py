@@ -165,9 +165,14 @@ class NodeLabels:
             return None
         has_tty = bool(labels.get(LABEL_TTY))
         return Found(
-            listed["Id"], task_id, attempt, listed["State"], is_kept, has_tty,
+            listed["Id"],
+            task_id,
+            attempt,
+            listed["State"],
+            is_kept,
+            has_tty,
             listed_health(listed),
-        )  # fmt: skip
+        )
 
 
 def gone(task_id: TaskId, attempt: int) -> Observation:

@@ -68,9 +68,13 @@ def _make(client: Client, cluster_id: ClusterId, name: str, network_name: str) -
         pools = [IPAMPool(subnet=str(subnet))] if subnet else []
         try:
             client.create_network(
-                name, "bridge", options, IPAMConfig(pool_configs=pools),
-                check_duplicate=True, labels=labels,
-            )  # fmt: skip
+                name,
+                "bridge",
+                options,
+                IPAMConfig(pool_configs=pools),
+                check_duplicate=True,
+                labels=labels,
+            )
         except docker.errors.APIError as error:
             text = str(error.explanation).lower()
             if subnet and "overlaps" in text:

@@ -41,10 +41,13 @@ async def open_session(
     def prepare(client: Client) -> tuple[Prepared, str]:
         inspected = containers.running(client, marks, task_id, attempt)
         created: Any = client.exec_create(
-            inspected["Id"], list(order.argv), stdin=True, tty=order.tty,
+            inspected["Id"],
+            list(order.argv),
+            stdin=True,
+            tty=order.tty,
             environment={"TERM": order.term} if order.tty and order.term else None,
             detach_keys=DETACH_KEYS,
-        )  # fmt: skip
+        )
         engine.commands.add(created["Id"])
         return Prepared(inspected["Id"], created["Id"]), client.api_version
 
@@ -53,10 +56,11 @@ async def open_session(
     try:
         async with asyncio.timeout(ANSWER_S):
             await connection.request(
-                "POST", f"/v{version}/exec/{prepared.exec_id}/start",
+                "POST",
+                f"/v{version}/exec/{prepared.exec_id}/start",
                 {"Connection": "Upgrade", "Upgrade": "tcp", "Content-Type": "application/json"},
                 json.dumps({"Detach": False, "Tty": order.tty}).encode(),
-            )  # fmt: skip
+            )
         if connection.status != SWITCHING_PROTOCOLS:
             raise await connection.problem()
     except (*CONNECTION_ERRORS, TimeoutError) as error:

@@ -82,9 +82,10 @@ async def open_files(
     try:
         if order.action == "put":
             await connection.begin(
-                "PUT", place.target(noOverwriteDirNonDir="true"),
+                "PUT",
+                place.target(noOverwriteDirNonDir="true"),
                 {"Content-Type": "application/x-tar", "Transfer-Encoding": "chunked"},
-            )  # fmt: skip
+            )
             return PutSession(connection, place.path)
         async with asyncio.timeout(ANSWER_S):
             await connection.request("GET", place.target(), {})
