@@ -49,7 +49,7 @@ class Team:
     def cube(self, *args: str, code: int = 0, stdin: str = "", **variables: str) -> str:
         """Run a cube command without a terminal, and return its combined stdout and stderr."""
         first = self.cluster.agents[0]
-        where = {"CUBE_ADDR": first.where, "CUBE_DATA_DIR": str(first.directory)}
+        where = {"CUBE_ADDR": first.address, "CUBE_DATA_DIR": str(first.directory)}
         done = subprocess.run(
             self.cluster.network.wrap(1, [sys.executable, "-m", "cube", *args]),
             cwd=self.checkout,

@@ -162,7 +162,7 @@ class Stacks:
         """
         first = self._cluster.agents[0]
         environment = {
-            "CUBE_ADDR": first.where, "CUBE_DATA_DIR": str(first.directory),
+            "CUBE_ADDR": first.address, "CUBE_DATA_DIR": str(first.directory),
             "PYTHONPATH": str(CHECKOUT), "NO_COLOR": "1",
         }  # fmt: skip
         command = self._network.wrap(1, [sys.executable, "-m", "cube", *args])

@@ -1,12 +1,19 @@
-"""A harness that runs real agent processes and drives them with the CLI, HTTP and signals."""
+"""A harness that runs real agent processes and drives them with the CLI, HTTP and signals.
+
+AgentCluster starts, stops and queries agents. TestCluster runs them on loopback and adds a user's
+actions. FaultCluster, in tests/faults/cluster.py, adds hosts, disks and clocks that can fail.
+"""
 
 from __future__ import annotations
 
+import abc
+import contextlib
+import http.client
 import io
 import json
 import os
 import re
-import signal
+import socket
 import ssl
 import subprocess
 import sys
@@ -15,8 +22,10 @@ import urllib.error
 import urllib.request
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
-from typing import Any, TypeVar
+from signal import Signals
+from typing import Any, ClassVar, Generic, TypeVar
 
 from cube.agent.offline.cleanup import end_tasks_now
 from cube.config import load
@@ -26,8 +35,13 @@ from tests.support.ports import free_ports, task_port_range
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "cube" / "examples"
 WAIT_S = 60.0  # generous, because a loaded machine is slow
+LOG_TAIL_LINES = 40  # lines of each agent's log to show on failure
+STATUS_TIMEOUT_S = 1.0  # for the status in a failure message; a paused agent never responds
+DEFAULT_VOTERS = 5  # the default of `[raft] voters`
+REMOVED = 78  # exit code of an agent that was removed from its cluster
 
 T = TypeVar("T")
+N = TypeVar("N", bound="Node")
 Json = dict[str, Any]
 
 
@@ -48,9 +62,63 @@ def wait_for(what: str, condition: Callable[[], T], timeout_s: float = WAIT_S) -
         time.sleep(max(0.05, now - started_at))  # keeps polling below 50% of one CPU
 
 
+@dataclass
+class Credentials:
+    """The CA and operator token in a data directory. Each is read once, on first use."""
+
+    directory: Path
+
+    @cached_property
+    def tls(self) -> ssl.SSLContext:
+        return ssl.create_default_context(cafile=self.directory / "ca.crt")
+
+    @cached_property
+    def headers(self) -> dict[str, str]:
+        token = (self.directory / "operator-token").read_text().strip()
+        return {"Authorization": f"Bearer {token}"}
+
+
+class Connection(http.client.HTTPConnection):
+    """A persistent connection to one agent. Requests may raise OSError or HTTPException."""
+
+    def __init__(self, node: Node, timeout_s: float) -> None:
+        super().__init__(node.host, node.http, timeout=timeout_s)
+        self._node = node
+        self._timeout_s = timeout_s
+        self._credentials = node.credentials()
+
+    def connect(self) -> None:
+        tls = self._credentials.tls if self._credentials else None
+        self.sock = self._node.dial(self._timeout_s)
+        try:
+            self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if tls is not None:
+                self.sock = tls.wrap_socket(self.sock, server_hostname=self.host)
+        except BaseException:
+            self.close()
+            raise
+
+    def fetch(
+        self, method: str, path: str, body: bytes | None = None, headers: Json | None = None
+    ) -> http.client.HTTPResponse:
+        """Send a request as the operator and return the unread response."""
+        authorization = self._credentials.headers if self._credentials else {}
+        self.request(method, path, body, (headers or {}) | authorization)
+        return self.getresponse()
+
+    def ask(
+        self, method: str, path: str, body: bytes | None = None, headers: Json | None = None
+    ) -> tuple[int, Json, http.client.HTTPMessage]:
+        """Send a request and return the response's status, JSON body and headers."""
+        response = self.fetch(method, path, body, headers)
+        return response.status, json.loads(response.read() or b"{}"), response.msg
+
+
 @dataclass(eq=False)
 class Node:
     """An agent with its ports, its data directory and, while it runs, its process."""
+
+    timeout_s: ClassVar[float] = 15.0  # default for requests
 
     name: str
     directory: Path
@@ -74,8 +142,25 @@ class Node:
     def log(self) -> Path:
         return self.directory.with_suffix(".log")
 
+    @property
+    def runs(self) -> bool:
+        return self.process is not None
+
+    def log_lines(self) -> list[str]:
+        return self.log.read_text(errors="replace").splitlines() if self.log.exists() else []
+
+    def credentials(self) -> Credentials | None:
+        """Return the credentials for a new connection. They are not kept, as tests rotate them."""
+        return Credentials(self.trusted) if self.trusted else None
+
+    def dial(self, timeout_s: float) -> socket.socket:
+        return socket.create_connection((self.host, self.http), timeout_s)
+
+    def connection(self, timeout_s: float | None = None) -> Connection:
+        return Connection(self, timeout_s or self.timeout_s)
+
     def get(self, path: str) -> Json:
-        """Send a GET request to the API. Raise OSError (URLError) if the agent is unreachable."""
+        """Send a GET request to the API. Raise OSError if the agent is unreachable."""
         return self.call("GET", path)
 
     def call(self, method: str, path: str, *body: object) -> Json:
@@ -88,43 +173,43 @@ class Node:
 
         Raise OSError (HTTPError) if the request is rejected.
         """
-        scheme, context, headers = "http", None, {}
-        if self.trusted is not None:
-            scheme, context = "https", ssl.create_default_context(cafile=self.trusted / "ca.crt")
-            token = (self.trusted / "operator-token").read_text().strip()
-            headers = {"Authorization": f"Bearer {token}"}
         data = json.dumps(body[0]).encode() if body else None
-        if data is not None:
-            headers["Content-Type"] = "application/json"
-        url = f"{scheme}://{self.address}{path}"
-        request = urllib.request.Request(url, data, headers, method=method)
-        try:
-            with urllib.request.urlopen(request, timeout=15, context=context) as answer:
-                response: bytes = answer.read()
-                return response
-        except urllib.error.HTTPError as error:
-            text = error.read()
+        headers = {"Content-Type": "application/json"} if body else {}
+        with (
+            contextlib.closing(self.connection()) as connection,
+            connection.fetch(method, path, data, headers) as response,
+        ):
+            text = response.read()
+        if response.status >= 300:
             refused = urllib.error.HTTPError(
-                url, error.code, error.msg, error.headers, io.BytesIO(text)
+                path, response.status, response.reason, response.msg, io.BytesIO(text)
             )
             refused.add_note(text.decode(errors="replace"))  # shows the body in test failures
-            raise refused from None
+            raise refused
+        return text
 
-    def try_get(self, path: str) -> Json | None:
+    def try_get(self, path: str, timeout_s: float | None = None) -> Json | None:
+        """Return the JSON body of a GET request, or None if the request fails."""
         try:
-            return self.get(path)
-        except (OSError, ValueError):
+            with contextlib.closing(self.connection(timeout_s)) as connection:
+                status, body, _ = connection.ask("GET", path)
+        except (OSError, http.client.HTTPException, ValueError):
             return None
+        return body if status == 200 else None
 
     def is_ready(self) -> bool:
         return self.try_get("/v1/readyz") is not None
 
-    def kill(self) -> None:
-        """Kill the agent with SIGKILL, so that it cannot send or save anything more."""
+    def signal(self, number: Signals) -> None:
         assert self.process is not None
-        self.process.send_signal(signal.SIGKILL)
-        self.process.wait()
-        self.process = None
+        self.process.send_signal(number)
+
+    def kill(self) -> None:
+        """Kill the agent, if it runs, with SIGKILL, so that it cannot send or save anything more."""
+        if self.process is not None:
+            self.process.kill()
+            self.process.wait()
+            self.process = None
 
     def terminate(self, timeout_s: float = 20.0) -> int:
         assert self.process is not None
@@ -135,65 +220,97 @@ class Node:
 
 
 @dataclass
-class TestCluster:
+class AgentCluster(abc.ABC, Generic[N]):
     """A cluster of agent processes. `environment` is added to each agent's environment."""
-
-    __test__ = False
 
     directory: Path
     environment: dict[str, str] = field(default_factory=dict)
-    nodes: list[Node] = field(default_factory=list)
-    is_secure: bool = False  # use certificates, tokens and one loopback address per node
+    nodes: list[N] = field(default_factory=list)
+    is_secure: bool = False  # use certificates, tokens and one address per node
     token: str = ""  # join token, set only in a secure cluster
-    through: Sequence[
-        str
-    ] = ()  # wrapper command that execs the agent, such as prlimit and its options
     program: Path = ROOT  # directory from which new agents import the `cube` package
 
-    def add(self, name: str) -> Node:
-        http, raft, gossip = free_ports(3)
-        node = Node(name, self.directory / name, http, raft, gossip)
-        self.nodes.append(node)
-        if self.is_secure:
-            node.host = f"127.0.0.{len(self.nodes)}"
-            node.trusted = self.nodes[0].directory
-        return node
+    @abc.abstractmethod
+    def add(self, name: str) -> N:
+        """Add a node without starting its agent."""
 
-    def start(self, node: Node, *join: Node, arguments: Sequence[str] = ()) -> Node:
+    @abc.abstractmethod
+    def _wrap(self, node: N, command: list[str]) -> list[str]:
+        """Return a command line that execs `command` where the node's agent should run."""
+
+    @abc.abstractmethod
+    def _default_environment(self, node: N) -> dict[str, str]:
+        """Return the variables that the node's agent gets unless `environment` overrides them."""
+
+    @abc.abstractmethod
+    def _create_join_token(self, first: N) -> str:
+        """Create a token with which any number of nodes can join."""
+
+    def _is_listed_as_ready(self, item: Json) -> bool:
+        return bool(item["status"] == "ready")
+
+    def start(self, node: N, *join: Node, arguments: Sequence[str] = ()) -> N:
         """Start the node's agent process without waiting for it to become ready."""
         assert node.process is None
-        command = [
-            *self.through, sys.executable, "-m", "cube", "agent", "--data-dir", str(node.directory),
-            "--name", node.name, "--http", str(node.http), "--raft", str(node.raft),
-            "--gossip", str(node.gossip), *arguments,
-        ]  # fmt: skip
+        command = [sys.executable, "-m", "cube", "agent"]
+        command += ["--data-dir", str(node.directory), "--name", node.name]
+        command += ["--http", str(node.http), "--raft", str(node.raft)]
+        command += ["--gossip", str(node.gossip), *arguments]
         command += ["--bind", node.host] if self.is_secure else ["--insecure"]
-        environment = {"CUBE_BIND_PORT_RANGE": task_port_range()}
-        if self.is_secure:
-            environment["CUBE_DRIVERS_PROCESS_ENABLED"] = "on"
-        if self.token and join:
-            environment["CUBE_JOIN_TOKEN"] = self.token
         for other in join:
             command += ["--join", other.address]
+        environment = os.environ | self._default_environment(node)
+        if self.token and join:
+            environment["CUBE_JOIN_TOKEN"] = self.token
         with node.log.open("ab") as log:
             node.process = subprocess.Popen(
-                command, cwd=self.program, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-                start_new_session=True, env={**os.environ, **environment, **self.environment},
-            )  # fmt: skip
+                self._wrap(node, command),
+                cwd=self.program,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+                env=environment | self.environment,
+            )
         return node
 
     def form(self, count: int) -> None:
         """Form a cluster of `count` ready nodes. The first node creates it and the others join."""
         first = self.start(self.add("n1"))
-        wait_for("the first node is ready", first.is_ready)
+        self.wait_ready(first)
         if self.is_secure:
-            self.token = self.new_token("--uses", "any", at=first)
+            self.token = self._create_join_token(first)
         for number in range(2, count + 1):
             self.start(self.add(f"n{number}"), first)
         for node in self.nodes:
-            wait_for(f"{node.name} is ready", node.is_ready)
-        wait_for("every node sees every node ready", lambda: self.all_ready(count))
-        self.voters(min(5, count if count % 2 else count - 1))
+            self.wait_ready(node)
+        self.wait_for("every node sees every node ready", lambda: self.all_ready(count))
+        voters_max = int(self.environment.get("CUBE_RAFT_VOTERS", DEFAULT_VOTERS))
+        self.voters(min(voters_max, count if count % 2 else count - 1))
+
+    def wait_for(self, what: str, condition: Callable[[], T]) -> T:
+        """Wait until `condition` returns a true value, and return that value.
+
+        Raise AssertionError with the agents' recent logs on timeout, or as soon as an agent exits
+        unexpectedly.
+        """
+
+        def checked() -> T:
+            self.check_alive()
+            return condition()
+
+        try:
+            return wait_for(what, checked)
+        except AssertionError as error:
+            raise AssertionError(f"{error}\n{self.logs()}") from None
+
+    def wait_ready(self, node: N) -> None:
+        self.wait_for(f"{node.name} is ready", node.is_ready)
+
+    def check_alive(self) -> None:
+        for node in self.running():
+            code = node.process.poll() if node.process else None
+            assert code in (None, REMOVED), f"{node.name} ended by itself, with code {code}"
 
     def voters(self, count: int) -> set[str]:
         """Wait until all running nodes agree on `count` voters, and return the voters' names."""
@@ -207,30 +324,28 @@ class TestCluster:
             found = names.pop()
             return set(found) if not names and len(found) == count else None
 
-        found = wait_for(f"{count} nodes vote", agreed)
+        found = self.wait_for(f"{count} nodes vote", agreed)
         assert found is not None
         return found
 
     def all_ready(self, count: int) -> bool:
+        """Return True if every running node lists exactly `count` nodes, all of them ready."""
         for node in self.running():
             answer = node.try_get("/v1/nodes")
             if answer is None:
                 return False
             items = answer["items"]
-            ready = [
-                n for n in items if n["status"] == "ready" and n["drivers"]["process"]["healthy"]
-            ]
-            if len(items) != count or len(ready) != count:
+            if len(items) != count or not all(map(self._is_listed_as_ready, items)):
                 return False
         return True
 
-    def running(self) -> list[Node]:
-        return [node for node in self.nodes if node.process is not None]
+    def running(self) -> list[N]:
+        return [node for node in self.nodes if node.runs]
 
-    def leader(self) -> Node:
+    def leader(self) -> N:
         """Wait until the running nodes agree that one of them is the leader, and return it."""
 
-        def agreed() -> Node | None:
+        def agreed() -> N | None:
             views = {
                 json.dumps((node.try_get("/v1/status") or {}).get("leader"))
                 for node in self.running()
@@ -241,18 +356,63 @@ class TestCluster:
             by_address = {node.address: node for node in self.running()}
             return by_address.get(response["http"]) if response else None
 
-        found = wait_for("the nodes agree on a leader", agreed)
+        found = self.wait_for("the nodes agree on a leader", agreed)
         assert found is not None
         return found
 
-    def follower(self) -> Node:
+    def follower(self) -> N:
         leader = self.leader()
         return next(node for node in self.running() if node is not leader)
 
     def stop(self) -> None:
-        """Kill all agents and stop their tasks."""
-        for node in self.running():
+        """Kill all agents."""
+        for node in self.nodes:
             node.kill()
+
+    def logs(self) -> str:
+        """Return each agent's status and the tail of its log, for use in failure messages."""
+        lines = []
+        for node in self.nodes:
+            status = node.try_get("/v1/status", STATUS_TIMEOUT_S) if node.runs else "does not run"
+            lines += [f"--- {node.name}: {status}", *node.log_lines()[-LOG_TAIL_LINES:]]
+        return "\n".join(lines)
+
+
+@dataclass
+class TestCluster(AgentCluster[Node]):
+    """A cluster on loopback whose agents can run process tasks."""
+
+    __test__ = False
+
+    through: Sequence[str] = ()  # wrapper command that execs the agent, such as prlimit
+
+    def add(self, name: str) -> Node:
+        http, raft, gossip = free_ports(3)
+        node = Node(name, self.directory / name, http, raft, gossip)
+        self.nodes.append(node)
+        if self.is_secure:
+            node.host = f"127.0.0.{len(self.nodes)}"
+            node.trusted = self.nodes[0].directory
+        return node
+
+    def _wrap(self, node: Node, command: list[str]) -> list[str]:
+        return [*self.through, *command]
+
+    def _default_environment(self, node: Node) -> dict[str, str]:
+        environment = {"CUBE_BIND_PORT_RANGE": task_port_range()}
+        if self.is_secure:
+            environment["CUBE_DRIVERS_PROCESS_ENABLED"] = "on"
+        return environment
+
+    def _create_join_token(self, first: Node) -> str:
+        return self.new_token("--uses", "any", at=first)
+
+    def _is_listed_as_ready(self, item: Json) -> bool:
+        return super()._is_listed_as_ready(item) and item["drivers"]["process"]["healthy"]
+
+    def stop(self) -> None:
+        """Kill all agents and stop their tasks."""
+        super().stop()
         for node in self.nodes:
             if not node.directory.exists():
                 continue
@@ -263,20 +423,17 @@ class TestCluster:
             except CubeError as error:
                 print(f"{node.name}: {error}")
 
-    def logs(self) -> str:
-        """Return the tail of each agent's log, for use in failure messages."""
-        parts = []
-        for node in self.nodes:
-            lines = node.log.read_text(errors="replace").splitlines() if node.log.exists() else []
-            parts.append(f"--- {node.name}\n" + "\n".join(lines[-40:]))
-        return "\n".join(parts)
-
     # User actions
 
     def cube(
-        self, *arguments: str, at: Node | None = None, code: int | None = 0, stdin: bytes = b"",
-        timeout_s: float = 120, data_dir: Path | None = None,
-    ) -> subprocess.CompletedProcess[str]:  # fmt: skip
+        self,
+        *arguments: str,
+        at: Node | None = None,
+        code: int | None = 0,
+        stdin: bytes = b"",
+        timeout_s: float = 120,
+        data_dir: Path | None = None,
+    ) -> subprocess.CompletedProcess[str]:
         """Run `cube ARGUMENTS` against a node and assert that it exits with `code`.
 
         If `code` is None, any exit code is accepted. The CLI reads its token and CA from
@@ -285,12 +442,18 @@ class TestCluster:
         node = at or self.running()[0]
         done = subprocess.run(
             [sys.executable, "-m", "cube", "--addr", node.address, *arguments],
-            cwd=self.directory, input=stdin, capture_output=True, timeout=timeout_s, check=False,
+            cwd=self.directory,
+            input=stdin,
+            capture_output=True,
+            timeout=timeout_s,
+            check=False,
             env={
-                **os.environ, "PYTHONPATH": str(ROOT), "NO_COLOR": "1",
+                **os.environ,
+                "PYTHONPATH": str(ROOT),
+                "NO_COLOR": "1",
                 "CUBE_DATA_DIR": str(data_dir or node.trusted or self.directory / "none"),
             },
-        )  # fmt: skip
+        )
         result = subprocess.CompletedProcess(
             done.args, done.returncode, done.stdout.decode(), done.stderr.decode()
         )

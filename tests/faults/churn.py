@@ -14,7 +14,8 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from tests.faults.cluster import Agent, FaultCluster, Json
+from tests.e2e.harness import Json
+from tests.faults.cluster import Agent, FaultCluster
 from tests.faults.lincheck import Operation, Verdict, Write, check
 from tests.faults.networks import Loopback
 from tests.faults.registers import Workload
@@ -118,7 +119,7 @@ class Churn:
                 self._settle()
                 self.cluster.check_logs()
         except AssertionError as error:
-            raise AssertionError(f"seed {self.seed}: {error}\n{self.cluster.told()}") from None
+            raise AssertionError(f"seed {self.seed}: {error}\n{self.cluster.logs()}") from None
         finally:
             workload.stop()
             self._measure(workload.history, watch)

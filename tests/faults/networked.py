@@ -42,14 +42,14 @@ class Networked(FaultCluster):
     def cube(self, *args: str, at: int = 1) -> str:
         """Run a `cube` command on host `at` as the cluster's operator and return its stdout."""
         first = self.agents[0]
-        where = self.agents[at - 1].where
+        where = self.agents[at - 1].address
         environment = {"CUBE_ADDR": where, "CUBE_DATA_DIR": str(first.directory)}
         done = subprocess.run(
             self.network.wrap(at, [sys.executable, "-m", "cube", *args]),
             cwd=CHECKOUT, capture_output=True, text=True, timeout=120, check=False,
             env=os.environ | environment,
         )  # fmt: skip
-        assert done.returncode == 0, f"cube {' '.join(args)}: {done.stderr}\n{self.told()}"
+        assert done.returncode == 0, f"cube {' '.join(args)}: {done.stderr}\n{self.logs()}"
         return done.stdout
 
     def try_cube(self, *args: str) -> bool:

@@ -19,7 +19,8 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from tests.faults.cluster import Agent, Connection, FaultCluster, Json
+from tests.e2e.harness import Connection, Json
+from tests.faults.cluster import Agent, FaultCluster
 from tests.faults.lincheck import Action, Operation, Read, Refused, Register, Unknown, Write
 
 CLIENTS = 8

@@ -12,9 +12,9 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from tests.e2e.harness import wait_for
+from tests.e2e.harness import Json, wait_for
 from tests.faults import clocks
-from tests.faults.cluster import Agent, FaultCluster, Json
+from tests.faults.cluster import Agent, FaultCluster
 from tests.faults.lincheck import Operation, Read, Verdict, check
 from tests.faults.nemeses import ALL, LARGE_JOB, Nemesis
 from tests.faults.networks import Hosts, why_no_hosts
@@ -149,7 +149,7 @@ class Round:
         except AssertionError as error:
             story = "; ".join(nemesis.story)
             raise AssertionError(
-                f"seed {self.seed}, {self.nemesis} ({story}): {error}\n{self.cluster.told()}"
+                f"seed {self.seed}, {self.nemesis} ({story}): {error}\n{self.cluster.logs()}"
             ) from None
         self._clear()
         return Result(

@@ -22,7 +22,7 @@ OUTSIDE = "10.99.0.250"
 def is_trusted(cluster: Networked, agent: Agent, context: ssl.SSLContext) -> bool:
     """Return True if a browser connecting to this host would trust the site's certificate."""
     try:
-        with contextlib.closing(cluster.network.dial(agent.address, 443, 10)) as sock:
+        with contextlib.closing(cluster.network.dial(agent.host, 443, 10)) as sock:
             context.wrap_socket(sock, server_hostname=HOST).close()
     except OSError:  # includes SSLError
         return False
@@ -53,7 +53,7 @@ def test_every_node_serves_site_with_trusted_acme_certificate(tmp_path: Path) ->
         for agent in cluster.agents:
             import_proxy(cluster.network.engine(agent.number))
         with cluster.network.outside():
-            authority = Pebble(tmp_path, cluster.agents[1].address, 80, OUTSIDE)
+            authority = Pebble(tmp_path, cluster.agents[1].host, 80, OUTSIDE)
             root = authority.root()
         try:
             (tmp_path / "ca.pem").write_text(authority.ca_pem)

@@ -73,7 +73,7 @@ def test_image_runs_even_if_receiving_node_dies_right_after_push(
     receiver = cluster.agents[1]
     with contextlib.closing(docker.APIClient(base_url=cluster.network.engine(1))) as client:
         client.tag("server", "tools/server", "1")
-    cluster.cube("--addr", receiver.where, "image", "push", "tools/server:1")
+    cluster.cube("--addr", receiver.address, "image", "push", "tools/server:1")
     receiver.kill()
     cluster.run(receiver.number, "ip", "link", "set", "eth0", "down")
     job = tmp_path / "tools.toml"

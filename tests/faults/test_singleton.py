@@ -17,7 +17,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from tests.faults.cluster import Agent, FaultCluster, Json
+from tests.e2e.harness import Json
+from tests.faults.cluster import Agent, FaultCluster
 from tests.faults.networks import Hosts, why_no_hosts
 from tests.raft.disks import directory_for_disks
 

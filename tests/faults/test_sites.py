@@ -82,9 +82,7 @@ class Site:
 
     def ask(self, path: str = "/", *, tls: bool = True) -> tuple[int, str, str]:
         """Return the status, body and Location header of a GET request. Raise OSError on failure."""
-        sock = (
-            self._connect_tls() if tls else self._cluster.network.dial(self._agent.address, 80, 10)
-        )
+        sock = self._connect_tls() if tls else self._cluster.network.dial(self._agent.host, 80, 10)
         connection = http.client.HTTPConnection(self._host)
         connection.sock = sock
         with contextlib.closing(connection):
@@ -111,7 +109,7 @@ class Site:
             return None
 
     def _connect_tls(self) -> ssl.SSLSocket:
-        sock = self._cluster.network.dial(self._agent.address, 443, 10)
+        sock = self._cluster.network.dial(self._agent.host, 443, 10)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         return UNVERIFIED_TLS.wrap_socket(sock, server_hostname=self._host)
 
@@ -243,9 +241,7 @@ def test_why_names_node_where_another_program_uses_port_80(shop: Shop) -> None:
     # Once no job needs the port, other programs can bind it.
     cluster.cube("rm", "--yes", "shop")
     cluster.cube("rm", "--yes", INGRESS_JOB)
-    listen = (
-        f"import socket; s = socket.create_server(('{cluster.agents[1].address}', 80)); input()"
-    )
+    listen = f"import socket; s = socket.create_server(('{cluster.agents[1].host}', 80)); input()"
     taking = cluster.network.wrap(2, [sys.executable, "-c", listen])
     cluster.wait_for("port 80 is free", lambda: not cluster.tasks("proxy"))
     with subprocess.Popen(taking, stdin=subprocess.PIPE) as other:

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.e2e.harness import wait_for
-from tests.faults.cluster import Agent, FaultCluster, Json
+from tests.e2e.harness import Json, wait_for
+from tests.faults.cluster import Agent, FaultCluster
 from tests.faults.nemeses import Nemesis
 from tests.faults.registers import job
 

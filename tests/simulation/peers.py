@@ -1,4 +1,4 @@
-"""Simulates cube.ports.remote.RemoteNodes by calling other agents as cube.api.internal does."""
+"""Simulates cube.ports.remote.RemoteNodes by calling other agents as the internal API does."""
 
 from __future__ import annotations
 
