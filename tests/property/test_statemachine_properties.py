@@ -119,6 +119,7 @@ def test_reusing_an_idempotency_key_with_a_different_body_is_rejected() -> None:
 DIGEST_PROGRAM = """
 from tests.support.builders import Machine, job, group, facts
 from cube.model import commands as c
+from cube.model.lifecycle import NodeStatus
 from cube.statemachine.content import content_digest
 from cube.statemachine.snapshot import digest
 m = Machine(*[f"n{i}" for i in range(20)])
@@ -126,7 +127,7 @@ for i in range(30):
     env = {f"K{j}": "v" for j in range(9)}
     m.submit(job(f"job{i}", {f"g{k}": group(count=3, env=env) for k in range(4)}))
     m.place(f"job{i}", "g1", *[(s, f"n{(i + s) % 20}", ()) for s in range(3)])
-m.do(c.SetNodeStatus(1, "id-n3", c.NodeStatus.DOWN, "test"))
+m.do(c.SetNodeStatus(1, "id-n3", NodeStatus.DOWN, "test"))
 m.do(c.DeleteJob("job7"))
 m.do(c.StopJob("job8"))
 print(digest(m.state) + content_digest(m.state), hash("x"))
